@@ -1,6 +1,7 @@
-//! Measures the checker's speed. Goals: 100,000 calls over 100 names in under 0.3 s; the same on
-//! one name, with either verdict, in under 2 s; faster than porcupine. With `QUORATE_PORCUPINE=DIR`
-//! (a checkout of its source; needs Go), porcupine checks the same histories in the same run.
+//! Measures the checker's speed. The goals are to check 100,000 operations on 100 names in under
+//! 0.3 s, to check as many on one name in under 2 s regardless of the verdict, and to be faster
+//! than porcupine. If `QUORATE_PORCUPINE` points to a checkout of porcupine and Go is installed,
+//! porcupine checks the same histories.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ fn shape(calls: usize, processes: usize, open_percent: usize) -> Shape {
     Shape { calls, processes, open_percent, flaw: None }
 }
 
-/// Generates calls over many names, with the given number of concurrent processes per name.
+/// Generates operations on many names, with the given number of concurrent processes per name.
 fn many_names(
     name_count: usize,
     calls: usize,
@@ -82,7 +83,7 @@ fn stale_register(
     calls
 }
 
-/// Generates histories like those of Jepsen's etcd runs of 2014. Some have a planted flaw.
+/// Generates histories like those of Jepsen's etcd tests of 2014. Some contain an injected bug.
 fn like_etcd(seeds: u64) -> Vec<Vec<Call<RegisterOp, RegisterRet>>> {
     (0..seeds)
         .map(|seed| {
@@ -129,13 +130,13 @@ fn benches(criterion: &mut Criterion) {
         .measurement_time(Duration::from_secs(3));
 
     let calls = many_names(100, 100_000, 10, 1);
-    group.bench_function("100,000 calls, 100 names, 1 % open", |b| {
+    group.bench_function("100,000 operations, 100 names, 1 % open", |b| {
         b.iter(|| judge_names(black_box(&calls)))
     });
     let calls = many_names(1, 100_000, 10, 0);
-    group.bench_function("100,000 calls, one name", |b| b.iter(|| judge_names(black_box(&calls))));
+    group.bench_function("100,000 operations, one name", |b| b.iter(|| judge_names(black_box(&calls))));
     let calls = stale_name(calls);
-    group.bench_function("100,000 calls, one name, a stale read", |b| {
+    group.bench_function("100,000 operations, one name, a stale read", |b| {
         b.iter(|| judge_names(black_box(&calls)))
     });
     let calls = generated_histories::run(
@@ -143,11 +144,11 @@ fn benches(criterion: &mut Criterion) {
         shape(100_000, 10, 0),
         &mut SeededRng::new(0),
     );
-    group.bench_function("100,000 calls, one register of 5 values", |b| {
+    group.bench_function("100,000 operations, one register of 5 values", |b| {
         b.iter(|| judge(black_box(&calls)))
     });
     let calls = stale_register(calls);
-    group.bench_function("100,000 calls, one register of 5 values, a stale read", |b| {
+    group.bench_function("100,000 operations, one register of 5 values, a stale read", |b| {
         b.iter(|| judge(black_box(&calls)));
     });
     let calls = like_etcd(100);
@@ -155,7 +156,7 @@ fn benches(criterion: &mut Criterion) {
         b.iter(|| calls.iter().for_each(|calls| drop(judge(black_box(calls)))));
     });
     let calls = kv(10);
-    group.bench_function("10 keys of a kv store, 200 calls each, 12 at once", |b| {
+    group.bench_function("10 keys of a kv store, 200 operations each, 12 processes", |b| {
         b.iter(|| {
             for calls in &calls {
                 let spec = KvSpec::of(&calls.iter().collect::<Vec<_>>());
@@ -168,10 +169,10 @@ fn benches(criterion: &mut Criterion) {
 
 /// Runs both checkers on the same histories. Each runs only once, because porcupine may take
 /// minutes.
-fn beside_porcupine(_: &mut Criterion) {
+fn compare_with_porcupine(_: &mut Criterion) {
     let porcupine = match porcupine::Porcupine::build() {
         Ok(porcupine) => porcupine,
-        Err(why) => return println!("beside porcupine: skipped: {why}"),
+        Err(why) => return println!("comparison with porcupine: skipped: {why}"),
     };
     let one_register = generated_histories::run(
         ToyRegister::new(5, true),
@@ -186,12 +187,12 @@ fn beside_porcupine(_: &mut Criterion) {
     let cases = [
         ("100 histories like etcd's of 2014", like_etcd(100)),
         (
-            "100,000 calls, 100 names, 1 % open",
+            "100,000 operations, 100 names, 1 % open",
             export::registers(&many_names(100, 100_000, 10, 1)).into_values().collect(),
         ),
-        ("10,000 calls, one register of 5 values", vec![a_tenth.clone()]),
-        ("10,000 calls, one register of 5 values, a stale read", vec![stale_register(a_tenth)]),
-        ("100,000 calls, one register of 5 values", vec![one_register]),
+        ("10,000 operations, one register of 5 values", vec![a_tenth.clone()]),
+        ("10,000 operations, one register of 5 values, a stale read", vec![stale_register(a_tenth)]),
+        ("100,000 operations, one register of 5 values", vec![one_register]),
     ];
     for (what, histories) in cases {
         let dir = tempfile::tempdir().unwrap();
@@ -224,5 +225,5 @@ fn beside_porcupine(_: &mut Criterion) {
     }
 }
 
-criterion_group!(checker, benches, beside_porcupine);
+criterion_group!(checker, benches, compare_with_porcupine);
 criterion_main!(checker);

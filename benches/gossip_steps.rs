@@ -24,7 +24,7 @@ const STEP_MAX: Duration = Duration::from_millis(50);
 struct Pair {
     nodes: [Core; 2],
     sent: VecDeque<(NodeId, Envelope)>,
-    /// Nodes that have to tick again at once.
+    /// Nodes that must tick again immediately.
     unfinished: BTreeSet<NodeId>,
     /// Whether messages arrive.
     is_linked: bool,
@@ -47,14 +47,15 @@ fn core(node: NodeId, now: Now) -> Core {
     core
 }
 
-/// Returns a name at a random place among the names with a lease, or among those without one.
+/// Returns a name that sorts at a pseudorandom position among the leased or the unleased names.
 fn name(number: u64) -> Name {
     let kind = if number < LEASES { "leased" } else { "service" };
     format!("{kind}/{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)).parse().unwrap()
 }
 
 impl Pair {
-    /// Returns two linked nodes with all names. The leases run out within a minute after this ttl.
+    /// Returns two connected nodes that hold all names. The leases expire within a minute after
+    /// `ttl_ms`.
     fn filled(ttl_ms: u64) -> Self {
         let mut pair = Pair {
             nodes: [1, 2].map(|node| core(node, Now { ms: 0, wall_ms: 0 })),
@@ -66,15 +67,15 @@ impl Pair {
             longest: Duration::ZERO,
             longest_of_all: Duration::ZERO,
         };
-        pair.run(3_000);
+        pair.advance(3_000);
         for number in 0..NAMES {
             let lease = (number < LEASES).then(|| pair.lease(ttl_ms + number % 60_000));
             pair.register(1, number, lease);
         }
         pair.report("registrations");
         pair.link(true);
-        pair.run(2_000);
-        pair.report("the other node gets the state");
+        pair.advance(2_000);
+        pair.report("node 2 fetches the state");
         pair
     }
 
@@ -103,8 +104,8 @@ impl Pair {
         result
     }
 
-    /// Lets time pass.
-    fn run(&mut self, ms: u64) {
+    /// Advances the clock, ticking both nodes and delivering their messages.
+    fn advance(&mut self, ms: u64) {
         let until_ms = self.now_ms + ms;
         while self.now_ms < until_ms {
             self.now_ms += TICK_MS;
@@ -165,59 +166,59 @@ fn main() {
     assert!(longest <= STEP_MAX, "a step took longer than {STEP_MAX:?}");
 }
 
-/// Leases run out and names conflict while the nodes are apart. Returns the longest step.
+/// Lets leases expire and names conflict during partitions. Returns the longest step.
 fn partitions() -> Duration {
     let mut pair = Pair::filled(10_000);
     pair.link(false);
-    pair.run(35_000);
-    pair.report("it gives the first one up, and hides its leases");
+    pair.advance(35_000);
+    pair.report("node 2 gives up on node 1, and hides its leases");
     pair.link(true);
-    pair.run(2_000);
-    pair.report("it hears the first one again");
+    pair.advance(2_000);
+    pair.report("node 2 reconnects to node 1");
     pair.link(false);
-    pair.run(90_000);
-    pair.report("all leases run out");
+    pair.advance(90_000);
+    pair.report("all leases expire");
     for number in NAMES..NAMES + CONFLICTS {
         [1, 2].into_iter().for_each(|node| pair.register(node, number, None));
     }
     pair.link(true);
-    pair.run(60_000);
+    pair.advance(60_000);
     pair.report(&format!("{CONFLICTS} conflicts, and garbage collection"));
     assert_eq!(pair.nodes[1].status(pair.now()).conflicts, CONFLICTS);
     for names in [1_000, LEASES] {
         let lease = pair.lease(1_000);
         (0..names).for_each(|number| pair.register(1, number, Some(lease.clone())));
-        pair.run(5_000);
-        pair.report(&format!("one lease with {names} names runs out"));
+        pair.advance(5_000);
+        pair.report(&format!("one lease with {names} names expires"));
     }
     pair.longest_of_all
 }
 
-/// Names and a member go away while the leases live. Returns the longest step.
+/// Removes names and a cluster member while the leases are alive. Returns the longest step.
 fn departures() -> Duration {
     let mut pair = Pair::filled(600_000);
     for (prefix, of) in [("nobody's", None), ("", Some("other".parse().unwrap()))] {
         let query = Query::Leases { page: Page { prefix: prefix.into(), ..Page::default() }, of };
         pair.step(2, |core, now, _| core.query(&query, false, now));
     }
-    pair.report("lists of leases that find nothing");
+    pair.report("lease listings without a match");
     pair.link(false);
-    pair.run(2_000);
+    pair.advance(2_000);
     for number in LEASES..NAMES {
         let action = Action::Unregister { name: name(number), token: None };
         pair.step(1, |core, now, _| core.execute(None, &action, now));
     }
     pair.link(true);
-    pair.run(2_000);
+    pair.advance(2_000);
     pair.report("a state lacks half of the receiver's names");
     pair.link(false);
-    // Node 2 has to end the timers of node 1 once they have run out.
+    // Node 2 must clean up the timers of node 1 once they have expired.
     for node in [1, 2] {
         let members = BTreeSet::from([node]);
         let removed = BTreeSet::from([3 - node]);
         pair.step(node, |core, now, effects| core.set_members(&members, &removed, now, effects));
     }
-    pair.run(670_000);
+    pair.advance(670_000);
     pair.report("each node removes the other");
     pair.longest_of_all
 }

@@ -1,13 +1,14 @@
-# A node in an image: a static program and nothing else. deploy/release builds both.
+# The image contains only the statically linked program. deploy/release builds both.
 FROM scratch AS empty
 WORKDIR /data
 
 FROM scratch
 COPY quorate /quorate
-# A new volume takes its owner from this directory. Give a mounted directory to the same user: chown 65532:65532 DIR
+# A new volume inherits its owner from this directory. For a bind mount, run:
+# chown 65532:65532 DIR
 COPY --from=empty --chown=65532:65532 /data /data
 USER 65532:65532
-# What must survive lies there: give it a volume on a real disk.
+# /data holds all persistent state, so back it with a volume on a real disk.
 ENV QUORATE_DATA=/data \
     XDG_STATE_HOME=/data \
     QUORATE_HTTP=0.0.0.0:7401 \

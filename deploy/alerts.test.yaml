@@ -2,7 +2,7 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 30s
 tests:
-  - name: a healthy cluster alerts nobody
+  - name: a healthy cluster raises no alert
     interval: 30s
     input_series:
       - {series: 'up{job="quorate",instance="a"}', values: '1x40'}
@@ -15,14 +15,14 @@ tests:
       - {series: 'quorate_command_duration_seconds_bucket{instance="a",mode="cp",le="+Inf"}', values: '0+100x40'}
       - {series: 'quorate_disk_free_bytes{instance="a"}', values: '50x40'}
       - {series: 'quorate_disk_size_bytes{instance="a"}', values: '100x40'}
-      # A history at its limit is no trouble.
+      # A change history at its limit is normal.
       - {series: 'quorate_memory_used_bytes{instance="a",mode="cp",share="events"}', values: '100x40'}
       - {series: 'quorate_memory_limit_bytes{instance="a",mode="cp",share="events"}', values: '100x40'}
       - {series: 'quorate_cp_behind_entries{instance="a",peer="2"}', values: '5x40'}
       - {series: 'quorate_http_requests_total{instance="a",code="name_taken"}', values: '0+100x40'}
       - {series: 'quorate_http_connections_refused_total{instance="a"}', values: '3x40'}
       - {series: 'quorate_peer_refused{instance="a",peer="2"}', values: '0x40'}
-      # It restarts once.
+      # The server restarts once.
       - {series: 'quorate_ap_is_sure{instance="a"}', values: '0 1x18 0 1x19'}
       - {series: 'quorate_ap_conflicts{instance="a"}', values: '7x40'}
       - {series: 'quorate_log_lines_dropped_total{instance="a"}', values: '9x40'}
@@ -32,7 +32,7 @@ tests:
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 15m, exp_samples: [{labels: '{}', value: 0}]}
       - {expr: 'count(max_over_time(ALERTS{alertstate="firing"}[20m])) or vector(0)', eval_time: 20m, exp_samples: [{labels: '{}', value: 0}]}
 
-  - name: each trouble has its alert
+  - name: each problem raises its alert
     interval: 30s
     input_series:
       - {series: 'up{job="quorate",instance="down"}', values: '0x40'}

@@ -7,18 +7,18 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: Check that it runs. While a majority runs, cp goes on; ap goes on in any case.
+          summary: "{{ $labels.instance }} is not responding"
+          description: Check that the server is running. cp stays available while a majority is running, and ap while any server is.
 
       - alert: QuorateNoQuorum
         expr: quorate_cp_has_quorum == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot reach a majority: cp refuses calls there"
-          description: Check the nodes that are down, and the network between the nodes.
+          summary: "{{ $labels.instance }} cannot reach a majority, and is rejecting cp requests"
+          description: Check for servers that are down, and check the network between the servers.
 
-      # A restart takes less time than this. A cluster of one is taken to be deliberate.
+      # A restart takes less than 5m. A single-server cluster is assumed to be intentional.
       - alert: QuorateNoFailureTolerance
         expr: quorate_cp_failure_tolerance == 0 and quorate_cp_voters > 1 and quorate_cp_is_leader == 1
         for: 5m
@@ -27,29 +27,29 @@ groups:
           summary: cp loses its quorum if one more server fails
           description: Run "quorate cluster". Bring the unhealthy voters back, or remove and replace them. A cluster needs at least three.
 
-      # A node is unsure for 10 s after a start, a pause or a cut. That alone alerts nobody.
+      # It is normal for a server to be unsure for 10 s after a start, a pause or a partition.
       - alert: QuorateUnsure
         expr: quorate_ap_is_sure == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is unsure in ap: its answers may lack live services, and its http_sd answers 503"
-          description: It reaches at most half of the servers, or keeps being paused. "quorate cluster", asked there, shows which it reaches.
+          summary: "{{ $labels.instance }} is unsure in ap: its responses may omit live services, and http_sd returns 503"
+          description: The server cannot reach a majority, or is being paused repeatedly. Run "quorate cluster" against it to see which peers it reaches.
 
       - alert: QuorateNoLeader
         expr: quorate_cp_has_quorum == 1 and quorate_cp_has_leader == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader although a majority answers"
-          description: Look for errors in the logs of all nodes.
+          summary: "{{ $labels.instance }} has no leader although it can reach a majority"
+          description: Look for errors in the logs of all servers.
 
       - alert: QuorateManyElections
         expr: increase(quorate_cp_leader_changes_total[15m]) > 4
         labels: {severity: warning}
         annotations:
           summary: The leader keeps changing
-          description: Look for busy machines and lost packets. On a slow network raise --election-timeout-ms.
+          description: Look for overloaded machines and packet loss. On a slow network, raise --election-timeout-ms.
 
       - alert: QuorateSlowDisk
         expr: histogram_quantile(0.5, rate(quorate_cp_log_sync_duration_seconds_bucket[1m])) > 0.1
@@ -57,14 +57,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a log write"
-          description: If this node leads, each cp write waits for it. Let another node lead with "quorate cluster transfer", then check the disk.
+          description: If this server is the leader, every cp write waits for its disk. Move leadership with "quorate cluster transfer", then check the disk.
 
       - alert: QuorateDiskHangs
         expr: quorate_disk_stalled_seconds > 10
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} has not answered for {{ $value | humanizeDuration }}"
-          description: The node stores nothing of cp, and does not count for a majority. Check the disk, or replace the node.
+          summary: "The disk of {{ $labels.instance }} has been stalled for {{ $value | humanizeDuration }}"
+          description: The server cannot store cp writes, so it does not count towards a majority. Check the disk, or replace the server.
 
       - alert: QuorateDiskNearlyFull
         expr: quorate_disk_free_bytes / quorate_disk_size_bytes < 0.15
@@ -72,7 +72,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left"
-          description: A node whose disk is full stops storing cp. Make room, or move --data to a larger disk.
+          description: A server with a full disk cannot store cp writes. Free up space, or move --data to a larger disk.
 
       - alert: QuorateRegistryNearlyFull
         expr: quorate_memory_used_bytes{share="table"} / quorate_memory_limit_bytes > 0.7
@@ -80,37 +80,37 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.mode }} at {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its memory"
-          description: From 80 % on, new data may be rejected. See who uses it with `quorate usage`, or give every server more --memory.
+          description: At 80 % and above, new data may be rejected. See who uses the space with `quorate usage`, or give every server more --memory.
 
       - alert: QuorateMemoryNearlyUsed
         expr: process_resident_memory_bytes / quorate_memory_budget_bytes > 0.9
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} takes {{ $value | humanizePercentage }} of its memory budget"
-          description: It may be killed. Compare quorate_memory_used_bytes and quorate_http_connections, and give it more memory.
+          summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its memory budget"
+          description: The server may run out of memory and be killed. Check quorate_memory_used_bytes and quorate_http_connections, and give it more memory.
 
       - alert: QuorateNodeBehind
         expr: quorate_cp_behind_entries > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.peer }} lacks {{ $value }} log entries"
-          description: Check its disk, its processor and its network. It cannot take over from the leader.
+          summary: "Node {{ $labels.peer }} is {{ $value }} log entries behind the leader"
+          description: Check the server's disk, CPU and network. It cannot become the leader until it catches up.
 
       - alert: QuorateSlowWrites
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(quorate_command_duration_seconds_bucket{mode="cp"}[5m]))) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "One in a hundred cp writes at {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}"
-          description: Compare quorate_cp_log_sync_duration_seconds of all nodes, then the load of their machines.
+          summary: "The p99 latency of cp writes at {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: Compare quorate_cp_log_sync_duration_seconds of all servers, then the load of their machines.
 
       - alert: QuorateOverload
         expr: sum by (job, instance) (increase(quorate_http_requests_total{code="overloaded"}[5m])) > 0 or increase(quorate_http_connections_refused_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses requests, since there are too many"
+          summary: "{{ $labels.instance }} is overloaded and is rejecting requests"
           description: Compare quorate_http_requests_in_flight, _connections, _streams and _body_bytes with their limits.
 
       - alert: QuoratePeerRefused
@@ -118,8 +118,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} and node {{ $labels.peer }} refuse to speak to each other"
-          description: '"quorate cluster" says why.'
+          summary: "{{ $labels.instance }} and node {{ $labels.peer }} are rejecting each other's connections"
+          description: '"quorate cluster" shows the reason.'
 
       # If one job scrapes several clusters on purpose, add the label that tells them apart to both "by" lists.
       - alert: QuorateMultipleClusters
@@ -135,7 +135,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: Names had two owners in ap, as happens after a partition
-          description: '"quorate conflicts" lists who lost.'
+          description: '"quorate conflicts" lists the owners that lost a name.'
 
       - alert: QuorateLogLinesDropped
         expr: increase(quorate_log_lines_dropped_total[15m]) > 0
@@ -148,13 +148,13 @@ groups:
         expr: quorate_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate in --{{ $labels.file }} of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: Replace the file. The node reads it again by itself.
+          summary: "The certificate in --{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: Replace the file. The server reloads it automatically.
 
       - alert: QuorateReloadFailed
         expr: quorate_reload_failed == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot use the file of --{{ $labels.file }} as it is now"
-          description: Its log says why. Until you repair the file, a token or certificate that you meant to replace may still count.
+          summary: "{{ $labels.instance }} failed to reload the file in --{{ $labels.file }}"
+          description: The server's log shows the reason. Until you fix the file, an access token or certificate that you meant to replace may still be in effect.

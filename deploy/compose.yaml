@@ -1,19 +1,21 @@
-# Five nodes in containers, each with a volume of its own: two may be lost and cp goes on.
+# Five servers in containers, each with its own volume. cp tolerates the loss of two of them.
 #
 #   deploy/release                                                          builds the image
 #   docker-compose --file deploy/compose.yaml --project-name quorate up --detach
 #   docker exec quorate_node-1_1 /quorate cluster
-#   docker network disconnect quorate_peers quorate_node-1_1                cuts node 1 off
-#   docker network connect --alias node-1 quorate_peers quorate_node-1_1    and mends it
+#   docker network disconnect quorate_peers quorate_node-1_1                isolates server 1
+#   docker network connect --alias node-1 quorate_peers quorate_node-1_1    reconnects it
 #
-# Nothing outside the network `peers` reaches the nodes but this machine, by the ports below. Where strangers share the network,
-# give each node its locks: --tls-cert, --credentials, --peer-cert … as QUORATE_TLS_CERT and so on, from files in a volume.
+# The servers are reachable only from the network `peers`, and from this machine through the ports
+# below. If that network is not trusted, mount certificates and credentials from a volume, and set
+# QUORATE_TLS_CERT, QUORATE_CREDENTIALS, QUORATE_PEER_CERT and so on. See docs/security.md.
 version: "3.8"
 
 x-node: &node
-  image: ${QUORATE_IMAGE:-quorate:0.2.0}
+  image: ${QUORATE_IMAGE:-quorate:0.3.0}
   restart: unless-stopped
-  # Docker restarts a node whatever its exit code. So a removed node says why it has ended, and stays, as unhealthy.
+  # Docker restarts a container regardless of its exit code. To avoid a restart loop, a removed
+  # server logs the reason and then stays idle and unhealthy.
   command: [serve, --idle-when-removed]
   read_only: true
   cap_drop: [ALL]
@@ -23,7 +25,8 @@ x-node: &node
 
 x-cluster: &cluster
   QUORATE_SEEDS: node-1:7501,node-2:7501,node-3:7501,node-4:7501,node-5:7501
-  # After the first start, set this variable to the id that `quorate cluster` shows: lost volumes then found no new cluster.
+  # After the first start, set this variable to the id that `quorate cluster` shows, so that the
+  # servers never bootstrap a new cluster after losing their volumes.
   QUORATE_CLUSTER_ID: ${QUORATE_CLUSTER_ID:-}
   QUORATE_REPLACE: "true"
 

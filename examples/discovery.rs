@@ -1,4 +1,4 @@
-//! Servers that are found by their clients for as long as they run.
+//! Service discovery: each web server registers its address for as long as it runs.
 //!
 //! ```sh
 //! quorate dev &
@@ -13,9 +13,9 @@ use quorate_client::{Client, Group, Mode};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// Is found at this address until Ctrl-C.
+/// Registers this address until Ctrl-C.
 pub async fn serve(client: Client, address: String) -> Result<(), Failure> {
-    // The client joins again by itself, whatever happens to the registry.
+    // The client rejoins automatically if the membership is lost.
     let membership =
         Group::new(&client, "web")?.join(address.as_str(), "{}", Duration::from_secs(10)).await?;
     tokio::signal::ctrl_c().await?;

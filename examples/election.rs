@@ -1,4 +1,5 @@
-//! One of many workers works, and the others wait. Start it in several terminals, and end one.
+//! Leader election: one worker is active, and the others wait. Start it in several terminals, and
+//! stop the leader.
 //!
 //! ```sh
 //! quorate dev &
@@ -13,11 +14,11 @@ use tokio::time::sleep;
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// Works for as long as this worker leads.
+/// Campaigns, and then works for as long as this worker is the leader.
 pub async fn lead(client: Client, me: String) -> Result<(), Failure> {
     let leader = Election::new(&client, "scheduler", me.as_str())?.campaign().await?;
     while leader.is_held() {
-        println!("{me} works, with token {}", leader.token());
+        println!("{me} is the leader, fencing token {}", leader.token());
         sleep(Duration::from_secs(1)).await;
     }
     Err(leader.lost().await.into())
@@ -25,7 +26,7 @@ pub async fn lead(client: Client, me: String) -> Result<(), Failure> {
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
-    let me = std::env::args().nth(1).ok_or("who are you? cargo run --example election -- NAME")?;
+    let me = std::env::args().nth(1).ok_or("usage: cargo run --example election -- NAME")?;
     lead(
         Client::builder().endpoints(["http://127.0.0.1:7401", "http://127.0.0.1:7402"]).build()?,
         me,

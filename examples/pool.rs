@@ -66,7 +66,7 @@ pub async fn count_start(client: Client) -> Result<u64, Failure> {
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
-    let me = std::env::args().nth(1).ok_or("who are you? cargo run --example pool -- NAME")?;
+    let me = std::env::args().nth(1).ok_or("usage: cargo run --example pool -- NAME")?;
     let client =
         Client::builder().endpoints(["http://127.0.0.1:7401", "http://127.0.0.1:7402"]).build()?;
     println!("this is start number {}", count_start(client.clone()).await?);

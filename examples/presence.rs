@@ -1,4 +1,4 @@
-//! Who is in the room. Start it in several terminals, and end one.
+//! Presence: shows who is in a room. Start it in several terminals, and stop one.
 //!
 //! ```sh
 //! quorate dev &
@@ -12,7 +12,7 @@ use quorate_client::{Client, Entry, Group, Mode};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// Is in the room until Ctrl-C, and shows who is there each time that changes.
+/// Stays in the room until Ctrl-C, and shows the members whenever they change.
 pub async fn be_there(
     client: Client,
     me: String,
@@ -33,7 +33,7 @@ pub async fn be_there(
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
-    let me = std::env::args().nth(1).ok_or("who are you? cargo run --example presence -- NAME")?;
+    let me = std::env::args().nth(1).ok_or("usage: cargo run --example presence -- NAME")?;
     let endpoints = ["http://127.0.0.1:7401", "http://127.0.0.1:7402"];
     let client = Client::builder().endpoints(endpoints).mode(Mode::Ap).build()?;
     be_there(client, me, |here| {

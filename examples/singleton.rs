@@ -1,9 +1,9 @@
-//! Two workers of which only one acts, whatever the network does.
+//! Two workers, of which only one is active at a time, even during a network partition.
 //!
-//! The worker that holds the name `nightly-job` writes to a resource, with its fencing token. Then
-//! its node is cut off from the others. The worker learns in time that it may have lost the name,
-//! and stops. The other worker gets the name and continues. A late write of the first worker is
-//! refused, because its token is older.
+//! The worker that holds the name `nightly-job` writes to a resource with its fencing token. Its
+//! server is then partitioned from the others. The worker stops before its lease can expire, and
+//! the other worker takes over. The resource rejects a late write from the first worker, because
+//! its fencing token is older.
 //!
 //! ```sh
 //! quorate dev &
@@ -19,8 +19,8 @@ use quorate_client::{BootInstant, Call, CallOptions, Caller, Client, Election};
 use tokio::time::{Instant, sleep};
 
 const JOB: &str = "nightly-job";
-/// How long the name outlives a worker that is cut off. It is short for this example; 10 s and more
-/// is usual.
+/// How long a partitioned worker keeps the name. This is short for the example; 10 s or more is
+/// usual.
 const TTL: Duration = Duration::from_secs(2);
 const STEP: Duration = Duration::from_millis(50);
 /// How long each step may take.
@@ -28,8 +28,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
-/// A resource for one writer at a time. It remembers the newest token and refuses older ones. A
-/// database does this with one more condition in its update: `… WHERE token <= $1`.
+/// A resource for one writer at a time. It remembers the newest fencing token, and rejects older
+/// ones. In a database, this is one more condition in the update: `… WHERE token <= $1`.
 #[derive(Debug, Default)]
 pub struct Resource {
     newest: Option<Token>,
@@ -39,7 +39,7 @@ pub struct Resource {
 }
 
 impl Resource {
-    /// Writes to the resource. Returns false if the token is too old.
+    /// Writes to the resource. Returns false if the fencing token is stale.
     pub fn write(&mut self, token: Token, worker: &str) -> bool {
         if self.newest.is_some_and(|newest| token < newest) {
             self.refused += 1;
@@ -51,7 +51,7 @@ impl Resource {
     }
 }
 
-/// A worker, its token, and its first and last write.
+/// A worker, its fencing token, and the times of its first and last write.
 pub type Shift = (String, Token, BootInstant, BootInstant);
 
 /// What happened, so that a test can check it.
@@ -61,19 +61,20 @@ pub struct Record {
     pub shifts: Mutex<Vec<Shift>>,
 }
 
-/// Works whenever it holds the name, and only then.
+/// Runs a worker that is active only while it holds the name.
 async fn worker(client: Client, me: &'static str, record: Arc<Record>) -> Result<(), Failure> {
     let election = Election::new(&client, JOB, me)?.ttl(TTL);
     loop {
         let held = election.campaign().await?;
         let token = held.token();
         let begun = BootInstant::now();
-        println!("{me} holds {JOB}, token {token}");
+        println!("{me} holds {JOB}, fencing token {token}");
         let mut acted = begun;
-        // Asked before each step, and right even after the process or machine has slept.
+        // Check before each step. The result is correct even after the process or machine was
+        // suspended.
         while held.is_held() {
             if !record.resource.lock().unwrap().write(token, me) {
-                println!("{me}: the resource refused token {token}");
+                println!("{me}: the resource rejected fencing token {token}");
                 break;
             }
             acted = BootInstant::now();
@@ -88,8 +89,8 @@ async fn worker(client: Client, me: &'static str, record: Arc<Record>) -> Result
     }
 }
 
-/// Waits until a worker has written to the resource, after the first `after` writes. Returns the
-/// newest token.
+/// Waits for a write by this worker, ignoring the first `after` writes. Returns the newest fencing
+/// token.
 async fn writes_by(record: &Record, me: &str, after: usize) -> Result<Token, Failure> {
     let until = Instant::now() + TIMEOUT;
     loop {
@@ -112,7 +113,7 @@ async fn writes_by(record: &Record, me: &str, after: usize) -> Result<Token, Fai
     }
 }
 
-/// Cuts a node off from all its peers, or heals it.
+/// Partitions a server from all its peers, or heals that partition.
 async fn cut_off(node: &Caller, cut: bool) -> Result<(), Failure> {
     let mut faults = Faults::default();
     let cluster = node.call(Call::cluster(), &CallOptions::with_timeout(TIMEOUT)).await?;
@@ -126,8 +127,8 @@ async fn cut_off(node: &Caller, cut: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs the example on a cluster of three with faults enabled. One worker uses the first node, the
-/// other worker the two others.
+/// Runs the example on three servers with faults enabled. One worker uses the first server, and the
+/// other worker uses the other two.
 pub async fn play(endpoints: &[String]) -> Result<Arc<Record>, Failure> {
     let record = Arc::new(Record::default());
     let client = |urls: &[String]| Client::builder().endpoints(urls).mode(Mode::Cp).build();
@@ -136,15 +137,18 @@ pub async fn play(endpoints: &[String]) -> Result<Arc<Record>, Failure> {
     let old = writes_by(&record, "alice", 0).await?;
     let bob = tokio::spawn(worker(client(&endpoints[1..])?, "bob", record.clone()));
 
-    println!("-- the node of alice is cut off");
+    println!("-- alice's server is partitioned from the others");
     cut_off(&node, true).await?;
     let before = record.resource.lock().unwrap().written.len();
     writes_by(&record, "bob", before).await?;
     // A late write of the first worker arrives.
     let late = record.resource.lock().unwrap().write(old, "alice");
-    println!("-- a late write with token {old}: {}", if late { "let through!" } else { "refused" });
+    println!(
+        "-- a late write with fencing token {old}: {}",
+        if late { "accepted!" } else { "rejected" }
+    );
 
-    println!("-- and healed");
+    println!("-- the partition is healed");
     cut_off(&node, false).await?;
     // The second worker keeps the job.
     let before = record.resource.lock().unwrap().written.len();
@@ -155,7 +159,7 @@ pub async fn play(endpoints: &[String]) -> Result<Arc<Record>, Failure> {
 }
 
 #[tokio::main]
-#[allow(dead_code, reason = "a test plays it too")]
+#[allow(dead_code, reason = "a test includes this file as a module")]
 async fn main() -> Result<(), Failure> {
     let mut endpoints = std::env::args().skip(1).collect::<Vec<_>>();
     if endpoints.is_empty() {
@@ -163,6 +167,6 @@ async fn main() -> Result<(), Failure> {
     }
     let record = play(&endpoints).await?;
     let resource = record.resource.lock().unwrap();
-    println!("{} writes let through, {} refused", resource.written.len(), resource.refused);
+    println!("{} writes accepted, {} rejected", resource.written.len(), resource.refused);
     Ok(())
 }

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
-/// Makes a static program look names up in `/etc/hosts` and DNS, which it has built in. For any
-/// other source, glibc would load libraries of the machine, which may be of another version.
+/// Restricts host lookups in a static build to `/etc/hosts` and DNS, which are built in. For any
+/// other source, glibc would load the machine's shared libraries, whose version may differ.
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 fn use_built_in_resolver() {
     unsafe extern "C" {
@@ -18,7 +18,7 @@ fn use_built_in_resolver() {
             sources: *const libc::c_char,
         ) -> libc::c_int;
     }
-    // SAFETY: both texts end with a zero, and there is no other thread yet.
+    // SAFETY: both strings are NUL-terminated, and no other thread exists yet.
     unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
 }
 

@@ -91,8 +91,8 @@ def read_cost(profile):
 
 
 def copy_profile(profile, destination):
-    # A call that began before the last dump has the count 0, and callgrind_annotate would take its
-    # cost for the caller's own.
+    # A call that began before the last dump has the count 0, and callgrind_annotate would attribute
+    # its cost to the calling function.
     destination.write_text(profile.read_text().replace("\ncalls=0 ", "\ncalls=1 "))
 
 
@@ -121,7 +121,7 @@ class Process:
             )
 
     def dump(self):
-        """Writes a profile of the work since the last dump. Returns its path and its seconds."""
+        """Writes a profile of the work since the last dump. Returns its path and its duration."""
         command = ["vgdb", self.vgdb_prefix, "--max-invoke-ms=10", f"--pid={self.child.pid}", "dump"]
         subprocess.run(command, check=True, capture_output=True, timeout=DUMP_SECONDS_MAX)
         self.dumps += 1

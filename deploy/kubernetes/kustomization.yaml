@@ -1,4 +1,4 @@
-# Three nodes with TLS and tokens. docs/kubernetes.md says how to start and run them.
+# Three servers with TLS and access tokens. See docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
@@ -6,7 +6,7 @@ resources: [statefulset.yaml, services.yaml, disruption-budget.yaml, network-pol
 
 images:
   # Add newName, with the registry to which you have pushed the image.
-  - {name: quorate, newTag: 0.2.0}
+  - {name: quorate, newTag: 0.3.0}
 
 replicas:
   - {name: quorate, count: 3}
@@ -15,9 +15,10 @@ replicas:
 configMapGenerator:
   - name: quorate
     literals:
-      # After the first start, add the id that `quorate cluster` shows. Lost volumes then never become a new, empty cluster.
+      # After the first start, add the id that `quorate cluster` shows, so that the pods never
+      # bootstrap a new cluster after losing their volumes.
       - QUORATE_CLUSTER_ID=
-      # A restore writes to the next directory, and leaves this one as it is.
+      # A restore writes to the next numbered directory, and leaves this one unchanged.
       - QUORATE_DATA=/data/1
 
 # Each server needs a machine of its own. For a trial on fewer machines, uncomment these lines.

@@ -1,6 +1,6 @@
-# All three have no address of their own: a name leads to the pods, and our clients try each of them.
+# All three services are headless: a name resolves to the pods, and Quorate's clients try each pod.
 
-# The nodes find each other here, also before they are ready.
+# The servers discover each other through this service, even before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +12,7 @@ spec:
   ports:
     - {name: peer, port: 7501}
 ---
-# For clients of cp: the nodes that reach a majority.
+# For cp clients: the servers that can reach a majority.
 apiVersion: v1
 kind: Service
 metadata:
@@ -23,7 +23,7 @@ spec:
   ports:
     - {name: https, port: 7401}
 ---
-# For clients of ap: all nodes, since ap also answers without a majority.
+# For ap clients: all servers, because ap does not need a majority.
 apiVersion: v1
 kind: Service
 metadata:

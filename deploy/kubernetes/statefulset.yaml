@@ -6,7 +6,7 @@ spec:
   serviceName: quorate
   # quorate-1 is node 1.
   ordinals: {start: 1}
-  # No node is ready alone, so they have to start together.
+  # A server cannot become ready without a quorum, so the pods have to start together.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: quorate}
@@ -24,7 +24,7 @@ spec:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # Two voters of three on one machine would lose the quorum with that machine.
+      # If two of three voters shared a machine, losing that machine would lose the quorum.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -70,7 +70,8 @@ spec:
           ports:
             - {name: https, containerPort: 7401}
             - {name: peer, containerPort: 7501}
-          # Ready means: it votes, and reaches a majority. Restarts and the disruption budget wait for that.
+          # A server is ready when it is a voter and can reach a majority. Rolling restarts and the
+          # disruption budget rely on this.
           readinessProbe:
             httpGet: {path: /readyz, port: https, scheme: HTTPS}
             periodSeconds: 2

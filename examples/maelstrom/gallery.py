@@ -63,7 +63,7 @@ class DoubleVote(Raft):
 
 
 class MatchLogEnd(Raft):
-    """The leader takes any acknowledgement for one of its whole log (figure 2, matchIndex)."""
+    """The leader treats any acknowledgement as covering its whole log (figure 2, matchIndex)."""
 
     def on_appended(self, message, term, last):
         super().on_appended(message, term, len(self.log) - 1)

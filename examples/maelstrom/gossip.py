@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A node for broadcast. It sends each neighbour what that neighbour has not confirmed, again and again."""
+"""A broadcast node. It resends each message to each neighbour until that neighbour confirms it."""
 
 from node import Node
 

@@ -1,4 +1,4 @@
-"""The part that the nodes here share: messages in and out, and a tick. One thread runs all handlers."""
+"""The base class of the example nodes: message I/O and a periodic tick. One thread runs all handlers."""
 
 import json
 import queue

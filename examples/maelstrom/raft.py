@@ -52,7 +52,7 @@ class Raft(Node):
         self.election_at = time.monotonic() + random.uniform(0.5, 1)
 
     def is_current(self, term):
-        """Follows a later term. Returns false for an earlier one."""
+        """Adopts a later term and steps down. Returns false for an earlier term."""
         if term > self.term:
             if self.leads():
                 self.postpone_election()

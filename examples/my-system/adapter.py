@@ -7,7 +7,7 @@ printing = threading.Lock()
 
 def sql(statement, *values):
     with ServerProxy(f"http://{sys.argv[1]}:{sys.argv[2]}", allow_none=True) as server:
-        # By itself this library sends a request again after a lost connection.
+        # By default, this library retries a request after a lost connection.
         server("transport").request = server("transport").single_request
         return server.sql(statement, *values)
 
@@ -33,7 +33,7 @@ def handle(type, key=None, owner=None, prefix=None, **_):
     return {"type": "error", "code": 10, "text": "not supported"}
 
 
-def answer(request):
+def respond(request):
     body = request["body"]
     try:
         reply = {"type": body["type"] + "_ok", **handle(**body)}
@@ -47,4 +47,4 @@ def answer(request):
 
 
 for line in sys.stdin:
-    threading.Thread(target=answer, args=[json.loads(line)]).start()
+    threading.Thread(target=respond, args=[json.loads(line)]).start()

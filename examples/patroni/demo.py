@@ -1,4 +1,4 @@
-"""Runs Patroni with two PostgreSQL servers through a network cut: once on cp, and once on ap."""
+"""Runs Patroni with two PostgreSQL servers through a network partition: once on cp, and once on ap."""
 
 import argparse
 import os
@@ -22,7 +22,7 @@ SILENT_SECONDS_MAX = 10
 
 @dataclass
 class Outcome:
-    """The result of one run. Times are seconds from the cut on; dictionaries go by database."""
+    """The result of one run. Times are seconds since the partition began, and dictionaries are keyed by database."""
 
     mode: str
     healed: float
@@ -40,7 +40,7 @@ class Outcome:
 
 
 class Progress:
-    """Prints steps, and who commits rows: at each change, and after ten seconds of silence."""
+    """Prints each step, and which database commits rows: on each change, or else every ten seconds."""
 
     def __init__(self, box):
         self.sites = self.cut_at = None
@@ -85,7 +85,7 @@ def run(box, mode, settings):
 
     cut_at = progress.cut_at = time.monotonic()
     sites.cut()
-    progress.say("CUT: a and server 1 are on one side, b and servers 2 and 3 on the other")
+    progress.say("PARTITIONED: a and server 1 are on one side, b and servers 2 and 3 on the other")
     time.sleep(CUT_SECONDS)
     sites.heal()
     healed = time.monotonic() - cut_at
@@ -138,7 +138,7 @@ def main():
     flags = parser.parse_args()
     postgres_programs()
     os.environ["QUORATE_PROGRAM"] = str(quorate_program())
-    # The servers have process groups of their own, so only the sandbox can end them.
+    # The servers have their own process groups, so only the sandbox can stop them.
     for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
         signal.signal(number, lambda number, _: sys.exit(128 + number))
 
@@ -151,10 +151,10 @@ def main():
             except AssertionError as error:
                 sys.exit(f"{box.logs()}\n\nThe run failed: {error}. The end of each log is above.")
 
-    print(f"\nThe cut began at 0 s and lasted {CUT_SECONDS} s.", *map(summary, outcomes), sep="\n")
+    print(f"\nThe partition began at 0 s and lasted {CUT_SECONDS} s.", *map(summary, outcomes), sep="\n")
     if not flags.synchronous:
-        print("Replication was asynchronous, so even cp loses what a commits between the cut and its")
-        print("stepping down. To keep those rows, run with --synchronous.")
+        print("Replication was asynchronous, so even cp loses the rows that database a commits after the")
+        print("partition begins and before it steps down. To keep those rows, run with --synchronous.")
     if flags.picture:
         flags.picture.write_text(picture.draw(outcomes, -SECONDS_BEFORE_CUT))
         print(f"The picture is {flags.picture}")

@@ -20,7 +20,7 @@ text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 }
 """
 LEGEND = [
-    (LEFT, "cut", "network cut"),
+    (LEFT, "cut", "partition"),
     (LEFT + 110, "kept", "primary, rows kept"),
     (LEFT + 265, "lost", "primary, rows lost"),
     (LEFT + 420, "both", "two primaries"),

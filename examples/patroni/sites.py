@@ -1,10 +1,10 @@
-"""Two sites with a PostgreSQL server each, and a network between them that can be cut.
+"""Two sites with a PostgreSQL server each, and a network between them that can be partitioned.
 
     site a:  writer -> PostgreSQL <- Patroni -> agent     Quorate server 1
     site b:  writer -> PostgreSQL <- Patroni -> agent     Quorate servers 2 and 3
 
-Each agent knows all three servers. Everything runs on 127.0.0.1, and whatever goes from one site to
-the other passes a proxy. tests/programs/test_patroni.py uses this file too.
+Each agent knows all three servers. Everything runs on 127.0.0.1, and all traffic from one site to
+the other goes through a proxy. tests/programs/test_patroni.py uses this file too.
 """
 
 import contextlib
@@ -45,15 +45,15 @@ def postgres_programs():
 
 
 def without_root():
-    """Returns the words to put before a command that starts PostgreSQL, which refuses root.
+    """Returns the prefix for a command that starts PostgreSQL, which does not run as root.
 
-    A user namespace gives root another id. A real other user could not read a Python below /root.
+    It uses a user namespace, because a different user could not read a Python installed below /root.
     """
     if os.geteuid() != 0:
         return []
     words = ["unshare", "--user", "--map-user=nobody"]
     if subprocess.run([*words, "true"]).returncode:
-        sys.exit("PostgreSQL refuses root, and this machine has no user namespaces. Run this as another user.")
+        sys.exit("PostgreSQL cannot run as root, and this machine has no user namespaces. Run this as another user.")
     return words
 
 
@@ -99,7 +99,7 @@ class Database:
         self._box.callback(self.kill)
 
     def kill(self):
-        """Ends Patroni and PostgreSQL without a checkpoint or a goodbye, like a crash."""
+        """Kills Patroni and PostgreSQL without a checkpoint or a clean shutdown, as in a crash."""
         self._patroni.kill()
         # Patroni starts PostgreSQL in a process group of its own.
         pid_file = self._home / "data/postmaster.pid"
@@ -132,7 +132,7 @@ class Database:
 
 
 class Writer:
-    """Tries to insert ten rows a second into one database, whatever its role.
+    """Tries to insert ten rows a second into one database, regardless of its role.
 
     So a database counts as primary while it commits rows, not while Patroni says that it is.
     """
@@ -175,7 +175,7 @@ class Writer:
 
 
 def spans(writes, counts=lambda write: write.is_committed):
-    """Returns the time from the first to the last answer of each unbroken run of such writes."""
+    """Returns the time from the first to the last response in each unbroken series of matching writes."""
     runs = (list(run) for is_counted, run in groupby(writes, counts) if is_counted)
     return [Span(run[0].answered, run[-1].answered) for run in runs]
 

@@ -1,4 +1,4 @@
-"""The part that the adapters here share. docs/your-system.md describes the requests."""
+"""Code that these adapters share. docs/your-system.md describes the requests."""
 
 import json
 import sys
@@ -7,12 +7,12 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-# Longer than the referee waits. The client libraries give up then, so that no thread waits for ever.
+# The timeout of the client libraries, so that no thread waits forever. It exceeds the referee's.
 TIMEOUT = 2
 
 
 class NotApplied(Exception):
-    """The request has changed nothing, and never will. After any other exception that is unknown."""
+    """The request has changed nothing, and never will. Any other exception means an unknown outcome."""
 
 
 @contextmanager
@@ -28,7 +28,7 @@ def serve(adapter):
     """Calls the adapter's method for each request, with the request's fields as its arguments."""
     printing = threading.Lock()
 
-    def answer(request):
+    def respond(request):
         fields = request["body"]
         kind, number = fields.pop("type"), fields.pop("msg_id")
         fields.pop("timeout_ms", None)
@@ -38,7 +38,7 @@ def serve(adapter):
             elif kind == "init":
                 body = {"type": "init_ok"}
             else:
-                body = {"type": "error", "code": 10, "text": f"there is no {kind}"}
+                body = {"type": "error", "code": 10, "text": f"{kind} is not supported"}
         except NotApplied as error:
             body = {"type": "error", "code": 11, "text": str(error)}
         except Exception as error:
@@ -50,11 +50,11 @@ def serve(adapter):
 
     threads = ThreadPoolExecutor(200)
     for line in sys.stdin:
-        threads.submit(answer, json.loads(line))
+        threads.submit(respond, json.loads(line))
 
 
 def plain_http(session):
-    """Gives a session of `requests` a timeout, and no proxy. It has no retries by itself."""
+    """Sets a timeout on a `requests` session, and disables proxies. Retries are off by default."""
     send = session.request
     session.request = lambda *args, **options: send(*args, **{**options, "timeout": TIMEOUT})
     session.trust_env = False

@@ -1,9 +1,10 @@
-"""Consul's keys, through python-consul. It serves for Quorate's agent too.
+"""An adapter for Consul's KV store, using python-consul. It also works with Quorate's agent.
 
     consul_adapter.py ADDRESS HTTP_PORT RAFT_PORT
 
-Consul answers a DELETE with true also if the key was gone already. So a key is removed by
-emptying it, and every change is a PUT with `cas`. A PUT does not return its index: there are no tokens.
+Consul responds to a DELETE with true even if the key did not exist. So a key is removed by
+emptying it, and every change is a PUT with `cas`. A PUT does not return its index, so there are
+no fencing tokens.
 """
 
 import os
@@ -15,7 +16,7 @@ from adapter import before_the_change, plain_http, serve
 
 class Consul:
     def __init__(self, address, port, raft_port):
-        # The library would prefer these, and call somebody's real cluster.
+        # The library gives these variables precedence, and could connect to a real cluster.
         for name in [name for name in os.environ if name.startswith("CONSUL_")]:
             del os.environ[name]
         self.consul = consul.Consul(host=address, port=port)
@@ -36,7 +37,7 @@ class Consul:
         self._get("ready")
 
     def create(self, key, owner):
-        # A refused PUT has changed nothing, so only the last one counts.
+        # A rejected PUT changes nothing, so it is safe to retry.
         while True:
             current, index = self._get(key)
             if current:

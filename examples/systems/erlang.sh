@@ -1,6 +1,7 @@
 # Runs one Erlang node.
 #
-# With OTP's own net_ticktime and net_setuptime, 60 s and 7 s, no node would notice a cut of seconds.
+# With OTP's default net_ticktime (60 s) and net_setuptime (7 s), no node would notice a partition
+# that lasts only seconds.
 set -eu
 data=$1 address=$2 distribution=$3 http=$4 peers=$5
 [ -e "$data/registry_node.beam" ] || erlc -o "$data" registry_node.erl

@@ -1,9 +1,9 @@
-"""OTP's `global` or `pg`, through the HTTP calls of registry_node.erl.
+"""OTP's `global` or `pg`, through the HTTP API of registry_node.erl.
 
     erlang_adapter.py global|pg ADDRESS:PORT SHARED_DIRECTORY
 
-Owners and members are Erlang processes. The adapters note in one file which owner each process
-stands for: asking the process would connect nodes that OTP itself leaves apart.
+Owners and members are Erlang processes. The adapters record in a shared file which owner each process
+represents, because asking the process would reconnect nodes that OTP leaves disconnected.
 """
 
 import json
@@ -28,10 +28,10 @@ class Erlang:
         with closing(HTTPConnection(self.server, timeout=TIMEOUT)) as connection:
             connection.request("POST", f"{path}?{urlencode(query)}")
             response = connection.getresponse()
-            answer = json.load(response)
+            result = json.load(response)
         if response.status != 200:
-            raise RuntimeError(answer)
-        return answer
+            raise RuntimeError(result)
+        return result
 
     def _start_process(self, owner):
         with before_the_change(), self.notes.open("a") as notes:
@@ -40,7 +40,7 @@ class Erlang:
         return process
 
     def _owner(self, process):
-        # The line of a process is written before the process is registered, so it is there.
+        # A process is written to the file before it is registered, so its line must exist.
         with self.reading:
             while process and process not in self.owners:
                 noted, owner = self.unread.readline().split()
@@ -51,27 +51,27 @@ class Erlang:
         self.peers = len(node_ids) - 1
 
     def ready(self, restarted):
-        # A node that restarts may be cut off.
+        # A restarted node may be partitioned from its peers.
         if (found := self._call("/state")["nodes"]) < self.peers and not restarted:
             raise NotApplied(f"it has found {found} of {self.peers} nodes")
 
     def facts(self):
         state = self._call("/state")
-        times = f"net_ticktime {state['ticktime']} s (OTP's own: 60 s), net_setuptime 1 s (7 s)"
+        times = f"net_ticktime {state['ticktime']} s (default: 60 s), net_setuptime 1 s (7 s)"
         return {"facts": {
             "program": f"Erlang/OTP {state['version']}, {times}",
             "prevent_overlapping_partitions": state["prevents_overlap"],
-            "who dials servers that were lost": "nobody but OTP itself",
+            "reconnection of lost servers": "only by OTP itself",
         }}
 
 
 class Global(Erlang):
     def create(self, key, owner):
         process = self._start_process(owner)
-        # Without a process, the name was taken and has become free again: nothing has changed.
-        while not (answer := self._call("/register", name=key, process=process))["process"]:
+        # If no process is returned, the name was taken but is free again, so it is safe to retry.
+        while not (result := self._call("/register", name=key, process=process))["process"]:
             pass
-        return {"created": answer["is_new"], "owner": self._owner(answer["process"])}
+        return {"created": result["is_new"], "owner": self._owner(result["process"])}
 
     def remove(self, key, owner=None):
         only = {}
@@ -100,8 +100,8 @@ class Pg(Erlang):
         return sorted({group + self._owner(process) for process in processes})
 
     def create(self, key, owner):
-        answer = self._call("/join", group=key.removesuffix(owner), member=owner, process=self._start_process(owner))
-        return {"created": answer["is_new"], "owner": owner}
+        result = self._call("/join", group=key.removesuffix(owner), member=owner, process=self._start_process(owner))
+        return {"created": result["is_new"], "owner": owner}
 
     def remove(self, key):
         group = key[: key.rindex("/") + 1]

@@ -1,4 +1,4 @@
-"""etcd, through etcd3gw. A key's token is the revision that created it.
+"""etcd, through etcd3gw. A key's fencing token is the revision that created it.
 
     etcd_adapter.py ADDRESS PORT linearizable|serializable
 """
@@ -30,28 +30,28 @@ class Etcd:
         return [entry(pair) for pair in self.etcd.post(self.etcd.get_url("/kv/range"), json=request).get("kvs", [])]
 
     def ready(self, restarted):
-        # A member answers this only if it knows the leader and has caught up.
+        # This succeeds only if the member knows the leader and has caught up.
         self._range("linearizable", "ready")
 
     def create(self, key, owner):
         key = encode(key)
-        answer = self.etcd.transaction({
+        response = self.etcd.transaction({
             "compare": [{"key": key, "target": "CREATE", "create_revision": 0}],
             "success": [{"request_put": {"key": key, "value": encode(owner)}}],
             "failure": [{"request_range": {"key": key}}],
         })
-        if answer.get("succeeded"):
-            return {"created": True, "token": int(answer["header"]["revision"])}
-        return {"created": False, **entry(answer["responses"][0]["response_range"]["kvs"][0])}
+        if response.get("succeeded"):
+            return {"created": True, "token": int(response["header"]["revision"])}
+        return {"created": False, **entry(response["responses"][0]["response_range"]["kvs"][0])}
 
     def remove(self, key, token=None):
         if token is None:
             return {"removed": self.etcd.delete(key)}
-        answer = self.etcd.transaction({
+        response = self.etcd.transaction({
             "compare": [{"key": encode(key), "target": "CREATE", "create_revision": str(token)}],
             "success": [{"request_delete_range": {"key": encode(key)}}],
         })
-        return {"removed": answer.get("succeeded", False)}
+        return {"removed": response.get("succeeded", False)}
 
     def read(self, key):
         return next(iter(self._range(self.reads, key)), {"owner": None})
@@ -67,7 +67,7 @@ class Etcd:
         return {"leads": status.get("leader") == status["header"]["member_id"]}
 
     def facts(self):
-        program = f"etcd {self.etcd.status()['version']}, its usual settings, fsync on"
+        program = f"etcd {self.etcd.status()['version']}, default settings, fsync on"
         return {"facts": {"program": program, "reads": self.reads, "client": "etcd3gw"}}
 
 

@@ -1,4 +1,4 @@
-"""One PostgreSQL database, through psycopg2. A key is a row, and tokens come from a sequence.
+"""One PostgreSQL database, through psycopg2. A key is a row, and fencing tokens come from a sequence.
 
     postgresql_adapter.py ADDRESS PORT
 """
@@ -36,10 +36,10 @@ class PostgreSql:
         self._run("CREATE TABLE IF NOT EXISTS entries (key text PRIMARY KEY, owner text NOT NULL, token bigserial)")
 
     def create(self, key, owner):
-        # The lock keeps the tokens of a key in the order of its rows.
+        # The lock ensures that the fencing tokens of a key increase in insertion order.
         insert = """SELECT pg_advisory_xact_lock(hashtext(%s));
                     INSERT INTO entries VALUES (%s, %s) ON CONFLICT DO NOTHING RETURNING token"""
-        # A refused insertion has changed nothing, so only the last one counts.
+        # A conflicting insert changes nothing, so it is safe to retry.
         while True:
             for row in self._run(insert, key, key, owner):
                 return {"created": True, **row}
@@ -62,7 +62,7 @@ class PostgreSql:
 
     def facts(self):
         program = f"PostgreSQL {self._run('SHOW server_version')[0]['server_version']}, fsync on"
-        databases = "one, at server 1; a client of it at every server"
+        databases = "one, at server 1; the other servers are only its clients"
         return {"facts": {"program": program, "databases": databases, "client": "psycopg2"}}
 
 

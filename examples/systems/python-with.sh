@@ -1,4 +1,4 @@
-# Runs the first Python that has a module: that of the PATH, or the one for Debian's packages.
+# Runs the first Python that has a module: the one on the PATH, or Debian's system Python.
 #
 #   sh python-with.sh MODULE ARGUMENT ...
 module=$1

@@ -5,7 +5,7 @@
 %% The node connects to each peer once. After that, only OTP itself may connect the nodes again.
 %%
 %% Owners and members are processes. A process is named NODE/ID.SERIAL.CREATION, which is unique even
-%% after the node has restarted. Arguments are in the query, answers are JSON.
+%% after the node has restarted. Arguments are in the query string, and responses are JSON.
 -module(registry_node).
 -export([start/1]).
 -export([start_link/0, register_node/3, listen_port_please/2, port_please/2, address_please/3]).
@@ -29,7 +29,7 @@ connect(Peer) ->
         _ -> timer:sleep(200), connect(Peer)
     end.
 
-%% ---- in the place of epmd, which would outlive the run: the node nPORT@ADDRESS listens on that port
+%% ---- a replacement for epmd, which would outlive the run: the node nPORT@ADDRESS listens on that port
 
 start_link() -> ignore.
 %% With -1 the node draws a new creation for each start.
@@ -63,7 +63,7 @@ headers(Socket, Uri, Length) ->
         {ok, http_eoh} ->
             ok = inet:setopts(Socket, [{packet, raw}]),
             _ = Length > 0 andalso gen_tcp:recv(Socket, Length),
-            {Code, Body} = answer(Uri),
+            {Code, Body} = respond(Uri),
             Head = io_lib:format("HTTP/1.1 ~b -\r\ncontent-length: ~b\r\n\r\n", [Code, iolist_size(Body)]),
             _ = gen_tcp:send(Socket, [Head, Body]),
             _ = inet:setopts(Socket, [{packet, http_bin}]),
@@ -71,7 +71,7 @@ headers(Socket, Uri, Length) ->
         _ -> gen_tcp:close(Socket)
     end.
 
-answer(Uri) ->
+respond(Uri) ->
     {Path, Query} = case binary:split(Uri, <<"?">>) of
         [P, Q] -> {P, maps:from_list(uri_string:dissect_query(Q))};
         [P] -> {P, #{}}
@@ -80,7 +80,7 @@ answer(Uri) ->
     catch Class:Why -> {500, json(text({Class, Why}))}
     end.
 
-%% ---- the calls
+%% ---- request handlers
 
 call(<<"/state">>, _) ->
     #{nodes => length(nodes()), version => list_to_binary(erlang:system_info(otp_release)),
@@ -96,7 +96,7 @@ call(<<"/register">>, #{<<"name">> := Name, <<"process">> := Process}) ->
         yes -> #{is_new => true, process => Process};
         no -> #{is_new => false, process => name_of(global:whereis_name(Name))}
     end;
-%% `global` removes whatever process has the name, so a wanted process can only be compared before.
+%% `global` removes whatever process has the name, so the expected process has to be checked first.
 %% Without the lock, the slower of two such calls would remove the next owner.
 call(<<"/unregister">>, #{<<"name">> := Name} = Query) ->
     IfWanted = fun(Then) ->
@@ -131,7 +131,7 @@ call(<<"/view">>, _) ->
 leave(Group, Pid) when node(Pid) =:= node() ->
     ets:match_delete(members, {{Group, '_'}, name_of(Pid)}),
     pg:leave(Group, Pid);
-%% The signal may be lost in a cut. Without a confirmation the call fails, and its outcome is unknown.
+%% The signal may be lost in a partition. Without a confirmation the request fails, and its outcome is unknown.
 leave(Group, Pid) ->
     Monitor = monitor(process, Pid),
     exit(Pid, kill),

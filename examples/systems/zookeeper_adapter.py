@@ -1,4 +1,4 @@
-"""ZooKeeper, through kazoo. A key is a znode, and its token is the transaction that created it.
+"""ZooKeeper, through kazoo. A key is a znode, and its fencing token is the transaction that created it.
 
     zookeeper_adapter.py ADDRESS:PORT
 
@@ -40,15 +40,15 @@ def commit(transaction):
 
 class ZooKeeper:
     def __init__(self, server):
-        # kazoo connects again and again, but sends no request twice.
+        # kazoo keeps reconnecting, but never sends a request twice.
         self.kazoo = KazooClient(server, connection_retry={"max_tries": -1, "delay": 0.1, "backoff": 1})
         self.kazoo.start_async()
 
     @property
     def _client(self):
-        # kazoo would keep the request until it has a connection again.
+        # kazoo would queue the request until it has reconnected.
         if not self.kazoo.connected:
-            raise NotApplied("the server grants no session")
+            raise NotApplied("there is no session with the server")
         return self.kazoo
 
     def ready(self, restarted):
@@ -56,7 +56,7 @@ class ZooKeeper:
             self._client.ensure_path(path)
 
     def create(self, key, owner):
-        # A refused transaction has changed nothing, so only the last one counts.
+        # A rejected transaction changes nothing, so it is safe to retry.
         while True:
             transaction = self._client.transaction()
             transaction.set_data(counter_of(key), b"")
@@ -80,7 +80,7 @@ class ZooKeeper:
                 counter = self._client.exists(counter_of(key))
                 found = self._client.exists("/" + key)
             matches = found is not None and found.czxid == token
-            # These reads may be old. The transaction shows that nothing was created since.
+            # These reads may be stale. The transaction verifies that nothing was created since.
             transaction = self._client.transaction()
             transaction.check(counter_of(key), counter.version if counter else 0)
             if matches:
@@ -114,7 +114,7 @@ class ZooKeeper:
 
     def facts(self):
         version = re.search(r"version: ([\d.]+)", self._client.command(b"srvr"))[1]
-        program = f"ZooKeeper {version}, tickTime 500 ms (its own: 2000 ms), syncLimit 4 (5), forceSync on"
+        program = f"ZooKeeper {version}, tickTime 500 ms (default: 2000 ms), syncLimit 4 (5), forceSync on"
         return {"facts": {"program": program, "reads": "sync, then get", "client": "kazoo"}}
 
 

@@ -87,8 +87,9 @@ pub enum BindError {
 }
 
 impl Agent {
-    /// Opens the ports, and calls no server yet. The client's credential is used for the copy and
-    /// to name the leader: keys, sessions and registrations use their caller's access token.
+    /// Opens the ports, without contacting a server. The credential of `client` is used for the
+    /// catalog and for status requests. Keys, sessions and registrations use the access token of
+    /// each request.
     pub async fn bind(client: Client, config: Config) -> Result<Self, BindError> {
         let dns = DnsPorts::open(&config.dns)?;
         let consul = config.consul.map(|address| ConsulPort::open(address, &config)).transpose()?;
@@ -105,10 +106,12 @@ impl Agent {
         self.consul.as_ref().map(|port| port.address)
     }
 
-    /// Serves until the future is dropped, whatever becomes of the servers.
+    /// Serves until the future is dropped, even if no server is reachable.
     ///
     /// # Panics
-    /// If a part of the agent has a bug. Going on would give answers from a copy that nobody keeps.
+    ///
+    /// Panics if one of the agent's tasks panics. Continuing could serve a catalog that is no
+    /// longer updated.
     pub async fn run(self) {
         let mut parts = JoinSet::new();
         let metrics = Arc::new(Metrics::new());

@@ -5,9 +5,9 @@ use crate::config::Config;
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
-/// The memory of an idle agent, with its code.
+/// The memory of an idle agent, including its code.
 const RESERVED: usize = 24 * MIB;
-/// A larger budget raises no limit, so that all connections fit into 16,384 file descriptors.
+/// The budget is capped here, so that all connections fit into 16,384 file descriptors.
 const MEMORY_MAX: usize = 2_048 * MIB;
 /// The cost of a request head, a body and a short response, or of a DNS query and its response.
 const HTTP_CONNECTION_BYTES: usize = 96 * KIB;
@@ -17,15 +17,16 @@ const SERVER_CONNECTION_BYTES: usize = 128 * KIB;
 /// The cost of a page of keys while it is received, parsed and encoded.
 const PAGE_BYTES: usize = 4 * MIB;
 
-/// The limits on callers. They add up to about four fifths of the budget. The rest is left for the
+/// The limits on clients. They add up to about four fifths of the budget. The rest is left for the
 /// copy of the registry, whose size the servers decide.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AgentBudget {
     pub http_connections: usize,
     pub dns_connections: usize,
-    /// Bytes of long responses that are being built, or that their callers have not read yet.
+    /// Bytes of long responses that are being built, or that their clients have not read yet.
     pub response_bytes: usize,
-    /// Concurrent requests to the servers: so many for blocking queries, and so many for others.
+    /// Maximum number of concurrent requests to the servers. It applies separately to blocking
+    /// queries and to other requests.
     pub server_requests: usize,
     /// Pages of keys that are read concurrently.
     pub pages: usize,
@@ -46,7 +47,8 @@ impl AgentBudget {
         }
     }
 
-    /// Returns the length of the longest response, which leaves some room for others.
+    /// Returns the maximum length of one response, which leaves part of the budget for other
+    /// responses.
     pub fn response_len_max(&self) -> usize {
         self.response_bytes / 4 * 3
     }

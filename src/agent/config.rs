@@ -17,9 +17,9 @@ pub struct Config {
     /// The address for Consul's API, and for the agent's health and metrics.
     pub consul: Option<SocketAddr>,
     pub domain: DnsName,
-    /// The only datacenter that callers may ask for.
+    /// The only datacenter that clients may ask for.
     pub datacenter: DnsName,
-    /// The name that the agent gives for its own machine.
+    /// The node name that the agent reports for its own machine.
     pub node_name: String,
     /// The address of this machine, for services that register without one.
     pub advertise: Option<Host>,
@@ -29,13 +29,14 @@ pub struct Config {
     /// The file that keeps registrations across restarts. The default is named after the Consul
     /// port, in `$XDG_STATE_HOME/quorate`, and is created by the first registration.
     pub registrations: Option<PathBuf>,
-    /// Only groups and names that begin with one of these are copied. Empty: all are.
+    /// Only groups and names with one of these prefixes are copied. An empty list copies all.
     pub prefixes: Vec<String>,
-    /// Further host names of the Consul port, as `quorate_api::host::is_allowed` takes them.
+    /// Additional host names for the Consul port, in the format of `quorate_api::host::is_allowed`.
     pub allowed_hosts: Vec<String>,
-    /// The client has a certificate. Keys and sessions then need servers that also ask for tokens.
+    /// True if the agent has a client certificate. Keys and sessions then need servers that also
+    /// require access tokens.
     pub has_certificate: bool,
-    /// The memory budget in bytes, from which all limits on callers follow.
+    /// The memory budget in bytes, from which all limits on clients follow.
     pub memory: usize,
 }
 
@@ -44,7 +45,7 @@ impl Config {
     pub const MEMORY_MIN: usize = 64 << 20;
     pub const MEMORY_DEFAULT: usize = 1 << 30;
 
-    /// Returns the address that the agent gives for its own machine.
+    /// Returns the address that the agent reports for its own machine.
     pub(crate) fn own_address(&self) -> Host {
         self.advertise.clone().unwrap_or(Host::Ip(Ipv4Addr::LOCALHOST.into()))
     }
@@ -83,7 +84,7 @@ impl DnsName {
     }
 }
 
-/// The error for a text that is not a [`DnsName`].
+/// The error for a string that is not a [`DnsName`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected up to 100 letters, digits, hyphens and dots, such as consul or eu.example")]
 pub struct InvalidDnsName;

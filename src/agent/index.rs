@@ -2,8 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Returns an index above `last`: the time in microseconds. So the indexes of an agent also rise
-/// across its restarts, and stay below 2^53, which JavaScript needs.
+/// Returns an index above `last`, based on the time in microseconds. Such indexes keep increasing
+/// across restarts of the agent, and stay below 2^53, as JavaScript requires.
 pub(crate) fn next_index(last: u64) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     (now.as_micros() as u64).max(last + 1)

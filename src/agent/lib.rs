@@ -1,8 +1,8 @@
 //! Quorate for programs that people already run: DNS, and a part of Consul's HTTP API.
 //!
-//! An agent runs on each machine, and serves that machine's programs. It is a client of the
-//! servers: it uses nothing but their public API, and stores nothing but the registrations of its
-//! machine. Its rules are protocol G1 to G7.
+//! An agent runs on each machine, and serves that machine's programs. It is an ordinary client of
+//! the servers' public API, and stores only the registrations of its own machine. It follows
+//! protocol G1 to G7.
 //!
 //! ```no_run
 //! use quorate_agent::{Agent, Config};
@@ -17,10 +17,10 @@
 //! In reading order:
 //!
 //! - [`config`], [`agent`]: the settings, and the ports that are opened
-//! - [`catalog`]: the copy of the registry, and the watch that keeps it
+//! - [`catalog`]: the local copy of the registry, and the watch that updates it
 //! - [`health`], [`registrations`]: the services of this machine, and their checks
 //! - [`dns`], [`consul`]: the two protocols
-//! - [`budget`], [`listener`]: the limits, and the connection that gives way at a limit
+//! - [`budget`], [`listener`]: resource limits, and connection eviction
 //! - [`index`], [`metrics`]: small parts that the protocols share
 
 #![warn(unnameable_types)]

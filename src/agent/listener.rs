@@ -1,7 +1,8 @@
-//! Accepts a bounded number of TCP connections, and decides which one gives way (protocol G5).
+//! Accepts a bounded number of TCP connections, and decides which to evict at the limit (protocol
+//! G5).
 //!
-//! The callers of an agent usually share one address. So connections are grouped by their address
-//! and also by their [`Activity`], and a flood of one kind displaces its own kind.
+//! An agent's clients usually share one address. Connections are therefore grouped by both address
+//! and [`Activity`], so that a flood of one kind evicts only connections of that kind.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +21,7 @@ const BACKLOG: u32 = 1_024;
 /// The kernel's buffers count against the cgroup, and would grow to megabytes for each socket.
 const SOCKET_BUFFER_LEN: u32 = 16 * 1024;
 
-/// The present use of a connection. A number is the hash of the caller's access token.
+/// What a connection is currently used for. The numbers are hashes of the client's access token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Activity {
     /// The first request has not arrived completely.
@@ -39,8 +40,8 @@ type ConnectionHolder = (IpAddr, Activity);
 
 /// The connections of one port.
 ///
-/// Blocking queries have at most three quarters of them. The others can be evicted, so a new
-/// connection is never turned away, and no flood of connections ends a blocking query.
+/// Blocking queries may use at most three quarters of the connections. The others can be evicted,
+/// so a new connection is never rejected, and a connection flood cannot interrupt a blocking query.
 #[derive(Debug)]
 struct Connections {
     tables: Mutex<Tables>,
@@ -62,7 +63,8 @@ struct Tables {
 pub(crate) struct Admission {
     connections: Arc<Connections>,
     source: IpAddr,
-    /// A new activity keeps this time, or a busy caller could renew its grace period forever.
+    /// This is not reset by a new activity, because a busy client could then renew its grace period
+    /// forever.
     accepted_ms: u64,
     /// Locked after the tables.
     row: Mutex<(ConnectionId, Activity)>,
@@ -70,7 +72,7 @@ pub(crate) struct Admission {
     _permit: OwnedSemaphorePermit,
 }
 
-/// The right of a query to block for as long as its caller has asked.
+/// The right of a query to block for as long as its client has asked.
 #[derive(Debug)]
 pub(crate) struct BlockingSlot<'a> {
     admission: &'a Admission,
@@ -84,7 +86,7 @@ pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     listen_with(socket, address)
 }
 
-/// Opens such a port with a socket that has further options.
+/// Works like [`listen`], with a socket that already has other options set.
 pub(crate) fn listen_with(socket: TcpSocket, address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.set_recv_buffer_size(SOCKET_BUFFER_LEN)?;
@@ -114,7 +116,7 @@ pub(crate) async fn accept<F>(
                 continue;
             }
         };
-        // Responses are written whole: waiting to fill a segment would only delay them.
+        // Responses are written whole, so Nagle's algorithm would only delay them.
         let _ = stream.set_nodelay(true);
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(SOCKET_BUFFER_LEN);
@@ -166,7 +168,7 @@ impl Connections {
         Admission { connections: self.clone(), source, accepted_ms, row, closing, _permit: permit }
     }
 
-    /// Closes the connection that has to give way, or returns the time after which to try again.
+    /// Evicts one connection, or returns how long to wait before trying again.
     fn evict(&self) -> Option<Duration> {
         let mut tables = self.tables();
         match tables.evictable.turnover(self.now_ms()) {
@@ -196,7 +198,7 @@ impl Admission {
         self.row().1
     }
 
-    /// Moves the connection to the end of the line for eviction, among those of this activity.
+    /// Moves the connection to the back of the eviction queue for this activity.
     pub fn begin(&self, activity: Activity) {
         let mut tables = self.connections.tables();
         let mut row = self.row();
@@ -214,7 +216,7 @@ impl Admission {
         self.closing.notify_one();
     }
 
-    /// Takes a slot that is free, or one from a caller that has more of them.
+    /// Takes a slot that is free, or one from a client that has more of them.
     pub fn take_blocking_slot(&self) -> Option<BlockingSlot<'_>> {
         let mut tables = self.connections.tables();
         let (evictable_id, activity) = *self.row();
@@ -244,7 +246,7 @@ impl Drop for Admission {
 }
 
 impl BlockingSlot<'_> {
-    /// Keeps the slot until another caller takes it.
+    /// Keeps the slot until another client takes it.
     pub async fn hold(mut self) {
         let _ = (&mut self.displaced).await;
     }

@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// Counters that count as things happen, and gauges that are set just before they are read.
+/// Counters, which are updated as events occur, and gauges, which are set just before a scrape.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     pub dns_answers: Family<[(&'static str, &'static str); 1], Counter>,
@@ -29,24 +29,24 @@ impl Metrics {
         let registry = &mut metrics.registry;
         registry.register(
             "dns_answers",
-            "DNS answers, by response code",
+            "DNS responses, by response code",
             metrics.dns_answers.clone(),
         );
         registry.register(
             "consul_answers",
-            "Answers at the Consul port, by status",
+            "Responses on the Consul port, by status",
             metrics.consul_answers.clone(),
         );
         let gauges = [
-            ("blocking_queries", "Blocking queries that wait", &metrics.blocking_queries),
-            ("copy_complete", "1 once the copy has had a whole state", &metrics.is_complete),
+            ("blocking_queries", "Blocking queries that are waiting", &metrics.blocking_queries),
+            ("copy_complete", "1 once the catalog has been fully loaded", &metrics.is_complete),
             (
                 "copy_current",
-                "1 while the copy follows a server that is sure or has a majority",
+                "1 while the catalog follows a server that is sure or has a majority",
                 &metrics.is_current,
             ),
-            ("services", "Groups in the copy that have an instance", &metrics.services),
-            ("instances", "Members in the copy that are a HOST:PORT", &metrics.instances),
+            ("services", "Groups in the catalog that have an instance", &metrics.services),
+            ("instances", "Members in the catalog that are a HOST:PORT", &metrics.instances),
             (
                 "registrations",
                 "Services and machine checks that are registered here",
@@ -54,12 +54,12 @@ impl Metrics {
             ),
             (
                 "provisional_registrations",
-                "Registrations that wait for a server",
+                "Registrations waiting for a server to authorise them",
                 &metrics.provisional_registrations,
             ),
             (
                 "unlisted_instances",
-                "Healthy local services missing or outdated in the copy",
+                "Healthy local services missing or outdated in the catalog",
                 &metrics.unlisted_instances,
             ),
         ];

@@ -1,8 +1,8 @@
 //! The table that decides which connection is closed when a server or an agent has no room.
 //!
-//! There is one rule: anybody may use room that is free, and when none is free, the holder that
-//! has most gives way. A holder is a credential or a source address. The caller keeps the limit,
-//! asks the table for a victim, removes the victim and closes it.
+//! There is one rule: anybody may use free capacity, and when none is left, the holder that uses
+//! the most loses a connection. A holder is a credential or a source address. The caller enforces
+//! the limit: it asks the table for a victim, removes the victim and closes it.
 
 use core::net::{IpAddr, Ipv6Addr};
 use std::cmp::Reverse;
@@ -21,7 +21,7 @@ pub fn source_of(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The key of a connection in its table. Keys rise with time, and are never reused.
+/// The key of a connection in its table. Keys increase monotonically and are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectionId(u64);
 
@@ -33,7 +33,7 @@ pub enum Turnover {
     WaitMs(u64),
 }
 
-/// Open connections by their holders `H`, each with a value `V` that can close it.
+/// Open connections grouped by holder `H`. Each has a value `V` with which it can be closed.
 ///
 /// A weight is the cost of a connection, for example in bytes, or 1 if all cost the same.
 ///
@@ -124,7 +124,7 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         }
     }
 
-    /// Marks a connection that its holder loses before all unmarked ones, or removes the mark.
+    /// Sets whether a connection is expendable. A holder loses its expendable connections first.
     pub fn set_expendable(&mut self, id: ConnectionId, is_expendable: bool) {
         if let Some(row) = self.take(id) {
             self.put(id, Row { is_expendable, ..row });
@@ -137,8 +137,9 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         self.largest()?.by_weight.last().map(|(_, (_, Reverse(id)))| *id)
     }
 
-    /// Returns the victim for a newcomer of a known holder. Returns none if that holder would then
-    /// be the largest: the newcomer is rejected, because equals would evict each other forever.
+    /// Returns the connection to evict for a new connection of a known holder. Returns `None` if
+    /// that holder would then be the largest. The new connection is rejected in that case, because
+    /// holders of equal size would otherwise evict each other forever.
     pub fn victim_for(&self, holder: &H, weight: usize) -> Option<ConnectionId> {
         let held = self.holdings.get(holder).map_or(0, |holding| holding.weight);
         if self.largest()?.weight > held + weight { self.victim() } else { None }
@@ -146,15 +147,15 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
 
     /// Makes room among connections that have not identified themselves, unless there are none.
     ///
-    /// Such a newcomer is never rejected, because an honest client may share its address with an
-    /// attacker. The oldest connection of the largest holder gives way once it has had its
-    /// [`GRACE_MS`]. At least half of the table can turn over in that time.
+    /// A new connection of this kind is never rejected, because an honest client may share its
+    /// address with an attacker. The oldest connection of the largest holder is evicted once its
+    /// [`GRACE_MS`] have passed. At least half of the table can turn over in that time.
     pub fn turnover(&self, now_ms: u64) -> Option<Turnover> {
         let grace_left =
             |id: &ConnectionId| (self.rows[id].since_ms + GRACE_MS).saturating_sub(now_ms);
         let largest = self.largest()?;
         let mut oldest = largest.by_age.first()?;
-        // Beside an attacker with many addresses, an honest client may be the largest holder.
+        // If an attacker uses many addresses, an honest client may be the largest holder.
         if grace_left(oldest) > 0 && largest.by_age.len() <= self.len() / 2 {
             oldest = self.rows.keys().next()?;
         }
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_holder_gives_way_until_the_shares_are_equal() {
+    fn the_largest_holder_loses_connections_until_the_shares_are_equal() {
         let mut table = table_of("abbbbb");
         assert_eq!(table.victim_for(&'b', 1), None);
         assert_eq!(table.victim_for(&'c', 1), Some(ConnectionId(1)));

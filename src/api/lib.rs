@@ -1,7 +1,9 @@
-//! The types of Quorate's servers and clients: names, commands, outcomes, events, and their JSON.
-//! Nothing here does I/O or reads a clock. To call a cluster, use `quorate-client`.
+//! The types that Quorate's servers and clients share: names, commands, outcomes, events, and their
+//! JSON representations. This crate does no I/O and reads no clock. To send requests to a cluster,
+//! use `quorate-client`.
 //!
-//! A text is checked once, when it is parsed. After that its type says that it is valid:
+//! A string is validated once, when it is parsed. From then on, its type guarantees that it is
+//! valid:
 //!
 //! ```
 //! use quorate_api::{Action, Meta, Name, Owner, write};
@@ -15,7 +17,7 @@
 //! assert_eq!(body, br#"{"owner":"alice","meta":{}}"#);
 //!
 //! let action = Action::register(name, owner, Meta::empty(), None);
-//! // Without a lease, a second attempt could register a name that its owner has given up since.
+//! // Without a lease, a retry could register a name that its owner has since released.
 //! assert!(!action.retry_is_safe());
 //! # Ok::<(), quorate_api::IdentError>(())
 //! ```
@@ -106,7 +108,7 @@ pub mod batch {
     pub use crate::wire::batch::{commands, read_command, read_results, results};
 }
 
-/// Reads data that a server has checked before it committed it.
+/// Decodes data that a server validated before committing it.
 pub mod committed {
     pub use crate::model::committed::decode;
 }
@@ -116,7 +118,7 @@ pub mod event {
     pub use crate::wire::event::{data, event_name, message, read_message};
 }
 
-/// The headers of answers.
+/// Response headers.
 pub mod header {
     pub use crate::wire::header::{
         ACKS, CLUSTER_ID, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share,
@@ -137,7 +139,7 @@ pub mod lease {
     };
 }
 
-/// Reads the answer to a message.
+/// Parses the response to sending a message.
 pub mod message {
     pub use crate::wire::message::read_sent;
 }
@@ -147,7 +149,7 @@ pub mod path {
     pub use crate::wire::path::{UnquoteError, quote, unquote, unquote_parameter};
 }
 
-/// Reads the bodies of answers.
+/// Parses response bodies.
 pub mod read {
     pub use crate::wire::read::{answer, outcome, problem, refusal};
 }
@@ -157,7 +159,7 @@ pub mod sse {
     pub use crate::wire::sse::{Decoder, EventTooLong, SentEvent, event};
 }
 
-/// Writes the bodies of requests and answers.
+/// Serialises request and response bodies.
 pub mod write {
     pub use crate::wire::json::{bytes, time};
     pub use crate::wire::write::{ended, entry, groups, join, members, names, problem, register};

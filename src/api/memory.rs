@@ -13,7 +13,8 @@ use crate::model::ident::{CredentialName, LeaseId, Meta};
 pub enum TableAccount {
     /// All entries without a lease. They do not record their writer.
     Unleased,
-    /// The live leases of a credential with their entries. None: the server had no credentials.
+    /// The live leases of a credential, with their entries. `None` if the server had no credentials
+    /// configured.
     Leases(Option<CredentialName>),
 }
 
@@ -62,7 +63,7 @@ impl LeaseLedger {
 #[derive(Clone, Debug, Default)]
 pub struct TableUsage {
     pub bytes: usize,
-    /// The part of `bytes` that only waits to be forgotten. It is charged to nobody.
+    /// The part of `bytes` that awaits garbage collection. It is not charged to any account.
     pub garbage: usize,
     pub leases: LeaseLedger,
 }
@@ -90,17 +91,18 @@ pub trait SizedTable {
     /// Returns the size of a lease without its entries. The id is none if the table will choose it.
     fn lease_bytes(lease: Option<&LeaseId>, credential: Option<&CredentialName>) -> usize;
 
-    /// Returns the size of the group that a new entry would create, unless its own size has that.
+    /// Returns the size of the group that a new entry would create, unless the entry's own size
+    /// already includes it.
     fn new_group_bytes(&self, holder: &Holder) -> usize;
 
-    /// Returns the present entry whose room a write with this holder would take over.
+    /// Returns the existing entry that a write with this holder would replace.
     fn replaced_entry(&self, holder: &Holder) -> Option<Entry>;
 
-    /// Returns the credential of a lease, which may be none, if the lease is live.
+    /// Returns the lease's optional credential, or `None` if the lease is not live.
     fn credential_of(&self, lease: &LeaseId) -> Option<Option<CredentialName>>;
 }
 
-/// Returns the length of all texts of an entry.
+/// Returns the total length of an entry's strings.
 pub fn text_len(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize {
     let holder_len = match holder {
         Holder::Owner(name, owner) => name.as_str().len() + owner.as_str().len(),
@@ -111,14 +113,16 @@ pub fn text_len(holder: &Holder, meta: &Meta, lease: Option<&LeaseId>) -> usize 
 
 /// The age at which the items of a history are dropped, in milliseconds.
 const AGE_MS_MAX: u64 = 120_000;
-/// So much of a history stays at any age: the watchers of a quiet registry can resume after hours.
+/// The number of bytes that a history retains regardless of age, so that the watchers of a quiet
+/// registry can resume after hours.
 pub const AGELESS_BYTES: usize = 1 << 20;
 const MARK_PERIOD_MS: u64 = 1_000;
 
-/// Tells which items of a history are too old, without a time in each item.
+/// Tracks which items of a history are too old, without storing a timestamp in each item.
 #[derive(Clone, Debug, Default)]
 pub struct HistoryAge {
-    /// Times at least a second apart, each with the number of the history's next item then.
+    /// Pairs of a time and the number of the history's next item at that time, at least a second
+    /// apart.
     marks: VecDeque<(u64, u64)>,
     first_young: u64,
 }

@@ -2,14 +2,14 @@
 
 use std::ops::{RangeFrom, RangeInclusive};
 
-/// Call of a client, from its invocation to its return.
+/// One execution of an operation by a client, from its invocation to its return.
 ///
-/// Times are of one clock, or positions in a log; only their order counts. A call that returns when
-/// another one is invoked counts as concurrent with it. Calls that certainly had no effect are left
-/// out of a history.
+/// Times come from a single clock or are positions in a log; only their order matters. A call that
+/// returns at the instant when another is invoked is concurrent with it. Omit calls that definitely
+/// had no effect from a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call<O, R> {
-    /// Client that called. The engines only need the times.
+    /// The client that made the call. It is only a label, which the search ignores.
     pub process: u64,
     /// The operation with its arguments.
     pub op: O,

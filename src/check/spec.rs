@@ -24,8 +24,8 @@ pub trait Spec: Clone + Sync {
     /// Appends to `next` every state that `op` can lead to if it is called in `state` and returns
     /// `ret`; none if it cannot return that.
     ///
-    /// If `ret` is none, every possible result counts. The engines themselves try to leave out
-    /// calls that never returned.
+    /// If `ret` is `None`, include the states for every possible result. The engines already cover
+    /// the case in which a call that never returned had no effect.
     fn step(
         &self,
         state: &Self::State,
@@ -41,7 +41,7 @@ pub trait Spec: Clone + Sync {
     }
 
     /// Returns a number that is equal for operations which no result in the history can tell apart,
-    /// so that the engines can exchange them. None: only equal operations can be exchanged.
+    /// so that the engines can exchange them. `None` if only equal operations can be exchanged.
     fn class(&self, _op: &Self::Op, _ret: Option<&Self::Ret>) -> Option<u32> {
         None
     }
@@ -55,7 +55,7 @@ pub trait Spec: Clone + Sync {
     }
 
     /// Returns the specification without shortcuts that rely on later calls, for explaining a part
-    /// of a history. None: there are no such shortcuts.
+    /// of a history. `None` if there are no such shortcuts.
     fn without_shortcuts(&self) -> Option<Self> {
         None
     }

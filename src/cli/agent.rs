@@ -23,12 +23,12 @@ use super::systemd::{self, SystemdArgs};
 
 #[derive(Args, Debug)]
 pub(super) struct AgentArgs {
-    /// The registry: cp (linearizable) or ap (always answers; its locks exclude nobody in a
-    /// partition)
+    /// The registry: cp (linearizable) or ap (always available, but its locks are not exclusive
+    /// during a network partition)
     #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
     mode: Mode,
-    /// The registry for services alone. With ap, discovery works on both sides of a partition,
-    /// while keys and locks stay in --mode [default: the same as --mode]
+    /// The registry for services only. With ap, discovery works on both sides of a partition, while
+    /// keys and locks stay in --mode [default: the same as --mode]
     #[arg(long, env = "QUORATE_SERVICE_MODE", value_name = "MODE")]
     service_mode: Option<Mode>,
     /// The IP address or host name of this machine, for services that register without an address
@@ -68,12 +68,12 @@ pub(super) struct AgentArgs {
     /// The name of the only datacenter
     #[arg(long, env = "QUORATE_DATACENTER", value_name = "NAME", default_value = "dc1")]
     datacenter: DnsName,
-    /// Copy and serve only groups and names that begin with this (repeat for more); keys and
-    /// sessions are not limited by it
+    /// Cache and serve only groups and names with this prefix (repeat for more). This does not
+    /// restrict keys and sessions
     #[arg(long, env = "QUORATE_PREFIX", value_delimiter = ',')]
     prefix: Vec<String>,
-    /// A host name by which programs call the Consul port (repeat for more). .example.com stands
-    /// for all names below it, and * for any name
+    /// A host name that programs use to reach the Consul port (repeat for more). .example.com
+    /// matches all its subdomains, and * matches any name
     #[arg(
         long,
         env = "QUORATE_ALLOW_HOST",
@@ -82,11 +82,12 @@ pub(super) struct AgentArgs {
         value_parser = host_pattern
     )]
     allow_host: Vec<String>,
-    /// The memory that the agent may use, such as 128MiB. The limits of connections, blocking
-    /// queries and responses follow from it [default: the limit of the cgroup, or 1GiB without one]
+    /// The memory that the agent may use, such as 128MiB. The limits on connections, blocking
+    /// queries and responses are derived from it [default: the limit of the cgroup, or 1GiB without
+    /// one]
     #[arg(long, env = "QUORATE_MEMORY", value_name = "SIZE", value_parser = memory_size)]
     memory: Option<usize>,
-    /// Give up a call to the servers after this many milliseconds
+    /// The timeout of a request to the servers, in milliseconds
     #[arg(
         long,
         value_name = "MS",
@@ -94,14 +95,14 @@ pub(super) struct AgentArgs {
         value_parser = number::<u64>(100..=5_000)
     )]
     timeout_ms: u64,
-    /// The form of the log on standard error; RUST_LOG says what is logged (warn, info, …)
+    /// The format of the log on standard error; RUST_LOG sets the level (warn, info, …)
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     pub log_format: LogFormat,
     #[command(flatten)]
     systemd: SystemdArgs,
 }
 
-/// An address to listen at, unless it is turned off.
+/// A listen address, or `None` if the listener is turned off.
 #[derive(Clone, Copy, Debug)]
 struct Port(Option<SocketAddr>);
 
@@ -117,7 +118,10 @@ fn port(text: &str) -> Result<Port, &'static str> {
 fn memory_size(text: &str) -> Result<usize, String> {
     let bytes = text.parse().ok().and_then(|ByteSize(bytes)| usize::try_from(bytes).ok());
     bytes.filter(|bytes| *bytes >= Config::MEMORY_MIN).ok_or_else(|| {
-        format!("expected a size from {}MiB up, such as 128MiB or 1GiB", Config::MEMORY_MIN >> 20)
+        format!(
+            "expected a size of at least {}MiB, such as 128MiB or 1GiB",
+            Config::MEMORY_MIN >> 20
+        )
     })
 }
 
@@ -138,7 +142,7 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
     let memory = args.memory.or_else(cgroup_limit).unwrap_or(Config::MEMORY_DEFAULT);
     if memory < Config::MEMORY_MIN {
         tracing::warn!(
-            "callers can exhaust the memory of this cgroup: raise its limit to {}MiB",
+            "clients can exhaust the memory of this cgroup: raise its limit to {}MiB",
             Config::MEMORY_MIN >> 20
         );
     }
@@ -164,7 +168,8 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
     let runtime = super::runtime()?;
     let result = runtime.block_on(async {
         tokio::select! {
-            // First, so that a signal right after the line with the addresses is caught.
+            // Install the signal handlers first, to catch a signal that arrives right after the
+            // addresses are printed.
             biased;
             () = stop_signal() => Ok(Exit::Yes),
             result = serve(client, config, args.systemd.ready_timeout()) => result,
@@ -189,7 +194,8 @@ async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyho
     let consul = agent.consul_address();
     if dns.iter().chain(&consul).any(|address| !address.ip().is_loopback()) {
         tracing::warn!(
-            "the agent listens beyond loopback, without TLS: all who reach it can read its copy"
+            "the agent listens beyond loopback, without TLS: anybody who can reach it can read its \
+             catalog"
         );
     }
     STDOUT.line(&json!({ "dns": dns.first(), "consul": consul }).to_string());

@@ -1,4 +1,5 @@
-//! `quorate backup` saves the `cp` table in a file; `quorate restore` begins a new cluster with it.
+//! `quorate backup` saves the `cp` table to a file. `quorate restore` bootstraps a new cluster from
+//! that file.
 
 use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
@@ -44,18 +45,18 @@ pub(super) struct RestoreArgs {
     /// A file written by quorate backup
     #[arg(required_unless_present = "from")]
     file: Option<PathBuf>,
-    /// Instead of a backup: the data directory of a stopped node, when a majority of the cluster is
-    /// lost for good. It is only read. It may lack the latest writes: take the survivor with the
-    /// highest revision
+    /// Restore from the data directory of a stopped server instead of a backup, when a majority of
+    /// the cluster is permanently lost. The directory is not modified. It may lack the latest
+    /// writes, so choose the survivor with the highest revision
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     from: Option<PathBuf>,
-    /// The new node's data directory: empty or new
+    /// The new server's data directory, which must be empty or not exist yet
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
     data: PathBuf,
-    /// The new node's name [default: the survivor's, or as in quorate serve]
+    /// The new server's node name [default: the survivor's name, or as in quorate serve]
     #[arg(long, env = "QUORATE_NAME", value_parser = node_name)]
     name: Option<String>,
-    /// The address at which other nodes will reach it
+    /// The address at which other servers will reach the new server
     #[arg(
         long,
         env = "QUORATE_ADVERTISE_PEER",
@@ -64,8 +65,8 @@ pub(super) struct RestoreArgs {
         value_parser = peer_address
     )]
     peer: String,
-    /// Give out only revisions and tokens above this one, which has to be greater than all that
-    /// were ever given out [default: the clock in microseconds]
+    /// Issue only revisions and fencing tokens above this number, which must exceed all that were
+    /// ever issued [default: the current time in microseconds]
     #[arg(long, value_name = "N", value_parser = number::<u64>(0..=RESTORED_REVISION_MAX))]
     revision_above: Option<u64>,
 }
@@ -91,7 +92,8 @@ pub(super) fn backup(args: BackupArgs) -> anyhow::Result<Exit> {
         )),
         _ => args.servers.client(Mode::Cp, Duration::from_millis(args.timeout_ms)),
     };
-    // The long timeout is for a large table. If no server answers at once, the user should know.
+    // The long timeout allows for a large table. Retries are off so that the user learns
+    // immediately if no server is reachable.
     connect::run(client.map(|client| async move {
         tokio::select! {
             exit = download(client.without_retries(), args.file.as_deref()) => exit,
@@ -159,13 +161,13 @@ async fn save(download: Download, file: &Path) -> Result<(u64, BackupHead), Save
     let mut name = file.file_name().unwrap_or_default().to_owned();
     name.push(".part");
     let mut part = PartialFile { path: file.with_file_name(name), is_complete: false };
-    // What an interrupted backup has left may be readable by others.
+    // A file left by an interrupted backup may be readable by other users.
     let _ = fs::remove_file(&part.path);
     let mut new = fs::File::create_new(&part.path).map_err(write_error)?;
     let copied = copy(download, &mut new, &file.display().to_string()).await?;
     new.sync_all().and_then(|()| fs::rename(&part.path, file)).map_err(write_error)?;
-    // Otherwise a power failure could take back the name of a backup that was reported as saved.
-    // A directory that may be written but not read cannot be synced.
+    // Otherwise a power failure could undo the rename after the backup was reported as saved. A
+    // directory that is writable but not readable cannot be synced.
     if let Ok(directory) = fs::File::open(file.with_file_name(".")) {
         directory.sync_all().map_err(write_error)?;
     }
@@ -230,13 +232,13 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
         .first()
         .map(|lease| format!(" ({} s in this table)", lease.info.ttl_ms.div_ceil(1_000)));
     println!(
-        "first stop all nodes of the old cluster, and wait for the longest ttl of its leases{}: \
-         until then its holders may still work",
+        "first stop all nodes of the old cluster, and wait for the longest TTL of its leases{}: \
+         until then, their holders may still be working",
         longest.unwrap_or_default()
     );
     println!(
-        "if you start sooner, the new cluster may grant a name while its old holder still works; \
-         you need not wait for a holder that you have stopped"
+        "if you start sooner, the new cluster may grant a name while its old holder is still \
+         working; you need not wait for a holder that you have stopped"
     );
     if !longest_leases.is_empty() {
         println!(
@@ -247,13 +249,13 @@ pub(super) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
             println!("  {}", describe_lease(lease));
         }
     }
-    // A node cannot listen at a host name.
+    // A node cannot listen on a host name.
     let port = peer.rsplit(':').next().unwrap_or_default();
     let listen =
         peer.parse::<SocketAddr>().map_or_else(|_| format!("0.0.0.0:{port}"), |at| at.to_string());
     println!(
-        "then start it with your flags for TLS and tokens, and: quorate serve --peer {listen} \
-         --data {} --cluster-id {cluster}",
+        "then start it with your flags for TLS and access tokens, and: quorate serve --peer \
+         {listen} --data {} --cluster-id {cluster}",
         data.display()
     );
     println!(

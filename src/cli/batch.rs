@@ -1,4 +1,4 @@
-//! `quorate batch`: sends many commands in one call.
+//! `quorate batch`: sends many commands in one request.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use super::registry::AcksArg;
 #[command(after_help = "The commands are JSON, as in the HTTP API, for example \
     {\"commands\":[{\"register\":{\"name\":\"billing\",\"owner\":\"worker-1\"}},\
     {\"leave\":{\"group\":\"cameras\",\"member\":\"cam-17\"}}]}. \
-    Exit code 1: at least one command was refused.")]
+    Exit code 1: at least one command was rejected.")]
 pub(super) struct BatchArgs {
     /// The file with the commands; - is standard input
     #[arg(default_value = "-")]
@@ -39,7 +39,7 @@ pub(super) fn run(args: BatchArgs) -> anyhow::Result<Exit> {
     }))
 }
 
-/// Prints the outcome of each command. The exit code is "no" if one of them was refused.
+/// Prints the outcome of each command. Returns [`Exit::No`] if any command was rejected.
 fn print_outcomes(actions: &[Action], reply: &Reply<Vec<Outcome>>, format: Format) -> Exit {
     if format == Format::Json {
         print_json(&results(&reply.value, &reply.revision));
@@ -64,7 +64,7 @@ fn parse(args: &BatchArgs) -> Result<(Client, Vec<Action>), UsageError> {
         text = std::fs::read(&args.file)
             .map_err(|why| UsageError(format!("{}: {why}", args.file.display())))?;
     }
-    // The list may also come without the object around it.
+    // A bare array of commands is accepted too.
     let commands = match text.trim_ascii_start().first() {
         Some(b'[') => serde_json::from_slice::<Vec<&RawValue>>(&text),
         _ => serde_json::from_slice::<BatchBody>(&text).map(|body| body.commands),

@@ -95,7 +95,8 @@ fn find_problem(
             true => format!(
                 "bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"
             ),
-            false => "see its log or, if it has another URL from here, add that URL to --endpoints"
+            false => "see its log or, if this machine reaches it at another URL, add that URL to \
+                --endpoints"
                 .to_owned(),
         };
         return Some(format!("{name} is not ready{}: {advice}", cause.unwrap_or_default()));

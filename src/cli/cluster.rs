@@ -27,28 +27,28 @@ pub(super) struct ClusterArgs {
 
 #[derive(Subcommand, Debug)]
 enum ClusterCommand {
-    /// Shows the nodes, their state and the leader (default)
+    /// Shows the servers, their state and the leader (default)
     Status(StatusArgs),
     /// Checks whether a server may be taken down without losing the quorum. The exit code is 0
     /// only if it may
     CanStop {
-        /// Its name or id [default: any one server]
+        /// The server's node name or id [default: any one server]
         #[arg(value_parser = node)]
         node: Option<String>,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Gives a learner a vote, once it has caught up
+    /// Promotes a learner to a voter, once it has caught up
     Promote {
-        /// Its name or id
+        /// The server's node name or id
         #[arg(value_parser = node)]
         node: String,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Removes a node for good. With an empty --data it can join again, as a new node
+    /// Removes a server permanently. With an empty --data directory, it can rejoin under a new id
     Remove {
-        /// Its name or id
+        /// The server's node name or id
         #[arg(value_parser = node)]
         node: String,
         /// Do not ask for confirmation
@@ -57,21 +57,21 @@ enum ClusterCommand {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Makes another node the leader
+    /// Transfers leadership to another server
     Transfer {
-        /// The name or id of the new leader [default: the node that is best prepared]
+        /// The node name or id of the new leader [default: the most suitable server]
         #[arg(value_parser = node)]
         node: Option<String>,
         #[command(flatten)]
         connect: Connect,
     },
-    /// Raises the cluster version, once all nodes run a new release. After that, the release before
-    /// no longer starts
+    /// Raises the cluster version, once all servers run a new release. After that, you cannot roll
+    /// back to the previous release
     Upgrade {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Writes the server's cp table to disk now, so that its log can be shortened
+    /// Writes the server's cp table to disk now, so that its log can be compacted
     Snapshot {
         #[command(flatten)]
         connect: Connect,
@@ -87,7 +87,8 @@ struct StatusArgs {
 fn node(text: &str) -> Result<String, String> {
     match text.parse::<NodeId>() {
         Ok(1..) => Ok(text.to_owned()),
-        _ => node_name(text).map_err(|_| "expected a node's name, or its id from 1 up".to_owned()),
+        _ => node_name(text)
+            .map_err(|_| "expected a node name, or a node id of 1 or more".to_owned()),
     }
 }
 
@@ -139,7 +140,7 @@ fn is_confirmed(node: &str) -> io::Result<bool> {
     if !io::stdin().is_terminal() {
         return Ok(true);
     }
-    eprint!("Remove node {node} for good? Its data directory can never be used again. [y/N] ");
+    eprint!("Remove node {node} permanently? Its data directory can never be used again. [y/N] ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
@@ -155,7 +156,8 @@ fn change<T: ChangeResult>(
     )
 }
 
-/// Prints the cluster. Without a leader, the exit code is that of a call that finds no leader.
+/// Prints the cluster's status. Returns [`Exit::NotDone`] if there is no leader or the server is
+/// suspended, as a request would.
 fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     let exit = if status.leader.is_some() && status.suspended.is_none() {
         Exit::Yes
@@ -179,12 +181,12 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     ));
     if version > 0 && status.nodes.iter().all(|node| node.version > Some(version)) {
         print(
-            "all nodes speak a newer version: once you need no way back, run quorate cluster \
-             upgrade",
+            "all nodes support a newer version: when you no longer need to roll back, run quorate \
+             cluster upgrade",
         );
     }
     if let Some(why) = &status.suspended {
-        print(&format!("this server does not serve: {why}"));
+        print(&format!("this server is not serving requests: {why}"));
     }
     let ClusterStatus { cp, ap, term, applied, committed, .. } = status;
     if status.disk.full && *term == 0 {
@@ -273,11 +275,11 @@ fn explain_unsure(status: &ClusterStatus) -> Option<String> {
     let reached = status.nodes.iter().filter(|node| is_reached(node.state)).count();
     let all = status.nodes.len();
     let why = match 2 * reached > all {
-        true => "as is normal for 10 s after a start, a pause or a cut".to_owned(),
-        false => format!("with only {reached} of {all} servers in reach"),
+        true => "which is normal for 10 s after a start, a pause or a network partition".to_owned(),
+        false => format!("with only {reached} of {all} servers reachable"),
     };
     Some(format!(
-        "ap: {subject} unsure, {why}: answers may lack live entries, and http_sd answers 503"
+        "ap: {subject} unsure, {why}: responses may lack live entries, and http_sd returns 503"
     ))
 }
 
@@ -291,7 +293,7 @@ fn disk(disk: &DiskStatus) -> String {
     }
 }
 
-/// Returns a number of bytes in the unit that fits.
+/// Formats a number of bytes in a suitable unit.
 pub(super) fn size(bytes: u64) -> String {
     let units = [("GB", 1e9), ("MB", 1e6), ("kB", 1e3)];
     let fits = units.into_iter().find(|(_, unit)| bytes as f64 >= *unit);
@@ -301,7 +303,7 @@ pub(super) fn size(bytes: u64) -> String {
     )
 }
 
-/// The result of a change of the cluster, as a sentence or as JSON.
+/// The result of a cluster change, which is printed as a sentence or as JSON.
 trait ChangeResult: Serialize {
     fn describe(&self) -> String;
 }
@@ -315,7 +317,7 @@ impl ChangeResult for MemberBody {
 impl ChangeResult for RemovedBody {
     fn describe(&self) -> String {
         match self.removed.as_str() {
-            "before" => format!("node {} was removed before; nothing was done", self.id),
+            "before" => format!("node {} was already removed; nothing was done", self.id),
             _ => format!("node {} is removed; its id cannot be used again", self.id),
         }
     }
@@ -326,7 +328,7 @@ impl ChangeResult for UpgradeBody {
         match self.raised {
             true => format!("the cluster has version {} now", self.cluster_version),
             false => format!(
-                "the cluster has version {}, and no node speaks a newer one",
+                "the cluster has version {}, and no node supports a newer one",
                 self.cluster_version
             ),
         }
@@ -335,7 +337,7 @@ impl ChangeResult for UpgradeBody {
 
 impl ChangeResult for LeaderBody {
     fn describe(&self) -> String {
-        format!("node {} leads", self.leader)
+        format!("node {} is the leader", self.leader)
     }
 }
 
@@ -364,7 +366,7 @@ fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Ex
         _ => return connect::report(error),
     };
     match format {
-        Format::Text => eprintln!("refused, {}: {detail}", code.row().text),
+        Format::Text => eprintln!("rejected, {}: {detail}", code.row().text),
         Format::Json => {
             let mut problem = Problem::of(code, Some(Certainty::NotApplied));
             problem.detail = Some(detail);
@@ -375,7 +377,8 @@ fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Ex
     Exit::No
 }
 
-/// Returns whether the cluster refused a change, rather than a server the request.
+/// Returns whether the code means that the cluster rejected the change itself, as opposed to one
+/// server failing to handle the request.
 fn is_refusal(code: Code) -> bool {
     matches!(
         code,

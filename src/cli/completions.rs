@@ -1,4 +1,4 @@
-//! `quorate completions`: the script with which a shell completes commands, flags and values.
+//! `quorate completions`: prints a shell completion script for commands, flags and values.
 
 use std::io::Write;
 
@@ -18,7 +18,7 @@ pub(super) struct CompletionsArgs {
 pub(super) fn run(args: &CompletionsArgs, command: Command) -> Exit {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut with_hints(command), "quorate", &mut script);
-    // A reader that hangs up ends the printing, not the command.
+    // A closed pipe is not an error.
     let _ = std::io::stdout().lock().write_all(&script);
     Exit::Yes
 }

@@ -22,7 +22,7 @@ pub(super) struct ConflictsArgs {
 enum ConflictsCommand {
     /// Lists conflict records (default)
     List(ListArgs),
-    /// Marks a conflict record as seen by its loser
+    /// Acknowledges a conflict record on behalf of the owner that lost the name
     Ack {
         id: RecordId,
         #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Shared parts of the registry commands: the servers to call, and error reports.
+//! Shared parts of the registry commands: connection flags and error reporting.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::output::Format;
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct Connect {
-    /// The registry: cp (linearizable) or ap (always answers)
+    /// The registry: cp (linearizable) or ap (always available)
     #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
     pub mode: Mode,
     #[command(flatten)]
@@ -28,15 +28,15 @@ pub(super) struct Connect {
         value_parser = number::<u64>(1..=30_000)
     )]
     timeout_ms: u64,
-    /// Print the answer as JSON
+    /// Print the response as JSON
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct Servers {
-    /// Servers of the cluster; if one cannot answer, the next is tried
-    /// [default: 127.0.0.1:7401, or, except for an agent, all servers of a running `quorate dev`]
+    /// The servers of the cluster; if one is unavailable, the next is tried [default:
+    /// 127.0.0.1:7401, or, except for an agent, all servers of a running `quorate dev`]
     #[arg(long, env = "QUORATE_ENDPOINTS", value_name = "URL,…", value_delimiter = ',')]
     endpoints: Vec<String>,
     /// Use only servers of the cluster with this id, which `quorate cluster` shows
@@ -65,7 +65,7 @@ pub(super) struct AccessFiles<'a> {
     pub key: Option<&'a Path>,
 }
 
-/// A mistake in the command line that clap does not find.
+/// A usage error that clap cannot detect.
 #[derive(Debug)]
 pub(super) struct UsageError(pub String);
 
@@ -76,7 +76,7 @@ impl<T: std::fmt::Display> From<T> for UsageError {
 }
 
 impl Connect {
-    /// Makes one call, and prints its result or why it failed.
+    /// Sends one request, and prints its result or error.
     pub fn call<T>(
         &self,
         call: impl AsyncFnOnce(&Client) -> Result<T, Error>,
@@ -94,7 +94,7 @@ impl Connect {
         self.servers.client(self.mode, Duration::from_millis(self.timeout_ms))
     }
 
-    /// Returns a client that calls a function for everything that it does by itself.
+    /// Returns a client that reports its background actions, such as a failover, to `on_event`.
     pub fn client_with(
         &self,
         on_event: impl Fn(ClientEvent) + Send + Sync + 'static,
@@ -121,7 +121,7 @@ impl Connect {
         if self.json { Format::Json } else { Format::Text }
     }
 
-    /// Parses a token of the chosen registry.
+    /// Parses a fencing token in the format of the selected mode.
     pub fn token(&self, text: Option<&str>) -> Result<Option<Token>, UsageError> {
         Ok(text.map(|text| Token::parse(self.mode, text)).transpose()?)
     }
@@ -212,7 +212,7 @@ pub(super) fn read(file: &Path) -> Result<Vec<u8>, UsageError> {
     std::fs::read(file).map_err(|why| UsageError(format!("cannot read {}: {why}", file.display())))
 }
 
-/// Runs a command to its end, or prints what is wrong with its arguments.
+/// Runs a command to completion, or prints its usage error.
 pub(super) fn run<F>(command: Result<F, UsageError>) -> anyhow::Result<Exit>
 where
     F: Future<Output = anyhow::Result<Exit>>,
@@ -223,7 +223,7 @@ where
     }
 }
 
-/// Prints why a call failed, with a line for each server that was asked. Returns the exit code.
+/// Prints why a request failed, with a line for each server that was tried. Returns the exit code.
 pub(super) fn report(error: &Error) -> Exit {
     report_with(error, "")
 }
@@ -240,20 +240,20 @@ pub(super) fn report_with(error: &Error, without_majority: &str) -> Exit {
 pub(super) fn explain(error: &Error, without_majority: &str) -> (String, Exit) {
     let (what, causes, exit) = match error {
         Error::NotApplied(causes) => ("not applied", causes, Exit::NotDone),
-        Error::Unanswered(causes) => ("no answer", causes, Exit::NotDone),
+        Error::Unanswered(causes) => ("no response", causes, Exit::NotDone),
         Error::Unknown(causes) => ("unknown, perhaps applied", causes, Exit::Unknown),
         Error::Refused(_) => return (error.to_string(), Exit::No),
         Error::Invalid(_) => return (error.to_string(), Exit::Usage),
         _ => return (error.to_string(), Exit::Unknown),
     };
     let advice = match exit {
-        Exit::Unknown => "check whether it was applied before you repeat it",
+        Exit::Unknown => "check whether it was applied before you retry",
         _ => advice(causes.first(), without_majority),
     };
     (format!("{what}: {}", by_server(causes, advice)), exit)
 }
 
-/// Says why a call has failed that this program repeats by itself.
+/// Describes the failure of a request that this program retries automatically.
 pub(super) fn explain_wait(error: &Error) -> String {
     match error {
         Error::NotApplied(causes) | Error::Unanswered(causes) | Error::Unknown(causes) => {
@@ -275,7 +275,7 @@ fn by_server(causes: &Causes, advice: &str) -> String {
     lines.collect()
 }
 
-/// Returns what the user can do, if the cause does not say so itself.
+/// Returns advice for the user, unless the cause already contains some.
 fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
     match cause {
         Cause::Unreachable(_) => "check --endpoints, and that a server is running there",
@@ -295,7 +295,9 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
              and their logs"
         }
         Cause::Server(FailureReason::NotLeader { .. }) => "pass the leader's URL with --endpoints",
-        Cause::Rejected { code: Code::Unauthorized, .. } => "pass the token with --credential-file",
+        Cause::Rejected { code: Code::Unauthorized, .. } => {
+            "pass an access token with --credential-file"
+        }
         Cause::Rejected { code: Code::WrongCluster, .. } => {
             "check --endpoints and --cluster-id (QUORATE_CLUSTER_ID); a restore creates a new id"
         }

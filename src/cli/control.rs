@@ -1,4 +1,4 @@
-//! The control address of `quorate dev`, at which its nodes are killed, paused and started again.
+//! The control API of `quorate dev`, which kills, pauses and restarts its nodes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 
 use super::supervise::{ProcessState, Supervised};
 
-/// The control port lies so far below the first node's.
+/// The control port is the first node's port minus this offset.
 pub const PORT_BELOW: u16 = 1;
 /// The default port of the first node.
 pub(super) const HTTP_PORT: u16 = 7401;
@@ -27,7 +27,7 @@ pub(super) const PORT_VARIABLE: &str = "QUORATE_DEV_PORT";
 /// The timeout of each request that looks for `quorate dev`. A closed port fails immediately.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Returns the port of the first node, which commands ask by default, as the user has written it.
+/// Returns the first node's port, unparsed. Commands connect to this port by default.
 pub(super) fn first_port() -> String {
     std::env::var(PORT_VARIABLE)
         .ok()
@@ -39,7 +39,7 @@ pub(super) fn first_url() -> String {
     format!("http://127.0.0.1:{}", first_port())
 }
 
-/// Returns the servers of `quorate dev`, running ones first, or none if it does not run.
+/// Returns the servers of `quorate dev`, running ones first, or `None` if it is not running.
 ///
 /// The ports after the default one are never guessed: on a production machine, they may belong to
 /// another cluster or another program.
@@ -92,7 +92,7 @@ pub enum NodeAction {
 }
 
 impl NodeAction {
-    /// As in a path.
+    /// Returns the action's name in a URL path.
     pub fn as_str(self) -> &'static str {
         match self {
             NodeAction::Kill => "kill",
@@ -102,8 +102,8 @@ impl NodeAction {
         }
     }
 
-    /// Says what was done to this node, and how it is undone.
-    pub fn done_to(self, node: u16) -> String {
+    /// Describes what was done to the node, and how to undo it.
+    pub fn describe_result(self, node: u16) -> String {
         match self {
             NodeAction::Kill => {
                 format!("node {node} was killed; start it again with: quorate restart {node}")
@@ -117,22 +117,22 @@ impl NodeAction {
     }
 }
 
-/// A node as the control address describes it.
+/// A node in a response of the control API.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeBody {
     pub node: u16,
     pub url: String,
     pub condition: ProcessState,
-    /// Its process id, while it has one.
+    /// The process id, or `None` while the node is down.
     pub process: Option<u32>,
 }
 
-/// Serves the control address until that fails.
+/// Serves the control API. Returns only on failure.
 pub async fn serve(listener: std::net::TcpListener, nodes: Arc<LocalNodes>) -> io::Result<()> {
     let router = Router::new()
         .route("/nodes", get(list))
         .route("/nodes/{node}/{action}", post(act))
-        .layer(from_fn_with_state(nodes.clone(), own_pages_only))
+        .layer(from_fn_with_state(nodes.clone(), reject_foreign_origins))
         .with_state(nodes);
     listener.set_nonblocking(true)?;
     axum::serve(TcpListener::from_std(listener)?, router).await
@@ -157,13 +157,13 @@ async fn act(
         NodeAction::Resume => node.process.resume(),
         NodeAction::Restart => node.process.restart(),
     }
-    println!("{}", action.done_to(id));
+    println!("{}", action.describe_result(id));
     json(&describe(id, node))
 }
 
-/// Answers with one line of JSON.
+/// Builds a response with one line of JSON.
 fn json(body: &impl Serialize) -> Response {
-    let line = serde_json::to_string(body).expect("nothing in it can fail") + "\n";
+    let line = serde_json::to_string(body).expect("serialising this body cannot fail") + "\n";
     ([(CONTENT_TYPE, "application/json")], line).into_response()
 }
 
@@ -176,9 +176,9 @@ fn describe(id: u16, node: &ControlledNode) -> NodeBody {
     }
 }
 
-/// Refuses web pages, which any browser on this machine would let call this address, but for pages
-/// that the nodes serve.
-async fn own_pages_only(
+/// Rejects requests from web pages, except the pages that the nodes serve. Otherwise any site that
+/// is open in a browser on this machine could control the cluster.
+async fn reject_foreign_origins(
     State(nodes): State<Arc<LocalNodes>>,
     request: Request,
     next: Next,

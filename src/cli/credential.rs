@@ -9,21 +9,21 @@ use super::Exit;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum CredentialCommand {
-    /// Creates a token, and the line for the servers' --credentials file that accepts it
+    /// Creates an access token, and its line for the servers' --credentials file
     ///
-    /// Prints two lines: the token, which is stored nowhere, and the line for the file, which has
-    /// only the token's hash.
+    /// Prints two lines: the access token, which is not stored anywhere, and the line for the file,
+    /// which contains only the token's hash.
     New {
-        /// A name for the token's owner; leases belong to the name that created them
+        /// The name of the credential; a lease belongs to the credential that created it
         name: CredentialName,
-        /// Allow reading names and groups that begin with this (repeat for more; '' is all)
+        /// Allow reading names and groups with this prefix (repeat for more; '' matches all)
         #[arg(long, value_name = "PREFIX")]
         read: Vec<String>,
-        /// Allow reading and changing names and groups that begin with this (repeat for more; '' is
+        /// Allow reading and writing names and groups with this prefix (repeat for more; '' matches
         /// all)
         #[arg(long, value_name = "PREFIX")]
         write: Vec<String>,
-        /// Allow everything, including the cluster, its faults and the leases of others
+        /// Allow everything, including cluster changes, fault injection and access to all leases
         #[arg(long)]
         admin: bool,
         /// Print one JSON object instead
@@ -36,8 +36,8 @@ pub(super) fn run(command: CredentialCommand) -> Exit {
     let CredentialCommand::New { name, read, write, admin, json } = command;
     if !admin && read.is_empty() && write.is_empty() {
         eprintln!(
-            "note: this token allows only /metrics and /v1/cluster; for more, add --read, --write \
-             or --admin"
+            "note: this access token allows only /metrics and /v1/cluster; for more, add --read, \
+             --write or --admin"
         );
     }
     let minted = create_credential(&Rights { name, read, write, admin });
@@ -45,7 +45,9 @@ pub(super) fn run(command: CredentialCommand) -> Exit {
         println!("{}", json!({ "token": minted.token, "line": minted.line }));
         return Exit::Yes;
     }
-    eprintln!("The token, which is shown only once, and the line for the --credentials file:");
+    eprintln!(
+        "The access token, which is shown only once, and the line for the --credentials file:"
+    );
     println!("{}\n{}", minted.token, minted.line);
     Exit::Yes
 }

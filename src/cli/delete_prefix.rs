@@ -10,10 +10,11 @@ use super::Exit;
 use super::connect;
 use super::output::{Format, UNSURE_NOTE, print, print_provenance};
 
-/// The flags that replace the single entry of a command, whose argument has the id `key`.
+/// The flags that select entries by prefix, instead of the positional argument with the id `key`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct PrefixArgs {
-    /// Delete all names (unregister), or all members of the groups (leave), that begin with this
+    /// Delete all names with this prefix (unregister), or all members of the groups with this
+    /// prefix (leave)
     #[arg(long, value_parser = parse_prefix, conflicts_with_all = ["key", "token"])]
     prefix: Option<String>,
     /// With --prefix: count the entries, and delete nothing

@@ -1,4 +1,4 @@
-//! `quorate dev`: runs a local cluster to try things out. Each node is a process of its own.
+//! `quorate dev`: runs a local cluster for experiments. Each node is a separate process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,23 +22,23 @@ use super::serve::stop_signal;
 use super::supervise::{Program, Supervised};
 use super::{Exit, logging};
 
-/// How long the nodes may take to serve before the user sees which do not.
+/// How long to wait for a node to become ready before reporting that it is not.
 const START_MAX: Duration = Duration::from_secs(15);
-/// How long the nodes may take to end.
+/// How long to wait for the nodes to exit.
 const STOP_MAX: Duration = Duration::from_secs(6);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 const ANSWER_MAX: Duration = Duration::from_secs(1);
-/// The distance between the port for clients and the port for other nodes.
+/// The offset from a node's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
 const NODES_MAX: u16 = 15;
 
 #[derive(Args)]
 pub(super) struct DevArgs {
-    /// Number of nodes; if there are more than last time, the new ones join
+    /// The number of servers; if it is higher than last time, the new servers join the cluster
     #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=NODES_MAX.into()))]
     nodes: u16,
-    /// The first node's HTTP port; the others follow. The ports for nodes are 100 higher, and the
-    /// port below this one is for `quorate kill` and the like
+    /// The first server's HTTP port; the other servers use the following ports. Peer ports are 100
+    /// higher, and the port below this one is for commands such as `quorate kill`
     #[arg(
         long,
         env = PORT_VARIABLE,
@@ -46,13 +46,13 @@ pub(super) struct DevArgs {
         value_parser = number::<u16>(2..=65_400)
     )]
     http_port: u16,
-    /// The directory for the nodes' data
+    /// The directory for the servers' data
     #[arg(long, default_value = "quorate-data/dev")]
     data: PathBuf,
-    /// The default registry, for API paths that name none
+    /// The default registry, for API paths that do not specify a mode
     #[arg(long, default_value = "cp")]
     mode: Mode,
-    /// The owner that keeps an ap name that was registered on both sides of a partition
+    /// Which owner keeps an ap name that was registered on both sides of a partition
     #[arg(long, value_enum, default_value_t = ConflictPolicy::Oldest)]
     conflicts: ConflictPolicy,
 }
@@ -65,7 +65,9 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
     let (removed, ids): (Vec<u16>, Vec<u16>) =
         all.into_iter().partition(|id| removed.contains(&NodeId::from(*id)));
     for id in &removed {
-        println!("node {id} was removed from this cluster for good: the others go on without it");
+        println!(
+            "node {id} was removed from this cluster permanently: the others continue without it"
+        );
     }
     if ids.len() < usize::from(args.nodes)
         && let Some(next) =
@@ -75,15 +77,16 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
     }
     ensure!(
         !ids.is_empty(),
-        "no node of this cluster is left: choose another --data than {}",
+        "no node of this cluster is left: choose a --data directory other than {}",
         args.data.display()
     );
     let control = args.control();
     for port in ids.iter().flat_map(|id| [args.port(*id), args.port(*id) + PEER_PORT_OFFSET]) {
         bind(port, "")?;
     }
-    // Open from now on, so that a command that comes while the nodes start is not refused.
-    let listener = bind(control, " (the one below --http-port, for `quorate kill` and the like)")?;
+    // Bind early, so that a command that connects while the nodes are starting waits for them.
+    let listener =
+        bind(control, " (the one below --http-port, for commands such as `quorate kill`)")?;
     let (failed, mut failures) = unbounded_channel();
     let node = |id: &u16| LocalNode::new(&args, *id, &ids, failed.clone());
     let nodes = ids
@@ -97,13 +100,14 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
             let mut waiting = Vec::new();
             running.extend(nodes.iter().map(|node| (node.id, node.start())));
             for node in nodes {
-                if !node.serves().await {
+                if !node.wait_until_ready().await {
                     waiting.push(node.id);
                 }
             }
             waiting
         };
-        // The same future for both waits: a signal between two of them would be lost.
+        // Both waits share one future, because a signal that arrives between two futures would be
+        // lost.
         let mut stop = pin!(stop_signal());
         let waiting = tokio::select! {
             () = &mut stop => return (Exit::Yes, Arc::new(running)),
@@ -111,7 +115,7 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
             _ = failures.recv() => return (Exit::NotDone, Arc::new(running)),
             waiting = serving => waiting,
         };
-        // From now on a node that ends is started again.
+        // From now on, a node that exits is restarted.
         drop(failures);
         let running = Arc::new(running);
         if let Some(node) = running.values().next() {
@@ -119,7 +123,7 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
         }
         for (id, node) in running.iter() {
             let pid = node.process.pid().map_or_else(String::new, |pid| format!(", process {pid}"));
-            let serves = if waiting.contains(id) { "does not serve yet:" } else { "serves" };
+            let serves = if waiting.contains(id) { "is not ready yet:" } else { "serves" };
             println!("node {id} {serves} {}{pid}", node.url);
         }
         args.suggest(&ids);
@@ -141,7 +145,7 @@ impl DevArgs {
         self.http_port + id - 1
     }
 
-    /// Returns the port at which nodes are killed and started.
+    /// Returns the port of the control API.
     fn control(&self) -> u16 {
         self.http_port - PORT_BELOW
     }
@@ -163,12 +167,12 @@ impl DevArgs {
             } else {
                 format!(" --http-port {}", self.http_port)
             };
-            println!("\nCut node {first} off from the others, and heal the cut:");
+            println!("\nCut node {first} off from the others, and heal the partition:");
             println!("  quorate cut {first}{port}\n  quorate heal{port}");
             println!("\nKill a node, and start it again:");
             println!("  quorate kill {last}{port}\n  quorate restart {last}{port}");
         }
-        println!("\nCtrl-C ends the cluster; its data stays in {}.", self.data.display());
+        println!("\nCtrl-C stops the cluster; its data stays in {}.", self.data.display());
     }
 }
 
@@ -181,7 +185,8 @@ struct LocalNode {
     /// The path of this program.
     program: PathBuf,
     flags: Vec<String>,
-    /// Gets a message if the node ends while the cluster is being started. Closed afterwards.
+    /// Receives a message if the node exits during cluster startup. The channel is closed
+    /// afterwards.
     failed: UnboundedSender<()>,
 }
 
@@ -190,7 +195,7 @@ impl LocalNode {
         let peer = |id: u16| format!("127.0.0.1:{}", args.port(id) + PEER_PORT_OFFSET);
         let data = args.data.join(id.to_string());
         let flags = [
-            // The cluster takes the id from the name.
+            // The cluster derives the node id from the name.
             ("--name", format!("node-{id}")),
             ("--http", format!("127.0.0.1:{}", args.port(id))),
             ("--peer", peer(id)),
@@ -200,8 +205,8 @@ impl LocalNode {
             ("--seeds", ids.iter().copied().map(peer).collect::<Vec<_>>().join(",")),
             ("--bootstrap-expect", ids.len().to_string()),
         ];
-        // A node that has just started may not know the addresses of the others, where the live
-        // page can come from.
+        // The live page may be served by any node, and a node that has just started may not know
+        // the other nodes' addresses yet.
         let origins = ids.iter().flat_map(|id| {
             ["127.0.0.1", "localhost"].map(|host| format!("http://{host}:{}", args.port(*id)))
         });
@@ -223,7 +228,7 @@ impl LocalNode {
     }
 
     /// Waits until the node serves both registries. Returns false if that takes too long.
-    async fn serves(&self) -> bool {
+    async fn wait_until_ready(&self) -> bool {
         let Ok(caller) = Caller::new(&self.url) else { return false };
         let deadline = Instant::now() + START_MAX;
         while Instant::now() < deadline {
@@ -240,11 +245,12 @@ impl LocalNode {
 impl Program for LocalNode {
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
-        // All nodes of this cluster are listed, so no other one can know them.
+        // The seeds include every node, so there is no need to wait for an existing cluster to make
+        // contact before bootstrapping.
         command
             .args(["serve", "--exit-with-stdin", "--enable-faults", "--found-after-ms", "0"])
             .args(&self.flags);
-        // The variables of the environment are meant for other commands.
+        // The user's `QUORATE_*` variables are meant for other commands.
         for (name, _) in
             std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUORATE_"))
         {
@@ -256,19 +262,19 @@ impl Program for LocalNode {
         command
     }
 
-    fn said(&self, line: &str) {
+    fn on_stderr_line(&self, line: &str) {
         eprintln!("node {}: {}", self.id, line.strip_prefix("quorate: ").unwrap_or(line));
     }
 
-    fn ended(&self, how: &str) -> bool {
+    fn on_exit(&self, how: &str) -> bool {
         if is_removed(&self.data, self.id) {
-            println!("the others go on without node {}", self.id);
+            println!("the others continue without node {}", self.id);
             return false;
         }
         if self.failed.send(()).is_ok() {
             return false;
         }
-        println!("node {} has ended ({how}) and is started again", self.id);
+        println!("node {} has exited ({how}) and is being restarted", self.id);
         true
     }
 }

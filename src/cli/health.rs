@@ -1,5 +1,4 @@
-//! `quorate health`: asks the node of this machine for its health, with the node's own
-//! configuration.
+//! `quorate health`: checks the node on this machine, using the node's own configuration.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -21,14 +20,13 @@ const POLL_PERIOD: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
 pub(super) struct HealthArgs {
-    /// Check that the node serves, not only that it lives: do so before you restart or replace the
-    /// next one
+    /// Check readiness, not only liveness. Do this before you restart or replace the next server
     #[arg(long)]
     ready: bool,
     /// Check only this registry
     #[arg(long, requires = "ready")]
     mode: Option<Mode>,
-    /// Try again for this many seconds
+    /// Keep retrying for this many seconds
     #[arg(
         long,
         value_name = "SECONDS",
@@ -36,16 +34,17 @@ pub(super) struct HealthArgs {
         value_parser = number::<u64>(0..=86_400)
     )]
     wait: u64,
-    /// The node's --http
+    /// The server's --http
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value_t = default_address())]
     http: SocketAddr,
-    /// The node's --tls-cert; the node is then asked over https
+    /// The server's --tls-cert; if set, the check uses https
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// The node's --tls-key
+    /// The server's --tls-key
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// The node's --tls-client-ca; the node's own certificate then serves as client certificate
+    /// The server's --tls-client-ca; if set, the check presents the server's own certificate as its
+    /// client certificate
     #[arg(long, env = "QUORATE_TLS_CLIENT_CA", value_name = "FILE")]
     tls_client_ca: Option<PathBuf>,
 }
@@ -90,7 +89,7 @@ impl HealthArgs {
         let Some(caller) = self.caller().ok().filter(|_| self.tls_client_ca.is_none()) else {
             return STARTING.to_owned();
         };
-        // A successful response is from another process that has the port.
+        // A successful response can only come from another process that holds the port.
         self.ask(&caller).await.err().unwrap_or_else(|| STARTING.to_owned())
     }
 
@@ -117,27 +116,30 @@ impl HealthArgs {
         let at = reachable(self.http);
         let (status, body) = match caller.get(&path, ANSWER_TIMEOUT).await {
             Ok(answer) => answer,
-            // The node spoke TLS and rejected the certificate, so it lives.
+            // The node rejected the certificate during the TLS handshake, so it is alive.
             Err(Cause::Lost(_)) if self.tls_client_ca.is_some() && !self.ready => {
                 return Ok(format!(
-                    "the node at {at} lives; it does not take its own certificate as a client's"
+                    "the node at {at} is alive; it does not accept its own certificate as a client \
+                     certificate"
                 ));
             }
-            Err(why) => return Err(format!("the node at {at} does not answer: {why}")),
+            Err(why) => return Err(format!("the node at {at} does not respond: {why}")),
         };
         let foreign = |_| {
-            format!("the server at {at} answers with status {status}, but it is no Quorate node")
+            format!(
+                "the server at {at} responds with status {status}, but it is not a Quorate node"
+            )
         };
         if status == 200 {
             let ReadyBody { node, .. } = serde_json::from_slice(&body).map_err(foreign)?;
             if node == 0 {
-                return Ok(format!("the node at {at} lives, and is in no cluster yet"));
+                return Ok(format!("the node at {at} is alive, but has not joined a cluster yet"));
             }
-            return Ok(format!("node {node} {}", if self.ready { "serves" } else { "lives" }));
+            return Ok(format!("node {node} {}", if self.ready { "is ready" } else { "is alive" }));
         }
         let ProblemBody { title, detail, .. } = serde_json::from_slice(&body).map_err(foreign)?;
         let reason = [title, detail.unwrap_or_default()].join(" ");
-        Err(format!("the node at {at} does not serve: {}", reason.trim()))
+        Err(format!("the node at {at} is not ready: {}", reason.trim()))
     }
 }
 

@@ -1,7 +1,7 @@
 //! `register --ttl`, `join --ttl` and `lease hold`: entries and leases that last until the command
 //! ends.
 //!
-//! Nothing here waits for the reader of the output: that would stop the keep-alives.
+//! Nothing here may block on output, because a slow reader would stop the keep-alives.
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
@@ -20,11 +20,12 @@ use super::connect::{Connect, UsageError, explain, explain_wait};
 use super::output::{Format, describe, print_refusal};
 use super::serve::stop_signal;
 
-/// Returns the client of a command that lasts. It says on standard error what it does by itself.
+/// Returns the client for a long-running command. It reports background actions, such as a
+/// failover, on standard error.
 pub(super) fn reporting_client(connect: &Connect) -> Result<Client, UsageError> {
     let mode = connect.mode;
     connect.client_with(move |event| {
-        // In `cp` all servers answer the same, so it does not matter which one is asked.
+        // In `cp` all servers give the same responses, so a failover is not worth reporting.
         if mode == Mode::Ap || !matches!(event, ClientEvent::Moved { .. }) {
             STDERR.line(&format!("quorate: {}", describe_event(&event)));
         }
@@ -39,16 +40,16 @@ fn describe_event(event: &ClientEvent) -> String {
                     "is or was cut off, or has just started, and the new server reaches a majority"
                 }
                 MoveReason::LeaseUnknown => "does not know the lease",
-                _ => "does not answer",
+                _ => "does not respond",
             };
             format!("moved to {to}, because {from} {why}")
         }
         ClientEvent::NoMajority { server } => format!(
-            "warning: {server} reaches no majority of the cluster, and there is no server to move \
-             to; entries may be missing there and elsewhere; check that --endpoints names all \
+            "warning: {server} cannot reach a majority of the cluster, and there is no server to \
+             move to; entries may be missing there and elsewhere; check that --endpoints names all \
              servers"
         ),
-        ClientEvent::LeaseLost(why) => format!("{why}; making a new lease"),
+        ClientEvent::LeaseLost(why) => format!("{why}; creating a new lease"),
         ClientEvent::LeaseDelayed(error) => {
             format!("no new lease yet, still trying: {}", explain_wait(error))
         }
@@ -57,28 +58,30 @@ fn describe_event(event: &ClientEvent) -> String {
             format!("the server lacks {name}; registering it again")
         }
         ClientEvent::Missing(Holder::Member(group, member)) => {
-            format!("the membership of {member} in {group} was ended or taken")
+            format!("the membership of {member} in {group} was deleted or taken over")
         }
         ClientEvent::Twin(Holder::Owner(..)) => {
             unreachable!("a name that somebody else has is lost")
         }
         ClientEvent::Twin(Holder::Member(group, member)) => {
             format!(
-                "another process has joined {group} as {member}; this one joins again when that \
-                 one leaves"
+                "another process has joined {group} as {member}; this command rejoins when that \
+                 process leaves"
             )
         }
         ClientEvent::Restored(entry) => match &entry.holder {
-            Holder::Owner(..) => format!("{} again, token {}", describe(entry), entry.token),
+            Holder::Owner(..) => {
+                format!("{} again, fencing token {}", describe(entry), entry.token)
+            }
             Holder::Member(group, member) => {
-                format!("{member} has joined {group} again, token {}", entry.token)
+                format!("{member} has joined {group} again, fencing token {}", entry.token)
             }
         },
         other => format!("{other:?}"),
     }
 }
 
-/// Parses a time that a lease can last, such as `10s` or `1m 30s`.
+/// Parses a lease TTL, such as `10s` or `1m 30s`.
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let duration = text
         .parse::<SignedDuration>()
@@ -87,10 +90,10 @@ pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     Duration::try_from(duration)
         .ok()
         .filter(|ttl| bounds.contains(ttl))
-        .ok_or_else(|| "a lease lasts from 1s to 24h".to_owned())
+        .ok_or_else(|| "the TTL must be from 1s to 24h".to_owned())
 }
 
-/// Holds a name until a signal comes.
+/// Holds a name until SIGINT or SIGTERM.
 pub(super) async fn hold_name(election: Election, format: Format) -> Exit {
     let held = match election.try_now().await {
         Ok(held) => held,
@@ -106,7 +109,7 @@ pub(super) async fn hold_name(election: Election, format: Format) -> Exit {
     }
 }
 
-/// Stays in a group until a signal comes.
+/// Stays in a group until SIGINT or SIGTERM.
 pub(super) async fn hold_membership(
     group: Group,
     member: Member,
@@ -123,9 +126,9 @@ pub(super) async fn hold_membership(
     exit(held.leave().await)
 }
 
-/// Keeps a lease alive until a signal comes.
+/// Keeps a lease alive until SIGINT or SIGTERM.
 pub(super) async fn hold_lease(client: Client, ttl: Duration, format: Format) -> Exit {
-    // Others bind entries to the id that is printed, so a new lease would be of no use.
+    // Other processes bind entries to the printed id, so a replacement lease would be useless.
     let lease = match client.single_lease(ttl).await {
         Ok(lease) => lease,
         Err(error) => return report(&error),
@@ -139,7 +142,7 @@ pub(super) async fn hold_lease(client: Client, ttl: Duration, format: Format) ->
     match until_stopped(lease.lost()).await {
         Ok(()) => exit(lease.close().await),
         Err(exit) => {
-            // A server may still have the lease, and would show its entries for up to a ttl.
+            // A server may still have the lease, and would show its entries for up to one TTL.
             if client.mode() == Mode::Ap {
                 let _ = lease.close().await;
             }
@@ -152,14 +155,14 @@ fn print_held(entry: &Entry, format: Format) {
     match format {
         Format::Json => print_json(&write::entry(entry, None)),
         Format::Text => STDOUT.line(&format!(
-            "{}, token {}, until this command ends",
+            "{}, fencing token {}, until this command ends",
             describe(entry),
             entry.token
         )),
     }
 }
 
-/// Waits for a signal. Fails if the entry or lease is lost before.
+/// Waits for a signal. Fails if the entry or lease is lost first.
 async fn until_stopped(lost: impl Future<Output: Display>) -> Result<(), Exit> {
     tokio::select! {
         why = lost => {

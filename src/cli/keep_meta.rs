@@ -1,14 +1,15 @@
-//! `register` and `join` without `--meta`, which keep the meta that the owner or member has.
+//! `register` and `join` without `--meta`, which preserve the entry's current metadata.
 //!
-//! Over HTTP every write replaces the meta. So these commands write nothing if the entry is already
-//! as requested. Otherwise they copy its meta, with compare-and-set where the API allows that.
+//! Over HTTP, every write replaces the metadata. These commands therefore write nothing if the
+//! entry is already as requested. Otherwise they copy its metadata, with compare-and-set where the
+//! API supports it.
 
 use std::time::Instant;
 
 use quorate_api::{Action, Answer, Condition, Entry, Outcome, Query, Refusal, Reply};
 use quorate_client::{Client, Error};
 
-/// Applies a registration or a join without erasing a meta. All requests share one timeout.
+/// Applies a registration or a join without erasing metadata. All requests share one timeout.
 pub(super) async fn execute(client: &Client, action: &Action) -> Result<Reply<Outcome>, Error> {
     let deadline = Instant::now() + client.options().timeout;
     let mut current = None;
@@ -29,7 +30,8 @@ pub(super) async fn execute(client: &Client, action: &Action) -> Result<Reply<Ou
         let time_left = deadline.saturating_duration_since(Instant::now());
         let reply = match client.with_timeout(time_left).execute(&attempt).await {
             Ok(reply) => reply,
-            // The client does not repeat a conditional write, although the user's is idempotent.
+            // The client does not retry a conditional write, but the user's original request is
+            // idempotent.
             Err(error @ Error::Unknown(_))
                 if action.retry_is_safe() && unknown.is_none() && Instant::now() < deadline =>
             {
@@ -69,7 +71,7 @@ fn lookup(action: &Action) -> Option<Query> {
     }
 }
 
-/// Turns the failure of the lookup into that of the command, which has not been sent.
+/// Reports a failed lookup as "not applied", because the write has not been sent.
 fn not_applied(error: Error) -> Error {
     match error {
         Error::Unanswered(causes) => Error::NotApplied(causes),
@@ -93,8 +95,9 @@ fn outcome_without_write(client: &Client, action: &Action, current: &Entry) -> O
     client.options().acks.is_none().then(|| Outcome::Held { entry: current.clone() })
 }
 
-/// Returns the command with the holder's current meta. Where possible, its condition is tightened
-/// so that it fails after a concurrent update. A join and a takeover cannot have such a condition.
+/// Returns the command with the holder's current metadata. Where possible, its condition is
+/// tightened so that it fails after a concurrent update. A join and a takeover cannot have such a
+/// condition.
 fn with_meta_of(action: &Action, current: Option<&Entry>) -> Action {
     let mut action = action.clone();
     match (&mut action, current) {

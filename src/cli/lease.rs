@@ -1,4 +1,4 @@
-//! `quorate lease`: creates leases, keeps them alive, lists and ends them.
+//! `quorate lease`: creates, renews, lists and revokes leases.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ use super::tenants::{RevokeAllArgs, revoke_all};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum LeaseCommand {
-    /// Creates a lease; it ends unless it is kept alive
+    /// Creates a lease, which expires unless it is kept alive
     Create {
-        /// How long it lives: 30s, 5m, 1h
+        /// The time to live (TTL), such as 30s, 5m or 1h
         #[arg(long, value_parser = parse_ttl, default_value = "30s")]
         ttl: Duration,
         /// An id that was never used before [default: chosen by the server]
@@ -28,14 +28,14 @@ pub(super) enum LeaseCommand {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Keeps leases alive for another ttl
+    /// Renews leases for another TTL
     Keepalive {
         #[arg(required = true, num_args = 1..=KEEP_ALIVE_LEN_MAX)]
         leases: Vec<LeaseId>,
-        /// Answer "no" unless the lease still holds the entries with these tokens
+        /// Exit with code 1 unless the lease still holds the entries with these fencing tokens
         #[arg(long, value_name = "TOKEN,…", value_delimiter = ',')]
         token: Vec<String>,
-        /// Ids of conflict records that you have dealt with
+        /// The ids of conflict records to acknowledge
         #[arg(long, value_name = "ID,…", value_delimiter = ',')]
         seen: Vec<RecordId>,
         #[command(flatten)]
@@ -56,7 +56,7 @@ pub(super) enum LeaseCommand {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Ends a lease and everything bound to it
+    /// Revokes a lease, and deletes everything bound to it
     Revoke {
         lease: LeaseId,
         #[command(flatten)]
@@ -93,7 +93,9 @@ pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
         }
         LeaseCommand::Keepalive { leases, token, seen, connect } if !token.is_empty() => {
             let [lease] = &leases[..] else {
-                return Ok(super::usage("--token is for one lease: name only that"));
+                return Ok(super::usage(
+                    "--token applies to a single lease: pass only one lease id",
+                ));
             };
             let parsed = token.iter().filter_map(|text| connect.token(Some(text)).transpose());
             let tokens = match parsed.collect::<Result<Vec<_>, _>>() {
@@ -140,7 +142,7 @@ fn query(connect: &Connect, query: &Query) -> anyhow::Result<Exit> {
     )
 }
 
-/// Prints the result of each keep-alive. The exit code is "no" if one of them failed.
+/// Prints the result of each keep-alive. Returns [`Exit::No`] if any failed.
 fn print_keep_alives(
     mode: Mode,
     leases: &[LeaseId],
@@ -158,7 +160,8 @@ fn print_keep_alives(
     exits.max().unwrap_or(Exit::Yes)
 }
 
-/// Prints the result of one keep-alive. The exit code is "no" if the lease or a token is gone.
+/// Prints the result of one keep-alive. Returns [`Exit::No`] if the lease or one of the checked
+/// entries is gone.
 fn print_keep_alive(
     mode: Mode,
     lease: &LeaseId,
@@ -172,7 +175,7 @@ fn print_keep_alive(
     if format == Format::Json {
         print_json(&lease::kept_alive(reply));
     } else {
-        print(&format!("lease {lease} lives for another {} ms", reply.expires_in_ms));
+        print(&format!("lease {lease} is valid for another {} ms", reply.expires_in_ms));
         reply.ended.iter().for_each(|token| print(&format!("ended: token {token}")));
         reply
             .unconfirmed

@@ -17,22 +17,23 @@ use super::control::{HTTP_PORT, NodeAction, NodeBody, PORT_BELOW, PORT_VARIABLE}
 use super::supervise::ProcessState;
 
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// `quorate dev` opens its port at once, but answers there only when its nodes have started.
+/// `quorate dev` opens its control port immediately, but responds only after its nodes have
+/// started.
 const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Subcommand)]
 pub enum LocalCommand {
-    /// Cuts the network of the local cluster: `cut 1`, `cut leader`, or `cut 1,2 3,4,5`
+    /// Partitions the local cluster: `cut 1`, `cut leader`, or `cut 1,2 3,4,5`
     Cut(CutArgs),
-    /// Heals every cut of the local cluster
+    /// Heals all network partitions in the local cluster
     Heal(HealArgs),
-    /// Kills nodes of the local cluster; they stay down
+    /// Kills servers of the local cluster; they stay down until restarted
     Kill(NodeArgs),
-    /// Pauses nodes of the local cluster
+    /// Pauses servers of the local cluster
     Pause(NodeArgs),
-    /// Resumes paused nodes
+    /// Resumes paused servers
     Resume(NodeArgs),
-    /// Starts nodes of the local cluster again
+    /// Restarts servers of the local cluster
     Restart(NodeArgs),
 }
 
@@ -51,7 +52,8 @@ pub struct LocalCluster {
 
 #[derive(Args)]
 pub struct CutArgs {
-    /// The sides, as lists of nodes: `1,2 3,4,5`. One side alone is cut off from all other nodes
+    /// The sides of the partition, as lists of node ids: `1,2 3,4,5`. A single list is cut off from
+    /// all other servers
     #[arg(required = true, value_name = "NODES")]
     sides: Vec<NodeList>,
     #[command(flatten)]
@@ -66,14 +68,14 @@ pub struct HealArgs {
 
 #[derive(Args)]
 pub struct NodeArgs {
-    /// The nodes: their ids, `leader` or `all`
+    /// The servers: node ids, `leader` or `all`
     #[arg(required = true, value_name = "NODES")]
     nodes: Vec<NodeList>,
     #[command(flatten)]
     cluster: LocalCluster,
 }
 
-/// Nodes as the user names them.
+/// A selection of nodes on the command line.
 #[derive(Clone, Debug)]
 enum NodeList {
     Ids(BTreeSet<u16>),
@@ -98,7 +100,7 @@ impl FromStr for NodeList {
 }
 
 impl NodeList {
-    /// Returns the ids of these nodes, which all exist.
+    /// Returns the ids of the selected nodes. Fails if one does not exist.
     async fn ids(&self, nodes: &[NodeBody]) -> anyhow::Result<BTreeSet<u16>> {
         let all = nodes.iter().map(|node| node.node).collect::<BTreeSet<_>>();
         match self {
@@ -112,7 +114,8 @@ impl NodeList {
     }
 }
 
-/// Returns the node that leads `cp`. Behind a cut an earlier leader may not know of the later one.
+/// Returns the Raft leader with the highest term, because a partitioned former leader may not know
+/// about its successor.
 async fn leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
     let mut leaders = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
@@ -126,11 +129,11 @@ async fn leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
     leaders
         .into_values()
         .next_back()
-        .context("no running node leads: name a node by its id, see quorate cluster")
+        .context("no running node is the leader: pass a node id, which `quorate cluster` lists")
 }
 
 pub fn run(command: LocalCommand) -> anyhow::Result<Exit> {
-    let said = super::runtime()?.block_on(async {
+    let message = super::runtime()?.block_on(async {
         match command {
             LocalCommand::Cut(args) => cut(args).await,
             LocalCommand::Heal(args) => heal(&args.cluster).await,
@@ -140,18 +143,18 @@ pub fn run(command: LocalCommand) -> anyhow::Result<Exit> {
             LocalCommand::Restart(args) => act(&args, NodeAction::Restart).await,
         }
     })?;
-    println!("{said}");
+    println!("{message}");
     Ok(Exit::Yes)
 }
 
-/// Cuts the network between the sides. An earlier cut is healed.
+/// Partitions the network between the sides, replacing any earlier partition.
 async fn cut(args: CutArgs) -> anyhow::Result<String> {
     let nodes = args.cluster.nodes().await?;
     let mut sides = Vec::new();
     for side in &args.sides {
         sides.push(side.ids(&nodes).await?);
     }
-    let sides = with_the_rest(sides, &nodes)?;
+    let sides = complete_sides(sides, &nodes)?;
     set_links(&nodes, |node| {
         let Some(own) = sides.iter().find(|side| side.contains(&node)) else {
             return BTreeSet::new();
@@ -168,7 +171,7 @@ async fn heal(cluster: &LocalCluster) -> anyhow::Result<String> {
     Ok("all nodes reach each other again".to_owned())
 }
 
-/// Does something to the processes of nodes.
+/// Applies an action to the processes of the selected nodes.
 async fn act(args: &NodeArgs, action: NodeAction) -> anyhow::Result<String> {
     let nodes = args.cluster.nodes().await?;
     let mut ids = BTreeSet::new();
@@ -184,7 +187,7 @@ async fn act(args: &NodeArgs, action: NodeAction) -> anyhow::Result<String> {
         let (status, body) = answer.with_context(|| args.cluster.unreachable())?;
         ensure!(status == 200, "{}", String::from_utf8_lossy(&body));
     }
-    Ok(ids.into_iter().map(|id| action.done_to(id)).collect::<Vec<_>>().join("\n"))
+    Ok(ids.into_iter().map(|id| action.describe_result(id)).collect::<Vec<_>>().join("\n"))
 }
 
 impl LocalCluster {
@@ -198,7 +201,7 @@ impl LocalCluster {
 
     fn unreachable(&self) -> String {
         format!(
-            "no local cluster answers at {}: start one with quorate dev, or give the --http-port \
+            "no local cluster responds at {}: start one with quorate dev, or give the --http-port \
              that it was given",
             self.url()
         )
@@ -219,8 +222,9 @@ impl LocalCluster {
     }
 }
 
-/// Returns the sides of a cut. Of one side alone, the other one is the rest of the cluster.
-fn with_the_rest(
+/// Validates the sides of a partition. If there is only one side, adds the rest of the cluster as
+/// the other.
+fn complete_sides(
     mut sides: Vec<BTreeSet<u16>>,
     nodes: &[NodeBody],
 ) -> anyhow::Result<Vec<BTreeSet<u16>>> {
@@ -231,7 +235,7 @@ fn with_the_rest(
     }
     if sides.len() == 1 {
         let rest = all.difference(&seen).copied().collect::<BTreeSet<_>>();
-        ensure!(!rest.is_empty(), "name fewer nodes: nobody is left on the other side");
+        ensure!(!rest.is_empty(), "name fewer nodes: no node is left on the other side");
         sides.push(rest);
     }
     Ok(sides)
@@ -242,8 +246,8 @@ fn listed(nodes: &BTreeSet<u16>) -> String {
     format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
 }
 
-/// Has every node drop what passes between it and those from which it is cut off. Both ends do, so
-/// that a cut holds while one of them is restarted.
+/// Tells every node to drop traffic to and from the nodes that it is cut off from. Both ends of a
+/// link drop traffic, so that the partition survives a restart of either end.
 async fn set_links(
     nodes: &[NodeBody],
     cut_off_from: impl Fn(u16) -> BTreeSet<u16>,
@@ -251,7 +255,7 @@ async fn set_links(
     if let Some(NodeBody { node, .. }) =
         nodes.iter().find(|node| node.condition == ProcessState::Paused)
     {
-        // It cannot take the change, and would come back with its old links.
+        // A paused node cannot receive the change, and would resume with its old link faults.
         bail!("node {node} is paused; resume it first with: quorate resume {node}");
     }
     let dropped = LinkFault { drop: true, ..LinkFault::default() };
@@ -264,11 +268,11 @@ async fn set_links(
         let set = Caller::new(&node.url)?
             .call(Call::set_faults(&faults), &CallOptions::with_timeout(ANSWER_MAX))
             .await;
-        set.with_context(|| format!("node {} did not take the change", node.node))?;
+        set.with_context(|| format!("node {} did not accept the change", node.node))?;
         reached += 1;
     }
     if reached == 0 {
-        bail!("no node runs: start one with quorate restart 1");
+        bail!("no node is running: start one with quorate restart 1");
     }
     Ok(())
 }

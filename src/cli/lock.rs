@@ -1,8 +1,9 @@
-//! `quorate lock`: runs a command while it holds a name or a permit, and no longer.
+//! `quorate lock`: runs a command only while holding a name or a permit.
 //!
-//! Without keep-alives, the command and its descendants get SIGTERM when a fifth of the ttl is
-//! left. They get SIGKILL when the lease can no longer be relied on, before the registry gives the
-//! name to anybody else. The guard of [`program`] sends both. This file only moves its deadline.
+//! If keep-alives fail, the command and its descendants get SIGTERM when a fifth of the TTL is
+//! left. They get SIGKILL when the lease can no longer be relied on, before the registry grants the
+//! name to another owner. The guard in [`program`] sends both signals. This file only extends the
+//! guard's deadline.
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
@@ -26,16 +27,16 @@ use super::hold::{parse_ttl, reporting_client};
 use super::program::{self, ChildProgram, Deadline, ProgramEnd, SignalRelay};
 use super::run_check::parse_time;
 
-/// The share of the ttl that is left for the command when it gets SIGTERM.
+/// After SIGTERM, the command has the TTL divided by this number to exit.
 const STOP_SHARE: u32 = 5;
-/// How often the guard gets the deadline within one ttl.
+/// How many times per TTL the deadline is sent to the guard.
 const EXTENSIONS: u32 = 50;
 /// How long a waiter that has given up may take to clean up.
 const REVOKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exit codes: those of the command (128 + N if signal N ended it). If quorate \
+    after_help = "Exit codes: those of the command (128 + N if signal N killed it). If quorate \
         itself fails, standard error has a line that begins with \"quorate: \": 1 the name is \
         taken (with --no-wait or --wait-timeout), 2 the name was lost and the command stopped, 3 \
         the name could not be registered or the guard process failed, 64 usage, or the name is in \
@@ -76,8 +77,8 @@ pub(super) fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     let mut signals = SignalRelay::start()?;
     if args.connect.mode == Mode::Ap && args.limit.is_none() {
         STDERR.line(
-            "warning: in ap two commands can hold a name at once, even without a partition; use \
-             --mode cp",
+            "warning: in ap two commands can hold a name at the same time, even without a \
+             partition; use --mode cp",
         );
     }
     let runtime = super::runtime()?;
@@ -87,7 +88,8 @@ pub(super) fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     Ok(ended?.map_or_else(ExitCode::from, program::exit_as))
 }
 
-/// Returns the status of the command, or this program's own exit code after it has said why.
+/// Returns the command's exit status. If `lock` itself fails, prints the reason and returns its own
+/// exit code.
 async fn hold_and_run(
     args: &LockArgs,
     client: &Client,
@@ -105,14 +107,15 @@ async fn hold_and_run(
         STDERR.last_line(&format!("quorate: {why}; the command was stopped"));
     }
     if end.has_survivors {
-        // While a process of the command remains, others wait at least for the end of the lease.
+        // A process of the command is still running, so make other waiters wait at least until the
+        // lease expires.
         std::mem::forget(held);
     } else if needs_release(&held, client).await
         && let Err(error) = held.release().await
         && end.status().is_some()
     {
         STDERR.last_line(&format!(
-            "quorate: the name was not given up and will end with its lease: {error}"
+            "quorate: the name could not be released and will expire with its lease: {error}"
         ));
     }
     Ok(end.status().ok_or(Exit::Unknown))
@@ -126,7 +129,8 @@ async fn needs_release(held: &Permit, client: &Client) -> bool {
     !is_unrenewed || client.mode() == Mode::Ap
 }
 
-/// Waits for the name or a permit, and says why it waits. Fails with a message and an exit code.
+/// Waits for the name or a permit, and prints the reason for waiting. Fails with a message and an
+/// exit code.
 async fn acquire(
     args: &LockArgs,
     client: &Client,
@@ -140,13 +144,13 @@ async fn acquire(
     let on_wait = |reason: WaitReason| {
         if tries_once {
             give_up.notify_one();
-        } else if last_reason.as_ref().is_none_or(|last| is_news(last, &reason)) {
+        } else if last_reason.as_ref().is_none_or(|last| should_report(last, &reason)) {
             STDERR.line(&format!("waiting for {name}, {}", describe_wait(&reason)));
         }
         last_reason = Some(reason);
     };
 
-    // A waiter leaves the queue before it dies of a signal, or it would delay the others by a ttl.
+    // Leave the queue before dying of a signal. Otherwise the other waiters are delayed by one TTL.
     let mut fatal_signal = None;
     let interrupted = async {
         let mut expired = pin!(sleep(wait_timeout.unwrap_or_default()));
@@ -218,7 +222,7 @@ async fn acquire_name(
             Exit::Usage,
         ));
     }
-    // The command has its token in its environment, and cannot be given another one.
+    // The fencing token is in the command's environment, so it cannot be replaced later.
     let election = Election::new(client, name, owner).expect("both were parsed");
     let election = election.ttl(args.ttl).meta(args.meta.clone()).single_grant();
     let held = match tries_once {
@@ -228,9 +232,14 @@ async fn acquire_name(
         }
     };
     held.map(Permit::from).map_err(|error| match holder(&error) {
-        Some(current) => {
-            (format!("{name} is {}'s, token {}", current.holder_text(), current.token), Exit::No)
-        }
+        Some(current) => (
+            format!(
+                "{name} is owned by {}, fencing token {}",
+                current.holder_text(),
+                current.token
+            ),
+            Exit::No,
+        ),
         None => explain(&error, ""),
     })
 }
@@ -254,8 +263,8 @@ fn holder(error: &Error) -> Option<&Entry> {
     }
 }
 
-/// Returns whether a reason deserves a line. Each holder and each outage gets only one.
-fn is_news(last: &WaitReason, reason: &WaitReason) -> bool {
+/// Returns whether to print this reason. Each holder and each outage is reported only once.
+fn should_report(last: &WaitReason, reason: &WaitReason) -> bool {
     match (last, reason) {
         (WaitReason::Failed(last), WaitReason::Failed(error)) => {
             holder(last).map(Entry::holder_text) != holder(error).map(Entry::holder_text)
@@ -295,8 +304,8 @@ fn default_owner() -> Owner {
         .unwrap_or_else(|_| std::process::id().to_string().parse().expect("digits make an owner"))
 }
 
-/// Runs the command until it and its descendants have ended. Also returns why the guard has stopped
-/// them, in case it has.
+/// Runs the command until it and its descendants have exited. Also returns the reason to print if
+/// the guard stopped them.
 async fn run_command(
     held: &Permit,
     args: &LockArgs,
@@ -317,7 +326,8 @@ async fn run_command(
                 return Ok((end?, why));
             }
             Some(signal) = signals.next() => program.signal(signal),
-            // A lost lease has no time left, which would take away the command's time to end well.
+            // A lost lease has no time left. Sending that deadline would cancel the command's grace
+            // period.
             _ = extensions.tick(), if why.is_none() => if held.is_held() {
                 program.extend(deadline(held, args.ttl));
             },

@@ -1,4 +1,4 @@
-//! Logs on standard error: which lines, in which form, and no line again and again.
+//! Logging to standard error: filters, formats, and the suppression of repeated lines.
 
 use std::collections::HashMap;
 use std::fmt::{Debug, Write};
@@ -16,7 +16,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, fmt};
 
-/// Says what is logged.
+/// The environment variable that holds the log filter.
 pub const VARIABLE: &str = EnvFilter::DEFAULT_ENV;
 /// The log filter of commands. openraft logs an error when a node stops or is removed, so it is
 /// turned off and we report the reason ourselves.
@@ -25,14 +25,14 @@ const WARNINGS: &str = "warn,openraft=off";
 const EVENTS: &str = "info,openraft=off";
 /// The log filter of local nodes, whose user sees their events on the live page.
 pub const QUIET: &str = "warn,openraft=off,quorate_server::node::monitor=off";
-/// A line that repeats another one is held back for so long.
+/// How long repetitions of a line are suppressed.
 const REPEAT_PERIOD: Duration = Duration::from_secs(60);
-/// The limit of different lines that are remembered.
+/// Maximum number of distinct lines that are tracked.
 const CAUSES_MAX: usize = 1_000;
-/// The lines that say how often others were held back.
+/// The log target of the summaries of suppressed lines.
 const SUMMARY: &str = "quorate::repeated";
-/// The lines that say what state a node has entered. The monitor logs each change once. If one were
-/// held back, the last line in the log would name a state that is over.
+/// The log target of a node's state changes, which the monitor logs once each. They are never
+/// suppressed, because the last line in the log would then show an outdated state.
 const STATE_CHANGES: &str = "quorate_server::node::monitor";
 
 /// Starts logging. Without `RUST_LOG` a node logs events, and other commands log warnings.
@@ -68,11 +68,11 @@ impl Visit for Cause {
             "peer" => &mut self.peer,
             _ => return,
         };
-        write!(text, "{value:?}").expect("a String takes all");
+        write!(text, "{value:?}").expect("writing to a String cannot fail");
     }
 }
 
-/// Holds back lines that repeat a recent one, and counts them.
+/// A filter that suppresses and counts repetitions of recent lines.
 #[derive(Clone)]
 struct Repeats {
     recent: Arc<Mutex<HashMap<Cause, Recent>>>,
@@ -82,10 +82,10 @@ struct Repeats {
 
 struct Recent {
     logged: Instant,
-    /// When it came last, logged or not.
+    /// When the line last occurred, whether or not it was logged.
     latest: Instant,
     level: Level,
-    held_back: u64,
+    suppressed: u64,
 }
 
 impl Repeats {
@@ -102,16 +102,16 @@ impl Repeats {
     fn passes(&self, cause: Cause, level: Level, now: Instant) -> bool {
         let mut recent = self.recent();
         let is_old =
-            |recent: &Recent| recent.held_back == 0 && now - recent.logged >= REPEAT_PERIOD;
+            |recent: &Recent| recent.suppressed == 0 && now - recent.logged >= REPEAT_PERIOD;
         if recent.len() >= CAUSES_MAX {
             recent.retain(|_, recent| !is_old(recent));
         }
         match recent.get_mut(&cause) {
             Some(known) if !is_old(known) => {
-                known.held_back += 1;
+                known.suppressed += 1;
                 known.latest = now;
-                if known.held_back == 1 {
-                    // The listener lives as long as the process.
+                if known.suppressed == 1 {
+                    // The receiver lives as long as the process.
                     let _ = self.held.send(());
                 }
                 false
@@ -122,26 +122,26 @@ impl Repeats {
             }
             None => {
                 if recent.len() < CAUSES_MAX {
-                    recent.insert(cause, Recent { logged: now, latest: now, level, held_back: 0 });
+                    recent.insert(cause, Recent { logged: now, latest: now, level, suppressed: 0 });
                 }
                 true
             }
         }
     }
 
-    /// Returns what was held back, the latest last; from now on it may be logged again.
+    /// Removes and returns the suppressed lines, oldest first. They may then be logged again.
     fn take(&self) -> Vec<(Cause, Recent)> {
         let mut taken =
-            self.recent().extract_if(|_, recent| recent.held_back > 0).collect::<Vec<_>>();
+            self.recent().extract_if(|_, recent| recent.suppressed > 0).collect::<Vec<_>>();
         taken.sort_by_key(|(_, recent)| recent.latest);
         taken
     }
 
-    /// Logs how often lines were held back, for as long as the process lives.
+    /// Periodically logs how often each line was suppressed, until the process exits.
     fn summarise(&self, held: &Receiver<()>) {
         while held.recv().is_ok() {
             thread::sleep(REPEAT_PERIOD);
-            for (Cause { text, peer }, Recent { level, held_back: times, .. }) in self.take() {
+            for (Cause { text, peer }, Recent { level, suppressed: times, .. }) in self.take() {
                 let peer = (!peer.is_empty()).then_some(peer);
                 match level {
                     Level::ERROR => {
@@ -165,7 +165,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Filter<S> for Repeats {
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
         let level = *event.metadata().level();
         let target = event.metadata().target();
-        // Debug lines are for finding bugs: none may be missing.
+        // Debug lines are never suppressed, because debugging needs all of them.
         if level > Level::INFO || [SUMMARY, STATE_CHANGES, AUDIT].contains(&target) {
             return true;
         }
@@ -191,13 +191,13 @@ mod tests {
         assert!(!passes("refused", "2", 1) && !passes("refused", "2", 59));
         assert!(held.try_recv().is_ok() && held.try_recv().is_err());
         assert!(passes("refused", "3", 60), "nothing was held back for a minute");
-        // What is to be summarised is not logged before.
+        // A line stays suppressed until its summary is taken.
         assert!(!passes("refused", "2", 60));
         let taken = repeats.take();
         assert_eq!(
             taken
                 .iter()
-                .map(|(cause, recent)| (cause.peer.as_str(), recent.held_back))
+                .map(|(cause, recent)| (cause.peer.as_str(), recent.suppressed))
                 .collect::<Vec<_>>(),
             [("2", 3)]
         );
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_different_lines_takes_no_memory_and_holds_nothing_back() {
+    fn a_flood_of_distinct_lines_uses_bounded_memory_and_is_not_suppressed() {
         let (repeats, _held) = Repeats::new();
         let now = Instant::now();
         for at in 0..3 * CAUSES_MAX {

@@ -62,7 +62,7 @@ impl MessageArgs {
         }
         RawValue::from_string(self.message).map_err(|why| {
             UsageError(format!(
-                "the message is not JSON ({why}): write texts in \"…\", or add --text"
+                "the message is not JSON ({why}): enclose a string in \"…\", or add --text"
             ))
         })
     }
@@ -95,7 +95,7 @@ pub(super) fn publish(args: PublishArgs) -> anyhow::Result<Exit> {
     }))
 }
 
-/// Prints the number of inboxes that have a message.
+/// Prints the number of inboxes that received the message.
 fn print_sent(receivers: u64, format: Format) -> Exit {
     match (format, receivers) {
         (Format::Json, _) => print_json(&write::bytes(32, &SentBody { receivers })),
@@ -106,7 +106,7 @@ fn print_sent(receivers: u64, format: Format) -> Exit {
     Exit::Yes
 }
 
-/// Prints the messages for an owner until a signal comes.
+/// Prints the messages for an owner until SIGINT or SIGTERM.
 pub(super) fn inbox(args: InboxArgs) -> anyhow::Result<Exit> {
     let InboxArgs { owner, count, connect } = args;
     let format = connect.format();
@@ -146,7 +146,7 @@ async fn print_inbox(mut inbox: Inbox, format: Format, count: Option<u64>) -> Ex
             _ => continue,
         };
         let mut out = io::stdout().lock();
-        // A reader that hangs up ends the inbox.
+        // Stop when the reader closes the pipe.
         if line.is_some_and(|line| writeln!(out, "{line}").and_then(|()| out.flush()).is_err()) {
             return Exit::Yes;
         }
@@ -157,7 +157,8 @@ async fn print_inbox(mut inbox: Inbox, format: Format, count: Option<u64>) -> Ex
     }
 }
 
-/// A line of JSON. The API knows gaps with a number only; without one, the connection was lost.
+/// A line of JSON output. A gap from the server always has a count. A gap without a count means
+/// that the connection was lost.
 #[derive(Serialize)]
 #[serde(tag = "event", content = "data", rename_all = "lowercase")]
 enum InboxLine<'a> {
@@ -166,7 +167,7 @@ enum InboxLine<'a> {
 }
 
 fn json(line: &InboxLine) -> String {
-    serde_json::to_string(line).expect("texts and JSON are JSON")
+    serde_json::to_string(line).expect("strings and raw JSON always serialise")
 }
 
 fn text(message: &InboxMessage) -> String {

@@ -1,10 +1,10 @@
 //! The command line, in reading order:
 //!
 //! - this file: all commands, their help and exit codes
-//! - [`connect`], [`output`]: how commands call servers and print what they get
+//! - [`connect`], [`output`]: sending requests and printing responses
 //! - [`registry`], [`hold`], [`lease`], [`conflicts`], [`batch`], [`watch`], [`messages`]: names,
 //!   groups and what belongs to them
-//! - [`keep_meta`]: registering and joining without erasing a meta
+//! - [`keep_meta`]: registering and joining without erasing metadata
 //! - [`delete_prefix`]: the deletion of many names or members
 //! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
 //! - [`run_check`]: the health check of `run`
@@ -62,15 +62,15 @@ use quorate_server::{RELEASE, Versions};
 /// The exit codes of all commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exit {
-    /// Done, found, every promise kept, or linearizable.
+    /// Done, found, all guarantees hold, or linearizable.
     Yes = 0,
-    /// Refused, not found, a promise broken, or not linearizable.
+    /// Rejected, not found, a guarantee is violated, or not linearizable.
     No = 1,
-    /// Perhaps done, or not decided.
+    /// The request may have been applied, or the check was inconclusive.
     Unknown = 2,
     /// Certainly not done, no server reached, or the referee failed.
     NotDone = 3,
-    /// The node was removed from its cluster: it is useless to start it again.
+    /// The node was removed from its cluster, so it should not be restarted.
     Removed = 4,
     Usage = 64,
 }
@@ -88,7 +88,7 @@ fn version() -> &'static str {
     &TEXT
 }
 
-/// A replicated registry of names and groups: ap (gossip) or cp (Raft), by a flag.
+/// A replicated registry of names and groups, with two modes: cp (Raft) and ap (gossip).
 #[derive(Parser)]
 #[command(
     version = version(),
@@ -107,7 +107,7 @@ enum Command {
     Local(local::LocalCommand),
     #[command(flatten)]
     Registry(registry::RegistryCommand),
-    /// Lists ap names that had two owners after a partition, and who lost
+    /// Lists ap names that had two owners, and which owner lost
     Conflicts(conflicts::ConflictsArgs),
     /// Sends a message to the owner of a name
     Send(messages::SendArgs),
@@ -115,33 +115,33 @@ enum Command {
     Publish(messages::PublishArgs),
     /// Prints the messages for an owner or member as they arrive
     Inbox(messages::InboxArgs),
-    /// Runs a command while it holds a name, so that of many machines one does the work
+    /// Runs a command while holding a name, so that only one machine runs it at a time
     Lock(lock::LockArgs),
     /// Runs a program, and keeps it in a group while it is healthy
     Run(run::RunArgs),
-    /// Manages leases: names and memberships end with their lease
+    /// Manages leases; names and memberships expire with their lease
     #[command(subcommand)]
     Lease(lease::LeaseCommand),
     /// Prints changes as they happen
     Watch(watch::WatchArgs),
-    /// Sends many commands in one call
+    /// Sends many commands in one request
     Batch(batch::BatchArgs),
     /// Runs a local cluster to try things out
     Dev(dev::DevArgs),
-    /// Runs one node
+    /// Runs one server
     Serve(Box<serve::ServeCommand>),
     /// Serves DNS and a part of Consul's API to the programs on this machine
     Agent(agent::AgentArgs),
-    /// Checks whether the node on this machine is alive, or ready
+    /// Checks whether the server on this machine is alive, or ready
     Health(health::HealthArgs),
-    /// Shows the cluster, or adds and removes nodes
+    /// Shows the cluster's status, or changes its members
     #[command(alias = "status")]
     Cluster(cluster::ClusterArgs),
     /// Shows who uses the registries, by credential and by prefix
     Usage(tenants::UsageArgs),
     /// Saves the whole cp table in a file, or verifies such a file
     Backup(backup::BackupArgs),
-    /// Creates the first node of a new cluster from a backup, offline
+    /// Creates the first server of a new cluster from a backup, offline
     Restore(backup::RestoreArgs),
     /// Creates access tokens
     #[command(subcommand)]
@@ -180,7 +180,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Referee", &["compare", "check", "export", "clean"]),
 ];
 
-/// Returns the command line with its commands in groups, which clap does not know.
+/// Returns the command line definition, with a help template that groups the commands, because clap
+/// cannot group them.
 fn command_line() -> clap::Command {
     let cli = Cli::command();
     let mut list = String::new();
@@ -203,7 +204,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = program::run_helper() {
         return code;
     }
-    // First of all, because parsing takes time.
+    // Do this before parsing, which takes long enough for a SIGHUP to arrive.
     if std::env::args_os().nth(1).is_some_and(|command| command == "serve" || command == "agent") {
         serve::ignore_sighup();
     }
@@ -229,7 +230,8 @@ pub fn main() -> ExitCode {
         STDERR.last_line(&format!("quorate: {}", in_one_line(&e)));
         Exit::NotDone.into()
     });
-    // A script or supervisor waits for the end, also when the reader of the output is stuck.
+    // The flushes time out, because a script or supervisor waits for this process to exit even if
+    // the reader of its output is stuck.
     STDOUT.flush(LogQueue::EXIT_TIMEOUT);
     STDERR.flush(LogQueue::EXIT_TIMEOUT);
     code
@@ -290,8 +292,8 @@ fn usage(why: &str) -> Exit {
     Exit::Usage
 }
 
-/// Makes the files and directories that this process creates from now on its user's alone. sled
-/// creates files of its own, and takes no mode for them.
+/// Sets the umask so that new files and directories are private to this user. sled creates its own
+/// files, and has no option for their permissions.
 fn keep_files_private() {
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
 }

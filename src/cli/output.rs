@@ -1,4 +1,4 @@
-//! How outcomes, answers and refusals are printed: as text, or as the JSON of the API.
+//! Prints write outcomes, query results and rejections, as text or as the API's JSON.
 
 use std::io::Write;
 
@@ -10,9 +10,9 @@ use quorate_api::{
 
 use super::Exit;
 
-/// The note on what is read from an unsure node.
-pub(super) const UNSURE_NOTE: &str = "note: entries may be missing: this node is unsure, as it is \
-    for 10 s after a start, and during and after a cut";
+/// The note that accompanies a response from an unsure node.
+pub(super) const UNSURE_NOTE: &str = "note: entries may be missing: this node is unsure, which is \
+    normal for 10 s after a start, and during and after a network partition";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -20,7 +20,7 @@ pub(super) enum Format {
     Json,
 }
 
-/// Prints a line. A reader that hangs up (`| head`) ends the printing, not the command.
+/// Prints a line. A closed pipe, as with `| head`, does not stop the command.
 pub(super) fn print(text: &str) {
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
@@ -59,24 +59,24 @@ fn print_outcome_json(action: &Action, outcome: &Outcome) -> Exit {
 pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode) -> Exit {
     match outcome {
         Outcome::Granted { entry, hides } => {
-            print(&format!("{}, token {}", describe(entry), entry.token));
+            print(&format!("{}, fencing token {}", describe(entry), entry.token));
             if let Some(hidden) = hides {
                 print(&format!(
-                    "{} may still have it at a node that is out of reach: if so, one of the two \
-                     loses it after the heal",
+                    "{} may still own the name on an unreachable node: if so, one of the two \
+                     owners loses it when the partition heals",
                     hidden.owner
                 ));
             }
         }
         Outcome::Held { entry } => {
-            print(&format!("{} already, token {}", describe(entry), entry.token))
+            print(&format!("{} already, fencing token {}", describe(entry), entry.token))
         }
         Outcome::LeaseCreated { lease, ttl_ms } => print(&format!("lease {lease}, {ttl_ms} ms")),
         Outcome::LeaseHeld { lease, ttl_ms } => {
-            print(&format!("lease {lease} already, {ttl_ms} ms"))
+            print(&format!("lease {lease} already exists, {ttl_ms} ms"))
         }
         Outcome::Ended(EndTime::Now) => print("ended"),
-        Outcome::Ended(EndTime::Before) => print("ended before; nothing was done"),
+        Outcome::Ended(EndTime::Before) => print("already ended; nothing was done"),
         Outcome::Refused(refusal) => {
             let exit = print_refusal_in(mode, refusal, subject(action, refusal), Format::Text);
             if let (Refusal::NameTaken { current }, Action::Register { name, owner, .. }) =
@@ -91,7 +91,7 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
     Exit::Yes
 }
 
-/// Prints the answer to a query.
+/// Prints the result of a query.
 pub(super) fn print_answer(query: &Query, reply: &Reply<Answer>, format: Format) -> Exit {
     let mode = reply.revision.mode();
     if reply.provenance.is_sure == Some(false) {
@@ -122,7 +122,7 @@ fn is_empty_list(answer: &Answer) -> bool {
     }
 }
 
-/// Names the registry in which nothing was found. What the user looks for may be in the other one.
+/// Names the registry in which nothing was found, because the entry may be in the other registry.
 fn which_registry(mode: Mode) -> &'static str {
     match mode {
         Mode::Cp => "(in cp; --mode ap asks the other registry)",
@@ -160,7 +160,7 @@ fn print_answer_text(answer: &Answer) {
         }
         Answer::Lease(status) => {
             let LeaseInfo { lease, ttl_ms, credential } = &status.info;
-            let by = credential.as_ref().map_or(String::new(), |by| format!(", of {by}"));
+            let by = credential.as_ref().map_or(String::new(), |by| format!(", created by {by}"));
             print(&format!("lease {lease}, {ttl_ms} ms, {} ms left{by}", status.expires_in_ms));
             if !status.entries.is_empty() {
                 print(&bound_table(&status.entries));
@@ -194,7 +194,8 @@ fn print_next(next: Option<&str>) {
     }
 }
 
-/// Prints what the user should know of the nodes behind an answer.
+/// Prints a note if the node cannot reach all its peers, or if a write has not reached all nodes
+/// yet.
 pub(super) fn print_provenance(provenance: &Provenance) {
     if let Some((reached, known)) = provenance.peers.filter(|(reached, known)| reached < known) {
         eprintln!("note: this node reaches {reached} of {known} peers");
@@ -204,15 +205,15 @@ pub(super) fn print_provenance(provenance: &Provenance) {
     }
 }
 
-/// Describes an entry in a clause: `billing is worker-1's`.
+/// Describes an entry in a clause: `billing is owned by worker-1`.
 pub(super) fn describe(entry: &Entry) -> String {
     match &entry.holder {
-        Holder::Owner(name, owner) => format!("{name} is {owner}'s"),
+        Holder::Owner(name, owner) => format!("{name} is owned by {owner}"),
         Holder::Member(group, member) => format!("{member} is in {group}"),
     }
 }
 
-/// Returns what the refusal of a command is about.
+/// Returns the name, member or lease that a rejection refers to.
 fn subject<'a>(action: &'a Action, refusal: &Refusal) -> &'a str {
     if let (Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::LeaseForeign, Some(lease)) =
         (refusal, action.lease_bound_to())
@@ -237,7 +238,7 @@ fn query_subject(query: &Query) -> &str {
     }
 }
 
-/// Prints a refusal, and names the registry if something is missing there.
+/// Prints a rejection. If an entry or lease was not found, also names the registry.
 pub(super) fn print_refusal_in(
     mode: Mode,
     refusal: &Refusal,
@@ -252,14 +253,14 @@ pub(super) fn print_refusal_in(
     }
 }
 
-/// Prints a refusal by the registry.
+/// Prints a rejection by the registry.
 pub(super) fn print_refusal(refusal: &Refusal, subject: &str, format: Format) -> Exit {
     let problem = Problem::refused(refusal, None);
     let row = problem.code.row();
     match (format, problem.current) {
         (Format::Json, _) => print_json(&write::problem(&problem)),
         (Format::Text, Some(entry)) => {
-            // The lease matters, because the same owner may have the name by another lease.
+            // The lease matters, because the same owner may hold the name under another lease.
             let lease = entry
                 .lease
                 .as_ref()
@@ -268,7 +269,8 @@ pub(super) fn print_refusal(refusal: &Refusal, subject: &str, format: Format) ->
             let token = entry.token;
             let revision = &entry.revision;
             eprintln!(
-                "refused, {}: {subject} is {holder}'s, token {token}, revision {revision}, {lease}",
+                "rejected, {}: {subject} is owned by {holder}, fencing token {token}, revision \
+                 {revision}, {lease}",
                 row.text
             );
         }

@@ -27,7 +27,7 @@ pub(super) enum RegistryCommand {
         /// The owner, such as its address or process id
         #[arg(long)]
         owner: Owner,
-        /// A JSON object to store with the name [default: this owner's current meta, or {}]
+        /// A JSON object to store with the name [default: this owner's current metadata, or {}]
         #[arg(long, value_name = "JSON")]
         meta: Option<Meta>,
         #[command(flatten)]
@@ -43,7 +43,7 @@ pub(super) enum RegistryCommand {
     #[command(alias = "get")]
     Whereis {
         name: Name,
-        /// Only if this is the owner's current token
+        /// Succeed only if this is the name's current fencing token
         #[arg(long)]
         token: Option<String>,
         #[command(flatten)]
@@ -53,13 +53,13 @@ pub(super) enum RegistryCommand {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Ends a registration, or all under a prefix
+    /// Deletes a name, or all names with a prefix
     Unregister {
         #[arg(id = "key", value_name = "NAME", required_unless_present = "prefix")]
         name: Option<Name>,
         #[command(flatten)]
         many: PrefixArgs,
-        /// End only the registration that has this token, never a later one
+        /// Delete only the registration with this fencing token, never a later one
         #[arg(long)]
         token: Option<String>,
         #[command(flatten)]
@@ -83,7 +83,8 @@ pub(super) enum RegistryCommand {
     Join {
         group: Group,
         member: Member,
-        /// A JSON object to store with the membership [default: its current meta; with --ttl, {}]
+        /// A JSON object to store with the membership [default: its current metadata; with --ttl,
+        /// {}]
         #[arg(long, value_name = "JSON")]
         meta: Option<Meta>,
         #[command(flatten)]
@@ -101,7 +102,7 @@ pub(super) enum RegistryCommand {
         member: Option<Member>,
         #[command(flatten)]
         many: PrefixArgs,
-        /// End only the membership that has this token, never a later one
+        /// Delete only the membership with this fencing token, never a later one
         #[arg(long)]
         token: Option<String>,
         #[command(flatten)]
@@ -112,7 +113,7 @@ pub(super) enum RegistryCommand {
     /// Lists the members of a group
     Members {
         group: Group,
-        /// Only members that joined at this node
+        /// List only members that joined through the server with this node id
         #[arg(long, value_name = "ID")]
         node: Option<NodeId>,
         #[command(flatten)]
@@ -154,10 +155,11 @@ impl RegistryCommand {
 #[derive(Args, Clone, Debug)]
 #[group(multiple = false)]
 pub(super) struct UntilArgs {
-    /// The entry ends when this lease does
+    /// Bind the entry to this lease, so that it is deleted when the lease expires or is revoked
     #[arg(long)]
     lease: Option<LeaseId>,
-    /// Keep the entry until this command ends, and for this long if the command is killed: 10s, 5m
+    /// Keep running, and hold the entry until this command exits. If the command is killed, the
+    /// entry expires after this time, such as 10s or 5m
     #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
 }
@@ -165,23 +167,24 @@ pub(super) struct UntilArgs {
 #[derive(Args, Clone, Debug)]
 #[group(multiple = false, conflicts_with = "ttl")]
 pub(super) struct ConditionArgs {
-    /// Take the name away from its present owner
+    /// Take the name from its current owner
     #[arg(long)]
     takeover: bool,
-    /// Only if this is still the current token; with another --owner, the name is handed over
+    /// Register only if this is still the current fencing token; with a different --owner, this
+    /// hands the name over
     #[arg(long)]
     token: Option<String>,
-    /// Only if the entry has not changed since this revision (*: only if it exists)
+    /// Register only if the entry has not changed since this revision (*: only if it exists)
     #[arg(long, value_name = "REVISION")]
     if_match: Option<String>,
-    /// Only if nobody has the name, not even this owner
+    /// Register only if the name is free; fail even if this owner already holds it
     #[arg(long)]
     if_absent: bool,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct AcksArg {
-    /// ap only: wait until this many nodes have stored it
+    /// ap only: wait until this many servers have stored the write
     #[arg(long = "w", value_name = "NODES", value_parser = number::<usize>(1..=u64::MAX))]
     pub acks: Option<usize>,
 }
@@ -192,21 +195,21 @@ pub(super) struct ConsistencyArgs {
     /// cp only: linearizable or stale
     #[arg(long, value_name = "LEVEL", value_parser = ["linearizable", "stale"])]
     consistency: Option<String>,
-    /// ap only: combine the answers of this many nodes
+    /// ap only: merge the responses of this many servers
     #[arg(long = "r", value_name = "NODES", value_parser = number::<usize>(1..=u64::MAX))]
     quorum: Option<usize>,
 }
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct HiddenArg {
-    /// ap only: include entries whose lease is kept at a node that is out of reach
+    /// ap only: include entries whose lease is kept alive on an unreachable server
     #[arg(long = "hidden")]
     include: bool,
 }
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct PageArgs {
-    /// Only those that begin with this
+    /// List only items with this prefix
     #[arg(long, default_value = "")]
     prefix: String,
     #[command(flatten)]
@@ -215,10 +218,10 @@ pub(super) struct PageArgs {
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct PartArgs {
-    /// Only those after this one
+    /// List only items after this one, to get the next page
     #[arg(long)]
     pub after: Option<String>,
-    /// At most this many
+    /// The maximum number of items to list
     #[arg(
         long,
         default_value_t = PAGE_LIMIT_DEFAULT,

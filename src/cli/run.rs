@@ -1,7 +1,7 @@
-//! `quorate run`: a program that is in a group for as long as it runs and its check succeeds.
+//! `quorate run`: keeps a program in a group while it is running and healthy.
 //!
 //! Before the program is asked to stop, it leaves the group and keeps serving for a drain period,
-//! because proxies and resolvers take time to notice. The registry is never a reason to stop it.
+//! because proxies and resolvers take time to notice. A registry failure never stops the program.
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
@@ -23,19 +23,20 @@ use super::hold::{parse_ttl, reporting_client};
 use super::program::{self, ChildProgram, SideShell, SignalRelay};
 use super::run_check::{ProgramCheck, RunCheckArgs, parse_time};
 
-/// The mean pause before another attempt to join. The members of a fleet must not try in step.
+/// The mean delay between attempts to join. It is jittered so that a fleet does not retry in
+/// lockstep.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Exit codes: those of the command (128 + N if signal N ended it), 3 the guard \
+    after_help = "Exit codes: those of the command (128 + N if signal N killed it), 3 the guard \
         process failed, 64 usage, 126 the command cannot be run, 127 there is no such command."
 )]
 pub struct RunArgs {
     /// The group to join
     #[arg(long)]
     group: Group,
-    /// The member to join as: where clients reach the program
+    /// The member name, which is the address at which clients reach the program
     #[arg(long, value_name = "HOST:PORT")]
     member: Member,
     /// A JSON object to store with the membership
@@ -57,7 +58,7 @@ pub struct RunArgs {
     command: Vec<OsString>,
 }
 
-/// Runs the program to its end.
+/// Runs the program until it exits.
 pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let client = match reporting_client(&args.connect) {
         Ok(client) => client,
@@ -90,8 +91,8 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
                 Some(signal) = signals.next() => {
                     if signal.asks_to_end() {
                         stop.notify_one();
-                        // A second signal comes from somebody who does not want to wait. A signal
-                        // to the process group has reached the program already.
+                        // A second signal skips the drain. A signal to the process group has
+                        // already reached the program.
                         let is_first = !std::mem::replace(&mut is_stopping, true);
                         held_back = (is_first && !signal.reached_group).then_some(signal);
                     }
@@ -123,8 +124,8 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
 }
 
 impl RunArgs {
-    /// Joins whenever the program is healthy, and leaves when it is not. Returns when it has left
-    /// because of `stop`, with the time at which it last left the group, if it ever joined.
+    /// Joins whenever the program is healthy, and leaves when it is not. After `stop`, leaves the
+    /// group and returns the time at which the member last left, or `None` if it never joined.
     async fn keep_membership(
         &self,
         client: &Client,
@@ -133,7 +134,7 @@ impl RunArgs {
     ) -> Option<Instant> {
         let Self { group, member, ttl, .. } = self;
         let joined = quorate_client::Group::new(client, group).expect("it was parsed");
-        // One line for each trouble, however long it lasts.
+        // Report each outage only once.
         let mut is_reported = false;
         let report_wait = |why: &str| {
             STDERR.line(&format!("quorate: {member} joins {group} once its check succeeds: {why}"))
@@ -145,15 +146,16 @@ impl RunArgs {
                 () = stop.notified() => return left_at,
                 () = check.healthy(report_wait) => {}
             }
-            // A stop does not cancel this call: the member may have joined, and then has to leave.
+            // A stop does not cancel this request, because the member may have joined and would
+            // then have to leave.
             let held = match joined.try_join(member, &self.meta, *ttl).await {
                 Ok(held) => held,
                 Err(error) => {
                     if !is_reported {
                         STDERR.line(&format!("quorate: {}", connect::explain_wait(&error)));
                         STDERR.line(&format!(
-                            "quorate: the program goes on, and {member} joins {group} as soon as \
-                             it can"
+                            "quorate: the program keeps running, and {member} joins {group} as \
+                             soon as it can"
                         ));
                         is_reported = true;
                     }

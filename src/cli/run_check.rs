@@ -22,11 +22,11 @@ const STARTUP_PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 pub(super) struct RunCheckArgs {
-    /// Be in the group only while this http:// or https:// URL responds with a status from 200 to
+    /// Stay in the group only while this http:// or https:// URL responds with a status from 200 to
     /// 399, or while tcp://HOST:PORT accepts connections
     #[arg(long, value_name = "URL", value_parser = parse_probe, group = "probe")]
     check: Option<HealthProbe>,
-    /// Be in the group only while this shell command exits with 0
+    /// Stay in the group only while this shell command exits with 0
     #[arg(
         long,
         value_name = "COMMAND",

@@ -19,18 +19,19 @@ pub(super) struct ServeCommand {
     systemd: SystemdArgs,
 }
 
-/// The end of a node that was removed from its cluster, with one line for its operator.
+/// The error of a node that was removed from its cluster, with a message for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct RemovedError(String);
 
-/// Keeps SIGHUP from ending this process. A node that has files to read again listens for it later.
+/// Prevents SIGHUP from killing this process. A node that has files to reload installs a handler
+/// later.
 pub(super) fn ignore_sighup() {
     // SAFETY: no handler is installed.
     unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
 }
 
-/// Runs a node until SIGINT or SIGTERM, or until it was removed from its cluster.
+/// Runs a node until SIGINT or SIGTERM, or until it is removed from its cluster.
 pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
     let ready_timeout = command.systemd.ready_timeout();
     let args = command.node;
@@ -57,7 +58,8 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
             systemd::report_start(2 * ready_timeout, check).await;
             std::future::pending().await
         };
-        // This may take long, because a cluster is founded once all its nodes were started.
+        // This may take a long time, because a cluster bootstraps only after all its nodes have
+        // started.
         let node = tokio::select! {
             biased;
             node = RunningNode::start(config, World::system()) => match node {
@@ -89,7 +91,7 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
         };
         if failed.is_none() {
             systemd::report_stop(drain);
-            // A second signal stops it at once.
+            // A second signal skips the drain.
             tokio::select! {
                 () = node.drain(drain) => {}
                 () = stop_signal() => {}
@@ -117,14 +119,14 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
     done
 }
 
-/// Raises the limit of open files as far as the process may. It is often 1,024, and a node has more
-/// connections than that.
+/// Raises the soft limit of open files to the hard limit. The soft limit is often 1,024, and a node
+/// can have more connections than that.
 pub(super) fn raise_descriptor_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     if let Err(e) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!("the limit of open files stays as it was: {e}");
+        tracing::warn!("cannot raise the limit of open files: {e}");
     }
 }
 
@@ -144,8 +146,8 @@ pub(super) async fn stop_signal() {
     }
 }
 
-/// Waits until standard input is closed. With a pipe from its parent, a node so ends with its
-/// parent, however the parent ends.
+/// Waits until standard input is closed. If it is a pipe from the parent process, this detects the
+/// parent's exit, even after SIGKILL.
 async fn stdin_ended() {
     let mut stdin = tokio::io::stdin();
     let mut ignored = [0; 64];

@@ -1,4 +1,4 @@
-//! A child process that is started again when it ends, unless the user has killed it.
+//! A child process that is restarted when it exits, unless the user has killed it.
 
 use std::io::{BufRead, BufReader};
 use std::process::{ChildStdin, Command, ExitStatus, Stdio};
@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde::{Deserialize, Serialize};
 
-/// The pause before a child is started again, so that a child that cannot run does not keep the
-/// machine busy.
+/// The delay before a restart, so that a child that cannot start does not cause a busy loop.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A child process, which must end when its standard input is closed.
+/// A child process, which must exit when its standard input is closed.
 pub(super) struct Supervised {
     shared: Arc<Shared>,
     thread: JoinHandle<()>,
@@ -31,15 +30,15 @@ struct State {
     stopping: bool,
     /// The child stays down until it is restarted.
     held: bool,
-    /// The child is started again without a message when it ends.
+    /// The user has requested a restart, so the child's exit is not reported.
     restarting: bool,
     paused: bool,
-    /// Closing it asks the child to end.
+    /// Closing this pipe asks the child to exit.
     stdin: Option<ChildStdin>,
     pid: Option<Pid>,
 }
 
-/// The present state of a child.
+/// The current state of a child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum ProcessState {
@@ -51,10 +50,10 @@ pub(super) enum ProcessState {
 /// A program that can be supervised.
 pub(super) trait Program: Send + 'static {
     fn command(&self) -> Command;
-    /// Takes a line that the child wrote to standard error.
-    fn said(&self, line: &str);
-    /// Takes an end that nobody asked for. Returns whether the child is started again.
-    fn ended(&self, how: &str) -> bool;
+    /// Handles a line that the child wrote to standard error.
+    fn on_stderr_line(&self, line: &str);
+    /// Handles an unexpected exit. Returns whether to restart the child.
+    fn on_exit(&self, how: &str) -> bool;
 }
 
 impl Supervised {
@@ -71,10 +70,10 @@ impl Supervised {
                     Ok(None) => return,
                     Err(why) => format!("cannot be started: {why}"),
                 };
-                if child.is_wanted_again() {
+                if child.wait_for_requested_restart() {
                     continue;
                 }
-                if child.lock().stopping || !program.ended(&how) {
+                if child.lock().stopping || !program.on_exit(&how) {
                     return;
                 }
                 thread::sleep(PAUSE);
@@ -122,7 +121,7 @@ impl Supervised {
         state.paused = false;
     }
 
-    /// Starts the child again. A running child is asked to end first.
+    /// Restarts the child. A running child is asked to exit first.
     pub fn restart(&self) {
         let mut state = self.shared.lock();
         state.held = false;
@@ -130,8 +129,8 @@ impl Supervised {
         self.shared.changed.notify_all();
     }
 
-    /// Asks all children to end, and waits for them. The kernel kills the others when this process
-    /// ends.
+    /// Asks all children to exit, and waits up to `within`. The kernel kills any remaining children
+    /// when this process exits.
     pub fn stop<'a>(all: impl Iterator<Item = &'a Supervised>, within: Duration) {
         let all = all.collect::<Vec<_>>();
         for one in &all {
@@ -152,9 +151,9 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether a child that has ended is started again without a message. Waits while the
-    /// child must stay down.
-    fn is_wanted_again(&self) -> bool {
+    /// Returns whether the user has requested a restart of the exited child. Blocks while the child
+    /// must stay down.
+    fn wait_for_requested_restart(&self) -> bool {
         let mut state = self.lock();
         let was_held = state.held;
         while state.held && !state.stopping {
@@ -170,14 +169,14 @@ impl State {
         self.pid.is_some_and(|pid| kill_process(pid, signal).is_ok())
     }
 
-    /// Asks the child to end, even if it is paused. Returns false if it does not run.
+    /// Asks the child to exit, even if it is paused. Returns false if it is not running.
     fn end(&mut self) -> bool {
         self.stdin = None;
         self.signal(Signal::CONT)
     }
 }
 
-/// Runs the program to its end. Returns none if all children are being stopped.
+/// Runs the program until it exits. Returns `None` if all children are being stopped.
 fn run(program: &impl Program, shared: &Shared) -> std::io::Result<Option<ExitStatus>> {
     use std::os::unix::process::CommandExt;
     let mut command = program.command();
@@ -199,10 +198,10 @@ fn run(program: &impl Program, shared: &Shared) -> std::io::Result<Option<ExitSt
     };
     if let Some(stderr) = child.stderr.take() {
         BufReader::new(stderr).split(b'\n').map_while(Result::ok).for_each(|line| {
-            program.said(&String::from_utf8_lossy(&line));
+            program.on_stderr_line(&String::from_utf8_lossy(&line));
         });
     }
-    // After `wait` the id may belong to another process, so it is removed before.
+    // After `wait`, the process id may be reused, so clear it first.
     let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
     shared.lock().pid = None;
     child.wait().map(Some)

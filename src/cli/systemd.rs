@@ -22,7 +22,7 @@ use super::control::PORT_VARIABLE;
 
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 const POLL_PERIOD: Duration = Duration::from_millis(250);
-/// The time that a server gets for its stop, after it has drained.
+/// The time that a server gets to shut down after it has drained.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Args, Clone, Copy, Debug)]
@@ -98,7 +98,7 @@ pub(super) fn report_failed_start() {
     notify(&format!("ERRNO={}\nREADY=1", libc::EAGAIN));
 }
 
-/// Asks systemd not to kill this process while it drains, whatever the unit's timeout is.
+/// Asks systemd not to kill this process while it drains, regardless of the unit's timeout.
 pub(super) fn report_stop(drain: Duration) {
     let needed = drain.saturating_add(STOP_TIMEOUT);
     notify(&format!("STATUS=Stopping\nEXTEND_TIMEOUT_USEC={}", needed.as_micros()));
@@ -116,7 +116,8 @@ pub(super) fn check_variables(program: &clap::Command, command: &str) -> Result<
         }
         let advice =
             format!("correct or remove it (`quorate {command} --help` lists the settings)");
-        // At a server, the access token of clients is most likely a typo for the file's setting.
+        // On a server, `QUORATE_CREDENTIAL` (a client's access token) is most likely a typo for
+        // `QUORATE_CREDENTIALS`.
         let is_likely_typo =
             name == "QUORATE_CREDENTIAL" && env::var_os("QUORATE_CREDENTIALS").is_none();
         if is_likely_typo || !reads_variable(program, &name) {

@@ -165,7 +165,7 @@ pub(super) fn revoke_all(args: RevokeAllArgs) -> anyhow::Result<Exit> {
         Ok(match failures.into_iter().min() {
             None if revoked == 0 => {
                 eprintln!(
-                    "quorate: {} has no leases; `quorate usage` lists the credentials that have",
+                    "quorate: {} has no leases; `quorate usage` lists the credentials that do",
                     args.credential
                 );
                 Exit::Yes
@@ -173,7 +173,7 @@ pub(super) fn revoke_all(args: RevokeAllArgs) -> anyhow::Result<Exit> {
             None => Exit::Yes,
             Some(exit) if revoked == 0 => exit,
             Some(_) => {
-                eprintln!("quorate: only a part of the leases is revoked; run this command again");
+                eprintln!("quorate: only some of the leases were revoked; run this command again");
                 Exit::Unknown
             }
         })

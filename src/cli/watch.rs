@@ -23,23 +23,23 @@ const REREAD_NOTE: &str = "note: changes may have been missed, so the state was 
 
 #[derive(Args, Debug)]
 pub(super) struct WatchArgs {
-    /// Watch this name. This and the next three may be repeated; without any of them, everything is
-    /// watched
+    /// Watch this name. The name and group filters may be repeated and combined; without a filter,
+    /// everything is watched
     #[arg(long = "name", value_name = "NAME")]
     names: Vec<Name>,
-    /// Watch names that begin with this
+    /// Watch names with this prefix
     #[arg(long = "name-prefix", value_name = "PREFIX")]
     name_prefixes: Vec<String>,
     /// Watch the members of this group
     #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<Group>,
-    /// Watch the members of groups that begin with this
+    /// Watch the members of groups with this prefix
     #[arg(long = "group-prefix", value_name = "PREFIX")]
     group_prefixes: Vec<String>,
-    /// Print the present state first
+    /// Print the current state first
     #[arg(long, conflicts_with = "after")]
     initial: bool,
-    /// Continue after this position of an earlier watch or list
+    /// Resume after this position from an earlier watch or list
     #[arg(long, value_name = "POSITION")]
     after: Option<String>,
     /// Stop after this many lines
@@ -49,7 +49,7 @@ pub(super) struct WatchArgs {
     connect: Connect,
 }
 
-/// Prints changes until a signal comes.
+/// Prints changes until SIGINT or SIGTERM.
 pub(super) fn run(args: WatchArgs) -> anyhow::Result<Exit> {
     let format = args.connect.format();
     let count = args.count;
@@ -75,7 +75,7 @@ fn watch(args: WatchArgs) -> Result<Watch, UsageError> {
     });
     Ok(match after {
         Some(after) => watch.after(after),
-        // In `ap` only the state shows what has changed between one server and the next.
+        // In `ap`, the changes across a failover can only be found by comparing states.
         None if args.initial || args.connect.mode == Mode::Ap => watch.with_state(),
         None => watch,
     })
@@ -115,7 +115,7 @@ async fn print_updates(
         };
         let mut out = io::stdout().lock();
         for line in lines {
-            // A reader that hangs up ends the watch.
+            // Stop when the reader closes the pipe.
             if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
                 return Exit::Yes;
             }
@@ -129,11 +129,11 @@ async fn print_updates(
 
 /// Describes an interruption of a stream.
 pub(super) fn interruption(cause: &Cause) -> String {
-    format!("note: nothing arrives for now, all servers are tried in turn: {cause}")
+    format!("note: the stream is interrupted; trying each server in turn: {cause}")
 }
 
-/// Returns an update as JSON, with the position after it. An interruption is no event of the API,
-/// and goes to standard error.
+/// Formats an update as JSON, with the position after it. An interruption is not an API event, so
+/// it goes to standard error.
 fn json_lines(update: &WatchUpdate, position: Option<&Position>) -> Vec<String> {
     #[derive(Serialize)]
     struct Line<'a> {
@@ -161,7 +161,7 @@ fn json_lines(update: &WatchUpdate, position: Option<&Position>) -> Vec<String> 
         position: position.map(Position::to_string),
         data,
     };
-    vec![serde_json::to_string(&line).expect("a line of texts is JSON")]
+    vec![serde_json::to_string(&line).expect("strings and raw JSON always serialise")]
 }
 
 /// Returns a line for each change. Notes go to standard error.
@@ -173,9 +173,9 @@ fn text_lines(update: &WatchUpdate) -> Vec<String> {
         WatchUpdate::Change(changes) => {
             changes.changes.iter().map(|change| change_line(changes, change)).collect()
         }
-        WatchUpdate::Stalled => note("note: this server has no leader; another one is tried"),
+        WatchUpdate::Stalled => note("note: this server has no leader; trying another server"),
         WatchUpdate::Unsure => note(UNSURE_NOTE),
-        WatchUpdate::Sure => note("note: the watch has a node that is sure now"),
+        WatchUpdate::Sure => note("note: the watch is now connected to a sure server"),
         WatchUpdate::Resync => {
             note("note: changes were missed; what was printed before may be out of date")
         }
@@ -225,8 +225,8 @@ fn line(revision: &Revision, what: &str, entry: &Entry, more: &str) -> String {
 
 fn describe(reason: &EndReason) -> &'static str {
     match reason {
-        EndReason::Given => "given up",
-        EndReason::LeaseExpired => "its lease ran out",
+        EndReason::Given => "released",
+        EndReason::LeaseExpired => "its lease expired",
         EndReason::LeaseRevoked => "its lease was revoked",
         EndReason::Conflict { .. } => "lost a conflict",
     }

@@ -1,5 +1,4 @@
-//! How a server is reached: its URL, the credential for it, and the certificates that prove who
-//! the server and the client are.
+//! How to reach a server: its URL, the access token, and the TLS certificates of both sides.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -24,8 +23,8 @@ use super::addresses::Host;
 use super::error::{BoxedError, IoError};
 use super::world::{self, ClientWorld};
 
-/// The credential for servers, and the certificates that verify them. By default there is no
-/// credential, and no server at `https://` is trusted.
+/// The access token and TLS settings for connecting to servers. By default there is no access
+/// token, and no `https://` server is trusted.
 #[derive(Clone, Default)]
 pub struct Access {
     credential: AccessToken,
@@ -34,12 +33,12 @@ pub struct Access {
     world: Option<Arc<dyn ClientWorld>>,
 }
 
-/// The token of a credential, as it is sent to servers. The default is no token.
+/// An access token, as it is sent to servers. The default value sends none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct AccessToken(pub(super) Option<HeaderValue>);
 
 impl AccessToken {
-    /// Takes a token of visible ASCII characters.
+    /// Creates an access token, which must consist of visible ASCII characters.
     pub fn new(token: &str) -> Result<Self, AccessError> {
         if token.is_empty() || !token.bytes().all(|b| b.is_ascii_graphic()) {
             return Err(AccessError::Token);
@@ -61,9 +60,9 @@ impl AccessToken {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AccessError {
-    #[error("a token may have visible ASCII characters only")]
+    #[error("an access token may contain only visible ASCII characters")]
     Token,
-    #[error("a cluster id may have visible ASCII characters only")]
+    #[error("a cluster id may contain only visible ASCII characters")]
     ClusterId,
     #[error("cannot use the CA certificate: {0}")]
     Roots(#[source] IoError),
@@ -79,7 +78,7 @@ fn bad_identity(why: impl Into<BoxedError>) -> AccessError {
     AccessError::Identity(IoError::other(why))
 }
 
-/// A client's own certificate chain, its own certificate first, and the key, both in PEM.
+/// A client's certificate chain (leaf first) and private key, both in PEM.
 #[derive(Clone, Copy)]
 pub struct TlsIdentity<'a> {
     pub certificate: &'a [u8],
@@ -98,7 +97,7 @@ impl Access {
         Self { world, ..Self::default() }
     }
 
-    /// Sends a token with each request. To servers at `http://` it goes unencrypted.
+    /// Sends an access token with each request. Over `http://` it is sent unencrypted.
     pub fn credential(mut self, token: &str) -> Result<Self, AccessError> {
         self.credential = AccessToken::new(token)?;
         Ok(self)
@@ -115,7 +114,7 @@ impl Access {
         Ok(self)
     }
 
-    /// Trusts servers whose certificates go back to one of these roots (PEM). `identity` is shown
+    /// Trusts servers whose certificates chain to one of these roots (PEM). `identity` is presented
     /// to servers that require a client certificate.
     pub fn tls(
         mut self,
@@ -137,8 +136,8 @@ impl Access {
         Ok(self)
     }
 
-    /// Trusts any server. Only for asking a server of this machine for its health: no secret is
-    /// sent, and the server's certificate may be for another name.
+    /// Trusts any server. Use this only for local health checks, where no secret is sent and the
+    /// server's certificate may be issued for another name.
     pub fn any_server(mut self, identity: Option<TlsIdentity<'_>>) -> Result<Self, AccessError> {
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone())
@@ -215,7 +214,7 @@ impl fmt::Debug for Access {
     }
 }
 
-/// Why a text cannot be used as the URL of a server.
+/// Why a string cannot be used as the URL of a server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UrlError {
@@ -230,7 +229,7 @@ pub enum UrlError {
 pub(super) struct Endpoint {
     pub url: String,
     pub host: Host,
-    /// The one address of the host to connect to. None: whichever accepts first.
+    /// The address to connect to. With `None`, the first of the host's addresses to accept is used.
     pub address: Option<SocketAddr>,
     /// The value of the `Host` header.
     pub authority: HeaderValue,
@@ -255,8 +254,7 @@ impl fmt::Debug for Tls {
 }
 
 impl Endpoint {
-    /// Parses a URL. For `HOST:PORT` alone, TLS is used if there are certificates to verify the
-    /// server with.
+    /// Parses a URL. A bare `HOST:PORT` uses TLS if CA certificates are configured.
     pub fn parse(url: &str, access: &Access) -> Result<Self, UrlError> {
         let bad = || UrlError::Malformed { url: url.to_owned() };
         let uri: Uri = url.parse().map_err(|_| bad())?;
@@ -264,7 +262,7 @@ impl Endpoint {
         if uri.path().len() > 1 || uri.query().is_some() || authority.as_str().contains('@') {
             return Err(bad());
         }
-        // Otherwise a port that is no number would count as none.
+        // Otherwise a non-numeric port would be treated as absent.
         if authority.port().is_none() && authority.as_str() != authority.host() {
             return Err(bad());
         }
@@ -302,8 +300,8 @@ impl Endpoint {
         })
     }
 
-    /// Returns another server that is reached in the same way. None: the URL is malformed, or one
-    /// of the two servers has TLS and the other has not.
+    /// Returns an endpoint for another URL with the same settings. Returns `None` if the URL is
+    /// malformed, or if only one of the two endpoints uses TLS.
     pub fn at(&self, url: &str) -> Option<Self> {
         let tls = self.tls.as_ref().map(|tls| tls.config.clone());
         let access = Access {
@@ -322,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_tokens_and_roots_are_refused() {
+    fn invalid_access_tokens_and_ca_certificates_are_rejected() {
         for token in ["", "a b", "a\n", "ä"] {
             assert_eq!(
                 Access::default().credential(token).err(),

@@ -1,4 +1,4 @@
-//! The addresses of a server's name, and connections to them.
+//! Resolves a server's host name, and connects to its addresses.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -14,20 +14,21 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::error::IoError;
 use super::world::{ByteStream, ClientWorld};
 
-/// The age at which a name is looked up again, and the age at which it is after a failure.
+/// How long resolved addresses are cached: normally, and after a failed request.
 const AGE_MAX: Duration = Duration::from_secs(5);
 const AGE_AFTER_FAILURE_MAX: Duration = Duration::from_millis(500);
-/// How long a lookup is waited for if there are addresses from an earlier one.
+/// How long to wait for a lookup if there are cached addresses.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
-/// The time after which the next address is tried beside those that are still silent (RFC 8305).
+/// The delay before the next address is tried in parallel with pending attempts (Happy Eyeballs,
+/// RFC 8305).
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
 /// A `HOST:PORT` and its addresses. Clones share them.
 ///
-/// - One lookup at most is under way, so a resolver that hangs costs one thread.
+/// - At most one lookup is in flight, so a resolver that hangs blocks only one thread.
 /// - A lookup that fails or hangs leaves the earlier addresses in use.
-/// - Addresses keep their order, however the resolver shuffles them, so that a client stays with
-///   the server that answers.
+/// - Addresses keep their order even if the resolver shuffles them, so that a client stays with a
+///   working server.
 #[derive(Clone, Debug)]
 pub(super) struct Host {
     pub name: Arc<str>,
@@ -38,7 +39,7 @@ pub(super) struct Host {
 struct Lookup {
     /// At least one address, or why there is none.
     found: Result<Arc<[SocketAddr]>, IoError>,
-    /// When the last lookup began. None: the name is an address, or was never looked up.
+    /// When the last lookup began. `None` if the name is an IP address, or was never looked up.
     began: Option<Instant>,
     is_running: bool,
 }
@@ -63,7 +64,7 @@ impl Host {
         self.lookup.borrow().found.as_ref().map_or(1, |found| found.len())
     }
 
-    /// Returns at least one address. The first lookup may take any time.
+    /// Returns at least one address. The first lookup has no timeout.
     pub async fn addresses(&self) -> Result<Arc<[SocketAddr]>, IoError> {
         self.refresh(AGE_MAX);
         let running = {
@@ -100,7 +101,7 @@ impl Host {
         if !self.lookup.send_if_modified(is_due) {
             return;
         }
-        // Not a blocking task of the runtime, whose end would wait for the resolver.
+        // Use a plain thread, because the runtime's shutdown would wait for a blocking task.
         let host = self.clone();
         let look_up = move || host.end_lookup(host.name.to_socket_addrs().map(Iterator::collect));
         if let Err(error) = thread::Builder::new().name("quorate-lookup".to_owned()).spawn(look_up)
@@ -123,8 +124,8 @@ impl Host {
     }
 }
 
-/// Puts the known addresses first, in their order. New ones alternate between the families, since
-/// often all addresses of one family fail.
+/// Puts the known addresses first, in their previous order. New addresses alternate between IPv4
+/// and IPv6, because all addresses of one family often fail together.
 fn in_order(found: Vec<SocketAddr>, known: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut ordered =
         known.iter().copied().filter(|address| found.contains(address)).collect::<Vec<_>>();

@@ -14,11 +14,12 @@ use super::error::{Cause, Error};
 use super::stream::SILENCE_MAX;
 use super::{request, response};
 
-/// How long a server has to show that it lives.
+/// The timeout of the liveness probe before a backup.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
-    /// Begins a backup of the whole `cp` table, as it is now or later.
+    /// Starts downloading a backup of the whole `cp` table. It includes all writes acknowledged so
+    /// far.
     ///
     /// ```no_run
     /// # use quorate_client::Client;
@@ -35,7 +36,8 @@ impl Client {
     /// ```
     pub async fn backup(&self) -> Result<Download, Error> {
         self.ask_servers(Resend::Always, |caller, options| async move {
-            // The long timeout is for a large table, and not for a server that is frozen.
+            // Probe first, so that a frozen server does not use up the long timeout meant for a
+            // large table.
             caller.get("/livez", options.timeout.min(PROBE_TIMEOUT)).await?;
             let prepared =
                 request::plain(Method::GET, "/v1/cluster/backup?", None::<&()>, options.timeout);
@@ -49,14 +51,14 @@ impl Client {
     }
 }
 
-/// A backup that is being received. It is read piece by piece, for it may be larger than memory.
+/// A backup that is being downloaded. It is read in chunks, because it may be larger than memory.
 #[derive(Debug)]
 pub struct Download {
     body: Box<StreamBody>,
 }
 
 impl Download {
-    /// Returns the next piece, or none at the end. After an error the backup is incomplete.
+    /// Returns the next chunk, or `None` at the end. After an error the backup is incomplete.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Cause> {
         timeout(SILENCE_MAX, self.body.next()).await.unwrap_or(Err(Cause::TimedOut))
     }

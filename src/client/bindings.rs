@@ -1,5 +1,5 @@
-//! The entries that a client believes its lease to hold, and what it does when a server disagrees
-//! (protocol H1, H2). Nothing here calls a server.
+//! Tracks the entries that a client believes its lease holds, and decides what to do when a server
+//! disagrees (protocol H1, H2). This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,26 +20,28 @@ const FORMER_LEASES_MAX: usize = 64;
 pub enum NameLoss {
     #[error("the name was taken over or unregistered")]
     Ended { was: Holder },
-    /// A membership from [`Group::join_once`](crate::Group::join_once) was ended by somebody else.
+    /// A membership from [`Group::join_once`](crate::Group::join_once) was deleted by another
+    /// client.
     #[error("the member was removed from its group")]
     Removed { was: Holder },
     /// `ap`: the name was granted twice, and this grant has lost.
     #[error("the name was granted twice, and {} keeps it", .0.winner.owner)]
     Conflict(ConflictRecord),
-    /// `ap`: the name was to be registered again, and somebody else has it.
+    /// `ap`: the client tried to register the name again, but it has another owner now.
     #[error("the name was taken by {}", .current.holder_text())]
     Taken { was: Holder, current: Entry },
-    /// `ap`: the server does not show the grant, and the owner never registers again.
-    #[error("the server that keeps the lease alive does not show the name as this owner's")]
+    /// `ap`: the server does not list the grant, and this lease never registers names again.
+    #[error("the server that keeps the lease alive does not list the name under this owner")]
     Unconfirmed { was: Holder },
 }
 
-/// The reaction of a client when the registry no longer has its lease, or has never seen a name.
+/// What a client does when the registry no longer has its lease, or has never seen one of its
+/// names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Recovery {
     /// Nothing: the loss is final, and the owner has to stop.
     Never,
-    /// It makes a new lease if need be, and binds its entries again.
+    /// The client creates a new lease if necessary, and binds its entries again.
     BindAgain,
 }
 
@@ -48,7 +50,7 @@ pub(super) enum EntryStatus {
     Held,
     /// The entry has to be bound again.
     Missing,
-    /// Another lease has the membership, and has got it later.
+    /// A twin holds the membership: another process joined later as the same member.
     Twin,
     /// The entry was lost or released, and is no longer bound.
     Lost(Box<NameLoss>),
@@ -57,22 +59,23 @@ pub(super) enum EntryStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct EntryState {
     pub status: EntryStatus,
-    /// The token of the latest grant.
+    /// The fencing token of the latest grant.
     pub token: Token,
 }
 
-/// The entries that were bound to one lease, and to those that have replaced it.
+/// The entries bound to one lease and its replacements.
 ///
-/// Always true, because every change goes through [`Bindings::set`]:
-/// - `tokens` and `digest` have exactly the tokens of the entries that are `Held`. None of them is
-///   of a former lease: a server would call such a token ended, and the name would be lost.
-/// - `missing` has exactly the other entries.
-/// - A name that was seen to end is lost for good. To register it again could rob its next owner,
-///   or undo an operator's work.
+/// Invariants, which hold because every change goes through [`Bindings::set`]:
+/// - `tokens` and `digest` contain exactly the fencing tokens of the `Held` entries. None belongs
+///   to a former lease, because a server would report such a token as ended, and the name would be
+///   lost.
+/// - `missing` contains exactly the other entries.
+/// - A name that is known to be deleted is lost permanently. Registering it again could take it
+///   from its next owner, or undo an operator's work.
 #[derive(Debug)]
 pub(super) struct Bindings {
     recovery: Recovery,
-    /// True if a member that has ended joins again. Otherwise it is lost, like a name.
+    /// True if a removed member joins again. Otherwise it is lost, like a name.
     pub members_rejoin: bool,
     entries: BTreeMap<Holder, Binding>,
     tokens: BTreeMap<Token, Holder>,
@@ -80,11 +83,11 @@ pub(super) struct Bindings {
     missing: BTreeSet<Holder>,
     /// The leases that were lost, oldest first. A server may still show their entries.
     former_leases: VecDeque<LeaseId>,
-    /// Grants that the lease may have and nobody works under. They have to be ended.
+    /// Grants that the lease may still hold although nobody uses them. They have to be deleted.
     strays: BTreeMap<Token, Holder>,
     /// The losses that the owner has not read yet.
     losses: BTreeMap<Holder, NameLoss>,
-    /// The conflict records of the last answer, which the next keep-alive acknowledges.
+    /// The conflict records of the last response, which the next keep-alive acknowledges.
     seen: Vec<RecordId>,
     /// The events that were not reported yet.
     events: Vec<ClientEvent>,
@@ -130,7 +133,7 @@ impl Bindings {
         self.former_leases.contains(lease)
     }
 
-    /// Returns the present lease and the former ones, each once.
+    /// Returns the current lease and the former ones, each once.
     pub fn with_former(&self, present: &LeaseId) -> Vec<LeaseId> {
         self.former_leases
             .iter()
@@ -140,11 +143,12 @@ impl Bindings {
             .collect()
     }
 
-    /// Returns whether a listed membership is that of a twin that has joined after this client.
+    /// Returns whether a listed membership belongs to a twin: a process that joined as the same
+    /// member after this client.
     ///
-    /// To join then would take the membership from the twin, which would take it back. An older
-    /// token is that of a predecessor, which is dead or will wait in its turn. In `cp` a twin has
-    /// the token that this client had.
+    /// Rejoining would take the membership from the twin, which would then take it back. An older
+    /// fencing token belongs to a predecessor, which is dead or will yield to this client. In `cp`,
+    /// a twin inherits this client's fencing token.
     pub fn is_later_twin(&self, listed: &Entry, present: &LeaseId) -> bool {
         let is_own =
             listed.lease.as_ref().is_some_and(|lease| lease == present || self.is_former(lease));
@@ -153,14 +157,14 @@ impl Bindings {
         !is_own && last_token.is_none_or(|last| listed.token >= last)
     }
 
-    /// Adds an entry that a command has bound to a lease. Returns its state, from now on.
+    /// Adds an entry that a command has bound to a lease. Returns a receiver for the entry's state.
     pub fn bind(
         &mut self,
         entry: &Entry,
         action: Action,
         lease: &LeaseId,
     ) -> watch::Receiver<EntryState> {
-        // Without its condition, because a repeated takeover could rob a later owner.
+        // Drop the condition, because repeating a takeover could displace a later owner.
         let action = action.with_condition(Condition::Free);
         let known = self.entries.remove(&entry.holder).map(|binding| binding.state);
         let unbound = EntryState { status: EntryStatus::Missing, token: entry.token };
@@ -172,11 +176,11 @@ impl Bindings {
         receiver
     }
 
-    /// Takes the grant that the client got when it registered or joined again.
+    /// Records the grant that the client received when it registered or joined again.
     pub fn bind_again(&mut self, entry: Entry, lease: &LeaseId) {
         let status = self.status_under(lease);
         match self.set(&entry.holder, status.clone(), Some(entry.token)) {
-            // The owner has released the entry while the call was under way.
+            // The owner released the entry while the request was in flight.
             None => _ = self.strays.insert(entry.token, entry.holder),
             Some(_) if status == EntryStatus::Held => {
                 self.events.push(ClientEvent::Restored(Box::new(entry)))
@@ -185,7 +189,7 @@ impl Bindings {
         }
     }
 
-    /// Returns the status of a new grant. Its lease may have been lost during the call.
+    /// Returns the status of a new grant. Its lease may have been lost during the request.
     fn status_under(&self, lease: &LeaseId) -> EntryStatus {
         if self.is_former(lease) { EntryStatus::Missing } else { EntryStatus::Held }
     }
@@ -195,8 +199,8 @@ impl Bindings {
         self.set(holder, EntryStatus::Lost(Box::new(NameLoss::Ended { was: holder.clone() })), None)
     }
 
-    /// Takes the answer to a keep-alive.
-    pub fn learn(&mut self, reply: &KeepAliveReply) {
+    /// Applies the response to a keep-alive.
+    pub fn apply_keep_alive(&mut self, reply: &KeepAliveReply) {
         self.seen = reply.lost.iter().map(|record| record.id.clone()).collect();
         for record in &reply.lost {
             self.drop_token(record.loser.token, |_| Some(NameLoss::Conflict(record.clone())));
@@ -207,14 +211,14 @@ impl Bindings {
         let is_final = self.recovery == Recovery::Never;
         for token in &reply.unconfirmed {
             if let Some(name @ Holder::Owner(..)) = self.tokens.get(token).filter(|_| is_final) {
-                // The grant has not ended, and may be shown later.
+                // The grant has not been deleted, and may become visible later.
                 self.strays.insert(*token, name.clone());
             }
             self.drop_token(*token, |was| is_final.then_some(NameLoss::Unconfirmed { was }));
         }
     }
 
-    /// Takes the loss of the lease: every entry has to be bound to the next one.
+    /// Records the loss of the lease. Every entry has to be bound to the next lease.
     pub fn lose_lease(&mut self, lease: LeaseId) {
         if self.former_leases.len() == FORMER_LEASES_MAX {
             self.former_leases.pop_front();
@@ -226,17 +230,18 @@ impl Bindings {
         }
     }
 
-    /// Returns the token of the last grant of a missing name that somebody else has now.
+    /// Returns this client's last fencing token for a missing name that has another owner now.
     ///
-    /// That grant may not have ended. After a heal it could win against the new owner, and then
-    /// both would stop. It is spared if the owner is the same, as its token would end both grants.
+    /// The old grant may still exist. When a partition heals, it could win against the new owner,
+    /// and then both owners would stop. Returns `None` if the owner is the same, because deleting
+    /// by that token would delete both grants.
     pub fn abandoned_grant(&self, name: &Holder, current: &Entry) -> Option<Token> {
         (self.missing.contains(name) && current.holder != *name)
             .then(|| self.entries[name].state.borrow().token)
     }
 
-    /// Takes the other owner that a server has shown when a missing name was registered again.
-    /// `stray` is the abandoned grant, if it could not be ended yet.
+    /// Records that a missing name could not be registered again, because it has another owner.
+    /// `stray` is the abandoned grant, if it could not be deleted yet.
     pub fn lose_to(&mut self, name: &Holder, current: Entry, stray: Option<Token>) {
         if self.missing.contains(name) {
             self.strays.extend(stray.map(|token| (token, name.clone())));
@@ -265,9 +270,10 @@ impl Bindings {
         self.missing.contains(holder).then(|| self.entries[holder].action.clone())
     }
 
-    /// Returns the next grant to end. It is returned again until [`Bindings::forget_stray`].
+    /// Returns the next grant to delete. It is returned again until [`Bindings::forget_stray`].
     pub fn next_stray(&mut self) -> Option<(Token, Holder)> {
-        // In `ap` any token of a holder ends all its grants, also those made since.
+        // In `ap`, deleting by any of a holder's fencing tokens deletes all its grants, including
+        // newer ones.
         self.strays.retain(|_, holder| !self.entries.contains_key(holder));
         self.strays.first_key_value().map(|(token, holder)| (*token, holder.clone()))
     }
@@ -284,8 +290,9 @@ impl Bindings {
         std::mem::take(&mut self.events)
     }
 
-    /// Stops believing in a token. A name is lost if `loss` gives a reason, and is otherwise
-    /// missing. A token that was released or replaced meanwhile is ignored.
+    /// Marks the entry with this fencing token as no longer held. A name is lost if `loss` gives a
+    /// reason, and is otherwise missing. A token that has since been released or replaced is
+    /// ignored.
     fn drop_token(&mut self, token: Token, loss: impl FnOnce(Holder) -> Option<NameLoss>) {
         let Some(holder) = self.tokens.get(&token).cloned() else { return };
         let loss = match holder {
@@ -307,8 +314,8 @@ impl Bindings {
         self.losses.insert(name.clone(), loss);
     }
 
-    /// Changes the status of an entry, if it is bound, and its token, if there is a new grant.
-    /// Returns the state before.
+    /// Sets the status of a bound entry, and its fencing token if there is a new grant. Returns the
+    /// previous state.
     fn set(
         &mut self,
         holder: &Holder,

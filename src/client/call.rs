@@ -1,5 +1,5 @@
-//! The calls of the API as values. Each is defined here once: its request, how its response is
-//! read, and whether it may be sent again.
+//! API requests as values. Each is defined here once: how it is encoded, how its response is
+//! parsed, and whether it may be retried.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,10 +24,10 @@ use super::options::CallOptions;
 use super::request::{self, PreparedRequest};
 use super::response;
 
-/// A call that has not been sent. It gives a `T`, or fails at a server with an `E`.
+/// A request that has not been sent yet. It yields a `T`, or fails at a server with an `E`.
 ///
-/// There are two ways to send it. [`Client::call`](crate::Client::call) finds a server that can
-/// answer. [`Caller::call`](crate::Caller::call) asks one server once.
+/// There are two ways to send it. [`Client::call`](crate::Client::call) fails over between servers.
+/// [`Caller::call`](crate::Caller::call) makes one attempt at one server.
 ///
 /// ```no_run
 /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -39,12 +39,12 @@ use super::response;
 /// ```
 #[must_use = "nothing is sent before `call`"]
 pub struct Call<'a, T, E> {
-    /// Makes the request anew for each attempt, as it says how much time is left.
+    /// Builds the request for each attempt, because the request carries the remaining timeout.
     pub(crate) request: MakeRequest<'a, E>,
     pub(crate) read: ReadResponse<'a, T, E>,
     pub(crate) resend: Resend,
     pub(crate) target: Target,
-    /// The token to send in place of the client's own.
+    /// The access token to send instead of the client's own.
     pub(crate) token: Option<&'a AccessToken>,
 }
 
@@ -61,29 +61,29 @@ type MakeRequest<'a, E> =
     Box<dyn Fn(&CallOptions) -> Result<PreparedRequest, E> + Send + Sync + 'a>;
 type ReadResponse<'a, T, E> = Box<dyn Fn(&Response) -> Result<T, E> + Send + Sync + 'a>;
 
-/// When a call may be sent again after an attempt failed.
+/// When a request may be retried after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resend {
     /// Only if the attempt was certainly not applied.
     IfNotApplied,
-    /// Also if the attempt may have been applied: the call is safe to repeat (protocol C6).
+    /// Even if the attempt may have been applied, because the request is idempotent (protocol C6).
     Always,
-    /// Like `Always`, but any rejection ends the call, even one that may pass.
+    /// Like `Always`, but any rejection is final, even a transient one.
     UntilRejected,
 }
 
 impl Resend {
-    /// Returns the rule for a call of which it is known whether repeating it is safe.
+    /// Returns the retry policy for a request, given whether it is idempotent.
     fn if_safe(retry_is_safe: bool) -> Self {
         if retry_is_safe { Resend::Always } else { Resend::IfNotApplied }
     }
 }
 
-/// The node that has to get a call.
+/// The node that must receive a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
     AnyNode,
-    /// The call changes the members, and removes this one, if any.
+    /// The request is a membership change. `removes` is the node that it removes, if any.
     Leader {
         removes: Option<NodeId>,
     },
@@ -104,20 +104,21 @@ impl<'a, T, E> Call<'a, T, E> {
         }
     }
 
-    /// Sends the call with somebody else's token, or with none, and never with the client's own.
-    /// For a program that passes calls on.
+    /// Sends the request with this access token, which may be empty, and never with the client's
+    /// own. This is for programs that forward requests.
     pub fn with_access_token(self, token: &'a AccessToken) -> Self {
         Self { token: Some(token), ..self }
     }
 
-    /// Never sends the call again once it may have been applied, even if that is safe. The outcome
-    /// of a repeated command does not say whether the first attempt or somebody else did the work.
+    /// Never retries the request once it may have been applied, even if it is idempotent. The
+    /// outcome of a retry does not show whether the first attempt or another client made the
+    /// change.
     pub fn at_most_once(self) -> Self {
         Self { resend: Resend::IfNotApplied, ..self }
     }
 }
 
-/// Calls to a registry. A refusal by the registry is a result, not an error.
+/// Requests to a registry. A rejection by the registry is a result, not an error.
 impl<'a> Call<'a, (), ()> {
     /// Executes one command.
     pub fn execute(mode: Mode, action: &'a Action) -> Call<'a, Reply<Outcome>, CommandError> {
@@ -128,12 +129,13 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
-    /// Executes up to 1,000 commands in order, none of them on a lease, and gives the outcome of
-    /// each. A refused command stops no other; `cp` applies all of them or none.
+    /// Executes up to 1,000 commands in order, and returns the outcome of each. Lease commands are
+    /// not allowed. A rejected command does not stop the others. `cp` applies either the whole
+    /// batch or none of it.
     pub fn batch(mode: Mode, actions: &'a [Action]) -> Call<'a, Reply<Vec<Outcome>>, CommandError> {
         let request = move |options: &CallOptions| {
             let Some(body) = batch::commands(actions) else {
-                let why = "a batch takes no command of a lease".to_owned();
+                let why = "a batch cannot contain lease commands".to_owned();
                 return Err(CommandError::NotApplied(Cause::Unreachable(IoError::other(why))));
             };
             let mut prepared = request::post(mode, format!("/v1/{mode}/batch"), body, options);
@@ -183,7 +185,7 @@ impl<'a> Call<'a, (), ()> {
         })
     }
 
-    /// Answers one query.
+    /// Runs one query.
     pub fn query(mode: Mode, query: &'a Query) -> Call<'a, Reply<Answer>, Cause> {
         Call::new(
             Resend::Always,
@@ -209,8 +211,9 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
-    /// Keeps a lease alive, and asks whether it holds up to 1,000 `tokens`. `seen` are conflict
-    /// records that need not be reported again. The time in the reply counts from before the call.
+    /// Renews a lease, and checks whether it still holds the entries with these fencing `tokens`
+    /// (up to 1,000). `seen` lists conflict records that need not be reported again. Count the
+    /// expiry time in the reply from when the request was sent.
     pub fn keep_alive(
         mode: Mode,
         id: &'a LeaseId,
@@ -228,7 +231,7 @@ impl<'a> Call<'a, (), ()> {
         }
     }
 
-    /// Keeps a lease alive, and also gives what the headers of the answer say.
+    /// Renews a lease, and also returns the information in the response headers.
     pub(crate) fn keep_alive_reply(
         mode: Mode,
         id: &'a LeaseId,
@@ -247,7 +250,7 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
-    /// Keeps up to 1,000 leases alive, and gives the result of each, in their order.
+    /// Renews up to 1,000 leases, and returns their results in the same order.
     pub fn keep_alive_each(
         mode: Mode,
         ids: &'a [LeaseId],
@@ -276,7 +279,7 @@ impl<'a> Call<'a, (), ()> {
         change(Target::AnyNode, Method::DELETE, path, NO_BODY)
     }
 
-    /// Sends a message (JSON) to a name or group, and gives the number of inboxes that have it.
+    /// Sends a JSON message to a name or group, and returns the number of inboxes that received it.
     pub fn message(
         mode: Mode,
         to: &'a Recipient,
@@ -290,7 +293,7 @@ impl<'a> Call<'a, (), ()> {
         };
         let body = move || write::bytes(32 + text.get().len(), &MessageBody { message: text });
         Call::new(
-            // A message that may have been sent would arrive twice.
+            // A retry could deliver the message twice.
             Resend::IfNotApplied,
             move |options| Ok(request::post(mode, path(), body(), options)),
             move |response| Ok(response::result(mode, response, message::read_sent)?.value),
@@ -298,25 +301,25 @@ impl<'a> Call<'a, (), ()> {
     }
 }
 
-/// Calls to a node.
+/// Requests to a node.
 impl<'a> Call<'a, (), ()> {
-    /// Gives the cluster as the node sees it.
+    /// Returns the cluster's status as the node sees it.
     pub fn cluster() -> Call<'a, ClusterStatus, Cause> {
         ask_node(Method::GET, "/v1/cluster?".to_owned(), NO_BODY)
     }
 
-    /// Gives the rights of the client's credential.
+    /// Returns the rights of the client's credential.
     pub fn credential() -> Call<'a, CredentialBody, Cause> {
         ask_node(Method::GET, "/v1/credential?".to_owned(), NO_BODY)
     }
 
-    /// Gives the usage by credential and by prefix. Only admins may ask. The node reads all its
-    /// entries for this, so a large registry needs a long timeout.
+    /// Returns the usage by credential and by prefix. Requires an admin. The node scans all its
+    /// entries, so a large registry needs a long timeout.
     pub fn usage() -> Call<'a, UsageBody, Cause> {
         ask_node(Method::GET, "/v1/usage?".to_owned(), NO_BODY)
     }
 
-    /// Asks whether the node serves this mode, or both.
+    /// Checks whether the node is ready in this mode, or in both modes for `None`.
     pub fn ready(mode: Option<Mode>) -> Call<'a, ReadyBody, Cause> {
         let mode = mode.map(|mode| format!("mode={mode}&")).unwrap_or_default();
         ask_node(Method::GET, format!("/readyz?{mode}"), NO_BODY)
@@ -328,34 +331,33 @@ impl<'a> Call<'a, (), ()> {
         ask_node(Method::GET, format!("/v1/ap/conflicts?limit={limit}&{after}"), NO_BODY)
     }
 
-    /// Acknowledges a conflict record, so that its loser is no longer notified. This is safe to
-    /// repeat.
+    /// Acknowledges a conflict record, so that its loser is no longer notified. This is idempotent.
     pub fn acknowledge_conflict(id: &str) -> Call<'a, AcknowledgedBody, Cause> {
         ask_node(Method::POST, format!("/v1/ap/conflicts/{}/ack?", quote(id)), NO_BODY)
     }
 
-    /// Gives the faults in force at the node.
+    /// Returns the faults that are injected at the node.
     pub fn faults() -> Call<'a, Faults, Cause> {
         ask_node(Method::GET, "/v1/faults?".to_owned(), NO_BODY)
     }
 
-    /// Replaces the faults in force at the node.
+    /// Replaces the faults that are injected at the node.
     pub fn set_faults(faults: &'a Faults) -> Call<'a, Faults, Cause> {
         ask_node(Method::PUT, "/v1/faults?".to_owned(), Some(faults))
     }
 
-    /// Asks which peers answer the node within `wait`, through the faults in force. The answer
-    /// takes that long if one of them does not.
+    /// Checks which peers respond to the node within `wait`, subject to the injected faults. If any
+    /// peer does not respond, the request takes the whole `wait`.
     pub fn probe(wait: Duration) -> Call<'a, BTreeMap<NodeId, bool>, Cause> {
         let path = format!("/v1/faults/probe?timeout_ms={}", wait.as_millis());
         Call::new(Resend::Always, move |_| Ok(PreparedRequest::get(path.clone())), response::plain)
     }
 }
 
-/// Changes of the cluster. Any server takes them, and all are safe to repeat. A rejection ends the
-/// call, even one that may pass: it is "not applied", with [`Cause::Rejected`].
+/// Cluster changes. They can be sent to any server, and all are idempotent. Any rejection is final,
+/// even a transient one, and is reported as "not applied" with [`Cause::Rejected`].
 impl<'a> Call<'a, (), ()> {
-    /// Raises the cluster version to the highest that all members speak. There is no way back.
+    /// Raises the cluster version to the highest that all members support. This cannot be undone.
     pub fn upgrade() -> Call<'a, UpgradeBody, CommandError> {
         change(
             Target::Leader { removes: None },
@@ -365,7 +367,7 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
-    /// Gives a vote to a learner that has caught up.
+    /// Promotes a learner that has caught up to a voter.
     pub fn promote_node(id: NodeId) -> Call<'a, MemberBody, CommandError> {
         change(
             Target::Leader { removes: None },
@@ -375,7 +377,7 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
-    /// Removes a node for good. Its id cannot be used again.
+    /// Removes a node permanently. Its id cannot be reused.
     pub fn remove_node(id: NodeId) -> Call<'a, RemovedBody, CommandError> {
         change(
             Target::Leader { removes: Some(id) },
@@ -385,7 +387,7 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
-    /// Makes a voter the leader, or the voter that is best prepared.
+    /// Transfers leadership to a voter, or to the most suitable voter for `None`.
     pub fn transfer_leader(to: Option<NodeId>) -> Call<'a, LeaderBody, CommandError> {
         change(
             Target::AnyNode,
@@ -395,7 +397,7 @@ impl<'a> Call<'a, (), ()> {
         )
     }
 
-    /// Lets the answering server write its `cp` table to disk now.
+    /// Makes the responding server write its `cp` table to disk now.
     pub fn take_snapshot() -> Call<'a, SnapshotBody, CommandError> {
         change(Target::AnyNode, Method::POST, "/v1/cluster/snapshot?".to_owned(), NO_BODY)
     }
@@ -403,7 +405,7 @@ impl<'a> Call<'a, (), ()> {
 
 const NO_BODY: Option<()> = None;
 
-/// Makes a call that belongs to no mode. `path` ends where a parameter may follow.
+/// Builds a request that is independent of the mode. `path` must end with `?` or `&`.
 fn ask_node<'a, T: DeserializeOwned + 'a>(
     method: Method,
     path: String,
@@ -415,7 +417,7 @@ fn ask_node<'a, T: DeserializeOwned + 'a>(
     Call::new(Resend::Always, request, response::plain)
 }
 
-/// Makes a call that changes the cluster. `path` ends where a parameter may follow.
+/// Builds a request that changes the cluster. `path` must end with `?` or `&`.
 fn change<'a, T: DeserializeOwned + 'a>(
     target: Target,
     method: Method,
@@ -428,11 +430,12 @@ fn change<'a, T: DeserializeOwned + 'a>(
     Call { target, ..Call::new(Resend::UntilRejected, request, response::change) }
 }
 
-/// Rejects a refusal of a whole call that names many things: such an answer proves nothing.
+/// Treats the rejection of a whole multi-item request as an unknown outcome, because the registry
+/// only rejects individual items.
 fn not_refused<T>(result: Result<T, Refusal>) -> Result<T, CommandError> {
     result.map_err(|refusal| {
         CommandError::Unknown(Cause::Garbled(format!(
-            "a refusal that does not fit the call: {refusal:?}"
+            "a rejection that does not match the request: {refusal:?}"
         )))
     })
 }

@@ -1,5 +1,5 @@
-//! One request to one server, with one deadline. Nothing is repeated, so that a
-//! recorded history says what happened to each single call.
+//! One request to one server, with one deadline. Nothing is retried, so that a recorded history
+//! shows the outcome of each individual request.
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
@@ -23,7 +23,8 @@ use super::options::CallOptions;
 use super::request::PreparedRequest;
 use super::world::ClientWorld;
 
-/// A client of one server. It keeps its connections, and any number of calls can run at once.
+/// A client of one server. It pools its connections, and supports any number of concurrent
+/// requests.
 #[derive(Debug)]
 pub struct Caller {
     endpoint: Endpoint,
@@ -31,12 +32,12 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Makes a client of the server at `http://HOST:PORT`, without a credential or a connection.
+    /// Creates a client of the server at `http://HOST:PORT`, without a credential or a connection.
     pub fn new(base_url: &str) -> Result<Self, UrlError> {
         Self::with_access(base_url, &Access::default())
     }
 
-    /// Makes a client of the server at `http://HOST:PORT` or `https://HOST:PORT`.
+    /// Creates a client of the server at `http://HOST:PORT` or `https://HOST:PORT`.
     pub fn with_access(base_url: &str, access: &Access) -> Result<Self, UrlError> {
         Ok(Self { endpoint: Endpoint::parse(base_url, access)?, idle: Mutex::default() })
     }
@@ -71,8 +72,8 @@ impl Caller {
         }
     }
 
-    /// Sends a call once, and says what is known of it. Only a change of the members may go on to
-    /// the leader, as no other node makes one.
+    /// Sends a request once, without retries. Only a membership change may be sent on to the
+    /// leader, because no other node can apply one.
     pub async fn call<T, E: CallError>(
         &self,
         call: Call<'_, T, E>,
@@ -108,9 +109,10 @@ impl Caller {
         (call.read)(&response)
     }
 
-    /// Makes a change of the members through this server. The leader makes none on another node's
-    /// word. So the leader is asked next or, if this client cannot reach the leader, this server
-    /// after it has taken the lead.
+    /// Applies a membership change through this server. The leader does not accept forwarded
+    /// membership changes, so if this server is a follower, the client contacts the leader
+    /// directly. If the client cannot reach the leader, it transfers leadership to this server and
+    /// tries again.
     async fn call_leader<T, E: CallError>(
         &self,
         call: &Call<'_, T, E>,
@@ -139,19 +141,20 @@ impl Caller {
         self.call_here(call, &left()).await.map_err(E::into_command_error)
     }
 
-    /// Returns a client of the cluster's leader, if this client reaches the leader at the address
-    /// that this server knows. It has the same credential and certificates.
+    /// Returns a client of the leader, with the same credential and certificates, if the leader is
+    /// reachable at the address that this server reports.
     async fn leader(&self, here: &ClusterStatus, timeout: Duration) -> Option<Caller> {
         let leader = here.nodes.iter().find(|node| Some(node.id) == here.leader)?;
         let caller =
             Self { endpoint: self.endpoint.at(leader.http.as_deref()?)?, idle: Mutex::default() };
-        // From here, the address may lead to another node, even to one of another cluster.
+        // From the client's network, the address may lead to a different node or even a different
+        // cluster.
         let there =
             caller.call_here(&Call::cluster(), &CallOptions::with_timeout(timeout)).await.ok()?;
         ((there.cluster, there.node) == (here.cluster.clone(), leader.id)).then_some(caller)
     }
 
-    /// Gets a path as it is. Returns the status and the body.
+    /// Sends a `GET` for a raw path. Returns the status and the body.
     pub async fn get(&self, path: &str, timeout: Duration) -> Result<(u16, Bytes), Cause> {
         let response = self
             .exchange(
@@ -164,7 +167,8 @@ impl Caller {
         Ok((response.status, response.body))
     }
 
-    /// Gets a path as it is, over a new connection. Returns the status, and reads no body.
+    /// Sends a `GET` for a raw path over a new connection. Returns the status without reading the
+    /// body.
     pub async fn status(&self, path: &str, timeout: Duration) -> Result<u16, Cause> {
         let request = self
             .http(PreparedRequest::get(path.to_owned()), &self.endpoint.credential)
@@ -259,13 +263,13 @@ impl Caller {
         }
         builder.body(Full::new(Bytes::from(prepared.body))).map_err(|error| {
             CommandError::NotApplied(Cause::Unreachable(IoError::other(format!(
-                "the request cannot be put into HTTP: {error}"
+                "the request cannot be encoded as HTTP: {error}"
             ))))
         })
     }
 
-    /// Sends the request over an idle connection, or a new one. `sent` says, also after a timeout,
-    /// whether the server may have the request.
+    /// Sends the request over an idle or new connection. `sent` records whether the server may have
+    /// received the request, even if a timeout cancels this future.
     async fn exchange_once(
         &self,
         mut request: Request<Full<Bytes>>,
@@ -279,7 +283,8 @@ impl Caller {
             *sent = true;
             match idle.exchange(request).await {
                 Ok(response) => return Ok(self.keep(idle, response)),
-                // The server had closed the connection, and nothing was sent: this is no retry.
+                // The server had closed the connection and nothing was sent, so this is not a
+                // retry.
                 Err((Some(unsent), _)) => request = unsent,
                 Err((None, cause)) => return Err(CommandError::Unknown(cause)),
             }
@@ -301,11 +306,13 @@ impl Caller {
         })?;
         match connection.is_ready().await {
             true => Ok(connection),
-            false => Err(Cause::Unreachable(IoError::other("the connection was closed at once"))),
+            false => {
+                Err(Cause::Unreachable(IoError::other("the connection was closed immediately")))
+            }
         }
     }
 
-    /// Returns whether a connection is idle that had an answer within the last seconds.
+    /// Returns whether an idle connection has received a response within the last few seconds.
     pub(super) fn has_answered_lately(&self) -> bool {
         self.idle
             .lock()

@@ -1,4 +1,4 @@
-//! The client of a cluster: it sends each call to a server that can answer.
+//! The client of a cluster, which sends each request to an available server.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use super::options::CallOptions;
 use super::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
 use super::world::ClientWorld;
 
-/// A registry, as its users call it. Clones are cheap, and share their connections.
+/// A client of one registry. Clones are cheap, and share their connections.
 ///
-/// A call goes to the server that answered last. If that server fails, the next one is asked, as
-/// long as there is time. A command that may have been applied is sent again only if it is
-/// [safe to repeat](Action::retry_is_safe). Every call ends by its deadline.
+/// A request goes to the server that responded last. If that server fails, the client tries the
+/// next one, until the timeout. A command that may have been applied is retried only if it is
+/// [idempotent](Action::retry_is_safe). Every request finishes by its deadline.
 ///
-/// In `ap` the client also leaves a server that is unsure, if another one is sure. A lease also
-/// takes it from a server that reaches no majority to one that does.
+/// In `ap`, the client also moves from an unsure server to a sure one. A client with a lease also
+/// moves from a server that cannot reach a majority to one that can.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -36,7 +36,7 @@ use super::world::ClientWorld;
 ///     .mode(Mode::Cp)
 ///     .build()?;
 /// let granted = client.register("billing", "worker-1").send().await?;
-/// println!("token {}", granted.entry.token);
+/// println!("fencing token {}", granted.entry.token);
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
@@ -87,8 +87,8 @@ pub enum BuildError {
 }
 
 impl ClientBuilder {
-    /// Adds servers of one cluster: `http://HOST:PORT` or `https://HOST:PORT`. The first is asked
-    /// first. If a name has several addresses, each of them counts as a server.
+    /// Adds servers of one cluster: `http://HOST:PORT` or `https://HOST:PORT`. They are tried in
+    /// order. If a host name has several addresses, each address counts as a server.
     pub fn endpoints<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
         self.endpoints.extend(urls.into_iter().map(Into::into));
         self
@@ -110,7 +110,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets how long a call may take, with all its attempts. The default is 2 s.
+    /// Sets the timeout of a request, including all retries. The default is 2 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -196,7 +196,7 @@ impl Client {
         self.mode
     }
 
-    /// Returns a client of the same servers' registry of that mode.
+    /// Returns a client that uses this mode on the same servers.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_mode(&self, mode: Mode) -> Self {
         Self { mode, ..self.clone() }
@@ -209,7 +209,7 @@ impl Client {
         Self { servers: Arc::new(self.servers.with_access_token(token)), ..self.clone() }
     }
 
-    /// Sets how long a call may take, with all its attempts.
+    /// Sets the timeout of a request, including all retries.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { options: CallOptions { timeout, ..self.options.clone() }, ..self.clone() }
@@ -224,8 +224,8 @@ impl Client {
         }
     }
 
-    /// Lets only servers answer queries that have applied this revision. So a client sees its own
-    /// writes, whichever server answers.
+    /// Accepts query results only from servers that have applied this revision. This provides
+    /// read-your-writes consistency across servers.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_min_revision(&self, revision: Revision) -> Self {
         Self {
@@ -234,7 +234,7 @@ impl Client {
         }
     }
 
-    /// `ap`: includes hidden entries, whose lease is kept at a node that is out of reach.
+    /// `ap`: includes hidden entries, whose lease is kept alive on an unreachable node.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_hidden(&self) -> Self {
         Self {
@@ -243,38 +243,39 @@ impl Client {
         }
     }
 
-    /// `ap`: lets commands wait until this many nodes have them.
+    /// `ap`: makes each write wait until this many nodes have stored it.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_acks(&self, nodes: usize) -> Self {
         Self { options: CallOptions { acks: Some(nodes), ..self.options.clone() }, ..self.clone() }
     }
 
-    /// Lets a call ask each server at most once, instead of trying until the deadline.
+    /// Tries each server at most once per request, instead of retrying until the deadline.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn without_retries(&self) -> Self {
         Self { once: true, ..self.clone() }
     }
 
-    /// Sets all options of calls.
+    /// Replaces all request options.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_options(&self, options: CallOptions) -> Self {
         Self { options, ..self.clone() }
     }
 
-    /// Returns the options of calls. The timeout is for all attempts of a call together.
+    /// Returns the request options. The timeout covers all attempts of a request.
     pub fn options(&self) -> &CallOptions {
         &self.options
     }
 }
 
-/// Calls in their general form. A refusal by the registry is an outcome or answer, not an error.
+/// Low-level requests. A rejection by the registry is a result, not an error.
 impl Client {
-    /// Sends a call to one server after another, until one gives its result or time is up.
+    /// Sends a request to one server after another, until one returns a result or the timeout
+    /// expires.
     pub async fn call<T, E: CallError>(&self, call: Call<'_, T, E>) -> Result<T, Error> {
         Ok(self.call_at(call).await?.0)
     }
 
-    /// Sends a call, and also returns the server that has answered.
+    /// Sends a request, and also returns the server that responded.
     pub(super) async fn call_at<T, E: CallError>(
         &self,
         call: Call<'_, T, E>,
@@ -291,8 +292,8 @@ impl Client {
         self.call(Call::execute(self.mode, action)).await
     }
 
-    /// Answers one query in this client's mode. If the server is unsure, the others get a moment to
-    /// give a sure answer.
+    /// Runs one query in this client's mode. If the server is unsure, briefly tries the other
+    /// servers for a sure response.
     pub async fn query(&self, query: &Query) -> Result<Reply<Answer>, Error> {
         let deadline = Instant::now() + self.options.timeout;
         let (reply, server) = self.call_at(Call::query(self.mode, query)).await?;
@@ -310,7 +311,7 @@ impl Client {
         Ok(reply)
     }
 
-    /// Makes attempts at one server after another, until one has a result or time is up.
+    /// Tries one server after another, until one returns a result or the timeout expires.
     pub(super) async fn ask_servers<T, E: CallError, F: Future<Output = Result<T, E>>>(
         &self,
         resend: Resend,
@@ -377,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_do_not_fit_together_are_refused() {
+    fn inconsistent_settings_are_rejected() {
         assert_eq!(Client::builder().build().err(), Some(BuildError::NoEndpoint));
         let build =
             |url: &str| Client::builder().endpoints([url]).build().map(|client| client.mode());

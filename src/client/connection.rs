@@ -1,5 +1,5 @@
-//! One HTTP/1.1 connection. The call that uses a connection also drives it, without a task of its
-//! own, so that the call knows at once whether anything was sent.
+//! One HTTP/1.1 connection. It has no background task: the request that uses the connection also
+//! drives it, and therefore always knows whether anything was sent.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -24,9 +24,10 @@ use super::world::ByteStream;
 /// How long a connection may be idle. The server closes its side after 30 s, and a request that
 /// is sent just then would be lost.
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// The longest response that is read. A full page with the longest metas has about 20 MiB.
+/// Maximum size of a response. A full page with the largest metadata is about 20 MiB.
 const RESPONSE_LEN_MAX: usize = 64 << 20;
-/// The largest read buffer. An idle connection keeps its buffer, which would grow to 400 KiB.
+/// Maximum size of the read buffer. An idle connection keeps its buffer, which would otherwise grow
+/// to 400 KiB.
 const BUFFER_LEN_MAX: usize = 64 << 10;
 
 /// A whole response.
@@ -79,7 +80,7 @@ impl Connection {
         Ok(Self { sender, driver, last_used: Instant::now() })
     }
 
-    /// Returns whether the connection has been idle for so short a time that it may be used again.
+    /// Returns whether the connection was used recently enough to be reused.
     pub fn is_fresh(&self) -> bool {
         self.last_used.elapsed() <= IDLE_MAX
     }
@@ -90,7 +91,7 @@ impl Connection {
             return false;
         }
         poll_fn(|cx| {
-            // This reads too, and so finds the end of a stream that the server has closed.
+            // Polling also reads, and so detects that the server has closed the connection.
             if Pin::new(&mut self.driver).poll(cx).is_ready() {
                 return Poll::Ready(false);
             }
@@ -151,11 +152,11 @@ impl Connection {
 pub(super) enum ResponseStart {
     /// The status is 200, and the body follows.
     Stream(Box<StreamBody>),
-    /// The server answered something else.
+    /// The server responded with another status.
     Whole(Response),
 }
 
-/// The body of a response, read piece by piece.
+/// The body of a response, read in chunks.
 #[derive(Debug)]
 pub(super) struct StreamBody {
     body: Incoming,
@@ -166,7 +167,7 @@ pub(super) struct StreamBody {
 }
 
 impl StreamBody {
-    /// Returns the next piece, or none at the end. May be cancelled without loss.
+    /// Returns the next chunk, or `None` at the end. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Cause> {
         let Self { body, driver, closed, .. } = self;
         loop {
@@ -176,7 +177,7 @@ impl StreamBody {
                 None => return Ok(None),
                 Some(Err(error)) => return Err(cause(&error)),
                 Some(Ok(frame)) => {
-                    // Trailers say nothing here.
+                    // Trailers are ignored.
                     if let Ok(bytes) = frame.into_data() {
                         return Ok(Some(bytes));
                     }
@@ -186,8 +187,8 @@ impl StreamBody {
     }
 }
 
-/// Drives a connection until a future that waits for it is ready. `closed` remembers whether the
-/// connection has ended, because a driver must not be polled after its end.
+/// Drives a connection until a future that depends on it is ready. `closed` records that the
+/// connection has closed, because a finished driver must not be polled again.
 async fn drive<T, E>(
     driver: &mut Driver,
     closed: &mut bool,
@@ -211,7 +212,7 @@ async fn read_whole(response: hyper::Response<Incoming>) -> Result<Response, Cau
     let (head, body) = response.into_parts();
     let body = Limited::new(body, RESPONSE_LEN_MAX).collect().await;
     let body = body.map_err(|error| {
-        Cause::Lost(IoError::other(format!("in the middle of the answer: {error}")))
+        Cause::Lost(IoError::other(format!("in the middle of the response: {error}")))
     })?;
     Ok(Response { status: head.status.as_u16(), headers: head.headers, body: body.to_bytes() })
 }
@@ -224,7 +225,7 @@ fn is_not_tls(error: &io::Error) -> bool {
 fn cause(error: &hyper::Error) -> Cause {
     use std::error::Error;
     match error.source() {
-        // A proxy that expects TLS may answer plain HTTP with an alert, which is not HTTP.
+        // A proxy that expects TLS may respond to plain HTTP with a TLS alert.
         _ if error.is_parse() => {
             Cause::Garbled("it is not HTTP: if the server speaks TLS, use https://".to_owned())
         }

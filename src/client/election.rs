@@ -1,4 +1,4 @@
-//! Elections: many candidates want a name, and one of them holds it.
+//! Leader election: many candidates compete for a name, and one of them holds it.
 
 use std::future::pending;
 use std::time::Duration;
@@ -16,15 +16,16 @@ use super::lease::{BoundEntry, Lease};
 use super::validity::LeaseLoss;
 use super::watch::{WatchError, WatchUpdate};
 
-/// `cp`: how long a candidate waits for a watch before it asks again. The watch's server may be
-/// behind.
+/// `cp`: how long a candidate waits on a watch before it tries to register again, in case the
+/// watch's server is lagging.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// `ap`: how long a candidate leaves a name to its holder when an unsure server lacks it. After a
-/// restart of all servers, a live holder registers again within this time.
+/// `ap`: how long a candidate waits before claiming a name that is missing on an unsure server.
+/// After a restart of all servers, a live holder registers again within this time.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause when a watch lacks the name that another server has just refused.
+/// The delay when the watch shows the name as free although another server has just reported it as
+/// taken.
 const DISAGREEMENT_PAUSE: Duration = Duration::from_millis(50);
-/// The mean pause after a failed registration.
+/// The mean delay after a failed registration.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// A candidate for a name.
@@ -39,7 +40,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// let held = election.campaign().await?;
 /// let token = held.token();
 /// tokio::select! {
-///     why = held.lost() => println!("stop at once: {why}"),
+///     why = held.lost() => println!("stop immediately: {why}"),
 ///     () = work(token) => { held.resign().await?; }
 /// }
 /// # Ok(()) }
@@ -59,8 +60,8 @@ pub struct Election {
 /// A name, or a membership from [`Group::join_once`](crate::Group::join_once), that is held until
 /// it is dropped or lost. A dropped entry expires with its lease.
 ///
-/// In `ap` the name is lost only when somebody else has it or has ended it. While no server
-/// answers it counts as held, and it is registered again if the registry has forgotten it.
+/// In `ap`, the name is lost only when another client owns it or has deleted it. While no server
+/// responds, the name counts as held. It is registered again if the registry has lost it.
 #[derive(Debug)]
 #[must_use = "a dropped entry is no longer kept alive"]
 pub struct HeldEntry {
@@ -74,13 +75,13 @@ pub struct HeldEntry {
 pub enum HeldEntryLoss {
     #[error("{0}")]
     Lease(LeaseLoss),
-    /// The name has ended, or somebody else has it.
+    /// The name was deleted, or has another owner.
     #[error("{0}")]
     Taken(Box<NameLoss>),
 }
 
 impl Election {
-    /// Makes a candidate, whose lease has a ttl of 10 s. Two candidates may have the same owner.
+    /// Creates a candidate with a lease TTL of 10 s. Two candidates may use the same owner.
     pub fn new(
         client: &Client,
         name: impl IntoIdent<Name>,
@@ -109,20 +110,20 @@ impl Election {
         self
     }
 
-    /// Lets the name be lost with its lease in `ap`, too. It is never registered again, so its
-    /// token never changes.
+    /// Treats the name as lost when its lease is lost, even in `ap`. The name is never registered
+    /// again, so its fencing token never changes.
     pub fn single_grant(mut self) -> Self {
         self.is_single_grant = true;
         self
     }
 
-    /// Tries to get the name without waiting. Fails with [`Refusal::NameTaken`] if somebody has it.
+    /// Tries to acquire the name without waiting. Fails with [`Refusal::NameTaken`] if it is taken.
     pub async fn try_now(&self) -> Result<HeldEntry, Error> {
         HeldEntry::acquire(self.lease().await?, self.action()?).await
     }
 
-    /// Waits until this candidate has the name, also while no server can be reached. Fails only if
-    /// waiting cannot help.
+    /// Waits until this candidate holds the name, even through an outage. Fails only on errors that
+    /// waiting cannot fix.
     pub async fn campaign(&self) -> Result<HeldEntry, Error> {
         self.campaign_reporting(|_| {}).await
     }
@@ -135,9 +136,10 @@ impl Election {
     ) -> Result<HeldEntry, Error> {
         loop {
             match self.lease().await {
-                // Without a grant the lease was lost, and the next one is a new candidate.
+                // If there is no grant, the lease was lost, and the campaign restarts with a new
+                // lease.
                 Ok(mut lease) => {
-                    // A candidate that is cancelled must not leave a grant behind for a whole ttl.
+                    // A candidate that is cancelled must not leave a grant behind for a whole TTL.
                     lease.revokes_on_drop = true;
                     if let Some(bound) = self.campaign_with(&lease, &mut on_wait).await? {
                         lease.revokes_on_drop = false;
@@ -166,7 +168,8 @@ impl Election {
                         }
                     }
                     Some(Refusal::LeaseExpired | Refusal::LeaseUnknown) => return Ok(None),
-                    // The name was to be handed over from a former lease, and has changed since.
+                    // The name changed while it was being handed over from a former lease. Try
+                    // again.
                     Some(Refusal::TokenStale { .. }) => {}
                     _ => pause_after(&self.client, error, on_wait).await?,
                 },
@@ -187,15 +190,15 @@ impl Election {
         self.client.register(&self.name, &self.owner).meta(&self.meta).action()
     }
 
-    /// Waits until the name may be free for this lease. The watch begins with the state, because in
-    /// `ap` it could not resume from the revision of the refusal.
+    /// Waits until the name may be free for this lease. The watch starts with the current state,
+    /// because in `ap` it could not resume from the revision of the rejection.
     async fn wait_until_free(&self, lease: &Lease) -> Result<(), Error> {
         let mut watch = self
             .client
             .watch(Filter { names: vec![self.name.clone()], ..Filter::default() })
             .with_state();
-        // In `ap` there is no such timeout: it could end while all servers restart, and then this
-        // candidate would take the name from a live holder.
+        // `ap` has no such timeout, because it could expire while all servers restart, and this
+        // candidate would then take the name from a live holder.
         let timeout = (self.client.mode() == Mode::Cp).then(|| Instant::now() + WATCH_TIMEOUT);
         let mut absent_since = None;
         let mut was_taken = false;
@@ -265,8 +268,8 @@ impl HeldEntry {
         self
     }
 
-    /// Returns the fencing token. A resource that is guarded by the name refuses older tokens. In
-    /// `ap` a name that is registered again has a new token.
+    /// Returns the fencing token. A resource that the name protects should reject older tokens. In
+    /// `ap`, a name that is registered again gets a new token.
     pub fn token(&self) -> Token {
         self.bound.state.borrow().token
     }
@@ -280,8 +283,9 @@ impl HeldEntry {
         &self.lease
     }
 
-    /// Returns whether the name can still be relied on. Ask before each step that two owners must
-    /// not take. If somebody ends the name by force, the next keep-alive makes this false.
+    /// Returns whether the name can still be relied on. Check this before each step that requires
+    /// exclusive ownership. If another client deletes or takes over the name, this becomes false at
+    /// the next keep-alive.
     pub fn is_held(&self) -> bool {
         !matches!(self.bound.state.borrow().status, EntryStatus::Lost(_)) && self.lease.is_held()
     }
@@ -293,7 +297,7 @@ impl HeldEntry {
         if is_held { self.lease.remaining() } else { Duration::ZERO }
     }
 
-    /// Waits until the name is lost, or may be. The owner must then stop at once.
+    /// Waits until the name is lost, or may be lost. The owner must then stop immediately.
     pub async fn lost(&self) -> HeldEntryLoss {
         let mut state = self.bound.state.clone();
         loop {
@@ -307,7 +311,7 @@ impl HeldEntry {
         }
     }
 
-    /// Gives the name up, so that the next candidate gets it at once.
+    /// Releases the name, so that the next candidate can acquire it immediately.
     pub async fn resign(self) -> Result<EndTime, Error> {
         self.lease.close().await
     }

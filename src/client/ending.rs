@@ -1,8 +1,8 @@
-//! `ap`: ends leases and entries at all servers at once (protocol H4).
+//! `ap`: revokes leases and deletes entries on all servers concurrently (protocol H4).
 //!
-//! Around a cut, each side may show a grant of this client, and an end on one side does not reach
-//! the other. These calls bypass the failover: that a server lacks a former lease is no reason to
-//! move the client.
+//! During a network partition, each side may have a grant of this client, and a deletion on one
+//! side does not reach the other. These requests bypass failover, because a server that lacks a
+//! former lease is not a reason to move the client.
 
 use futures_util::future::join_all;
 use quorate_api::{Action, Answer, EndTime, Holder, LeaseId, Mode, Outcome, Query, Reply};
@@ -16,16 +16,16 @@ use super::failover::{Backoff, Position, is_temporary};
 use super::options::CallOptions;
 use super::search;
 
-/// Revokes a lease at all servers. Asks again as long as none of them answers, until the client's
-/// timeout.
+/// Revokes a lease on all servers. Retries until at least one responds or the client's timeout
+/// expires.
 pub(super) async fn revoke(client: &Client, lease: &LeaseId) -> Result<EndTime, Error> {
     let deadline = Instant::now() + client.options().timeout;
     let mut backoff = Backoff::default();
     let mut result = revoke_once(client, lease, deadline).await;
     loop {
         let pause = backoff.next(1, client.world());
-        let may_pass = result.as_ref().err().and_then(Error::cause).is_some_and(is_temporary);
-        if !may_pass || Instant::now() + pause >= deadline {
+        let is_retryable = result.as_ref().err().and_then(Error::cause).is_some_and(is_temporary);
+        if !is_retryable || Instant::now() + pause >= deadline {
             return result;
         }
         sleep(pause).await;
@@ -37,18 +37,19 @@ pub(super) async fn revoke(client: &Client, lease: &LeaseId) -> Result<EndTime, 
     }
 }
 
-/// Asks every server once to revoke leases that the client has lost. A failure is ignored: nobody
-/// keeps these leases alive, and most of them have ended already.
+/// Asks every server once to revoke leases that the client has lost. Failures are ignored, because
+/// nobody keeps these leases alive and most have already expired.
 pub(super) async fn revoke_lost(client: &Client, leases: &[LeaseId]) {
     let deadline = Instant::now() + client.options().timeout;
     join_all(leases.iter().map(|lease| revoke_once(client, lease, deadline))).await;
 }
 
-/// Ends a holder's entry at every server that has it under one of these leases. Returns whether
-/// a server has ended it.
+/// Deletes a holder's entry on every server that has it under one of these leases. Returns whether
+/// any server deleted it.
 ///
-/// Each server is asked first. A token ends all grants of its holder that the server knows
-/// (protocol A7), so the client's own token could end the grant of a twin.
+/// The entry is first looked up on each server. Deleting by a fencing token deletes all grants of
+/// that holder that the server knows (protocol A7), so the client's own token could delete a twin's
+/// grant.
 pub(super) async fn end_entry(client: &Client, holder: &Holder, leases: &[LeaseId]) -> bool {
     let deadline = Instant::now() + client.options().timeout;
     let ends = client
@@ -70,7 +71,7 @@ async fn end_entry_at(
         Holder::Owner(name, _) => Query::Whereis { name, token: None },
         Holder::Member(group, member) => Query::Membership { group, member, token: None },
     };
-    // A hidden grant would be shown again after a heal.
+    // A hidden grant would reappear when the partition heals.
     let options =
         CallOptions { include_hidden: true, ..CallOptions::with_timeout(client.options().timeout) };
     let Answer::Entry(entry) = search::ask_one(client.servers(), at, &query, &options).await?.value
@@ -87,8 +88,8 @@ async fn end_entry_at(
     ended(execute_at(client, at, &action, deadline).await.ok()?).ok()
 }
 
-/// Asks every server once to revoke a lease. Returns the best result: an end, else a refusal, else
-/// the failures of all servers.
+/// Asks every server once to revoke a lease. Returns the best result: a success, otherwise a
+/// rejection, otherwise the failures of all servers.
 async fn revoke_once(
     client: &Client,
     lease: &LeaseId,

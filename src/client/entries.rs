@@ -1,4 +1,4 @@
-//! Names and memberships: how a client registers, joins, looks up, lists and ends them.
+//! Names and memberships: registering, joining, looking up, listing and deleting.
 
 use quorate_api::{
     Action, Answer, Code, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId,
@@ -10,7 +10,7 @@ use super::call::Call;
 use super::client::Client;
 use super::error::{Cause, Causes, Error};
 
-/// A name, owner, id or meta, or a text that is parsed as one.
+/// A name, owner, id or metadata value, or a string that is parsed as one.
 pub trait IntoIdent<T>: TryInto<T, Error: Into<Error>> {}
 
 impl<T, I: TryInto<T, Error: Into<Error>>> IntoIdent<T> for I {}
@@ -19,17 +19,17 @@ pub(super) fn ident<T>(from: impl IntoIdent<T>) -> Result<T, Error> {
     from.try_into().map_err(Into::into)
 }
 
-/// A name or membership that the caller has got.
+/// A name or membership that was granted to the caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GrantedEntry {
     pub entry: Entry,
-    /// True if this call made the grant. Otherwise the caller had it already.
+    /// True if this request created the grant, and false if the caller already held it.
     pub new: bool,
-    /// `ap`: the owner on the other side of a partition. One of the two loses the name after the
-    /// partition.
+    /// `ap`: the owner on the other side of a partition. One of the two owners loses the name when
+    /// the partition heals.
     pub hides: Option<HiddenOwner>,
-    /// The revision that the answering server had applied.
+    /// The revision that the responding server had applied.
     pub revision: Revision,
     pub provenance: Provenance,
 }
@@ -39,7 +39,7 @@ pub struct GrantedEntry {
 #[non_exhaustive]
 pub struct ListPage<T> {
     pub items: Vec<T>,
-    /// The `after` of the next page, or none at the end.
+    /// The `after` of the next page, or `None` at the end.
     pub next: Option<String>,
     /// The revision of the list. A watch that begins after this revision misses nothing.
     pub revision: Revision,
@@ -47,8 +47,8 @@ pub struct ListPage<T> {
 
 /// Names.
 impl Client {
-    /// Registers a name for an owner, if nobody else has the name. The returned request can be
-    /// changed before it is sent.
+    /// Registers a name for an owner, unless it has another owner. The returned request can be
+    /// configured before it is sent.
     pub fn register(
         &self,
         name: impl IntoIdent<Name>,
@@ -64,12 +64,12 @@ impl Client {
         }
     }
 
-    /// Returns the entry of a name, if somebody has the name.
+    /// Returns the entry of a name, or `None` if the name is free.
     pub async fn whereis(&self, name: impl IntoIdent<Name>) -> Result<Option<Entry>, Error> {
         single(self.query(&Query::Whereis { name: ident(name)?, token: None }).await?)
     }
 
-    /// Returns whether a token is still the current one of a name. A resource can check this
+    /// Returns whether this is still the name's current fencing token. A resource can check this
     /// before it serves an owner.
     pub async fn is_current(
         &self,
@@ -83,8 +83,8 @@ impl Client {
         }
     }
 
-    /// Ends a registration. With a token, only the grant with this token is ended, never a later
-    /// one; [`EndTime::Before`] says that the grant had ended already.
+    /// Deletes a registration. With a fencing token, only that grant is deleted, never a later one.
+    /// [`EndTime::Before`] means that the grant was already gone.
     pub async fn unregister(
         &self,
         name: impl IntoIdent<Name>,
@@ -93,8 +93,7 @@ impl Client {
         ended(self.execute(&Action::Unregister { name: ident(name)?, token: token.into() }).await?)
     }
 
-    /// Acknowledges a conflict record, so that its loser is no longer notified. This is safe to
-    /// repeat.
+    /// Acknowledges a conflict record, so that its loser is no longer notified. This is idempotent.
     pub async fn acknowledge_conflict(&self, id: &RecordId) -> Result<(), Error> {
         let result = self.call(Call::acknowledge_conflict(id.as_str())).await.map(drop);
         result.map_err(|error| match error {
@@ -103,7 +102,7 @@ impl Client {
             {
                 Error::refused(Refusal::NotFound)
             }
-            // A server that did not answer may have acknowledged the record.
+            // A server that did not respond may have acknowledged the record.
             Error::Unanswered(causes) => Error::Unknown(causes),
             other => other,
         })
@@ -143,7 +142,7 @@ impl Client {
         )
     }
 
-    /// Ends a membership. With a token, only the grant with this token is ended, never a later one.
+    /// Deletes a membership. With a fencing token, only that grant is deleted, never a later one.
     pub async fn leave(
         &self,
         group: impl IntoIdent<Group>,
@@ -212,19 +211,20 @@ impl RegisterRequest<'_> {
         self
     }
 
-    /// Lets the registration end with a lease.
+    /// Binds the registration to a lease, so that it is deleted when the lease expires or is
+    /// revoked.
     pub fn lease(mut self, lease: &LeaseId) -> Self {
         self.lease = Some(lease.clone());
         self
     }
 
-    /// Takes the name away from its present owner.
+    /// Takes the name away from its current owner.
     pub fn takeover(self) -> Self {
         self.only_if(Condition::Takeover)
     }
 
-    /// Registers only if this is still the current token. With another owner or lease, the name is
-    /// handed over.
+    /// Registers only if this is still the current fencing token. With a different owner or lease,
+    /// this hands the name over.
     pub fn only_if_current(self, token: Token) -> Self {
         self.only_if(Condition::Token(token))
     }
@@ -234,7 +234,7 @@ impl RegisterRequest<'_> {
         self.only_if(Condition::Unchanged(revision))
     }
 
-    /// Registers only if nobody has the name, not even this owner.
+    /// Registers only if the name is free. Fails even if this owner already holds it.
     pub fn only_if_absent(self) -> Self {
         self.only_if(Condition::Absent)
     }
@@ -273,7 +273,7 @@ impl JoinRequest<'_> {
         self
     }
 
-    /// Lets the membership end with a lease.
+    /// Binds the membership to a lease, so that it is deleted when the lease expires or is revoked.
     pub fn lease(mut self, lease: &LeaseId) -> Self {
         self.lease = Some(lease.clone());
         self
@@ -328,20 +328,20 @@ fn entries(reply: Reply<Answer>) -> Result<ListPage<Entry>, Error> {
     }
 }
 
-/// Returns the error for a refusal, or for an answer to another query.
+/// Returns the error for a rejection, or for a result that does not match the query.
 pub(super) fn unexpected_answer(answer: Answer) -> Error {
     match answer {
         Answer::Refused(refusal) => Error::refused(refusal),
-        other => Error::Unanswered(garbled(format!("it does not fit the question: {other:?}"))),
+        other => Error::Unanswered(garbled(format!("it does not match the query: {other:?}"))),
     }
 }
 
-/// Returns the error for a refusal, or for an outcome of another command. Such an outcome does not
-/// prove that nothing was done.
+/// Returns the error for a rejection, or for an outcome that does not match the command. A
+/// mismatched outcome does not prove that nothing was applied.
 pub(super) fn unexpected_outcome(outcome: Outcome) -> Error {
     match outcome {
         Outcome::Refused(refusal) => Error::refused(refusal),
-        other => Error::Unknown(garbled(format!("it does not fit the command: {other:?}"))),
+        other => Error::Unknown(garbled(format!("it does not match the command: {other:?}"))),
     }
 }
 

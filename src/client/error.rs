@@ -1,4 +1,4 @@
-//! The errors of a call: at several servers ([`Error`]), and at one ([`Cause`],
+//! The errors of a request: across all servers ([`Error`]), and at one server ([`Cause`],
 //! [`CommandError`]).
 
 use std::ops::Deref;
@@ -7,21 +7,21 @@ use std::{fmt, io};
 
 use quorate_api::{Code, FailureReason, IdentError, Refusal, refusal_code};
 
-/// Why a call failed. Each variant says what is known about the registry (protocol C3).
+/// Why a request failed. The variant says whether it may have been applied (protocol C3).
 ///
 /// The message names every server that was tried. If the most important cause is a failed
 /// connection, the [source](std::error::Error::source) is its [`io::Error`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
-    /// The registry refused the call in its present state. An earlier attempt of the same call may
-    /// have been applied, and undone by somebody since.
+    /// The registry rejected the request because of its current state. An earlier attempt of the
+    /// same request may have been applied, and since undone by another client.
     Refused(Box<Refusal>),
-    /// The call was not applied, and will not be.
+    /// The request was not applied, and never will be.
     NotApplied(Causes),
-    /// The call may have been applied, or may still be applied until its deadline.
+    /// The request may have been applied, or may still be applied until its deadline.
     Unknown(Causes),
-    /// No server answered a query.
+    /// No server returned a result for a query.
     Unanswered(Causes),
     /// An argument is not a valid name, owner, id or message. Nothing was sent.
     Invalid(IdentError),
@@ -30,10 +30,10 @@ pub enum Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::Refused(refusal) => write!(f, "refused: {}", refusal_code(refusal).row().title),
+            Error::Refused(refusal) => write!(f, "rejected: {}", refusal_code(refusal).row().title),
             Error::NotApplied(causes) => write!(f, "not applied: {causes}"),
             Error::Unknown(causes) => write!(f, "unknown, perhaps applied: {causes}"),
-            Error::Unanswered(causes) => write!(f, "no answer: {causes}"),
+            Error::Unanswered(causes) => write!(f, "no response: {causes}"),
             Error::Invalid(why) => why.fmt(f),
         }
     }
@@ -92,12 +92,12 @@ impl PartialEq for IoError {
 
 impl Eq for IoError {}
 
-/// The servers that were asked, and why each of them failed. The most important cause comes first.
+/// The servers that were tried, and why each failed. The most important cause comes first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Causes(Vec<(String, Cause)>);
 
 impl Error {
-    /// Returns the registry's refusal, if the error is one.
+    /// Returns the registry's rejection, if this error is one.
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
             Error::Refused(refusal) => Some(refusal),
@@ -118,7 +118,7 @@ impl Error {
     }
 
     /// Returns whether waiting may help: the servers were unreachable, overloaded, full or without
-    /// a quorum. This does not say whether a command is safe to send again.
+    /// a quorum. This does not imply that the command is idempotent.
     pub fn is_transient(&self) -> bool {
         self.cause().is_some_and(|cause| !matches!(cause, Cause::Rejected { .. }))
     }
@@ -129,18 +129,18 @@ impl Error {
 }
 
 impl Causes {
-    /// Makes the causes of a call that only one server was asked for.
+    /// Creates the causes of a request that was sent to only one server.
     pub fn of(server: impl Into<String>, cause: Cause) -> Self {
         Self(vec![(server.into(), cause)])
     }
 
-    /// Makes the causes from at least one, with the most important first.
+    /// Wraps a non-empty list that has the most important cause first.
     pub(super) fn of_all(all: Vec<(String, Cause)>) -> Self {
-        assert!(!all.is_empty(), "some server was asked");
+        assert!(!all.is_empty(), "at least one server was tried");
         Self(all)
     }
 
-    /// Returns the URL of each server that was asked, with its cause.
+    /// Returns the URL of each server that was tried, with its cause.
     pub fn by_server(&self) -> &[(String, Cause)] {
         &self.0
     }
@@ -177,14 +177,14 @@ pub enum CommandError {
     Unknown(Cause),
 }
 
-/// Why a server gave no outcome or answer.
+/// Why a request to one server has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Cause {
-    /// The server failed, and says why.
+    /// The server reported a failure.
     #[error("{}", describe(.0))]
     Server(FailureReason),
-    /// The server rejects the request.
+    /// The server rejected the request.
     #[error("{} {}: {}", .code.row().status, .code.row().text, .detail)]
     Rejected { code: Code, detail: String },
     /// There was no connection. Nothing was sent.
@@ -195,13 +195,13 @@ pub enum Cause {
     Lost(#[source] IoError),
     #[error("timed out")]
     TimedOut,
-    /// The answer does not follow the API: it may come from another program.
-    #[error("cannot read the answer: {0}")]
+    /// The response does not conform to the API. It may come from another program.
+    #[error("cannot read the response: {0}")]
     Garbled(String),
 }
 
 impl Cause {
-    /// Returns whether the server belongs to another cluster than the client expects. Such a
+    /// Returns whether the server belongs to a different cluster than the client expects. Such a
     /// rejection says nothing about how the expected cluster would respond.
     pub(super) fn is_wrong_cluster(&self) -> bool {
         matches!(self, Cause::Rejected { code: Code::WrongCluster, .. })
@@ -236,7 +236,7 @@ fn describe(reason: &FailureReason) -> String {
 /// How a [`Call`](crate::Call) fails at one server. A query fails with a [`Cause`]. A command fails
 /// with a [`CommandError`], which also says whether the command may have been applied.
 pub trait CallError: Sized {
-    /// True if a call with this error changes nothing.
+    /// True if requests with this error type are read-only.
     #[doc(hidden)]
     const IS_QUERY: bool;
 

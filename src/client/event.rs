@@ -1,4 +1,4 @@
-//! Events that say what a client does by itself, for a program that wants to log them.
+//! Events that report a client's background actions, for logging.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,28 +8,28 @@ use quorate_api::{Entry, Holder, LeaseId};
 use super::error::Error;
 use super::validity::LeaseLoss;
 
-/// Something that a client has found or done by itself. None of them needs an action by the
-/// program. See [`ClientBuilder::on_event`](crate::ClientBuilder::on_event).
+/// Something that the client has detected or done in the background. No event requires the program
+/// to act. See [`ClientBuilder::on_event`](crate::ClientBuilder::on_event).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClientEvent {
-    /// Calls go to another server from now on.
+    /// Requests go to another server from now on.
     Moved { from: String, to: String, reason: MoveReason },
-    /// `ap`: the server of a lease or stream reaches no majority, and the client has found no
-    /// server to move to. It stays, and reports this once each time that it happens.
+    /// `ap`: the server of a lease or stream cannot reach a majority, and the client has found no
+    /// better server. The client stays, and reports this once per occurrence.
     NoMajority { server: String },
-    /// A lease is lost, and the client makes a new one.
+    /// A lease was lost, and the client is creating a new one.
     LeaseLost(LeaseLoss),
-    /// No server has made the new lease so far. The client keeps trying, and reports this once.
+    /// The new lease could not be created yet. The client keeps trying, and reports this once.
     LeaseDelayed(Error),
-    /// A member could not join its group, or change its meta. The client keeps trying, and reports
-    /// the first failure, and the first one that is not [transient](Error::is_transient).
+    /// A member could not join its group, or change its metadata. The client keeps trying, and
+    /// reports the first failure, and the first one that is not [transient](Error::is_transient).
     JoinDelayed(Error),
     /// The client has a new lease, and binds its entries to it.
     LeaseReplaced(LeaseId),
-    /// An entry has vanished although its lease lives. The client binds it again.
+    /// An entry has disappeared although its lease is alive. The client binds it again.
     Missing(Holder),
-    /// Another process has joined later as the same member. The client joins again when that one
+    /// Another process has since joined as the same member. The client rejoins when that process
     /// leaves.
     Twin(Holder),
     /// The client has registered or joined again.
@@ -40,12 +40,12 @@ pub enum ClientEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MoveReason {
-    /// The server did not answer, or could not.
+    /// The server did not respond, or could not handle the request.
     Failed,
-    /// `ap`: the server is unsure, and the other one is sure, or reaches a majority while the
-    /// first does not.
+    /// `ap`: the old server is unsure. The new server is sure, or at least reaches a majority while
+    /// the old server does not.
     Unsure,
-    /// `ap`: the server does not know the client's lease, and the other one does.
+    /// `ap`: the old server does not know the client's lease, and the new server does.
     LeaseUnknown,
 }
 
@@ -59,7 +59,7 @@ impl EventHandler {
     }
 
     pub fn report(&self, event: ClientEvent) {
-        tracing::debug!(?event, "the client has acted by itself");
+        tracing::debug!(?event, "client event");
         if let Some(handle) = &self.0 {
             handle(event);
         }

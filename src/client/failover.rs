@@ -1,4 +1,4 @@
-//! One call to several servers: which server is next, and whether the call may be sent again.
+//! Failover: which server a request tries next, and whether it may be retried.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,16 +16,16 @@ use super::error::{Cause, Causes, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::world::ClientWorld;
 
-/// The pause after every server was asked once. It doubles with each further round.
+/// The backoff after every server has been tried once. It doubles with each further round.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// An attempt with less time than this gets all of it.
+/// The remaining time is not split if an attempt would get less than this.
 const SPLIT_MIN: Duration = Duration::from_millis(100);
-/// The number of rounds after which a call fails if it has reached only servers of other clusters.
-/// One round is not enough, because an endpoint may be a load balancer.
+/// The number of rounds after which a request fails if it has reached only servers of other
+/// clusters. One round is not enough, because an endpoint may be a load balancer.
 const WRONG_CLUSTER_ROUNDS: usize = 3;
-/// The least time between two searches for a sure server by calls, or by one stream. While no
-/// server is sure, a search is in vain.
+/// Minimum interval between searches for a sure server, for all requests together and for each
+/// stream. It limits futile searches while no server is sure.
 pub(super) const SEARCH_PAUSE: Duration = Duration::from_secs(2);
 
 /// The servers of one cluster, and which of them the client uses. Each address of an endpoint's
@@ -34,9 +34,9 @@ pub(super) const SEARCH_PAUSE: Duration = Duration::from_secs(2);
 pub(super) struct Servers {
     endpoints: Vec<NamedServers>,
     last_good: Mutex<Position>,
-    /// When a call last waited for the search for a sure server.
+    /// When a request last waited for a search for a sure server.
     last_delay: Mutex<Option<Instant>>,
-    /// The servers that were reported to reach no majority, since the client last moved.
+    /// The servers that have been reported as lacking a majority since the client last moved.
     without_majority: Mutex<Vec<Position>>,
     events: EventHandler,
 }
@@ -49,8 +49,8 @@ struct NamedServers {
     by_address: Mutex<BTreeMap<SocketAddr, Arc<Caller>>>,
 }
 
-/// The place of a server among all. When the addresses of a name change it may come to mean another
-/// server, which does no harm: the order only saves time.
+/// The index of a server. When a host name's addresses change, the index may refer to a different
+/// server. This is harmless, because the order is only an optimisation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Position {
     endpoint: usize,
@@ -90,7 +90,7 @@ impl Servers {
         self.endpoints.iter().map(|endpoint| &endpoint.named)
     }
 
-    /// Returns all servers, as far as names have been looked up.
+    /// Returns all servers, based on the addresses resolved so far.
     pub fn all(&self) -> Vec<Position> {
         let counts =
             self.endpoints.iter().map(|endpoint| endpoint.named.host().address_count()).enumerate();
@@ -101,17 +101,17 @@ impl Servers {
             .collect()
     }
 
-    /// Returns the number of servers, as far as names have been looked up.
+    /// Returns the number of servers, based on the addresses resolved so far.
     pub fn count(&self) -> usize {
         self.endpoints.iter().map(|endpoint| endpoint.named.host().address_count()).sum()
     }
 
-    /// Returns a client of the server at a position. Its name has to be looked up by the deadline.
+    /// Returns a client of the server at a position. Fails if its host name is not resolved by the
+    /// deadline.
     pub async fn caller(&self, at: Position, deadline: Instant) -> Result<Arc<Caller>, Cause> {
         let NamedServers { named, by_address } = &self.endpoints[at.endpoint];
         let found = timeout_at(deadline, named.host().addresses()).await;
-        let found =
-            found.unwrap_or_else(|_| Err(IoError::other("the lookup of the name timed out")));
+        let found = found.unwrap_or_else(|_| Err(IoError::other("the host name lookup timed out")));
         let addresses = found.map_err(Cause::Unreachable)?;
         let address = addresses[at.address % addresses.len()];
         let mut callers = by_address.lock().unwrap_or_else(PoisonError::into_inner);
@@ -138,13 +138,13 @@ impl Servers {
         }
     }
 
-    /// Returns the server that the next call is sent to first.
+    /// Returns the server that the next request tries first.
     pub fn last_good(&self) -> Position {
         *self.last_good.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets the next calls begin at another server, unless the client has left `from` already. So
-    /// a late answer does not take the client back to a server that it has left.
+    /// Makes future requests start at `to`, unless the client has already left `from`. The
+    /// condition prevents a late response from undoing a newer failover.
     pub fn move_on(&self, from: Position, to: Position, reason: MoveReason) {
         let mut last_good = self.last_good.lock().unwrap_or_else(PoisonError::into_inner);
         if *last_good == from && from != to {
@@ -159,7 +159,7 @@ impl Servers {
         }
     }
 
-    /// Reports that the client stays with a server that reaches no majority, unless that is known.
+    /// Reports, once, that the client is staying with a server that cannot reach a majority.
     pub fn report_no_majority(&self, at: Position) {
         let mut reported = self.without_majority.lock().unwrap_or_else(PoisonError::into_inner);
         if !reported.contains(&at) {
@@ -169,7 +169,8 @@ impl Servers {
         }
     }
 
-    /// Notes that a server reaches a majority, so that its next loss of one is reported again.
+    /// Records that a server reaches a majority, so that the next loss of the majority is reported
+    /// again.
     pub fn note_majority(&self, at: Position) {
         self.without_majority
             .lock()
@@ -177,7 +178,8 @@ impl Servers {
             .retain(|reported| *reported != at);
     }
 
-    /// Returns whether a call may wait for a search for a sure server. Few do, as servers may hang.
+    /// Returns whether a request may wait for a search for a sure server. This is rate-limited,
+    /// because other servers may hang.
     pub fn may_delay_call(&self) -> bool {
         let mut last_delay = self.last_delay.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = last_delay.is_none_or(|last| last.elapsed() >= SEARCH_PAUSE);
@@ -187,7 +189,7 @@ impl Servers {
         is_due
     }
 
-    /// Begins the attempts of one call. With `once`, no server is asked a second time.
+    /// Starts the attempts of one request. With `once`, no server is tried twice.
     pub fn attempts(&self, timeout: Duration, resend: Resend, once: bool) -> Attempts<'_> {
         let first = self.last_good();
         Attempts {
@@ -203,7 +205,7 @@ impl Servers {
     }
 }
 
-/// The attempts of one call.
+/// The attempts of one request.
 #[derive(Debug)]
 pub(super) struct Attempts<'s> {
     servers: &'s Servers,
@@ -213,19 +215,20 @@ pub(super) struct Attempts<'s> {
     first: Position,
     at: Position,
     backoff: Backoff,
-    /// The most important failure of each server, in the order in which they were asked.
+    /// The most important failure of each server, in the order in which they were tried.
     failures: Vec<(String, Failure)>,
 }
 
 #[derive(Debug)]
 struct Failure {
-    /// The server may have applied the call.
+    /// The server may have applied the request.
     may_be_applied: bool,
     cause: Cause,
 }
 
 impl Failure {
-    /// Ranks failures by how much they explain: a server's own words before a broken connection.
+    /// Ranks failures by how informative they are: a server's error response outranks a broken
+    /// connection.
     fn rank(&self) -> (bool, u8) {
         let rank = match self.cause {
             // Callers decide by the first cause whether to keep waiting. One endpoint of another
@@ -241,7 +244,7 @@ impl Failure {
     }
 }
 
-/// A server to ask, and how long that may take.
+/// A server to try, and the timeouts of that attempt.
 #[derive(Clone, Debug)]
 pub(super) struct Attempt {
     pub caller: Arc<Caller>,
@@ -253,7 +256,8 @@ impl Attempts<'_> {
     /// Returns the next attempt to make, or why the server cannot be asked.
     pub async fn next(&self) -> Result<Attempt, Cause> {
         let caller = self.servers.caller(self.at, Instant::now() + self.share()).await?;
-        // A frozen server still accepts connections, and would leave the outcome unknown.
+        // Probe first, because a frozen server still accepts connections and would leave the
+        // outcome unknown.
         if self.resend == Resend::IfNotApplied
             && self.servers.count() > 1
             && !caller.has_answered_lately()
@@ -261,7 +265,7 @@ impl Attempts<'_> {
             caller.get("/livez", self.share()).await?;
         }
         let share = self.share();
-        // A call that must not be sent twice keeps all the time once it is sent.
+        // A request that cannot be retried gets all the remaining time once it is sent.
         let timeout = if self.resend == Resend::IfNotApplied { self.left() } else { share };
         Ok(Attempt { caller, timeout, connect_timeout: share })
     }
@@ -275,15 +279,15 @@ impl Attempts<'_> {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Returns the time for one server. A silent one must not use up the time in which another one
-    /// would have answered.
+    /// Returns the time budget for one server, so that an unresponsive server leaves time for the
+    /// others.
     fn share(&self) -> Duration {
         let left = self.left();
         if self.servers.count() > 1 && left > 2 * SPLIT_MIN { left / 2 } else { left }
     }
 
-    /// Takes the result of an attempt. Returns the result of the whole call, or none if another
-    /// attempt is to be made.
+    /// Records the result of an attempt. Returns the result of the whole request, or `None` to try
+    /// again.
     pub async fn finish<T>(&mut self, result: Result<T, CommandError>) -> Option<Result<T, Error>> {
         let failure = match result {
             Ok(value) => {
@@ -314,14 +318,15 @@ impl Attempts<'_> {
         if may_resend && self.next_server().await {
             return None;
         }
-        // Otherwise calls that cannot be sent twice would all go to a frozen server.
+        // Otherwise all non-idempotent requests would keep going to a frozen server.
         if is_silent {
             self.servers.move_on(self.at, self.servers.after(self.at), MoveReason::Failed);
         }
         Some(Err(self.error()))
     }
 
-    /// Combines the failures: if one attempt may have been applied, so may the call (protocol C3).
+    /// Combines the failures. If any attempt may have been applied, the outcome is unknown
+    /// (protocol C3).
     fn error(&mut self) -> Error {
         let mut failures = std::mem::take(&mut self.failures);
         failures.sort_by_key(|(_, failure)| Reverse(failure.rank()));
@@ -332,12 +337,12 @@ impl Attempts<'_> {
         if may_be_applied { Error::Unknown(causes) } else { Error::NotApplied(causes) }
     }
 
-    /// Turns to the next server, after a pause if all were asked. Returns false if no time or no
-    /// server is left.
+    /// Advances to the next server, with a backoff once all have been tried. Returns false if no
+    /// time or no server is left.
     async fn next_server(&mut self) -> bool {
         let count = self.servers.count();
         let pause = self.backoff.next(count, self.servers.world());
-        if (self.once && self.backoff.all_were_asked(count)) || pause >= self.left() {
+        if (self.once && self.backoff.all_were_tried(count)) || pause >= self.left() {
             return false;
         }
         let is_misdirected =
@@ -351,7 +356,7 @@ impl Attempts<'_> {
     }
 }
 
-/// Returns whether another server, or the same one later, may answer differently.
+/// Returns whether another server, or the same server later, may respond differently.
 pub(super) fn is_temporary(cause: &Cause) -> bool {
     match cause {
         Cause::Unreachable(_)
@@ -366,15 +371,16 @@ pub(super) fn is_temporary(cause: &Cause) -> bool {
     }
 }
 
-/// The pauses between attempts: none until every server was asked, then longer ones each round.
-/// They are random, so that the clients of a lost server do not all reach the next one at once.
+/// The delay between attempts: none until every server has been tried, then exponentially longer
+/// each round. It is jittered, so that the clients of a failed server do not all hit the next
+/// server together.
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
     attempts: usize,
 }
 
 impl Backoff {
-    /// Counts a failed attempt, and returns the pause before the next one.
+    /// Counts a failed attempt, and returns the delay before the next one.
     pub fn next(&mut self, servers: usize, world: &dyn ClientWorld) -> Duration {
         self.attempts += 1;
         match (self.attempts / servers) as u32 {
@@ -386,12 +392,12 @@ impl Backoff {
         }
     }
 
-    /// Returns whether every server was asked since the last success.
-    pub fn all_were_asked(&self, servers: usize) -> bool {
+    /// Returns whether every server was tried since the last success.
+    pub fn all_were_tried(&self, servers: usize) -> bool {
         self.attempts >= servers
     }
 
-    /// Begins anew after a success.
+    /// Resets the backoff after a success.
     pub fn reset(&mut self) {
         self.attempts = 0;
     }
@@ -425,7 +431,7 @@ mod tests {
         Err(CommandError::NotApplied(Cause::Rejected { code, detail: String::new() }))
     }
 
-    /// Names the result of a call: none while another attempt is to be made.
+    /// Names the result of a request. Returns `None` if another attempt follows.
     fn kind(result: Option<Result<(), Error>>) -> Option<&'static str> {
         Some(match result? {
             Ok(()) => "ok",
@@ -436,7 +442,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_may_have_been_applied_is_sent_again_only_if_that_is_safe() {
+    async fn a_request_with_an_unknown_outcome_is_retried_only_if_it_is_idempotent() {
         let servers = servers(3);
         assert_eq!(
             kind(servers.attempts(LONG, Resend::IfNotApplied, false).finish(unknown()).await),
@@ -453,7 +459,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_unknown_attempt_makes_the_result_unknown_whatever_follows() {
+    async fn one_unknown_attempt_makes_the_result_unknown_despite_later_failures() {
         let servers = servers(2);
         let mut attempts = servers.attempts(Duration::from_millis(200), Resend::Always, false);
         assert_eq!(attempts.finish::<()>(unknown()).await, None);
@@ -520,7 +526,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_server_that_answered_is_asked_first_the_next_time() {
+    async fn the_server_that_responded_is_tried_first_the_next_time() {
         let servers = servers(3);
         let mut attempts = servers.attempts(LONG, Resend::Always, false);
         assert_eq!(attempts.finish::<()>(not_applied()).await, None);
@@ -529,7 +535,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_late_answer_does_not_take_the_client_back() {
+    async fn a_late_response_does_not_undo_a_failover() {
         let servers = servers(3);
         let mut attempts = servers.attempts(LONG, Resend::Always, false);
         servers.move_on(servers.all()[0], servers.all()[2], MoveReason::Unsure);
@@ -538,7 +544,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn after_a_silent_server_the_next_call_begins_at_another() {
+    async fn after_a_timeout_the_next_request_starts_at_another_server() {
         let servers = servers(3);
         let silent = Err(CommandError::Unknown(Cause::TimedOut));
         assert_eq!(
@@ -549,7 +555,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_asks_each_server_once_ends_after_the_last() {
+    async fn a_request_without_retries_fails_after_the_last_server() {
         let servers = servers(3);
         let mut attempts = servers.attempts(LONG, Resend::Always, true);
         assert_eq!(attempts.finish::<()>(not_applied()).await, None);
@@ -567,7 +573,8 @@ mod tests {
             servers(1).attempts(all, Resend::Always, false).next().await.unwrap().timeout > half
         );
 
-        // A call that cannot be sent twice gets all the time, but only at a server that answers.
+        // A non-idempotent request gets all the time, but only at a server that responds to the
+        // probe.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let several = Servers::new(
@@ -594,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_come_after_whole_rounds_and_grow_to_a_bound() {
+    fn backoff_starts_after_a_full_round_and_grows_to_a_limit() {
         let mut backoff = Backoff::default();
         let pauses = (0..300).map(|_| backoff.next(3, servers(1).world())).collect::<Vec<_>>();
         assert!(pauses[0].is_zero() && pauses[1].is_zero() && !pauses[2].is_zero());

@@ -19,10 +19,10 @@ use super::lease::Lease;
 use super::local_copy::LocalCopy;
 use super::watch::Watch;
 
-/// The mean pause after a failed attempt to join in the background.
+/// The mean delay after a failed attempt to join in the background.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// A group, for its members and for others who want to know them.
+/// A handle for joining a group, and for listing or watching its members.
 ///
 /// ```no_run
 /// # use quorate_client::Client;
@@ -44,11 +44,12 @@ pub struct Group {
     group: GroupName,
 }
 
-/// A membership that is kept alive. A dropped membership ends with its lease.
+/// A membership that is kept alive. A dropped membership expires with its lease.
 ///
-/// In both modes the member joins again by itself whenever it has vanished from the group, with a
-/// new lease if need be. If another process joins later as the same member, that one has the
-/// membership until it leaves. [`on_event`](crate::ClientBuilder::on_event) reports all this.
+/// In both modes, the member rejoins automatically whenever it disappears from the group, with a
+/// new lease if necessary. If another process later joins as the same member, that process holds
+/// the membership until it leaves. [`on_event`](crate::ClientBuilder::on_event) reports these
+/// events.
 #[derive(Debug)]
 #[must_use = "a dropped membership is no longer kept alive"]
 pub struct HeldMembership {
@@ -57,7 +58,8 @@ pub struct HeldMembership {
     task: JoinSet<()>,
 }
 
-/// Sends a member's first join and its later metas. The lease restores the member in between.
+/// Sends a member's first join and its later metadata updates. In between, the lease restores the
+/// member.
 #[derive(Debug)]
 struct MemberPublisher {
     group: Group,
@@ -74,6 +76,7 @@ impl Group {
     /// Joins the group. If this process fails, the membership expires after `ttl`.
     ///
     /// # Errors
+    ///
     /// Fails if a server rejects the request, and in `cp` also if no server can apply it. In `ap` a
     /// service can start while the registry is down: the member then joins in the background.
     pub async fn join(
@@ -127,7 +130,7 @@ impl Group {
         Ok(HeldMembership { publisher, meta: sender, task })
     }
 
-    /// Returns the present members.
+    /// Returns the current members.
     pub async fn members(&self) -> Result<Vec<Entry>, Error> {
         self.client.all_members(&self.group).await
     }
@@ -137,7 +140,7 @@ impl Group {
         self.client.local_copy(self.filter())
     }
 
-    /// Watches every change of the group, beginning with its present members. If you need only the
+    /// Watches every change of the group, beginning with its current members. If you need only the
     /// list of members, use [`Group::local_copy`].
     pub fn watch(&self) -> Watch {
         self.client.watch(self.filter()).with_state()
@@ -149,7 +152,7 @@ impl Group {
 }
 
 impl MemberPublisher {
-    /// Publishes the newest meta whenever it has changed, and retries until that succeeds.
+    /// Publishes the newest metadata whenever it has changed, and retries until that succeeds.
     async fn run(self: Arc<Self>, mut metas: watch::Receiver<Meta>) {
         let client = &self.group.client;
         let mut reported = None;
@@ -192,16 +195,17 @@ impl HeldMembership {
         self.publisher.joined.get().map(|(_, entry)| entry)
     }
 
-    /// Returns the id of the present lease, or `None` until the member has joined.
+    /// Returns the id of the current lease, or `None` until the member has joined.
     pub fn lease_id(&self) -> Option<LeaseId> {
         self.publisher.joined.get().map(|(lease, _)| lease.id())
     }
 
-    /// Changes the member's meta in the background. Of several changes in quick succession, others
-    /// may see only the last one.
+    /// Changes the member's metadata in the background. Of several changes in quick succession,
+    /// others may see only the last one.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the meta is not a JSON object of at most 16 KiB.
+    ///
+    /// [`Error::Invalid`] if the metadata is not a JSON object of at most 16 KiB.
     pub fn set_meta(&self, meta: impl IntoIdent<Meta>) -> Result<(), Error> {
         self.meta.send_replace(ident(meta)?);
         Ok(())

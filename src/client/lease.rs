@@ -1,4 +1,4 @@
-//! A lease that keeps itself alive, as its owner sees it.
+//! The public interface of a lease that is kept alive in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use super::renewer::{LeaseRenewer, lacks_lease};
 use super::validity::LeaseLoss;
 
 impl Client {
-    /// Creates a lease that keeps itself alive, for entries that are to end with this process. In
-    /// `ap` it is replaced whenever it is lost.
+    /// Creates a lease that keeps itself alive, for entries that should expire when this process
+    /// exits. In `ap`, the lease is replaced whenever it is lost.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         match self.mode() {
             Mode::Cp => self.single_lease(ttl).await,
@@ -34,10 +34,12 @@ impl Client {
         Lease::start(self, ttl, Recovery::BindAgain).await
     }
 
-    /// Continues the [membership lease](Client::membership_lease) of a process that has stopped.
-    /// Its entries stay, but only those that are joined again through the result are restored.
+    /// Resumes the [membership lease](Client::membership_lease) of a process that has stopped. Its
+    /// entries remain, but the client only restores those that are joined again through the
+    /// returned lease.
     ///
     /// # Errors
+    ///
     /// [`Error::Refused`] if the lease has expired, or belongs to another credential.
     pub async fn resume_membership_lease(
         &self,
@@ -56,21 +58,23 @@ impl Client {
 }
 
 /// A lease that keeps itself alive until it is [closed](Lease::close) or dropped. A dropped lease
-/// ends by itself.
+/// expires after its TTL.
 ///
-/// **In `cp`**, and from [`Client::single_lease`], the lease counts as [lost](Lease::lost) after
-/// nine tenths of its ttl without a keep-alive, from the time when the last one was *sent*. So its
-/// owner can stop before anybody else gets the names, as long as this machine's clock is at most a
-/// tenth slower than the server's. [`Lease::is_held`] is right at once, even after the machine has
-/// slept. Ask it before each step that two owners must not take.
+/// **In `cp`**, and for [`Client::single_lease`], the lease counts as [lost](Lease::lost) when nine
+/// tenths of its TTL have passed since the last successful keep-alive was *sent*. The owner can
+/// therefore stop before another client gets its names, provided that this machine's clock is at
+/// most a tenth slower than the server's. [`Lease::is_held`] is accurate immediately, even after
+/// the machine was suspended. Check it before each step that requires exclusive ownership.
 ///
-/// **In `ap`** it is never lost. The client leaves an unsure server for a sure one, and a server
-/// that reaches no majority for one that does. If the lease is revoked, runs out or is unknown
-/// there, the client makes a new one, and binds all entries to that. They get new tokens.
+/// **In `ap`**, the lease is never lost. The client moves from an unsure server to a sure one, and
+/// from a server that cannot reach a majority to one that can. If the lease is revoked, expires or
+/// is unknown to the server, the client creates a new lease and binds all entries to it. The
+/// entries get new fencing tokens.
 ///
-/// An entry can end while its lease lives, and each keep-alive finds that out. A name is then
-/// [lost](Lease::next_loss). A member joins again, unless another process has joined later under
-/// its id and is still there. So end an entry with [`Lease::release`], not with [`Client::leave`].
+/// An entry can be deleted while its lease is alive, which the next keep-alive detects. A name is
+/// then [lost](Lease::next_loss). A member rejoins, unless another process has since joined as the
+/// same member and is still in the group. Therefore, delete an entry with [`Lease::release`], not
+/// with [`Client::leave`].
 #[derive(Debug)]
 #[must_use = "a dropped lease is no longer kept alive"]
 pub struct Lease {
@@ -80,7 +84,7 @@ pub struct Lease {
     pub(super) revokes_on_drop: bool,
 }
 
-/// An entry as it was granted, and what has become of it since.
+/// An entry's original grant and its current state.
 #[derive(Debug)]
 pub(super) struct BoundEntry {
     pub granted: GrantedEntry,
@@ -101,8 +105,8 @@ impl Lease {
         Self { task: tokio::spawn(renewer.clone().run()), renewer, revokes_on_drop: false }
     }
 
-    /// Returns the present id. It changes when the lease is replaced, and only entries that were
-    /// bound through this value come along.
+    /// Returns the current id. It changes when the lease is replaced, and only entries that were
+    /// bound through this value move to the new lease.
     pub fn id(&self) -> LeaseId {
         self.renewer.id()
     }
@@ -122,7 +126,8 @@ impl Lease {
         self.renewer.remaining()
     }
 
-    /// Waits until the lease is lost for good. The owner must then stop whatever depends on it.
+    /// Waits until the lease is permanently lost. The owner must then stop all work that depends on
+    /// it.
     pub async fn lost(&self) -> LeaseLoss {
         let mut loss = self.renewer.loss.subscribe();
         let loss = loss.wait_for(Option::is_some).await.ok().and_then(|loss| *loss);
@@ -158,7 +163,7 @@ impl Lease {
         Ok(self.bind(request.action()?).await?.granted)
     }
 
-    /// Stays in a group until this lease ends. Joining again changes the member's meta.
+    /// Stays in a group until this lease ends. Joining again changes the member's metadata.
     pub async fn join(
         &self,
         group: impl IntoIdent<Group>,
@@ -169,8 +174,8 @@ impl Lease {
         Ok(self.bind(action).await?.granted)
     }
 
-    /// Ends an entry that was registered or joined through this lease. In `ap` it is ended at all
-    /// servers, as by [`Lease::close`].
+    /// Deletes an entry that was registered or joined through this lease. In `ap`, it is deleted on
+    /// all servers, as with [`Lease::close`].
     pub async fn release(&self, granted: &GrantedEntry) -> Result<EndTime, Error> {
         let renewer = &self.renewer;
         let Entry { holder, token, .. } = &granted.entry;
@@ -178,7 +183,8 @@ impl Lease {
             return renewer.end(holder, *token).await;
         };
         let end_here = async {
-            // In `cp` a twin's membership has the token that this one had.
+            // In `cp`, a twin inherits this member's fencing token, so a deletion would remove the
+            // twin.
             if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) {
                 return Ok(EndTime::Before);
             }
@@ -195,16 +201,16 @@ impl Lease {
     }
 
     /// Stops restoring an entry without deleting it, so that another lease can take it over
-    /// without a gap. Until then, the entry lasts as long as the present lease.
+    /// without a gap. Until then, the entry lasts as long as the current lease.
     pub fn forget(&self, granted: &GrantedEntry) {
         self.renewer.bindings().release(&granted.entry.holder);
     }
 
-    /// Revokes the lease, which ends everything bound to it.
+    /// Revokes the lease, which deletes everything bound to it.
     ///
-    /// In `ap` this lease and those that it has replaced are revoked at all servers at once, so
-    /// that no side of a cut keeps their entries. A server that hangs delays the result until the
-    /// client's timeout.
+    /// In `ap`, this lease and its predecessors are revoked on all servers concurrently, so that
+    /// neither side of a partition keeps their entries. A server that hangs delays the result until
+    /// the client's timeout.
     pub async fn close(mut self) -> Result<EndTime, Error> {
         let result = self.revoke().await;
         self.revokes_on_drop = false;
@@ -219,7 +225,8 @@ impl Lease {
         let is_lost = self.renewer.check_loss().is_some();
         let mut leases = self.renewer.bindings().with_former(&id);
         let result = match client.mode() {
-            // No server has made the next lease, so the caller would only wait for a timeout.
+            // No server has been able to create the replacement lease, so a revocation would only
+            // time out.
             Mode::Cp if is_replaced && is_lost => Ok(EndTime::Before),
             Mode::Cp => client.revoke_lease(&id).await,
             Mode::Ap if is_lost => {
@@ -232,20 +239,20 @@ impl Lease {
             }
         };
         match result {
-            // The next keep-alive would have found that out.
+            // The lease is already gone, as the next keep-alive would have discovered.
             Err(error) if is_replaced && lacks_lease(&error) => Ok(EndTime::Before),
             result => result,
         }
     }
 
-    /// Lets a member that has ended stay absent.
+    /// Disables the automatic rejoin of removed members.
     pub(super) fn without_rejoins(self) -> Self {
         self.renewer.bindings().members_rejoin = false;
         self
     }
 
     /// Binds the first entry. If that fails or is cancelled, the lease is revoked, because the
-    /// entry may have been granted all the same.
+    /// entry may still have been granted.
     pub(super) async fn bind_first(mut self, action: Action) -> Result<(Self, BoundEntry), Error> {
         self.revokes_on_drop = true;
         match self.bind(action).await {

@@ -1,4 +1,4 @@
-//! The single calls on leases.
+//! Individual lease requests, without background keep-alives.
 
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ use super::failover::Position;
 pub struct CreatedLease {
     pub lease: LeaseId,
     pub ttl: Duration,
-    /// True if this call created the lease. Otherwise the call has kept it alive.
+    /// True if this request created the lease, and false if it renewed an existing lease.
     pub new: bool,
 }
 
 /// Leases.
 impl Client {
-    /// Creates a lease. It ends after `ttl` (1 s to 24 h), with everything bound to it, unless it
-    /// is kept alive.
+    /// Creates a lease. Unless it is kept alive, it expires after `ttl` (1 s to 24 h), and
+    /// everything bound to it is deleted.
     pub async fn create_lease(
         &self,
         id: Option<&LeaseId>,
@@ -35,7 +35,7 @@ impl Client {
         Ok(self.create_lease_at(id, ttl).await?.0.value)
     }
 
-    /// Creates a lease, and also returns the server that has answered.
+    /// Creates a lease, and also returns the server that responded.
     pub(super) async fn create_lease_at(
         &self,
         id: Option<&LeaseId>,
@@ -46,7 +46,7 @@ impl Client {
             ttl_ms: ttl.as_millis() as u64,
             credential: None,
         };
-        // Always safe to repeat: a lease that nobody knows of binds nothing, and ends by itself.
+        // A retry is always safe, because an orphaned lease holds no entries and simply expires.
         let call = Call { resend: Resend::Always, ..Call::execute(self.mode(), &action) };
         let (Reply { value, revision, provenance }, server) = self.call_at(call).await?;
         let (lease, ttl_ms, new) = match value {
@@ -58,8 +58,8 @@ impl Client {
         Ok((Reply { value, revision, provenance }, server))
     }
 
-    /// Keeps a lease alive, and asks whether it still holds up to 1,000 tokens. The time in the
-    /// reply counts from before this call.
+    /// Renews a lease, and checks whether it still holds the entries with these fencing tokens (up
+    /// to 1,000). Count the expiry time in the reply from when the request was sent.
     pub async fn keep_alive(
         &self,
         lease: &LeaseId,
@@ -68,7 +68,7 @@ impl Client {
         self.call(Call::keep_alive(self.mode(), lease, tokens, &[])).await?.map_err(Error::refused)
     }
 
-    /// Ends a lease, and everything bound to it.
+    /// Revokes a lease, and deletes everything bound to it.
     pub async fn revoke_lease(&self, lease: impl IntoIdent<LeaseId>) -> Result<EndTime, Error> {
         ended(self.execute(&Action::RevokeLease { lease: ident(lease)?, by: None }).await?)
     }

@@ -25,6 +25,7 @@ impl Client {
     /// Starts to keep a copy of the entries that a filter selects.
     ///
     /// # Panics
+    ///
     /// Panics outside a tokio runtime.
     pub fn local_copy(&self, filter: Filter) -> LocalCopy {
         let (sender, receiver) = watch::channel(None);
@@ -44,6 +45,7 @@ impl LocalCopy {
     /// has arrived.
     ///
     /// # Errors
+    ///
     /// Fails if a server has rejected the watch.
     pub fn entries(&self) -> Result<Option<Arc<[Entry]>>, Error> {
         self.0.borrow().clone().transpose()
@@ -53,6 +55,7 @@ impl LocalCopy {
     /// entries. Intermediate states are skipped. This method is cancel safe.
     ///
     /// # Errors
+    ///
     /// Fails if a server has rejected the watch, for example for lack of permission.
     pub async fn changed(&mut self) -> Result<Arc<[Entry]>, Error> {
         let has_ended = self.0.changed().await.is_err();

@@ -19,16 +19,17 @@ use super::error::{Cause, Error};
 use super::request;
 use super::stream::FailoverStream;
 
-/// The longest event that is read. A message has at most 64 KiB.
+/// Maximum size of an event. A message is at most 64 KiB.
 const EVENT_LEN_MAX: usize = 1 << 20;
 /// A stream that lived this long counts as a success.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
-/// `ap`: how often an inbox asks whether its server is unsure. Its stream does not say so.
+/// `ap`: how often an inbox checks whether its server is unsure, which the stream itself does not
+/// report.
 const SURE_CHECK_PERIOD: Duration = Duration::from_secs(5);
 
 impl Client {
-    /// Sends a message to the owner of a name. Returns the number of inboxes that have it; with
-    /// none, the message is gone.
+    /// Sends a message to the owner of a name. Returns the number of inboxes that received it. If
+    /// no inbox is open, the message is dropped.
     ///
     /// The message arrives at most once. After [`Error::Unknown`] it may still arrive.
     ///
@@ -49,7 +50,7 @@ impl Client {
     }
 
     /// Sends a message to every member of a group, at most once to each. Returns the number of
-    /// inboxes that have it.
+    /// inboxes that received it.
     pub async fn publish(
         &self,
         group: impl IntoIdent<Group>,
@@ -78,7 +79,7 @@ impl Client {
 fn to_json(message: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, IdentError> {
     const WHAT: &str = "a message";
     let message = to_raw_value(message)
-        .map_err(|_| IdentError::Malformed { what: WHAT, why: "has to be writable as JSON" })?;
+        .map_err(|_| IdentError::Malformed { what: WHAT, why: "must be serialisable as JSON" })?;
     match message.get().len() {
         0..=MESSAGE_LEN_MAX => Ok(message),
         len => Err(IdentError::TooLong { what: WHAT, len, max: MESSAGE_LEN_MAX }),
@@ -90,8 +91,8 @@ fn to_json(message: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, IdentEr
 #[non_exhaustive]
 pub enum InboxUpdate {
     Message(InboxMessage),
-    /// Messages may be missing here. `lost` is their number if this reader was too slow, and none
-    /// if the stream broke and was opened again.
+    /// Messages may be missing here. `lost` is their number if this reader was too slow, and `None`
+    /// if the stream broke and was reopened.
     Gap {
         lost: Option<u64>,
     },
@@ -99,8 +100,8 @@ pub enum InboxUpdate {
     Interrupted(Cause),
 }
 
-/// The messages to an owner's names, and to the groups that the owner is in, while the inbox is
-/// open. Every open inbox of an owner gets all of them, each at most once.
+/// Receives the messages that are sent to an owner's names and groups while the inbox is open.
+/// Every open inbox of an owner gets all these messages, each at most once.
 ///
 /// If its server fails, or is unsure while another one is sure, the inbox continues at another
 /// server, with an [`InboxUpdate::Gap`].
@@ -117,7 +118,7 @@ pub enum InboxUpdate {
 ///     match inbox.next().await? {
 ///         InboxUpdate::Message(message) => println!("to {}: {}", message.to.key(), message.text),
 ///         InboxUpdate::Gap { lost } => println!("something is missing: {lost:?}"),
-///         InboxUpdate::Interrupted(why) => println!("nothing comes for now: {why}"),
+///         InboxUpdate::Interrupted(why) => println!("interrupted: {why}"),
 ///         _ => {}
 ///     }
 /// }
@@ -134,7 +135,7 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Waits until a server has opened the inbox. Fails if servers reject it. May be cancelled.
+    /// Waits until a server has opened the inbox. Fails if servers reject it. Cancel-safe.
     pub async fn opened(&mut self) -> Result<(), Error> {
         while !self.stream.is_open() {
             self.open().await?;
@@ -142,8 +143,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Waits for the next event, also while no server can be reached. Fails if servers reject the
-    /// inbox. May be cancelled without loss.
+    /// Waits for the next event, even through an outage. Fails if a server rejects the inbox.
+    /// Cancel-safe.
     pub async fn next(&mut self) -> Result<InboxUpdate, Error> {
         loop {
             if let Some(event) = self.ready.pop_front() {
@@ -162,11 +163,11 @@ impl Inbox {
                     self.stream.reset_backoff();
                     return Ok(event);
                 }
-                // An event of a later version.
+                // Ignore event types from newer releases.
                 Ok(None) => {}
                 Err(cause) => {
                     tracing::debug!(%cause, "an inbox was interrupted");
-                    // A server that ends every stream at once must not be asked without a pause.
+                    // Keep backing off from a server that closes every stream immediately.
                     if self.opened.is_some_and(|opened| opened.elapsed() > STABLE_AFTER) {
                         self.stream.reset_backoff();
                     }

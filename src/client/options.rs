@@ -1,17 +1,18 @@
-//! The options of a call.
+//! Request options.
 
 use std::time::Duration;
 
 use quorate_api::{Consistency, Revision};
 
-/// How a call is made. Options that do not apply to a call or its mode have no effect.
+/// The options of a request. Options that do not apply to the request or its mode are ignored.
 #[derive(Clone, Debug)]
 pub struct CallOptions {
-    /// How long the call may take. The server gets a little less, so that its answer still arrives.
+    /// The timeout of the request. The server gets slightly less, so that its response still
+    /// arrives in time.
     pub timeout: Duration,
     /// How much of the timeout a new connection may take.
     pub connect_timeout: Duration,
-    /// Commands in `ap`: the number of nodes that must have the change before the answer.
+    /// Commands in `ap`: the number of nodes that must store the change before the server responds.
     pub acks: Option<usize>,
     /// Queries: the consistency, if not the mode's default.
     pub consistency: Option<Consistency>,
@@ -19,7 +20,7 @@ pub struct CallOptions {
     pub min_revision: Option<Revision>,
     /// Queries for entries in `ap`: include hidden entries.
     pub include_hidden: bool,
-    /// `cp`: let the server forward the call to the leader. Otherwise a follower answers
+    /// `cp`: let the server forward the request to the leader. Otherwise a follower responds with
     /// [`NotLeader`](quorate_api::FailureReason::NotLeader).
     pub forward: bool,
 }

@@ -1,9 +1,9 @@
-//! The work behind a [`Lease`](crate::Lease). Three loops run side by side, so that keep-alives
-//! wait neither for servers that hang nor for any number of entries:
+//! The background task of a [`Lease`](crate::Lease). Three loops run concurrently, so that neither
+//! unresponsive servers nor a large number of entries can delay keep-alives:
 //!
 //! - [`LeaseRenewer::keep_alive`] renews the lease, and replaces it when it is lost
 //! - [`LeaseRenewer::leave_unsure_servers`] looks for a server with a better [`Standing`]
-//! - [`LeaseRenewer::repair_entries`] binds the entries again that are missing (protocol H2)
+//! - [`LeaseRenewer::repair_entries`] binds missing entries again (protocol H2)
 
 use std::cmp::Ordering;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -30,37 +30,37 @@ use super::options::CallOptions;
 use super::search::{self, BRIEF_SEARCH_TIMEOUT, SEARCH_TIMEOUT, Standing};
 use super::validity::{LeaseLoss, LeaseValidity};
 
-/// The pause after a failed call is this share of the ttl, within the two bounds. After a restart
-/// of all servers it counts towards the time in which entries are missing.
+/// The delay after a failed request is the TTL divided by this number, clamped to the two bounds
+/// below. After a restart of all servers, it adds to the time for which entries are missing.
 const RETRY_SHARE: u32 = 20;
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// How long the end of an abandoned grant may delay the notice that its name is lost.
+/// How long deleting an abandoned grant may delay notifying the owner that its name is lost.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most entries that are bound again at the same time.
+/// Maximum number of entries that are bound again concurrently.
 const REPAIRS_MAX: usize = 16;
 
 /// The state of a lease, which its owner and its background task share.
 ///
-/// Only [`LeaseRenewer::keep_alive`] replaces the lease. So the answer to a keep-alive is always
-/// about the present lease, while that to any other call may be about a former one.
+/// Only [`LeaseRenewer::keep_alive`] replaces the lease. The response to a keep-alive therefore
+/// always refers to the current lease, whereas any other response may refer to a former lease.
 #[derive(Debug)]
 pub(super) struct LeaseRenewer {
     pub client: Client,
     pub recovery: Recovery,
     pub ttl: Duration,
-    /// The present lease, or the lost one until it is replaced.
+    /// The current lease, or the lost one until it is replaced.
     pub id: watch::Sender<LeaseId>,
-    /// Set when the lease is lost for good.
+    /// Set when the lease is permanently lost.
     pub loss: watch::Sender<Option<LeaseLoss>>,
     pub bindings_changed: Notify,
-    /// Asks for a keep-alive at once.
+    /// Requests an immediate keep-alive.
     pub renew_now: Notify,
     validity: Mutex<LeaseValidity>,
     bindings: Mutex<Bindings>,
     /// Notified whenever a server has confirmed or created the lease.
     renewed: Notify,
-    /// The server that has answered the last keep-alive, if it was unsure.
+    /// The server that responded to the last keep-alive, if it was unsure.
     unsure_server: watch::Sender<Option<(Position, Standing)>>,
 }
 
@@ -76,10 +76,10 @@ struct NewLease {
 impl NewLease {
     async fn create(client: &Client, ttl: Duration) -> Result<Self, Error> {
         let id = match client.mode() {
-            // With an id of the client's own, a repeated call finds the lease of the first attempt.
+            // A client-chosen id makes the request idempotent.
             Mode::Cp => Some(random_id(client)),
-            // An id from the registry says where the lease was created. So a node that has not
-            // heard of the lease knows that.
+            // A server-chosen id encodes where the lease was created, so that another node can tell
+            // that it has not heard of the lease yet.
             Mode::Ap => None,
         };
         let sent = client.world().now();
@@ -98,7 +98,7 @@ fn random_id(client: &Client) -> LeaseId {
     id.parse().expect("hexadecimal digits make an id")
 }
 
-/// Returns whether a server has refused a call because it does not have the lease.
+/// Returns whether a server rejected a request because it does not have the lease.
 pub(super) fn lacks_lease(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::LeaseUnknown | Refusal::LeaseExpired))
 }
@@ -109,14 +109,15 @@ fn is_registry_full(error: &Error) -> bool {
     causes.by_server().iter().any(|(_, cause)| *cause == Cause::Server(FailureReason::Full))
 }
 
-/// Calls by the owner of the lease.
+/// Methods for the owner of the lease.
 impl LeaseRenewer {
     /// Creates the first lease.
     pub async fn create(client: &Client, ttl: Duration, recovery: Recovery) -> Result<Self, Error> {
         let begun = client.world().now();
         let left = || client.options().timeout.saturating_sub(client.world().now().since(begun));
         let mut new = NewLease::create(client, ttl).await?;
-        // A server that is cut off would grant names that others have, and nobody would see them.
+        // A partitioned server would grant names that are already taken, and other clients would
+        // not see its grants.
         if let Some((unsure, standing)) = new.unsure_server
             && client.servers().may_delay_call()
             && let Some(better) = search::find_better(
@@ -128,13 +129,13 @@ impl LeaseRenewer {
             .await
         {
             client.servers().move_on(unsure, better, MoveReason::Unsure);
-            // The other lease binds nothing, and ends by itself.
+            // The first lease holds no entries, and simply expires.
             new = NewLease::create(&client.with_timeout(left()), ttl).await?;
         }
         Ok(Self::of(client, new, recovery))
     }
 
-    /// Takes over a lease that has this ttl, and that its creator no longer keeps alive.
+    /// Takes over a lease that has this TTL, and that its creator no longer keeps alive.
     pub async fn resume(client: &Client, id: &LeaseId, ttl: Duration) -> Result<Self, Error> {
         let sent = client.world().now();
         let reply = client.keep_alive(id, &[]).await?;
@@ -162,7 +163,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// Keeps the lease and its entries, until the lease is lost for good.
+    /// Maintains the lease and its entries until the lease is permanently lost.
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
             () = self.keep_alive() => {}
@@ -179,7 +180,7 @@ impl LeaseRenewer {
         self.validity().remaining(self.client.world().now())
     }
 
-    /// Returns why the present lease is lost, if it is. If that is final, wakes those who wait.
+    /// Returns why the current lease is lost, if it is. If the loss is final, wakes all waiters.
     pub fn check_loss(&self) -> Option<LeaseLoss> {
         let loss = self.validity().loss(self.client.world().now());
         if loss.is_some() && self.recovery == Recovery::Never {
@@ -188,7 +189,7 @@ impl LeaseRenewer {
         loss
     }
 
-    /// Locks the bindings. Changes that the owner has to hear of go through
+    /// Locks the bindings. Changes that the owner must be notified of go through
     /// [`LeaseRenewer::change_bindings`].
     pub fn bindings(&self) -> MutexGuard<'_, Bindings> {
         self.bindings.lock().unwrap_or_else(PoisonError::into_inner)
@@ -235,12 +236,12 @@ impl LeaseRenewer {
         self.validity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the bindings, and notifies the owner of what that has caused.
+    /// Changes the bindings, and notifies the owner of the resulting losses and events.
     fn change_bindings(&self, change: impl FnOnce(&mut Bindings)) {
         let mut bindings = self.bindings();
         change(&mut bindings);
         let events = bindings.take_events();
-        // The handler of events may use the lease.
+        // Unlock first, because the event handler may use the lease.
         drop(bindings);
         self.bindings_changed.notify_waiters();
         events.into_iter().for_each(|event| self.report(event));
@@ -259,7 +260,7 @@ impl LeaseRenewer {
 
 /// Keep-alives.
 impl LeaseRenewer {
-    /// Keeps one lease after the other alive. Returns when one is lost for good.
+    /// Keeps the lease and its replacements alive. Returns when a lease is permanently lost.
     async fn keep_alive(&self) {
         loop {
             let loss = self.renew_until_lost().await;
@@ -276,8 +277,8 @@ impl LeaseRenewer {
         let mut next = self.validity().next_keep_alive(self.client.world().jitter(0.0..1.0));
         let mut checked = None;
         loop {
-            // Timers stand still while the machine sleeps. A pause is never longer than the time
-            // between two keep-alives, so that is how late a loss is noticed.
+            // Timers stop while the machine is suspended. This sleep never exceeds the keep-alive
+            // interval, which bounds how late a loss is noticed.
             tokio::select! {
                 () = sleep(next.since(self.client.world().now()).min(self.remaining())) => {}
                 () = self.renew_now.notified() => {}
@@ -298,11 +299,11 @@ impl LeaseRenewer {
         }
     }
 
-    /// Keeps the lease alive once. Its time is extended only when it is known of every entry
-    /// whether it is held (protocol H1).
+    /// Renews the lease once. Its local validity is extended only when the status of every entry is
+    /// known (protocol H1).
     ///
-    /// `checked` are the server's digest and this client's when they last differed although nothing
-    /// was missing: somebody has bound entries to the lease that this client does not know.
+    /// `checked` caches the last pair of server and client digests that differed although no entry
+    /// was missing. That happens when another client has bound entries to this lease.
     async fn renew(&self, checked: &mut Option<(TokenDigest, TokenDigest)>) -> Result<(), Error> {
         let sent = self.client.world().now();
         let believed = self.bindings().digest();
@@ -321,7 +322,7 @@ impl LeaseRenewer {
         Ok(())
     }
 
-    /// Sends a keep-alive that asks about these tokens, and acts on the answer.
+    /// Sends a keep-alive that checks these fencing tokens, and applies the response.
     async fn ask(&self, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
         let id = self.id();
         let seen = self.bindings().seen();
@@ -337,7 +338,7 @@ impl LeaseRenewer {
         );
         match reply.value {
             Ok(reply) => {
-                self.change_bindings(|bindings| bindings.learn(&reply));
+                self.change_bindings(|bindings| bindings.apply_keep_alive(&reply));
                 Ok(reply)
             }
             Err(refusal) => {
@@ -354,12 +355,13 @@ impl LeaseRenewer {
         }
     }
 
-    /// Returns whether a refused keep-alive means that the lease is lost. In `ap` the client may
+    /// Returns whether a rejected keep-alive means that the lease is lost. In `ap`, the client may
     /// move to another server instead.
     async fn is_final(&self, refusal: &Refusal, server: Position, standing: Standing) -> bool {
         match (self.client.mode(), self.recovery, refusal) {
-            // Another server may have the lease, and an unsure one may hear of it before the
-            // deadline. But a sure server that lacks the lease gives its names to the next caller.
+            // Another server may have the lease, and an unsure server may receive it before the
+            // deadline. But a sure server that lacks the lease would grant its names to the next
+            // client.
             (Mode::Ap, Recovery::Never, Refusal::LeaseUnknown) => {
                 let is_any_sure = AtomicBool::new(standing == Standing::Sure);
                 let reason = |reply: &Reply<Answer>| {
@@ -369,13 +371,15 @@ impl LeaseRenewer {
                 };
                 !self.move_on(server, reason).await && is_any_sure.load(Relaxed)
             }
-            // The new lease should be at a server that others see, and the old one may live there.
+            // A new lease should be created on a well-connected server, which may even still have
+            // the old lease.
             (Mode::Ap, Recovery::BindAgain, _) if standing < Standing::Sure => {
                 let reason =
                     |reply: &Reply<Answer>| match Standing::of(&reply.provenance).cmp(&standing) {
                         Ordering::Greater => Some(MoveReason::Unsure),
                         Ordering::Equal => has_lease(reply).then_some(MoveReason::LeaseUnknown),
-                        // The server that the client has just left still has the lease.
+                        // Never move to a worse server: the server that the client has just left
+                        // still has the lease.
                         Ordering::Less => None,
                     };
                 !self.move_on(server, reason).await
@@ -384,9 +388,9 @@ impl LeaseRenewer {
         }
     }
 
-    /// Makes a new lease, however long that takes.
+    /// Creates a replacement lease, retrying until that succeeds.
     async fn replace(&self) {
-        // Whether the last error that was reported was that of a full registry.
+        // Whether the last reported error was a full registry.
         let mut reported = None;
         let new = loop {
             let error = match NewLease::create(&self.client, self.ttl).await {
@@ -415,14 +419,15 @@ impl LeaseRenewer {
     }
 }
 
-/// Moves between servers.
+/// Moving between servers.
 impl LeaseRenewer {
-    /// Looks for a better server whenever an unsure one has answered. Never returns.
+    /// Looks for a better server whenever an unsure server has responded. Never returns.
     async fn leave_unsure_servers(&self) {
         let mut unsure_server = self.unsure_server.subscribe();
         while unsure_server.changed().await.is_ok() {
             let Some((unsure, standing)) = *unsure_server.borrow_and_update() else { continue };
-            // A lease that is never replaced would end at a server that does not have it.
+            // A lease that is never replaced would be lost by moving to a server that does not have
+            // it.
             let reason = |reply: &Reply<Answer>| {
                 let may_move = self.recovery == Recovery::BindAgain || has_lease(reply);
                 (Standing::of(&reply.provenance) > standing && may_move)
@@ -430,7 +435,8 @@ impl LeaseRenewer {
             };
             if self.move_on(unsure, reason).await {
                 self.renew_now.notify_one();
-                // The keep-alive may fail there, and come back to the unsure server.
+                // Pause, because the keep-alive may fail at the new server and fall back to the
+                // unsure one.
                 sleep(self.retry_pause()).await;
             } else if standing == Standing::NoMajority {
                 self.client.servers().report_no_majority(unsure);
@@ -438,14 +444,14 @@ impl LeaseRenewer {
         }
     }
 
-    /// Asks the other servers about the lease, and moves to the first one whose answer gives a
-    /// reason to. Returns whether there was one.
+    /// Queries the other servers for the lease, and moves to the first one for whose response
+    /// `reason` returns a value. Returns whether there was such a server.
     async fn move_on(
         &self,
         from: Position,
         reason: impl Fn(&Reply<Answer>) -> Option<MoveReason>,
     ) -> bool {
-        // Not a keep-alive, which would start a timer at every server.
+        // Use a query, because a keep-alive would start an expiry timer on every server.
         let query = Query::Lease { lease: self.id(), page: Page { limit: 1, ..Page::default() } };
         let servers = self.client.servers();
         let options = CallOptions::with_timeout(SEARCH_TIMEOUT.min(self.remaining()));
@@ -466,7 +472,7 @@ fn has_lease(reply: &Reply<Answer>) -> bool {
 
 /// Repairs.
 impl LeaseRenewer {
-    /// Repairs the entries after each keep-alive, and soon again if that fails. Never returns.
+    /// Repairs the entries after each keep-alive, and retries on failure. Never returns.
     async fn repair_entries(&self) {
         loop {
             self.renewed.notified().await;
@@ -484,7 +490,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// Binds the missing entries again, and ends grants that nobody works under.
+    /// Binds the missing entries again, and deletes grants that nobody uses.
     async fn repair(&self) -> Result<(), Error> {
         if self.check_loss().is_some() {
             return Ok(());
@@ -498,7 +504,8 @@ impl LeaseRenewer {
             }
             match repairs.next().await {
                 None => break,
-                // An entry that the credential no longer allows must not keep the others out.
+                // An entry that the credential no longer allows must not block the repair of the
+                // others.
                 Some(Err(error)) if !error.cause().is_some_and(Cause::is_rejected_by_cluster) => {
                     return Err(error);
                 }
@@ -543,10 +550,10 @@ impl LeaseRenewer {
         Ok(())
     }
 
-    /// Leaves a name to its new owner.
+    /// Gives up a name that has a new owner.
     async fn give_up(&self, name: &Holder, current: &Entry) {
         let mut stray = self.bindings().abandoned_grant(name, current);
-        // Before the owner hears of the loss, because its process may end then.
+        // Delete the grant before notifying the owner, whose process may then exit.
         if let Some(token) = stray
             && let Ok(Ok(_)) = timeout(GIVE_UP_TIMEOUT, self.end(name, token)).await
         {

@@ -34,14 +34,14 @@ impl PreparedRequest {
     }
 }
 
-/// Returns the timeout that the server gets: a tenth shorter than the caller's, by at most 100 ms,
-/// so that the server's answer still arrives.
+/// Returns the server-side timeout. It is a tenth shorter than the client's, but by at most 100 ms,
+/// so that the response still arrives in time.
 fn server_timeout_ms(timeout: Duration) -> u64 {
     let margin = (timeout / 10).min(Duration::from_millis(100));
     ((timeout - margin).as_millis() as u64).clamp(1, SERVER_TIMEOUT_MS_MAX)
 }
 
-/// Makes a request that belongs to no mode. `path` ends where a parameter may follow.
+/// Builds a request that is independent of the mode. `path` must end with `?` or `&`.
 pub fn plain(
     method: Method,
     path: &str,
@@ -53,7 +53,7 @@ pub fn plain(
     PreparedRequest { method, path, headers: Vec::new(), body }
 }
 
-/// Makes the request of a command.
+/// Builds the request for a command.
 pub fn command(mode: Mode, action: &Action, options: &CallOptions) -> PreparedRequest {
     let (method, mut path, body) = match action {
         Action::Register { name, owner, meta, lease, .. } => {
@@ -96,7 +96,7 @@ pub fn command(mode: Mode, action: &Action, options: &CallOptions) -> PreparedRe
     PreparedRequest { method, path, headers, body }
 }
 
-/// Makes the request of a query.
+/// Builds the request for a query.
 pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedRequest {
     let mut path = match query {
         Query::Whereis { name, .. } => name_path(mode, name),
@@ -147,7 +147,7 @@ pub fn query(mode: Mode, query: &Query, options: &CallOptions) -> PreparedReques
     PreparedRequest::get(path)
 }
 
-/// Makes the request of a change check.
+/// Builds the request for a change check.
 pub fn changed(
     mode: Mode,
     names: &NameSelection,

@@ -1,5 +1,5 @@
-//! Reads the outcome of a call from its response, by the table in `wire::status`. A response
-//! outside the table proves nothing.
+//! Derives the outcome of a request from its response, using the table in `wire::status`. Any other
+//! response leaves the outcome unknown.
 
 use hyper::HeaderMap;
 use quorate_api::{
@@ -22,7 +22,7 @@ pub fn outcome(
     Ok(Reply { value: value.unwrap_or_else(Outcome::Refused), revision, provenance })
 }
 
-/// Reads the result of a call that may have changed something. `read` gets the body of a success.
+/// Parses the response to a write. `read` parses the body of a successful response.
 pub fn result<T>(
     mode: Mode,
     response: &Response,
@@ -43,7 +43,7 @@ pub fn result<T>(
     Err(command_error(mode, response, problem))
 }
 
-/// Reads the answer to a query.
+/// Parses the response to a query.
 pub fn answer(mode: Mode, query: &Query, response: &Response) -> Result<Reply<Answer>, Cause> {
     let garbled = |why: DecodeError| unreadable(response, &why);
     if response.status == 200 {
@@ -57,17 +57,17 @@ pub fn answer(mode: Mode, query: &Query, response: &Response) -> Result<Reply<An
     }
 }
 
-/// Reads the response to a request that belongs to no mode.
+/// Parses the response to a request that is independent of the mode.
 pub fn plain<T: DeserializeOwned>(response: &Response) -> Result<T, Cause> {
     if response.status < 300 {
         return serde_json::from_slice(&response.body)
             .map_err(|why| unreadable(response, &why.into()));
     }
-    // No token or revision is in such a problem, so any mode will do.
+    // Such an error contains no fencing token or revision, so the mode does not matter.
     Err(failure(Mode::Cp, response))
 }
 
-/// Reads the result of a change of the cluster. A refusal is [`Cause::Rejected`].
+/// Parses the response to a cluster change. A rejection becomes [`Cause::Rejected`].
 pub fn change<T: DeserializeOwned>(response: &Response) -> Result<T, CommandError> {
     let garbled = |why: DecodeError| CommandError::Unknown(unreadable(response, &why));
     if response.status < 300 {
@@ -104,7 +104,11 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
         Code::Starting => FailureReason::Starting,
         Code::Behind => match problem.applied {
             Some(applied) => FailureReason::Behind { applied },
-            None => return Cause::Garbled(format!("{mode}: behind, but not where it is")),
+            None => {
+                return Cause::Garbled(format!(
+                    "{mode}: the server is behind, but did not report its revision"
+                ));
+            }
         },
         Code::Overloaded => FailureReason::Overloaded,
         Code::Full => FailureReason::Full,
@@ -116,7 +120,7 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
     Cause::Server(reason)
 }
 
-/// Adds what the headers say to a value from the body.
+/// Combines a value from the body with the revision and provenance from the headers.
 fn reply<T>(mode: Mode, response: &Response, value: T) -> Result<Reply<T>, Cause> {
     let revision = text(&response.headers, header::REVISION)
         .and_then(|text| Revision::parse(mode, text).ok())

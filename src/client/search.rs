@@ -1,4 +1,4 @@
-//! `ap`: the search for a better server than one that answers, but is unsure.
+//! `ap`: searches for a better server when the current server responds but is unsure.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use super::call::Call;
 use super::failover::{Position, Servers};
 use super::options::CallOptions;
 
-/// How long servers may take to answer a search that no caller waits for.
+/// The timeout of a background search.
 pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a search may delay a call that has an answer already.
+/// How long a search may delay a request that already has a response.
 pub(super) const BRIEF_SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How good a server is for a client, from worst to best. A lease moves only to a better server,
@@ -22,7 +22,8 @@ pub(super) const BRIEF_SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 pub(super) enum Standing {
     /// The server reaches at most half of all servers.
     NoMajority,
-    /// The server reaches a majority, and is sure within 10 s. Leases have to be there by then.
+    /// The server reaches a majority, and will be sure within 10 s. Leases must have moved to it by
+    /// then.
     Unsure,
     /// The server is sure, or the mode is `cp`.
     Sure,
@@ -32,7 +33,7 @@ impl Standing {
     pub fn of(provenance: &Provenance) -> Self {
         match (provenance.is_sure, provenance.peers) {
             (None | Some(true), _) => Self::Sure,
-            // The server counts, too, but is not among its peers.
+            // The server counts towards the majority, but is not included in `peers`.
             (Some(false), Some((reached, peers))) if reached < peers.div_ceil(2) => {
                 Self::NoMajority
             }
@@ -46,7 +47,7 @@ pub(super) fn probe() -> Query {
     Query::Leases { page: Page { limit: 1, ..Page::default() }, of: None }
 }
 
-/// Sends a query to one server. Returns none if it gives no answer in time.
+/// Sends a query to one server. Returns `None` if it fails or times out.
 pub(super) async fn ask_one(
     servers: &Servers,
     at: Position,
@@ -62,8 +63,8 @@ pub(super) async fn ask_one(
     caller.call(Call::query(Mode::Ap, query), &options).await.ok()
 }
 
-/// Sends a query to all servers but one, and returns the first answer that is wanted. They are
-/// asked at the same time, so that a server that hangs hides no other.
+/// Sends a query to all servers except one, and returns the first wanted response. The queries are
+/// concurrent, so that a server that hangs does not delay the others.
 pub(super) async fn ask_others(
     servers: &Servers,
     except: Position,
@@ -83,7 +84,7 @@ pub(super) async fn ask_others(
     None
 }
 
-/// Returns another server whose standing is better, if one answers in time.
+/// Returns another server with a better standing, if one responds in time.
 pub(super) async fn find_better(
     servers: &Servers,
     except: Position,

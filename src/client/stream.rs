@@ -1,4 +1,4 @@
-//! Streams of events: from one server until it breaks, or continued at other servers.
+//! Event streams, either from a single server or with failover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,11 +23,12 @@ use super::search::{self, SEARCH_TIMEOUT, Standing};
 
 /// How long a server may be silent on a stream. It sends something every 5 s.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// The silence after which a server is asked whether it lives, and the time for its answer. A
-/// paused or unreachable server closes no connection, so only a question finds it sooner.
+/// How long a stream may be silent before its server is probed, and the timeout of the probe. A
+/// paused or unreachable server does not close its connections, so only a probe detects it quickly.
 const PROBE_PERIOD: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The longest watch event that is read. 10,000 entries that end with one lease may be in one.
+/// Maximum size of a watch event. One event may contain 10,000 entries that expire with the same
+/// lease.
 pub(super) const WATCH_EVENT_LEN_MAX: usize = 256 << 20;
 
 /// A stream of events from one server.
@@ -39,7 +40,7 @@ pub(super) struct EventStream {
     /// The server, if it is probed while the stream is silent.
     probed: Option<Arc<Caller>>,
     last_probe: Instant,
-    /// The probe under way. It is a task, so that it goes on when the reader is cancelled.
+    /// The probe in flight. It runs as a task, so that it continues when the reader is cancelled.
     probe: JoinSet<Result<(), Cause>>,
 }
 
@@ -69,7 +70,7 @@ impl EventStream {
         }
     }
 
-    /// Returns the next event. An error ends the stream. May be cancelled without loss.
+    /// Returns the next event. An error ends the stream. Cancel-safe.
     async fn next(&mut self) -> Result<SentEvent, Cause> {
         loop {
             if let Some(event) =
@@ -79,7 +80,7 @@ impl EventStream {
             }
             let piece = self.next_piece().await?;
             self.last_heard = Instant::now();
-            // The server lives, whatever becomes of the probe.
+            // The server is alive, regardless of the probe's result.
             if !self.probe.is_empty() {
                 self.probe = JoinSet::new();
             }
@@ -95,7 +96,7 @@ impl EventStream {
         loop {
             let next_probe = self.last_heard.max(self.last_probe) + PROBE_PERIOD;
             tokio::select! {
-                // The silence may have been that of a slow reader.
+                // Check for data first, because a slow reader can make the stream appear silent.
                 biased;
                 piece = self.body.next() => return piece,
                 Some(Ok(result)) = self.probe.join_next() => result?,
@@ -108,12 +109,12 @@ impl EventStream {
     fn start_probe(&mut self) {
         let Some(caller) = self.probed.clone() else { return };
         self.last_probe = Instant::now();
-        // Any status will do: a proxy may not pass this path on.
+        // Any status counts as alive, because a proxy may not forward this path.
         self.probe.spawn(async move { caller.get("/livez", PROBE_TIMEOUT).await.map(drop) });
     }
 }
 
-/// Reads an event of a watch. Returns none for events of later versions.
+/// Parses a watch event. Returns `None` for event types from newer releases.
 pub(super) fn watch_message(mode: Mode, event: &SentEvent) -> Result<Option<WatchMessage>, Cause> {
     let id = event.id.as_deref().filter(|_| event.has_id);
     read_message(mode, &event.event, id, &event.data).map_err(|why| Cause::Garbled(why.to_string()))
@@ -127,7 +128,7 @@ pub struct ServerWatch {
 }
 
 impl Caller {
-    /// Begins a watch. The timeout is for the beginning alone.
+    /// Starts a watch. The timeout applies only to opening the stream.
     pub async fn watch(
         &self,
         mode: Mode,
@@ -141,7 +142,7 @@ impl Caller {
 }
 
 impl ServerWatch {
-    /// Returns the next message. An error ends the watch. May be cancelled without loss.
+    /// Returns the next message. An error ends the watch. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchMessage, Cause> {
         loop {
             if let Some(message) = watch_message(self.mode, &self.stream.next().await?)? {
@@ -151,33 +152,33 @@ impl ServerWatch {
     }
 }
 
-/// A stream that is opened at the next server when its own one fails. The user of the stream
-/// decides what to ask the next server for.
+/// A stream that is reopened at the next server when its server fails. The caller supplies the
+/// request for each new server.
 #[derive(Debug)]
 pub(super) struct FailoverStream {
     client: Client,
     event_len_max: usize,
     /// The server that has the stream, or is asked next.
     server: Position,
-    /// The server at which the stream last worked, and why it has left that one.
+    /// The server at which the stream last worked, and why the stream left that server.
     origin: (Position, MoveReason),
-    /// The search for a sure server, while there is one. It ends when it is dropped.
+    /// The running search for a sure server, if any. Dropping it cancels the search.
     search: JoinSet<Position>,
     /// The sure server that is to be asked next.
     found: Option<Position>,
-    /// When the next search may begin. An endpoint may be a load balancer that has answered the
-    /// search from a sure server, and gives the stream to an unsure one.
+    /// When the next search may begin. An endpoint may be a load balancer that routes the search to
+    /// a sure server but the stream to an unsure one.
     next_search: Instant,
     backoff: Backoff,
     stream: Option<EventStream>,
     /// When the next server may be asked.
     not_before: Instant,
-    /// The present interruption was reported already.
+    /// True if the current interruption has been reported.
     reported: bool,
 }
 
 impl FailoverStream {
-    /// Makes a stream without opening it. An event longer than `event_len_max` is an error.
+    /// Creates a stream without opening it. An event longer than `event_len_max` is an error.
     pub fn new(client: &Client, event_len_max: usize) -> Self {
         let server = client.servers().last_good();
         Self {
@@ -203,7 +204,7 @@ impl FailoverStream {
         self.stream.is_some()
     }
 
-    /// Opens the stream at the present server. May be cancelled without loss.
+    /// Opens the stream at the current server. Cancel-safe.
     pub async fn open(&mut self, prepared: PreparedRequest) -> Result<(), Cause> {
         sleep_until(self.not_before).await;
         let mode = self.client.mode();
@@ -216,8 +217,7 @@ impl FailoverStream {
         Ok(())
     }
 
-    /// Returns the next event. After an error, call [`FailoverStream::change_server`]. May be
-    /// cancelled without loss.
+    /// Returns the next event. After an error, call [`FailoverStream::change_server`]. Cancel-safe.
     pub async fn next(&mut self) -> Result<SentEvent, Cause> {
         let Some(stream) = &mut self.stream else {
             return Err(Cause::Lost(IoError::other("there is no stream")));
@@ -232,9 +232,9 @@ impl FailoverStream {
         }
     }
 
-    /// `ap`: asks the present server again and again whether it is unsure, and then looks for a
-    /// sure one. If there is one, the stream breaks, and is opened there next. If there is none
-    /// and the present server reaches no majority, the client reports that.
+    /// `ap`: periodically checks whether the current server is unsure, and if so looks for a sure
+    /// server. If one is found, the stream is interrupted and reopened there. Otherwise, the client
+    /// reports an event if the current server cannot reach a majority.
     pub fn start_search(&mut self, period: Duration) {
         let client = self.client.clone();
         let here = self.server;
@@ -268,7 +268,7 @@ impl FailoverStream {
         self.search = JoinSet::new();
     }
 
-    /// Names the present server as the source of an error.
+    /// Names the current server as the source of an error.
     pub fn causes(&self, cause: Cause) -> Causes {
         Causes::of(self.client.servers().describe(self.server), cause)
     }
@@ -278,7 +278,8 @@ impl FailoverStream {
         self.reported = false;
     }
 
-    /// Takes the client along to the present server, if it is still where the stream came from.
+    /// Moves the client to the stream's current server, if the client still uses the stream's
+    /// previous server.
     pub fn prefer_server(&mut self) {
         let (from, reason) = std::mem::replace(&mut self.origin, (self.server, MoveReason::Failed));
         if from != self.server {
@@ -286,7 +287,7 @@ impl FailoverStream {
         }
     }
 
-    /// Makes the next pauses short again.
+    /// Resets the backoff after a success.
     pub fn reset_backoff(&mut self) {
         self.backoff.reset();
     }
@@ -297,7 +298,7 @@ impl FailoverStream {
         self.stop_search();
     }
 
-    /// Turns to the next server, which may be asked after a pause if all of them failed.
+    /// Advances to the next server, with a backoff if all servers have failed.
     pub fn change_server(&mut self) {
         self.close();
         if let Some(sure) = self.found.take() {
@@ -312,7 +313,7 @@ impl FailoverStream {
 
     /// Returns whether to report an interruption: once, and only after every server has failed.
     pub fn report_interruption(&mut self) -> bool {
-        let report = self.backoff.all_were_asked(self.client.servers().count()) && !self.reported;
+        let report = self.backoff.all_were_tried(self.client.servers().count()) && !self.reported;
         self.reported |= report;
         report
     }

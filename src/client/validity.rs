@@ -1,30 +1,31 @@
-//! How long a client may rely on its lease, decided without a clock: the time is an argument.
+//! Computes how long a client may rely on its lease. The current time is always an argument.
 //!
-//! Entries live at least `expires_in` after the *sending* of the last keep-alive that was
-//! acknowledged (protocol C5). The client counts from there, too, and a little less, because its
-//! clock may run slower than the server's.
+//! Entries live for at least `expires_in` after the last acknowledged keep-alive was *sent*
+//! (protocol C5). The client counts from the same instant, and subtracts a margin because its clock
+//! may run slower than the server's.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// The share of the ttl that a client does not use. Its clock may run a tenth slower than the
-/// server's.
+/// The safety margin is the TTL divided by this number, so the client's clock may run a tenth
+/// slower than the server's.
 const MARGIN_SHARE: u32 = 10;
-/// The number of keep-alives within a ttl, so that one or two lost answers do no harm.
+/// The number of keep-alives per TTL, chosen so that one or two lost responses do no harm.
 const KEEP_ALIVES: u32 = 3;
-/// The longest time between two keep-alives, and so until a holder finds that an entry has ended.
+/// Maximum interval between keep-alives, which also bounds how long a holder takes to notice a
+/// deleted entry.
 const KEEP_ALIVE_PERIOD_MAX: Duration = Duration::from_secs(5);
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK: ClockId = ClockId::Boottime;
-// Elsewhere the monotonic clock may stand still during sleep. On macOS it does not.
+// On other systems, the monotonic clock may stop during suspend. On macOS it does not.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// An instant of a clock that also runs while the machine sleeps, and never goes back. All
-/// processes of a machine share the clock.
+/// An instant on a monotonic clock that keeps running while the machine is suspended. All processes
+/// on a machine share this clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BootInstant(Duration);
 
@@ -44,7 +45,7 @@ impl BootInstant {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Returns the reading of the clock, as the system's timers take it.
+    /// Returns the raw clock value, for use with system timers.
     pub fn since_boot(self) -> Duration {
         self.0
     }
@@ -55,17 +56,18 @@ impl BootInstant {
     }
 }
 
-/// Why a lease can no longer be relied on. Somebody else may get the entries that it had.
+/// Why a lease can no longer be relied on. Another client may acquire its entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaseLoss {
-    /// No keep-alive succeeded in time, and the lease may end at any moment.
+    /// No keep-alive succeeded in time, and the lease may expire at any moment.
     #[error("the lease could not be kept alive in time")]
     Unrenewed,
-    /// The registry says that the lease has ended.
+    /// The registry reports that the lease has expired or was revoked.
     #[error("the lease has ended")]
     Ended,
-    /// `ap`: the server does not have the lease, as after a restart of all servers or behind a cut.
+    /// `ap`: the server does not have the lease, for example after a restart of all servers or
+    /// during a partition.
     #[error("the server does not know the lease")]
     Unknown,
 }
@@ -82,14 +84,14 @@ pub(super) struct LeaseValidity {
 }
 
 impl LeaseValidity {
-    /// Begins with a lease whose creation was sent at `sent`.
+    /// Starts tracking a lease whose create request was sent at `sent`.
     pub fn new(sent: BootInstant, ttl: Duration) -> Self {
         Self { until: sent.plus(usable(ttl)), renewed: sent, ttl, loss: None }
     }
 
-    /// Takes an acknowledged keep-alive that was sent at `sent`.
+    /// Records an acknowledged keep-alive that was sent at `sent`.
     pub fn renew(&mut self, sent: BootInstant, expires_in: Duration) {
-        // A later acknowledgement does not take back what an earlier one has promised.
+        // A later acknowledgement never shortens the time that an earlier one guaranteed.
         self.until = self.until.max(sent.plus(usable(expires_in)));
         self.renewed = self.renewed.max(sent);
     }
@@ -114,8 +116,8 @@ impl LeaseValidity {
         }
     }
 
-    /// Returns when to send the next keep-alive. `jitter`, between 0 and 1, spreads those of many
-    /// clients.
+    /// Returns when to send the next keep-alive. `jitter`, between 0 and 1, spreads out the
+    /// keep-alives of many clients.
     pub fn next_keep_alive(&self, jitter: f64) -> BootInstant {
         self.renewed
             .plus((self.ttl / KEEP_ALIVES).min(KEEP_ALIVE_PERIOD_MAX).mul_f64(0.8 + 0.2 * jitter))
@@ -141,10 +143,10 @@ mod tests {
     }
 
     #[test]
-    fn the_time_counts_from_the_sending_and_not_from_the_answer() {
+    fn validity_counts_from_the_request_and_not_from_the_response() {
         let mut validity = LeaseValidity::new(at(1_000), ms(10_000));
         assert_eq!(validity.remaining(at(1_000)), ms(9_000));
-        // Sent at 4 s, answered at 9 s.
+        // Sent at 4 s, acknowledged at 9 s.
         validity.renew(at(4_000), ms(10_000));
         assert_eq!(validity.remaining(at(9_000)), ms(4_000));
         assert_eq!(validity.loss(at(13_000)), Some(LeaseLoss::Unrenewed));
@@ -167,8 +169,8 @@ mod tests {
         assert!(LeaseValidity::new(at(0), ms(3_600_000)).next_keep_alive(1.0) <= at(5_000));
     }
 
-    /// A keep-alive: the pause before it, the time to the server, and the time back, unless the
-    /// answer is lost.
+    /// A keep-alive: the delay before it, the request's latency, and the response's latency unless
+    /// it is lost.
     #[derive(Clone, Debug)]
     struct Round {
         pause: u64,
@@ -195,7 +197,8 @@ mod tests {
             // All times are by the client's clock. The server's clock runs faster, 11 : 10.
             let server_ttl = ttl * 10 / 11;
             let mut validity = LeaseValidity::new(at(0), ms(ttl));
-            // The server counts from the arrival of a request. In the worst case that is at once.
+            // The server counts from the arrival of a request, which in the worst case is
+            // immediate.
             let mut ends = server_ttl;
             let mut now = 0;
             for Round { pause, there, back } in rounds {

@@ -1,5 +1,5 @@
-//! The copy of the entries that a watch keeps, and the changes that it reports of them. Nothing
-//! here calls a server.
+//! A watch's copy of the entries, and the changes that it derives from that copy. This module does
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,11 +7,11 @@ use quorate_api::{Change, EndReason, Entry, Group, Holder, Member, Name};
 
 /// The entries that a watcher has been given.
 ///
-/// Always true:
-/// - A watcher that applies the returned changes has exactly `entries`, but for their revisions.
-/// - `held_back` are those of `entries` that the server does not show. An unsure server may lack
-///   them only because it is cut off or has restarted. They are reported as gone when a sure server
-///   lacks them, too.
+/// Invariants:
+/// - A watcher that applies the returned changes has exactly `entries`, except for their revisions.
+/// - `held_back` is the subset of `entries` that the server does not list. An unsure server may
+///   lack them merely because it is partitioned or has restarted. They are reported as deleted only
+///   when a sure server lacks them too.
 #[derive(Debug, Default)]
 pub(super) struct WatchView {
     entries: BTreeMap<ViewKey, Entry>,
@@ -47,7 +47,7 @@ impl WatchView {
         !self.held_back.is_empty()
     }
 
-    /// Takes a change from the server. Returns the change to report, if any.
+    /// Applies a change from the server. Returns the change to report, if any.
     pub fn apply(&mut self, change: Change, is_unsure: bool) -> Option<Change> {
         match &change {
             Change::Registered { entry, .. }
@@ -81,8 +81,8 @@ impl WatchView {
         }
     }
 
-    /// Takes the whole state of a server. Returns what is new or has changed, and holds back what
-    /// is absent.
+    /// Compares the view with a server's full state. Returns the new and changed entries, and holds
+    /// back the deletion of absent ones.
     pub fn compare(&mut self, state: impl IntoIterator<Item = Entry>) -> Vec<Change> {
         self.held_back = self.entries.keys().cloned().collect();
         let changes = state.into_iter().filter_map(|entry| {
@@ -93,7 +93,7 @@ impl WatchView {
         changes.collect()
     }
 
-    /// Ends the entries that were held back, because a sure server lacks them.
+    /// Deletes the entries that were held back, because a sure server lacks them.
     pub fn release(&mut self) -> Vec<Change> {
         let gone = std::mem::take(&mut self.held_back)
             .into_iter()
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsure_server_ends_an_entry_only_if_that_was_deliberate() {
+    fn only_explicit_deletions_are_reported_from_an_unsure_server() {
         let mut view = WatchView::new([member("back", 1), member("gone", 2), member("leaves", 3)]);
         assert_eq!(view.apply(expired(member("back", 1)), true), None);
         assert_eq!(view.apply(expired(member("gone", 2)), true), None);

@@ -1,4 +1,4 @@
-//! A watch that continues at another server, after the last change that it returned.
+//! A watch that fails over to another server, and resumes after the last change that it returned.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use super::view::WatchView;
 pub enum WatchUpdate {
     /// A page of the initial state, if it was asked for.
     State(Vec<Entry>),
-    /// The initial state is complete. Later: the state was read again, and its differences have
-    /// been returned as a change.
+    /// The initial state is complete. Any later `Synced` means that the state was read again, and
+    /// its differences have been returned as a change.
     Synced,
     Change(ChangeSet),
     /// Everything up to the [position](Watch::position) was returned. `cp`: `quorum` says whether
@@ -32,22 +32,22 @@ pub enum WatchUpdate {
     },
     /// `cp`: the server has no leader, and another server is tried. Changes may be late.
     Stalled,
-    /// `ap`: the server has just started, or is or was cut off, so that it may lack entries. The
+    /// `ap`: the server may lack entries, because it has just started or is or was partitioned. The
     /// watch moves to a sure server as soon as there is one.
     Unsure,
     /// `ap`: the server is sure again, or the watch has moved to one that is.
     Sure,
     /// Changes were missed. A watch [with the state](Watch::with_state) never returns this.
     Resync,
-    /// The stream broke, and no server has continued it yet. Nothing is missed so far.
+    /// The stream broke, and has not been resumed yet. No change has been missed so far.
     Interrupted(Cause),
 }
 
-/// Why a watch has ended for good.
+/// Why a watch has failed permanently.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// The history does not go back to the position that was asked for, or is another cluster's.
+    /// The requested position has been compacted, or belongs to another cluster.
     #[error("the history no longer reaches back to {after}")]
     Compacted { after: Position },
     /// The server rejects the watch.
@@ -55,12 +55,13 @@ pub enum WatchError {
     Rejected(Causes),
 }
 
-/// A watch of one registry. If its server fails, is too slow or is cut off, it continues at another
-/// one after the last message that it returned.
+/// A watch of one registry. If its server fails, is too slow or is partitioned, the watch resumes
+/// at another server after the last message that it returned.
 ///
-/// It returns every change exactly once and in order, as long as the server has the history. In
-/// `ap` only the process at which the watch began has it. Otherwise the watch returns
-/// [`WatchUpdate::Resync`] or, [with the state](Watch::with_state), the differences.
+/// The watch returns every change exactly once and in order, as long as the server has the history.
+/// In `ap`, only the server process at which the watch started has that history. Without the
+/// history, the watch returns [`WatchUpdate::Resync`] or, [with the state](Watch::with_state), the
+/// differences.
 #[derive(Debug)]
 #[must_use = "nothing is sent before `next`"]
 pub struct Watch {
@@ -72,10 +73,10 @@ pub struct Watch {
     from: WatchFrom,
     /// The pages so far, while the state is being read.
     pages: Option<Vec<Vec<Entry>>>,
-    /// The entries that were returned, from the time when the first state is complete.
+    /// The entries that were returned. `None` until the first state is complete.
     view: Option<WatchView>,
     is_unsure: bool,
-    /// `cp`: the last word of a server was that changes may be late.
+    /// `cp`: true if the server last reported that changes may be late.
     is_stalled: bool,
     streams: u64,
     ready: VecDeque<WatchUpdate>,
@@ -101,27 +102,27 @@ impl Client {
 }
 
 impl Watch {
-    /// Begins with the present state, in pages, and keeps a [copy](Watch::entries) of it.
+    /// Begins with the current state, in pages, and keeps a [copy](Watch::entries) of it.
     ///
-    /// When changes were missed, the watch reads the state again and returns only the differences.
-    /// The reason of an end is then a guess. While its server is unsure, the watch holds back the
-    /// end of an entry that is absent or whose lease has expired, until a sure server lacks the
-    /// entry, too. So a fault of the registry causes no false "left" and "joined".
+    /// If changes were missed, the watch reads the state again and returns only the differences.
+    /// The reason for a deletion is then a guess. If an entry is absent or expires on an unsure
+    /// server, the watch does not report the deletion until a sure server lacks the entry too. A
+    /// registry fault therefore causes no spurious "left" and "joined" events.
     pub fn with_state(mut self) -> Self {
         self.with_state = true;
         self.pages = Some(Vec::new());
         self
     }
 
-    /// Replaces the meta of each name that is added or updated with an empty one, so that the
-    /// [copy](Watch::entries) stays small. Members keep their metas.
+    /// Discards the metadata of names, so that the [copy](Watch::entries) stays small. Members keep
+    /// their metadata.
     pub fn without_name_metas(mut self) -> Self {
         self.keeps_name_metas = false;
         self
     }
 
-    /// Begins after the revision of a list or another answer. If the history does not go back that
-    /// far, the watch fails with [`WatchError::Compacted`].
+    /// Starts after the revision of a list or another response. If the history does not go back
+    /// that far, the watch fails with [`WatchError::Compacted`].
     pub fn after(mut self, revision: impl Into<Position>) -> Self {
         self.from = WatchFrom::After(revision.into());
         self
@@ -134,8 +135,8 @@ impl Watch {
         self
     }
 
-    /// Returns the position after the last update, at which another watch could continue. There
-    /// is none in the middle of a state or of its differences.
+    /// Returns the position after the last update, from which another watch could resume. Returns
+    /// `None` while a state or its differences have been only partly returned.
     pub fn position(&self) -> Option<&Position> {
         match &self.from {
             _ if self
@@ -156,15 +157,15 @@ impl Watch {
         self.view.iter().flat_map(WatchView::entries)
     }
 
-    /// Returns whether the [entries](Watch::entries) are all that there are: the state is complete,
-    /// and it is followed at a server that is sure (`ap`) or reaches a majority (`cp`).
+    /// Returns whether the [entries](Watch::entries) are up to date: the state is complete, and the
+    /// watch is connected to a server that is sure (`ap`) or reaches a majority (`cp`).
     pub fn is_current(&self) -> bool {
         let is_complete = self.view.is_some() && self.pages.is_none() && self.position().is_some();
         is_complete && self.stream.is_open() && !self.is_unsure && !self.is_stalled
     }
 
-    /// Returns how many streams the watch has opened. A server ends a stream when the rights of its
-    /// credential change, so each stream may show other entries.
+    /// Returns how many streams the watch has opened. A server closes a stream when the rights of
+    /// its credential change, so each stream may show different entries.
     pub fn streams(&self) -> u64 {
         self.streams
     }
@@ -174,8 +175,7 @@ impl Watch {
         self.view.as_ref().is_some_and(WatchView::is_holding_back)
     }
 
-    /// Waits for the next update, also while no server can be reached. May be cancelled without
-    /// loss.
+    /// Waits for the next update, even through an outage. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchUpdate, WatchError> {
         loop {
             if let Some(update) = self.ready.pop_front() {
@@ -203,7 +203,7 @@ impl Watch {
     }
 
     fn request(&self) -> PreparedRequest {
-        // Pages of the state from two servers would not fit together.
+        // Restart an incomplete state, because pages from two servers would be inconsistent.
         let initial = self.pages.is_some();
         let from = if initial { WatchFrom::Now } else { self.from.clone() };
         let watch = WatchRequest { filter: self.filter.clone(), from, initial };
@@ -262,7 +262,8 @@ impl Watch {
                 if std::mem::take(&mut self.is_unsure) {
                     self.ready.push_back(WatchUpdate::Sure);
                 }
-                // A server whose state is still being read may have what the last one lacked.
+                // Wait until the state is complete, because this server may have entries that the
+                // previous server lacked.
                 if let (Some(view), None) = (&mut self.view, &self.pages) {
                     let gone = view.release();
                     self.push_changes(gone);
@@ -295,7 +296,7 @@ impl Watch {
         }
     }
 
-    /// Takes a state that is complete. Returns the first one as it is, and of a later one the
+    /// Handles a complete state. The first state is queued as it is, and later states as
     /// differences.
     fn take_state(&mut self) {
         let Some(pages) = self.pages.take() else { return };
@@ -315,7 +316,7 @@ impl Watch {
         self.ready.push_back(WatchUpdate::Synced);
     }
 
-    /// Returns changes that the watch has worked out itself, at the present position.
+    /// Queues changes that the watch has derived itself, at the current position.
     fn push_changes(&mut self, changes: Vec<Change>) {
         let revision = match &self.from {
             WatchFrom::After(position) | WatchFrom::Resume(position) => Some(&position.revision),
@@ -338,8 +339,8 @@ impl Watch {
 
     fn change_server(&mut self) {
         self.stream.change_server();
-        // In `ap` the next server would only answer with a resync. Without a position, changes may
-        // be missed until the next server answers.
+        // In `ap`, the next server would only respond with a resync. Without a position, changes
+        // may be missed until the next server responds.
         let needs_state =
             self.pages.is_some() || (self.with_state && self.stream.client().mode() == Mode::Ap);
         if needs_state || self.from == WatchFrom::Now {

@@ -1,5 +1,5 @@
-//! All that a client knows of the world outside, beside tokio's clock and the lookup of names. A
-//! simulation has its own.
+//! The client's interface to its environment, apart from tokio's clock and DNS. The simulation
+//! provides its own implementation.
 
 use std::fmt::Debug;
 use std::io;
@@ -19,7 +19,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Debug + Send + Sync {}
 
 impl<T: AsyncRead + AsyncWrite + Debug + Send + Sync> ByteStream for T {}
 
-/// The network, clock and chance of a client.
+/// The network, clock and randomness of a client.
 pub trait ClientWorld: Debug + Send + Sync + 'static {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>>;
     fn now(&self) -> BootInstant;
@@ -34,7 +34,7 @@ impl dyn ClientWorld {
     }
 }
 
-/// Returns this world, or else the real one.
+/// Returns the given environment, or the real one for `None`.
 pub(super) fn or_system(world: Option<Arc<dyn ClientWorld>>) -> Arc<dyn ClientWorld> {
     world.unwrap_or_else(|| Arc::new(SystemWorld))
 }
@@ -46,7 +46,7 @@ impl ClientWorld for SystemWorld {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>> {
         Box::pin(async move {
             let stream = TcpStream::connect(to).await?;
-            // Requests are written whole: waiting to fill a segment would only delay them.
+            // Requests are written whole, so Nagle's algorithm would only delay them.
             let _ = stream.set_nodelay(true);
             Ok(Box::pin(stream) as Pin<Box<dyn ByteStream>>)
         })

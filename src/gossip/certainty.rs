@@ -1,18 +1,18 @@
-//! This node's certainty that it knows of the entries that are alive (protocol A15).
+//! Tracks whether this node is sure that it knows all live entries (protocol A15).
 
 use crate::clock::Now;
 use crate::heartbeats::DOWN_AFTER_MS;
 
-/// Two of the clients' longest renewal periods: in this time live services are back.
+/// Twice the clients' longest renewal period, which is enough for live services to re-register.
 const UNSURE_FOR_MS: u64 = 10_000;
 
 /// The time from which this node is sure.
 ///
-/// Always true:
-/// - A node that clients cannot use is unsure, and its 10 s have not begun. They are the time in
-///   which clients come back, so a slow start must not use them up.
-/// - Only a new process can skip them, with the state of a sure peer. That state is out of date
-///   once the process has lost its majority or was paused.
+/// Invariants:
+/// - A node that clients cannot use is unsure, and its 10 s have not started. That period exists so
+///   that clients can return, so a slow start must not use it up.
+/// - Only a new process can skip the 10 s, by receiving the state of a sure peer. That state is out
+///   of date once the process has lost its majority or was paused.
 #[derive(Debug)]
 pub struct Certainty {
     sure_from_ms: u64,
@@ -20,7 +20,7 @@ pub struct Certainty {
     updated_ms: u64,
     is_serving: bool,
     has_majority: bool,
-    /// True if this process has got the state of a sure peer.
+    /// True if this process has received the state of a sure peer.
     has_sure_state: bool,
 }
 
@@ -36,8 +36,8 @@ impl Certainty {
         }
     }
 
-    /// Returns whether the node is sure. One that has just woken from a pause is not, even before
-    /// its next step.
+    /// Returns whether the node is sure. A node that has just resumed from a pause is unsure, even
+    /// before its next step.
     pub fn is_sure(&self, now: Now) -> bool {
         self.is_serving && now.ms >= self.sure_from_ms && !self.was_paused(now)
     }
@@ -46,12 +46,14 @@ impl Certainty {
         now.ms >= self.updated_ms + DOWN_AFTER_MS
     }
 
-    /// Notes that this node has caught up with a peer that is sure. That counts only at the start.
+    /// Records that this node has caught up with a sure peer. This has an effect only during
+    /// startup.
     pub fn note_sure_state(&mut self) {
         self.has_sure_state = true;
     }
 
-    /// Follows the node's situation. To be called in every step. `is_serving`: clients can use it.
+    /// Updates the state, and must be called in every step. `is_serving` says whether clients can
+    /// use the node.
     pub fn update(&mut self, has_majority: bool, is_serving: bool, now: Now) {
         let was_paused = self.was_paused(now);
         if was_paused || (self.has_majority && !has_majority) {

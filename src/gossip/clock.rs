@@ -1,53 +1,56 @@
-//! The hybrid logical clock: its times follow the wall clock where they can, and causality always.
+//! The hybrid logical clock. Its timestamps always respect causality, and follow the wall clock
+//! where possible.
 //!
-//! After Kulkarni et al. 2014, *Logical Physical Clocks*. A time is the milliseconds since the Unix
-//! epoch, shifted by 16 bits, plus a counter that carries into them: a wall clock that jumps back
-//! never stalls it.
+//! Based on Kulkarni et al. 2014, *Logical Physical Clocks*. A timestamp is the number of
+//! milliseconds since the Unix epoch, shifted left by 16 bits, plus a counter. The counter carries
+//! into the milliseconds, so the clock never stalls when the wall clock jumps back.
 
-/// The time as the core gets it.
+/// The current time, which the runtime passes to the core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
-    /// Steady, from any beginning.
+    /// Monotonic time, from an arbitrary origin.
     pub ms: u64,
-    /// Since the Unix epoch.
+    /// Wall-clock time since the Unix epoch.
     pub wall_ms: u64,
 }
 
-/// Bits below the milliseconds.
+/// Number of low bits used for the logical counter.
 const COUNTER_BITS: u32 = 16;
-/// The greatest time that is accepted, about the year 4199.
+/// Maximum accepted timestamp, in about the year 4199.
 pub const TIME_MAX: u64 = 1 << 62;
-/// Two clocks in whole milliseconds may differ by this much though neither is ahead.
+/// The amount by which two millisecond clocks can differ through rounding alone.
 const ROUNDING_MS: u64 = 2;
 
-/// The clock of one node. Each time is later than all that it has issued or seen. A clock that is
-/// ahead of the wall clock stays ahead and keeps advancing in real time: if it only counted
-/// operations, the grants of a less busy node would look older.
+/// The clock of one node. Each timestamp is greater than all timestamps that the node has issued or
+/// seen.
+///
+/// A clock that is ahead of the wall clock stays ahead, and keeps advancing in real time. If it
+/// only counted operations, the grants of a less busy node would look older.
 #[derive(Clone, Debug, Default)]
 pub struct HybridClock {
     last: u64,
-    /// The steady clock at that moment.
+    /// The monotonic time at which `last` was set.
     at_ms: u64,
 }
 
 impl HybridClock {
-    /// Returns a clock that starts above this time.
+    /// Returns a clock that starts above this timestamp.
     pub fn above(stamp: u64) -> Self {
         Self { last: stamp.min(TIME_MAX), at_ms: 0 }
     }
 
-    /// Returns the next time.
+    /// Issues the next timestamp.
     pub fn stamp(&mut self, now: Now) -> u64 {
         let next = self.last.saturating_add(1);
         self.set(next.max(Self::time_of(now.wall_ms)), now)
     }
 
-    /// Takes in a time that another node has given out.
+    /// Observes a timestamp that another node has issued.
     pub fn observe(&mut self, stamp: u64, now: Now) {
         self.set(self.last.max(stamp.min(TIME_MAX)), now);
     }
 
-    /// Advances the clock to this time, or by the time that has passed if that is more.
+    /// Advances the clock to `stamp`, or by the elapsed time if that leads further.
     fn set(&mut self, stamp: u64, now: Now) -> u64 {
         let steady_ms = (self.last >> COUNTER_BITS) + now.ms.saturating_sub(self.at_ms);
         let is_ahead = steady_ms > now.wall_ms.saturating_add(ROUNDING_MS);
@@ -62,7 +65,7 @@ impl HybridClock {
         ms.min(TIME_MAX >> COUNTER_BITS) << COUNTER_BITS
     }
 
-    /// Returns the latest time that this clock has issued or seen.
+    /// Returns the latest timestamp that this clock has issued or seen.
     pub fn last(&self) -> u64 {
         self.last
     }
@@ -105,7 +108,7 @@ mod tests {
         let day_ms = 86_400_000;
         let mut hlc = HybridClock::default();
         hlc.stamp(at(0, 2 * day_ms));
-        // An hour in which nothing happens, and one with many stamps, are an hour each.
+        // The clock advances by an hour per hour, whether it is idle or issues many timestamps.
         assert_eq!(hlc.stamp(at(3_600_000, day_ms)) >> COUNTER_BITS, 2 * day_ms + 3_600_000);
         for n in 0..100_000 {
             hlc.stamp(at(3_600_000 + 36 * n, day_ms));

@@ -1,5 +1,5 @@
-//! Carries out commands: at once, by what this node has applied. The order of the checks is
-//! protocol C6's.
+//! Executes commands immediately against this node's local state. The checks are made in the order
+//! of protocol C6.
 
 use std::sync::Arc;
 
@@ -18,20 +18,21 @@ use crate::crdt::version_vector::OpId;
 use crate::effects::Executed;
 use crate::leases::{LeaseHandler, may_act};
 
-/// Ends of grants that have not arrived, at most: callers can make tokens up (protocol T7).
+/// Maximum number of pending removals of grants that have not arrived. The limit is needed because
+/// clients can forge fencing tokens (protocol T7).
 const UNSEEN_MAX: usize = 4_096;
 
-/// Boxed, for entries are large and refusals rare.
+/// Boxed because entries are large and rejections are rare.
 type Refused = Box<Refusal>;
 
-/// The current holder of a name, as the checks of a registration need it.
+/// The facts about a name's current holder that are needed to check a registration.
 struct CurrentHolder {
     entry: Entry,
-    /// The grant that the caller has already, with this lease.
-    callers: Option<OpId>,
-    token_fits: bool,
+    /// The grant that the client already has with this lease, if any.
+    own_grant: Option<OpId>,
+    token_matches: bool,
     token_superseded: bool,
-    /// The grants that count, with the holder's hidden ones.
+    /// The grants that a handover replaces: all active grants, and the holder's inactive ones.
     grants: Vec<OpId>,
 }
 
@@ -40,8 +41,8 @@ pub struct CommandHandler<'a> {
 }
 
 impl CommandHandler<'_> {
-    /// Carries out a command of a caller with this credential, who may bind only to leases of its
-    /// own. None: to any.
+    /// Executes a command. A client with the credential `by` may bind entries only to its own
+    /// leases. If `by` is `None`, it may use any lease.
     pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action) -> Executed {
         let leases = self.leases.view();
         let live = action.lease_bound_to().filter(|lease| leases.refusal(lease).is_none());
@@ -85,25 +86,25 @@ impl CommandHandler<'_> {
             return Err(Box::new(Refusal::NameExists { current: current.entry.clone() }));
         }
         if let Some(current) = &current
-            && let Some(callers) = current.callers
+            && let Some(own_grant) = current.own_grant
             && *condition != Condition::Takeover
         {
             // A retry after an unknown outcome has to find its own grant before any condition is
             // checked.
             let entry = current.entry.clone();
             match condition {
-                Condition::Token(_) if !current.token_fits && !current.token_superseded => {
+                Condition::Token(_) if !current.token_matches && !current.token_superseded => {
                     return Err(Box::new(Refusal::TokenStale { current: Some(entry) }));
                 }
                 Condition::Unchanged(revision) if *revision != entry.revision => {
                     return Err(Box::new(Refusal::RevisionStale { current: Some(entry) }));
                 }
-                _ => return Ok(self.keep(&holder, callers, meta)),
+                _ => return Ok(self.keep(&holder, own_grant, meta)),
             }
         }
         let entry = current.as_ref().map(|current| current.entry.clone());
         match (condition, &current) {
-            (Condition::Token(_), Some(current)) if current.token_fits => {}
+            (Condition::Token(_), Some(current)) if current.token_matches => {}
             (Condition::Token(_), _) => {
                 return Err(Box::new(Refusal::TokenStale { current: entry }));
             }
@@ -118,7 +119,8 @@ impl CommandHandler<'_> {
             (Condition::Present, Some(_)) | (Condition::Takeover, _) | (_, None) => {}
         }
         let takes = match condition {
-            // A takeover ends every grant of the name that this node knows, the hidden ones too.
+            // A takeover removes every grant of the name that this node knows, including hidden
+            // ones.
             Condition::Takeover => self.all_grants(&holder),
             _ => current.map(|current| current.grants).unwrap_or_default(),
         };
@@ -133,14 +135,14 @@ impl CommandHandler<'_> {
     ) -> Result<Executed, Refused> {
         self.check_lease(lease)?;
         let siblings = self.shown(&holder).map(|shown| shown.siblings).unwrap_or_default();
-        let callers = siblings
+        let own_grant = siblings
             .iter()
             .find(|held| held.grant.lease.as_ref() == lease)
             .map(|held| held.grant.id);
         // Joining again with another lease moves the membership to that lease.
         let takes = siblings.iter().map(|held| held.grant.id).collect();
-        Ok(match callers {
-            Some(callers) => self.keep(&holder, callers, meta),
+        Ok(match own_grant {
+            Some(own_grant) => self.keep(&holder, own_grant, meta),
             None => self.grant(holder, lease, meta, takes),
         })
     }
@@ -173,36 +175,37 @@ impl CommandHandler<'_> {
             Condition::Token(Token::Ap(token)) => Some(token),
             _ => None,
         };
-        let mut callers = shown.siblings.iter().filter(|held| held.grant.holder == *holder);
+        let mut own_grant = shown.siblings.iter().filter(|held| held.grant.holder == *holder);
         let all = slot.all().iter().map(|held| &held.grant);
         let replaced = all.filter(|grant| {
-            grants.visibility.counts(grant) || grant.holder == shown.best.grant.holder
+            grants.visibility.is_active(grant) || grant.holder == shown.best.grant.holder
         });
         Some(CurrentHolder {
             entry: shown.entry(),
-            callers: callers
+            own_grant: own_grant
                 .find(|held| held.grant.lease.as_ref() == lease)
                 .map(|held| held.grant.id),
-            token_fits: token.is_some_and(|token| shown.has(token)),
+            token_matches: token.is_some_and(|token| shown.has(token)),
             token_superseded: token.is_some_and(|token| shown.has_taken(token)),
             grants: replaced.map(|grant| grant.id).collect(),
         })
     }
 
-    /// The holder has the entry already, by this grant: only the meta may change.
-    fn keep(&mut self, holder: &Holder, callers: OpId, meta: &Meta) -> Executed {
+    /// Handles a repeated registration or join. The existing grant stays, and only its metadata may
+    /// change.
+    fn keep(&mut self, holder: &Holder, own_grant: OpId, meta: &Meta) -> Executed {
         let shown = self.shown(holder).expect("the caller holds it");
         let operation = if shown.entry().meta == *meta {
             shown.changed().id
         } else {
-            self.set_meta(callers, meta)
+            self.set_meta(own_grant, meta)
         };
         let mut entry = self.shown(holder).expect("the caller holds it").entry();
-        // Of several grants of one holder each keeps its own token.
-        let grant = self.leases.replica.map.grants.get(callers).expect("the caller holds it");
+        // If a holder has several grants, each keeps its own fencing token.
+        let grant = self.leases.replica.map.grants.get(own_grant).expect("the caller holds it");
         entry.token = Token::Ap(grant.token());
         entry.lease = grant.lease.clone();
-        entry.node = callers.run.node;
+        entry.node = own_grant.run.node;
         entry.since = grant.since;
         Executed { outcome: Outcome::Held { entry }, operation: Some(operation) }
     }
@@ -246,8 +249,8 @@ impl CommandHandler<'_> {
         Executed { outcome: Outcome::Granted { entry, hides }, operation: Some(stamp.id) }
     }
 
-    /// Ends the grants of the token's holder for this key, or without a token those of the visible
-    /// holder.
+    /// Removes one holder's grants of this key: the holder of the fencing token if one is given,
+    /// otherwise the visible holder.
     fn end(&mut self, key: GrantKey, token: Option<&Token>) -> Executed {
         let grants = &self.leases.replica.map.grants;
         let holder = match token {
@@ -264,7 +267,8 @@ impl CommandHandler<'_> {
             },
             Some(Token::Cp(_)) => return self.token_stale(&key),
         };
-        // A holder can have several grants. Any of their tokens ends all that this node knows.
+        // A holder can have several grants. Any of their fencing tokens removes all of them that
+        // this node knows.
         let all = grants.slot(&holder).into_iter().flat_map(|slot| slot.all());
         let ended =
             all.filter(|held| held.grant.holder == holder).map(|held| held.grant.id).collect();
@@ -277,7 +281,8 @@ impl CommandHandler<'_> {
         Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(stamp.id) }
     }
 
-    /// Ends a grant that this node does not have: it has ended before, or has not arrived yet.
+    /// Removes a grant that this node does not have, because it was already removed or has not
+    /// arrived yet.
     fn end_absent(&mut self, key: GrantKey, token: &ApToken) -> Executed {
         let id = OpId::of(token);
         if id.number > 0 && self.leases.replica.map.version.covers(id) {
@@ -319,8 +324,8 @@ impl CommandHandler<'_> {
     }
 }
 
-/// Returns the lineage of a grant that takes others over: that of the best of them, so that the new
-/// grant ranks above each of them wherever they meet.
+/// Returns the lineage of a grant that takes over others. It extends the lineage of the best of
+/// them, so that the new grant outranks each of them on every node.
 fn lineage(slot: &GrantSlot, takes: &[OpId], rank: impl Fn(&Grant) -> Rank) -> Option<Lineage> {
     let taken = slot.all().iter().filter(|held| takes.contains(&held.grant.id));
     let victim = taken.min_by_key(|held| rank(&held.grant))?;

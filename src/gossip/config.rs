@@ -13,24 +13,25 @@ const KEPT_BYTES_DEFAULT: usize = 32 << 20;
 /// The settings of a [`Core`](crate::Core). Start from [`CoreConfig::new`].
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
-    /// This process's run.
+    /// This process's incarnation.
     pub run: Run,
     /// The other members of the cluster.
     pub peers: Vec<NodeId>,
-    /// Nodes that were removed from the cluster for good.
+    /// Nodes that were permanently removed from the cluster.
     pub removed: BTreeSet<NodeId>,
-    /// True if the cluster has yet to accept this node as a member. Until then no peer would
-    /// answer, so the node does not serve.
+    /// True if the cluster has not accepted this node as a member yet. No peer would respond until
+    /// then, so the node does not serve requests.
     pub is_joining: bool,
     /// False if clients reach this node only after [`crate::Core::open_to_clients`].
     pub is_open_to_clients: bool,
     /// The rule that resolves conflicts. It must be the same on all nodes.
     pub policy: RankPolicy,
-    /// The most operations that are kept for lagging peers.
+    /// Maximum number of operations retained for lagging peers.
     pub kept_operations: usize,
-    /// The most bytes of those operations, and also of the conflict records.
+    /// Maximum size of the retained operations in bytes. The same limit applies separately to
+    /// conflict records.
     pub kept_bytes: usize,
-    /// The approximate size limit of an answer to a pull, in bytes.
+    /// The approximate size limit of a response to a pull, in bytes.
     pub page_bytes: usize,
     /// The seed for choosing the peers for anti-entropy and for relaying.
     pub seed: u64,

@@ -1,5 +1,5 @@
-//! Resolves conflicts (protocol A4, A6): where several owners hold a name, the best-ranked one
-//! keeps it and the others are withdrawn, each once and with a record.
+//! Resolves conflicts (protocol A4, A6). When several owners hold a name, the best-ranked one keeps
+//! it. Each losing grant is withdrawn (removed), and gets exactly one conflict record.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -15,37 +15,38 @@ use crate::replica::Replica;
 
 /// How long a record is kept after it was acknowledged.
 const KEPT_ACKNOWLEDGED_MS: u64 = 3_600_000;
-/// Names that are looked at in one go.
-const LOOK_LEN_MAX: usize = 500;
-/// The most records that one step forgets for lack of memory.
+/// Maximum number of names examined in one batch.
+const SCAN_LEN_MAX: usize = 500;
+/// Maximum number of records that one step drops to free memory.
 const FORGET_LEN_MAX: usize = 2_000;
 
-/// Names with several owners whose conflict this node could not resolve: the winner may have
-/// ended, or other nodes have to withdraw the losers.
+/// Names with several owners whose conflict this node could not resolve yet, either because the
+/// winner may have been deleted, or because other nodes are responsible for removing the losers.
 #[derive(Debug, Default)]
 pub struct UndecidedNames {
     pub(super) names: BTreeSet<Name>,
-    /// The last one that was looked at.
+    /// The last name examined, after which the next batch starts.
     last: Option<Name>,
 }
 
 impl UndecidedNames {
-    /// Resolves the conflicts of names that have changed: some of them with each call.
+    /// Resolves the conflicts of one batch of names that have changed.
     pub fn resolve_changed(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
-        let names = replica.map.grants.take_contested(LOOK_LEN_MAX);
+        let names = replica.map.grants.take_contested(SCAN_LEN_MAX);
         self.resolve(names, replica, contacts, now);
     }
 
-    /// Retries undecided names: a change of contact can decide one without changing it.
+    /// Retries a batch of undecided names. A change in a peer's liveness can make a conflict
+    /// decidable even though the name has not changed.
     pub fn resolve_some(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         let start = self.last.as_ref().map_or(Unbounded, Excluded);
         let names = self
             .names
             .range::<Name, _>((start, Unbounded))
-            .take(LOOK_LEN_MAX)
+            .take(SCAN_LEN_MAX)
             .cloned()
             .collect::<Vec<_>>();
-        // Behind the last one it goes on from the first.
+        // An empty batch resets the cursor, so the scan wraps around.
         self.last = names.last().cloned();
         for name in &names {
             self.names.remove(name);
@@ -61,7 +62,7 @@ impl UndecidedNames {
         now: Now,
     ) {
         for name in names {
-            let decision = Judge { replica, contacts }.decide(&name, now);
+            let decision = ConflictResolver { replica, contacts }.decide(&name, now);
             if !decision.is_final {
                 self.names.insert(name);
             }
@@ -72,7 +73,7 @@ impl UndecidedNames {
                     name = %defeat.name,
                     loser = %defeat.loser.0,
                     winner = %defeat.winner.0,
-                    "a conflict is resolved"
+                    "resolved a conflict"
                 );
                 let reason = RemoveReason::Conflict(Box::new(defeat));
                 replica.commit(Operation::Remove { stamp, grants: vec![loser], reason });
@@ -123,14 +124,15 @@ struct Decision {
     is_final: bool,
 }
 
-/// Decides conflicts by what this node has applied and whom it reaches. Changes nothing.
-struct Judge<'a> {
+/// Decides conflicts based on this node's state and the peers that it can reach. It has no side
+/// effects.
+struct ConflictResolver<'a> {
     replica: &'a Replica,
     contacts: &'a PeerContacts,
 }
 
-impl Judge<'_> {
-    /// Picks the losers of a name. The best-ranked grant that counts is never one of them.
+impl ConflictResolver<'_> {
+    /// Picks the losers of a name. The best-ranked active grant is never one of them.
     fn decide(&self, name: &Name, now: Now) -> Decision {
         let grants = &self.replica.map.grants;
         let slot = grants.names().get(name);
@@ -140,8 +142,8 @@ impl Judge<'_> {
             return Decision { defeats: Vec::new(), is_final: true };
         };
         let losers = slot.into_iter().flat_map(|slot| slot.all()).map(|held| &held.grant);
-        let losers =
-            losers.filter(|loser| loser.holder != winner.holder && grants.visibility.counts(loser));
+        let losers = losers
+            .filter(|loser| loser.holder != winner.holder && grants.visibility.is_active(loser));
         let losers = losers.collect::<Vec<_>>();
         if !losers.is_empty() && self.may_have_ended(winner) {
             return Decision { defeats: Vec::new(), is_final: false };
@@ -159,27 +161,30 @@ impl Judge<'_> {
         Decision { defeats, is_final }
     }
 
-    /// Returns whether a winner has to wait (protocol A5): its end may be among the operations that
-    /// are on their way, or only silent processes have timers for its lease.
+    /// Returns whether the winner may already have been deleted, so that resolution has to wait
+    /// (protocol A5). That is the case while this node is catching up, or if only silent processes
+    /// have timers for the winner's lease.
     fn may_have_ended(&self, winner: &Grant) -> bool {
         self.contacts.is_catching_up()
-            || (winner.lease.is_some() && self.keepers(winner).is_empty())
+            || (winner.lease.is_some() && self.timer_owners(winner).is_empty())
     }
 
-    /// Returns whether this node is the loser's home, or acts for a home that is down: it keeps the
-    /// loser's lease, or is the lowest node where nobody does.
+    /// Returns whether this node is responsible for removing the loser. Normally the loser's home
+    /// is. If the home is down, the nodes with a timer for the loser's lease are, or else the
+    /// reachable node with the lowest id.
     fn is_mine_to_withdraw(&self, loser: &Grant) -> bool {
         let home = loser.id.run.node;
         let me = self.replica.run;
         if self.contacts.liveness(home) != Liveness::Down {
             return home == me.node;
         }
-        let keepers = self.keepers(loser);
-        keepers.contains(&me) || (keepers.is_empty() && self.contacts.is_lowest_in_reach())
+        let timer_owners = self.timer_owners(loser);
+        timer_owners.contains(&me)
+            || (timer_owners.is_empty() && self.contacts.is_lowest_in_reach())
     }
 
     /// Returns the processes that are alive and have a timer for the grant's lease.
-    fn keepers(&self, grant: &Grant) -> Vec<Run> {
+    fn timer_owners(&self, grant: &Grant) -> Vec<Run> {
         let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of(lease));
         timers
             .map(|timer| timer.id.run)

@@ -1,5 +1,5 @@
-//! This node's contacts (protocol A1, A5). For each peer: whether it is alive, its version vector,
-//! and the route of messages.
+//! What this node knows about each peer (protocol A1, A5): whether it is alive, its version vector,
+//! and the route to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,21 +15,21 @@ use crate::effects::{Effect, Effects};
 use crate::heartbeats::{DOWN_AFTER_MS, HeartbeatTable, PING_PERIOD_MS};
 use crate::message::{Heartbeat, Message, Ping, Relay, SideId};
 
-/// An answer that takes longer is given up. Doubled each time, for slow networks.
+/// The initial response timeout. It doubles after each timeout, to allow for slow networks.
 const ANSWER_TIMEOUT_MS: u64 = 500;
 const ANSWER_TIMEOUT_MS_MAX: u64 = 4_000;
-/// Runs of one peer's version vector that are remembered, at most.
+/// Maximum number of incarnations accumulated in one peer's version vector.
 const APPLIED_RUNS_MAX: usize = 100_000;
-/// Nodes that are asked at once to relay a message.
-const HELPERS_MAX: usize = 3;
+/// Maximum number of nodes that are asked in parallel to relay a message.
+const RELAYS_MAX: usize = 3;
 
-/// The answer to "is this process alive?" at one node (protocol A1).
+/// The liveness of a process, as one node sees it (protocol A1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Liveness {
-    /// It has not answered for a while, or another process answers at its node.
+    /// The process has not responded for a while, or another incarnation has replaced it.
     #[default]
     Down,
-    /// It answers, and this node has yet to apply what it has.
+    /// The process responds, but this node has not applied all of its state yet.
     CatchingUp,
     Alive,
 }
@@ -39,35 +39,35 @@ pub enum Liveness {
 pub struct Peer {
     /// False once the peer was removed from the cluster.
     pub is_member: bool,
-    /// The process that answered there last, and whether it is alive.
+    /// The peer's incarnation that responded most recently, and its liveness.
     pub run: Option<Run>,
     pub liveness: Liveness,
-    /// When the last ping was sent that the peer has answered itself.
+    /// The send time of the last ping that the peer responded to directly.
     pub answered_ms: Option<u64>,
     /// True if the peer was sure in its last pong.
     says_sure: bool,
-    /// When contact was lost; for a peer never heard of, when this process learnt of it.
+    /// When contact was lost or, if there has never been any, when this process learnt of the peer.
     pub down_since_ms: u64,
-    /// When contact returned.
+    /// When contact was restored.
     pub returned_ms: u64,
     /// The version vector that the peer has reported.
     pub applied: VersionVector,
     pub report: Option<PeerReport>,
-    /// The last operation of this process that was pushed to the peer, or need not be.
+    /// The number of this process's last operation that was pushed to the peer or skipped.
     pub pushed: u64,
-    /// When the push that is under way has to be confirmed.
+    /// The deadline for the confirmation of the push in flight.
     pub push_due_ms: Option<u64>,
-    /// True if this process has asked the peer for its state, or knows that it cannot.
+    /// True if this process has fetched the peer's state, or knows that it cannot.
     pub was_asked: bool,
-    /// True if the peer has sent a message that cannot be true.
-    pub has_lied: bool,
-    /// How many pulls and pushes in a row the peer has not answered.
+    /// True if the peer has sent a message that no correct node would send.
+    pub has_sent_invalid: bool,
+    /// The number of consecutive pulls and pushes that timed out.
     unanswered: u32,
     /// The node that relays messages to the peer.
     via: Option<NodeId>,
 }
 
-/// A peer's last answer to the question what it has applied.
+/// A peer's latest report of the operations that it has applied.
 #[derive(Clone, Debug)]
 pub struct PeerReport {
     pub version: VersionVector,
@@ -80,7 +80,7 @@ pub struct PeerContacts {
     /// This process.
     me: Run,
     pub(crate) peers: BTreeMap<NodeId, Peer>,
-    /// Nodes that were removed from the cluster for good.
+    /// Nodes that were permanently removed from the cluster.
     pub(crate) removed: BTreeSet<NodeId>,
     pub(crate) heartbeats: HeartbeatTable,
     pub(crate) certainty: Certainty,
@@ -119,7 +119,7 @@ impl PeerContacts {
         }
     }
 
-    /// Returns whether the process that runs at a node is alive.
+    /// Returns the liveness of a node's current incarnation.
     pub(crate) fn liveness(&self, node: NodeId) -> Liveness {
         match self.peers.get(&node) {
             Some(peer) => peer.liveness,
@@ -128,7 +128,7 @@ impl PeerContacts {
         }
     }
 
-    /// Returns whether this very process is alive.
+    /// Returns the liveness of one specific incarnation.
     pub(crate) fn liveness_of(&self, run: Run) -> Liveness {
         if self.last_run(run.node) == Some(run) { self.liveness(run.node) } else { Liveness::Down }
     }
@@ -137,7 +137,8 @@ impl PeerContacts {
         if node == self.me.node { Some(self.me) } else { self.peers.get(&node)?.run }
     }
 
-    /// Returns whether a process is down for good: its node was removed, or runs another one.
+    /// Returns whether an incarnation is permanently gone, because its node was removed or has
+    /// restarted.
     pub(crate) fn has_ended(&self, run: Run) -> bool {
         self.removed.contains(&run.node) || self.last_run(run.node).is_some_and(|last| last != run)
     }
@@ -151,7 +152,7 @@ impl PeerContacts {
         self.members().count() + 1
     }
 
-    /// Returns when the last ping was sent that a peer has responded to directly.
+    /// Returns the send time of the last ping that a peer responded to directly.
     pub fn answered_ms(&self, node: NodeId) -> Option<u64> {
         self.peers.get(&node)?.answered_ms
     }
@@ -170,7 +171,8 @@ impl PeerContacts {
         self.members().all(|(_, peer)| peer.liveness == Liveness::Alive)
     }
 
-    /// Returns whether operations are on their way that may end what this node shows or hides.
+    /// Returns whether this node is still fetching operations, which may remove visible or hidden
+    /// entries.
     pub(crate) fn is_catching_up(&self) -> bool {
         self.count(Liveness::CatchingUp) > 0
     }
@@ -189,7 +191,8 @@ impl PeerContacts {
         (!peers.is_empty()).then(|| peers[self.rng.random_range(0..peers.len())])
     }
 
-    /// Returns whether this node acts where any one node in reach has to.
+    /// Returns whether this node has the lowest id of all reachable nodes. That node performs the
+    /// tasks that only one node needs to do.
     pub(crate) fn is_lowest_in_reach(&self) -> bool {
         self.peers_in_reach().first().is_none_or(|lowest| self.me.node < *lowest)
     }
@@ -205,8 +208,8 @@ impl PeerContacts {
             }
             match peer.liveness {
                 Liveness::Alive => peer.down_since_ms = now.ms,
-                // The catch-up is broken off. It may have brought the start of a timer that ended
-                // long ago, and not yet its end.
+                // The catch-up was interrupted. It may have delivered the start of a timer that
+                // ended long ago, but not yet its end.
                 Liveness::CatchingUp => self.heartbeats.await_all(),
                 Liveness::Down => {}
             }
@@ -232,13 +235,15 @@ impl PeerContacts {
         self.certainty.update(self.has_majority(), is_serving, now);
     }
 
-    /// Returns whether a peer says that it is sure. None: it does not answer this node itself.
+    /// Returns whether a peer reports that it is sure, or `None` if it does not respond to this
+    /// node directly.
     pub fn is_peer_sure(&self, node: NodeId, now: Now) -> Option<bool> {
         self.peers.get(&node).filter(|peer| peer.answers_directly(now)).map(|peer| peer.says_sure)
     }
 
-    /// Notes that a peer has asked for something, and so may be sent anything.
-    pub(crate) fn meet(&mut self, node: NodeId) {
+    /// Records a message from a peer. If the peer was down, this starts a new side epoch, because
+    /// our response may carry operations across the partition (protocol A3).
+    pub(crate) fn note_contact(&mut self, node: NodeId) {
         self.side_epoch =
             self.side_epoch.wrapping_add((self.liveness(node) == Liveness::Down).into());
     }
@@ -251,7 +256,8 @@ impl PeerContacts {
         SideId { nodes: hash.finish() as u64, epoch: self.side_epoch }
     }
 
-    /// Returns the sides of all nodes in reach, if they have all reported the same nodes.
+    /// Returns the sides that the reachable nodes report, if all of them agree on the set of
+    /// reachable nodes.
     pub(crate) fn reported_sides(&self) -> Option<Vec<SideId>> {
         let own = self.side();
         let of = |node| {
@@ -260,7 +266,7 @@ impl PeerContacts {
         self.peers_in_reach().into_iter().map(of).chain([Some(own)]).collect()
     }
 
-    /// Asks all peers in reach what they have applied. `read` is the id of a quorum read.
+    /// Asks all reachable peers for their version vectors. `read` is the id of a quorum read.
     pub fn ask_applied(&self, read: Option<u64>, effects: &mut Effects) {
         effects.extend(
             self.peers_in_reach()
@@ -269,17 +275,17 @@ impl PeerContacts {
         );
     }
 
-    /// Counts how many nodes, this one included, have all of these operations; and how many may
-    /// soon.
+    /// Returns how many nodes, including this one, have all of these operations, and how many
+    /// either have them or are reachable and so may have them soon.
     pub fn holders(&self, operations: &VersionVector) -> (usize, usize) {
         let holds = |peer: &Peer| peer.applied.covers_all(operations);
         let holding = self.peers.values().filter(|peer| holds(peer)).count();
-        let hoped = self
+        let expected = self
             .peers
             .values()
             .filter(|peer| holds(peer) || peer.liveness != Liveness::Down)
             .count();
-        (1 + holding, 1 + hoped)
+        (1 + holding, 1 + expected)
     }
 
     /// Notes what a peer has applied.
@@ -291,7 +297,7 @@ impl PeerContacts {
     ) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.applied.merge(version);
-            // Runs that nobody but this peer has named must not pile up.
+            // Incarnations that only this peer has ever mentioned must not accumulate.
             if peer.applied.len() > APPLIED_RUNS_MAX {
                 peer.applied = version.clone();
             }
@@ -300,9 +306,9 @@ impl PeerContacts {
     }
 }
 
-/// Ways to a peer.
+/// Routing.
 impl PeerContacts {
-    /// Returns a message on its way: straight to the peer, or by way of a node that both reach.
+    /// Returns the effect that sends a message, either directly or through a relay node.
     pub(crate) fn post(&self, to: NodeId, message: Message) -> Effect {
         match self.peers.get(&to).and_then(|peer| peer.via) {
             None => Effect::Send { to, relay: None, message },
@@ -314,31 +320,36 @@ impl PeerContacts {
         Effect::Send { to: via, relay: Some(Relay { from: self.me.node, to }), message }
     }
 
-    /// Posts a message. If the peer may not hear this node, some others get it to relay as well,
-    /// and the answer shows which way is open.
-    pub(crate) fn post_by_any_way(&mut self, to: NodeId, message: Message, effects: &mut Effects) {
+    /// Sends a message. If the last request to the peer timed out, also sends copies through some
+    /// relay nodes. The response reveals which route works.
+    pub(crate) fn post_by_any_route(
+        &mut self,
+        to: NodeId,
+        message: Message,
+        effects: &mut Effects,
+    ) {
         if self.peers.get(&to).is_some_and(|peer| peer.unanswered > 0) {
-            let is_helper = |(node, peer): &(&NodeId, &Peer)| {
+            let can_relay = |(node, peer): &(&NodeId, &Peer)| {
                 **node != to && peer.liveness == Liveness::Alive && peer.via.is_none()
             };
-            let mut helpers =
-                self.peers.iter().filter(is_helper).map(|(node, _)| *node).collect::<Vec<_>>();
-            while helpers.len() > HELPERS_MAX {
-                helpers.swap_remove(self.rng.random_range(0..helpers.len()));
+            let mut relays =
+                self.peers.iter().filter(can_relay).map(|(node, _)| *node).collect::<Vec<_>>();
+            while relays.len() > RELAYS_MAX {
+                relays.swap_remove(self.rng.random_range(0..relays.len()));
             }
-            effects.extend(helpers.into_iter().map(|via| self.post_by(via, to, message.clone())));
+            effects.extend(relays.into_iter().map(|via| self.post_by(via, to, message.clone())));
         }
         effects.push(self.post(to, message));
     }
 
-    /// Notes the way that a peer's message took: answers go back the same way.
-    pub(crate) fn set_way(&mut self, node: NodeId, via: Option<NodeId>) {
+    /// Records the route of a peer's message, so that responses take the same route back.
+    pub(crate) fn set_route(&mut self, node: NodeId, via: Option<NodeId>) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.via = via;
         }
     }
 
-    /// Returns how long the peer's next answer may take.
+    /// Returns the timeout for the peer's next response.
     pub(crate) fn answer_timeout_ms(&self, node: NodeId) -> u64 {
         let unanswered = self.peers.get(&node).map_or(0, |peer| peer.unanswered);
         (ANSWER_TIMEOUT_MS << unanswered.min(3)).min(ANSWER_TIMEOUT_MS_MAX)
@@ -350,7 +361,7 @@ impl PeerContacts {
         }
     }
 
-    /// Notes that an answer did not come in time: the peer may only be heard by way of others.
+    /// Records that a response timed out. The peer may be reachable only through other nodes.
     pub(crate) fn has_not_answered(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.unanswered += 1;
@@ -359,7 +370,7 @@ impl PeerContacts {
     }
 }
 
-/// Pings and pongs. They go straight to their receiver, since they find out which links work.
+/// Pings and pongs. They are never relayed, because their purpose is to find out which links work.
 impl PeerContacts {
     /// Pings all members, if it is time.
     pub(crate) fn ping_all(&mut self, now: Now, effects: &mut Effects) {
@@ -377,7 +388,8 @@ impl PeerContacts {
         }
     }
 
-    /// Answers a ping with this process, and the others that answer or have lease timers.
+    /// Responds to a ping with heartbeats for this process, and for all others that respond to it
+    /// or have lease timers.
     pub(crate) fn pong(&self, to: NodeId, ping: Ping, map: &ReplicatedMap, now: Now) -> Effect {
         let others = self.heartbeats.runs().filter_map(|run| {
             let age_ms = self.heartbeats.silence_ms(run, now)?;
@@ -399,7 +411,7 @@ impl PeerContacts {
         Effect::Send { to, relay: None, message: Message::Pong { ping, is_sure, heartbeats } }
     }
 
-    /// Takes a pong in, and with it the way to the peers that only its sender hears.
+    /// Handles a pong. Its sender becomes the relay for peers that it hears and this node does not.
     pub(crate) fn on_pong(
         &mut self,
         from: NodeId,
@@ -408,7 +420,7 @@ impl PeerContacts {
         heartbeats: &[Heartbeat],
         now: Now,
     ) {
-        // The ping of this node's former process was timed by another clock.
+        // A ping from this node's previous incarnation was timed by a different clock.
         if ping.run != self.me.bits || ping.sent_ms > now.ms {
             return;
         }

@@ -1,7 +1,7 @@
 //! The `ap` protocol of one node: a command, message or timer comes in, effects come out.
 //!
 //! The core reads no clock and touches no socket or disk. [`Core::step`] does everything that must
-//! follow a change, whatever caused the change.
+//! follow a change, regardless of its cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +35,7 @@ const START_TIMEOUT_MS: u64 = 2_000;
 /// The limit on that wait, so that a peer that never stops sending cannot block the start.
 const START_TIMEOUT_MS_MAX: u64 = 600_000;
 /// After a gap this long, the process assumes that it or its machine was paused.
-const STANDSTILL_MS: u64 = 1_000;
+const PAUSE_THRESHOLD_MS: u64 = 1_000;
 
 /// One node of the registry, as a state machine without I/O.
 ///
@@ -54,12 +54,12 @@ pub struct Core {
     startup: Startup,
     is_open_to_clients: bool,
     last_tick_ms: u64,
-    /// The first event since which this node has been sure. None: it was unsure after the last
-    /// step.
+    /// The number of the event since which this node has been continuously sure, or `None` if it
+    /// was unsure after the last step.
     first_sure_event: Option<u64>,
-    /// True if work is left over. Steps are kept short so that others get the lock in time.
+    /// True if work is left over. Steps are kept short so that other tasks can get the lock.
     is_unfinished: bool,
-    /// How many changes and own operations there were after the last step.
+    /// The change counter and this process's operation number after the last step.
     seen_changes: u64,
     seen_own: u64,
 }
@@ -67,7 +67,7 @@ pub struct Core {
 /// A new process asks its peers for their state before it serves (protocol A13).
 #[derive(Debug)]
 struct Startup {
-    /// None: the peers do not know this node as a member yet.
+    /// `None` until the peers know this node as a member.
     began_ms: Option<u64>,
     /// When a peer last sent part of its state.
     progress_ms: u64,
@@ -106,8 +106,8 @@ impl Core {
         }
     }
 
-    /// Does one step of work, and then all that has to follow a change: conflicts are resolved,
-    /// events are made, waiting callers are woken, and peers are sent what is new.
+    /// Runs `work`, and then does everything that must follow a change: resolves conflicts,
+    /// produces events, wakes waiting requests, and pushes new operations to peers.
     pub fn step<T>(
         &mut self,
         now: Now,
@@ -115,8 +115,9 @@ impl Core {
         work: impl FnOnce(&mut Self, Now, &mut Effects) -> T,
     ) -> T {
         self.replica.map.grants.limit_recounts(VIEW_LEN_MAX);
-        // What waited in the sockets during a pause must not be judged by the state before it.
-        if now.ms > self.last_tick_ms + STANDSTILL_MS {
+        // Input that queued up in the sockets during a pause must not be evaluated against the
+        // state from before the pause.
+        if now.ms > self.last_tick_ms + PAUSE_THRESHOLD_MS {
             self.tick(now, effects);
         }
         let result = work(self, now, effects);
@@ -149,10 +150,11 @@ impl Core {
         result
     }
 
-    /// Does what is due. To be called about every 50 ms.
+    /// Runs the periodic tasks. Call it about every 50 ms.
     pub fn tick(&mut self, now: Now, effects: &mut Effects) {
         self.last_tick_ms = now.ms;
-        // First, so that the records that this step adds are still there for its events.
+        // This comes first, so that records added in this step still exist when its events are
+        // produced.
         self.is_unfinished |= self.retention.forget_some(&mut self.replica.map.records, now);
         self.contacts.ping_all(now, effects);
         self.update_liveness(now, effects);
@@ -202,14 +204,14 @@ impl Core {
     }
 }
 
-/// Calls from clients.
+/// Client requests.
 impl Core {
-    /// Notes that clients reach this node from now on. Until then it is unsure (protocol A15).
+    /// Records that clients can now reach this node. Until then it is unsure (protocol A15).
     pub fn open_to_clients(&mut self) {
         self.is_open_to_clients = true;
     }
 
-    /// Carries out a command. `by` is the caller's credential; none for an admin.
+    /// Executes a command. `by` is the client's credential, or `None` for an admin.
     pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action, now: Now) -> Executed {
         CommandHandler { leases: self.lease_handler(now) }.execute(by, action)
     }
@@ -251,8 +253,8 @@ impl Core {
         }
     }
 
-    /// Answers a query from what this node has applied. `include_hidden`: also with entries that do
-    /// not count here.
+    /// Evaluates a query against the local state. With `include_hidden`, the result includes
+    /// entries whose lease is hidden.
     pub fn query(&self, query: &Query, include_hidden: bool, now: Now) -> Answer {
         match query {
             Query::Lease { lease, page } => self.leases().status(lease, page, now),
@@ -278,7 +280,7 @@ impl Core {
         OpId::parse(id.as_str()).is_some_and(|loser| self.replica.acknowledge(loser, now))
     }
 
-    /// Returns how far this node's answers may be relied on.
+    /// Returns how current and complete this node's responses are.
     pub fn provenance(&self, now: Now) -> Provenance {
         let absent = self.contacts.members().filter(|(_, peer)| peer.liveness != Liveness::Alive);
         let absent_since = absent.map(|(_, peer)| peer.down_since_ms).min();
@@ -290,7 +292,7 @@ impl Core {
         }
     }
 
-    /// Returns the revision of an answer that is given now.
+    /// Returns the revision to include in a response now.
     pub fn revision(&self) -> Revision {
         revision::of_answer(self.map(), self.position())
     }
@@ -342,13 +344,13 @@ impl Core {
         &self.contacts
     }
 
-    /// Returns an operation that was applied here, if it is kept.
+    /// Returns an applied operation, if the log still has it.
     #[cfg(test)]
     pub(crate) fn kept_operation(&self, id: OpId) -> Option<&crate::crdt::operation::Operation> {
         self.replica.log.get(id)
     }
 
-    /// Returns the bytes of the operations that are kept.
+    /// Returns the size of the operation log in bytes.
     pub fn kept_bytes(&self) -> usize {
         self.replica.log.bytes()
     }
@@ -383,12 +385,12 @@ impl Core {
         events
     }
 
-    /// Returns the position of a watcher that has got all events.
+    /// Returns the position of a watcher that has received all events.
     pub fn position(&self) -> EventPosition {
         EventPosition { run: self.run(), next: self.replica.events.next() }
     }
 
-    /// Returns whether this node is sure, and was when it made this event and all later ones.
+    /// Returns whether this node has been continuously sure since it produced this event.
     pub fn is_sure_since(&self, event: u64, now: Now) -> bool {
         self.first_sure_event.is_some_and(|first| first <= event)
             && self.contacts.certainty.is_sure(now)
@@ -414,8 +416,9 @@ impl Core {
             Some(Relay { from, to }) if to == self.run().node => {
                 self.handle(from, Some(peer), message, now, effects)
             }
-            // Only one hop, and only for the peer itself: it must not speak for another node.
-            // The receiver may be down here: a new process asks for its state before it is pinged.
+            // Relay only one hop, and only the peer's own messages, so that it cannot impersonate
+            // another node. The recipient may be marked as down here, because a new process
+            // requests its state before it has been pinged.
             Some(Relay { from, to })
                 if from == peer && self.contacts.members().any(|(node, _)| node == to) =>
             {
@@ -438,10 +441,11 @@ impl Core {
             return;
         }
         flaw!(let Some(message) = self.damage_message(from, via, message, now) else { return });
-        // Pings go to peers that are down too, and bring nothing that a partition would keep apart.
+        // Pings and pongs are also exchanged with peers that are down. They carry no operations, so
+        // they do not count as contact across a partition.
         if !matches!(message, Message::Ping(_) | Message::Pong { .. }) {
-            self.contacts.meet(from);
-            self.contacts.set_way(from, via);
+            self.contacts.note_contact(from);
+            self.contacts.set_route(from, via);
         }
         match message {
             Message::Ping(ping) => {
@@ -453,7 +457,7 @@ impl Core {
             }
             Message::Push { operations } => self.sync(now).on_push(from, operations, effects),
             Message::Confirmed { last } => self.sync(now).on_confirmed(from, last, effects),
-            // A process that is starting lacks what its former process has confirmed.
+            // A starting process may lack writes that its previous incarnation confirmed.
             Message::AskApplied { read: Some(_) } if !self.is_serving() => {}
             Message::AskApplied { read } => {
                 let version = self.version().clone();
@@ -461,7 +465,7 @@ impl Core {
                 effects.push(self.contacts.post(from, Message::Applied { read, version, side }));
             }
             Message::Applied { read: Some(read), version, .. } => {
-                // The reader waits until this node has as much.
+                // The read waits until this node has caught up with that version vector.
                 self.sync(now).on_vector(from, version.clone(), false, effects);
                 effects.push(Effect::Applied { from, read, version });
             }
@@ -471,7 +475,7 @@ impl Core {
                 self.contacts.peers.entry(from).and_modify(|peer| peer.report = Some(report));
             }
             Message::GreetingOfNextVersion => {
-                tracing::debug!(peer = from, "a message of the next version has come")
+                tracing::debug!(peer = from, "received a message of the next version")
             }
             Message::Compare { hash } => self.sync(now).on_compare(from, hash, effects),
             Message::Vector { version, answer } => {
@@ -496,10 +500,10 @@ impl Core {
         // Keep nothing about unknown nodes, or made-up ids would pile up.
         let Some(peer) = self.contacts.peers.get_mut(&from) else { return false };
         let is_possible = is_possible(message, self.replica.run, self.replica.own_number());
-        if !is_possible && !std::mem::replace(&mut peer.has_lied, true) {
+        if !is_possible && !std::mem::replace(&mut peer.has_sent_invalid, true) {
             tracing::warn!(
                 peer = from,
-                "a message that cannot be true was dropped; more of them are not mentioned"
+                "dropped an invalid gossip message; further ones from this peer will not be logged"
             );
         }
         is_possible
@@ -521,8 +525,8 @@ impl Core {
                 self.sync(now).start_pull(effects);
             }
         }
-        // The answer may be from the node's next process, which this node has not heard of yet and
-        // which lacks the operations of the former one.
+        // The response may come from the peer's next incarnation, which this node has not heard of
+        // yet, and which lacks the operations of the previous one.
         let is_ahead = |run| self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
         if let (PullProgress::CaughtUp { is_sure }, Some(peer)) =
             (progress, self.contacts.peers.get_mut(&from))
@@ -540,8 +544,8 @@ impl Core {
 
 /// Members and contacts.
 impl Core {
-    /// Lets peers and leases follow the heartbeats: the only place where a peer goes down or comes
-    /// back (protocol A1).
+    /// Updates peers and leases from the heartbeats. This is the only place where a peer goes down
+    /// or comes back (protocol A1).
     fn update_liveness(&mut self, now: Now, effects: &mut Effects) {
         for node in self.contacts.update_liveness(now) {
             let mut sync = self.sync(now);
@@ -561,7 +565,8 @@ impl Core {
         self.is_unfinished |= self.lease_handler(now).follow_heartbeats(is_serving);
     }
 
-    /// Sends a peer at once what was lost while there was no connection to it.
+    /// Handles a new connection to a peer by immediately resending what was lost while there was
+    /// none.
     pub fn connected(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
         effects.push(self.contacts.ping(node, now));
         self.sync(now).resume_pushes(node, effects);
@@ -582,7 +587,7 @@ impl Core {
         }
         if members.contains(&me) && self.startup.began_ms.is_none() {
             self.startup.began_ms = Some(now.ms);
-            // Peers that refused this node before may answer now.
+            // Peers that rejected this node earlier may respond now.
             self.contacts
                 .peers
                 .values_mut()
@@ -596,7 +601,7 @@ impl Core {
         self.end_startup_once_asked();
     }
 
-    /// A peer has sent some of its state.
+    /// Records that a peer has sent part of its state, which extends the startup timeout.
     fn note_progress(&mut self, from: NodeId, now: Now) {
         if self.contacts.peers.get(&from).is_some_and(|peer| !peer.was_asked) {
             self.startup.progress_ms = now.ms;

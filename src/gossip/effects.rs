@@ -5,7 +5,7 @@ use quorate_api::{NodeId, Outcome, Refusal};
 use crate::crdt::version_vector::{OpId, VersionVector};
 use crate::message::{Message, Relay};
 
-/// The outcome of a command. A node that has applied the operation knows of it too.
+/// The outcome of a command, and the operation that another node must apply to reflect it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Executed {
     pub outcome: Outcome,
@@ -18,7 +18,7 @@ impl From<Refusal> for Executed {
     }
 }
 
-/// To be carried out in order, by the runtime or by a simulation.
+/// Effects that the runtime or a simulation must carry out in order.
 pub type Effects = Vec<Effect>;
 
 /// Something that the core asks its runtime to do.
@@ -26,14 +26,14 @@ pub type Effects = Vec<Effect>;
 pub enum Effect {
     /// Send a message to the node at the other end of a connection, which may have to relay it.
     Send { to: NodeId, relay: Option<Relay>, message: Message },
-    /// Tick again at once: there is more to do, and others had to get a turn.
+    /// Tick again immediately. The step yielded to other tasks before its work was done.
     Unfinished,
-    /// Wake callers: operations were applied, or other entries count here.
+    /// Wake waiting requests: operations were applied, or the set of active grants has changed.
     Changed,
-    /// Wake callers: a peer has confirmed operations, or was given up.
+    /// Wake waiting requests: a peer has confirmed operations, or was marked as down.
     Confirmed,
     /// Wake watchers: this node has become sure, or unsure.
     Certainty,
-    /// A peer has answered a quorum read with what it has applied.
+    /// A peer has responded to a quorum read with its version vector.
     Applied { from: NodeId, read: u64, version: VersionVector },
 }

@@ -1,8 +1,9 @@
-//! The entries at the beginning of a watch, sent page by page as the watcher takes them: a watcher
-//! that takes nothing costs nothing.
+//! The initial state of a watch. Pages are built only as the watcher reads them, so a watcher that
+//! does not read costs nothing.
 //!
-//! Entries change while the pages are sent. Each page notes which event comes next: the page shows
-//! what earlier events did to its keys, and later events are sent after the last page.
+//! Entries keep changing while the pages are sent, so each page records the number of the next
+//! event. The page reflects all earlier events for its keys, and later events are sent after the
+//! last page.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
@@ -13,31 +14,32 @@ use crate::crdt::grants::GrantTable;
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::operation::GrantKey;
 
-/// Keys that are looked at while nobody can write, at most.
-const LOOK_LEN_MAX: usize = 1_000;
-/// Entries of one page, and about how many bytes of their metas, at most.
+/// Maximum number of keys examined while writers are blocked.
+const SCAN_LEN_MAX: usize = 1_000;
+/// Maximum number of entries in a page, and approximate maximum size of their metadata in bytes.
 const PAGE_LEN_MAX: usize = 500;
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
-/// One name or group, or all that begin alike.
+/// One name or group, or all that have a given prefix.
 struct KeyRange {
     of_groups: bool,
     text: String,
     is_prefix: bool,
-    /// The last key of each page, none for the last page, and the event that came next then.
+    /// For each page, its last key (`None` for the last page) and the number of the next event when
+    /// it was built.
     pages: Vec<(Option<GrantKey>, u64)>,
 }
 
 /// A scan that pages through the entries at the beginning of a watch, while they keep changing.
 pub struct EntryScan {
-    /// In order, and none within another.
+    /// Sorted and non-overlapping.
     ranges: Vec<KeyRange>,
     /// The range that is being sent.
     at: usize,
 }
 
 impl EntryScan {
-    /// Returns a scan of the entries that a filter wants.
+    /// Returns a scan of the entries that match a filter.
     pub fn new(filter: &Filter) -> Self {
         let everything = [String::new()];
         let of = |prefixes| if filter.is_everything() { &everything[..] } else { prefixes };
@@ -48,8 +50,8 @@ impl EntryScan {
         Self { ranges, at: 0 }
     }
 
-    /// Returns the next page, which may be empty; none at the end. `next` is the number of the next
-    /// event.
+    /// Returns the next page, which may be empty, or `None` at the end. `next` is the number of the
+    /// next event.
     pub fn page(&mut self, map: &ReplicatedMap, next: u64) -> Option<Vec<Entry>> {
         let range = self.ranges.get_mut(self.at)?;
         let after = range.pages.last().and_then(|(last, _)| last.clone());
@@ -57,12 +59,12 @@ impl EntryScan {
         let mut bytes = 0;
         let mut last = None;
         for (looked, (key, slot)) in range.slots(&map.grants, after).enumerate() {
-            // Not what a lookup shows, which may be ahead of the events.
+            // Use the counted entry, because lookups may be ahead of the events.
             if let Some(entry) = slot.counted_entry() {
                 bytes += entry.meta.size();
                 entries.push(entry);
             }
-            if looked + 1 == LOOK_LEN_MAX
+            if looked + 1 == SCAN_LEN_MAX
                 || entries.len() == PAGE_LEN_MAX
                 || bytes >= PAGE_BYTES_MAX
             {
@@ -75,12 +77,12 @@ impl EntryScan {
         Some(entries)
     }
 
-    /// Returns the number of the first event that no page shows anything of.
+    /// Returns the number of the first event that no page reflects.
     pub fn end(&self) -> u64 {
         self.ranges.iter().flat_map(|range| &range.pages).map(|(_, next)| *next).max().unwrap_or(0)
     }
 
-    /// Returns the part of an event that no page shows, or None if that is the whole event.
+    /// Returns the part of an event that no page reflects, or `None` if that is the whole event.
     pub fn rest(&self, number: u64, event: &ChangeSet) -> Option<ChangeSet> {
         let shows = |key: GrantKey| {
             let range = self.ranges.iter().find(|range| range.has(&key));
@@ -148,7 +150,7 @@ impl KeyRange {
 fn ranges(of_groups: bool, prefixes: &[String], keys: Vec<&str>) -> Vec<KeyRange> {
     let prefixes = prefixes.iter().map(|prefix| (prefix.as_str(), true));
     let mut all = prefixes.chain(keys.into_iter().map(|key| (key, false))).collect::<Vec<_>>();
-    // A prefix comes before the keys that begin with it, the one of the same text included.
+    // A prefix sorts before all keys that begin with it, including a key that equals it.
     all.sort_by_key(|(text, is_prefix)| (*text, !is_prefix));
     let mut ranges = Vec::<KeyRange>::new();
     for (text, is_prefix) in all {

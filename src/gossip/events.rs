@@ -1,8 +1,8 @@
-//! Makes the events for watchers (protocol A10).
+//! Produces the events for watchers (protocol A10).
 //!
-//! An event is the difference between what a key showed and what it shows now, whatever the cause.
-//! So a watcher that applies the events has what this node shows. Only the *reason* of an end looks
-//! at the cause.
+//! An event is the difference between a key's previous and current visible entry, regardless of the
+//! cause. A watcher that applies the events therefore has this node's visible state. Only the
+//! *reason* given for a deletion depends on the cause.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::crdt::map::ReplicatedMap;
 use crate::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use crate::crdt::version_vector::OpId;
 
-/// Keys in one event, at most: a page of a state or a lease can change thousands.
+/// Maximum number of keys in one event. A state transfer page or a lease can change thousands.
 const KEYS_MAX: usize = 100;
 
 /// The events that the runtime has not taken yet.
@@ -26,8 +26,8 @@ pub struct EventQueue {
 }
 
 impl EventQueue {
-    /// Returns the number of the next event. It also rises with the changes that nobody watched, so
-    /// that no watch resumes before them.
+    /// Returns the number of the next event. Unwatched changes also increment it, so that no watch
+    /// can resume from before them.
     pub fn next(&self) -> u64 {
         self.next
     }
@@ -36,12 +36,13 @@ impl EventQueue {
         std::mem::take(&mut self.made)
     }
 
-    /// Makes events of what has changed since the last call, by this operation if there is one.
+    /// Produces events for the changes since the last call. `operation` is their cause, if there is
+    /// one.
     pub fn make(&mut self, map: &mut ReplicatedMap, operation: Option<&Operation>) {
         self.add(map.grants.take_changes(false), map, operation);
     }
 
-    /// Makes the last events of a step.
+    /// Produces the last events of a step.
     pub fn finish_step(&mut self, map: &mut ReplicatedMap) {
         self.add(map.grants.take_changes(true), map, None);
     }
@@ -71,8 +72,8 @@ impl EventQueue {
     }
 }
 
-/// Returns the changes that lead from one entry of a key to another, as `cp` would report them.
-/// `reason` says why the first has ended, or None if the second has replaced it.
+/// Returns the changes that turn `before` into `after`, as `cp` would report them. `reason` returns
+/// why `before` was deleted, or `None` if `after` replaced it.
 fn difference(
     before: Option<Entry>,
     after: Option<Entry>,
@@ -94,7 +95,7 @@ fn difference(
             vec![end(before, reason)]
         }
         (Some(before), Some(entry)) if before == entry => Vec::new(),
-        // A member that is there by another grant has not left.
+        // A member that is still present through another grant has not left.
         (Some(before), Some(entry)) if before.token == entry.token || is_member(&entry) => {
             vec![Change::Updated { entry, previous: Some(Box::new(before)) }]
         }
@@ -105,8 +106,8 @@ fn difference(
     }
 }
 
-/// Returns why an entry is no longer shown. None: it was taken over, or its owner has a better
-/// grant.
+/// Returns why an entry is no longer visible, or `None` if it was taken over or its owner has a
+/// better grant.
 fn end_reason(
     map: &ReplicatedMap,
     operation: Option<&Operation>,
@@ -158,7 +159,7 @@ fn grant_of(entry: &Entry) -> OpId {
     OpId::of(token)
 }
 
-/// Puts the expiry of each lease before the first entry that has ended by it.
+/// Inserts each lease's expiry before the first entry that the expiry deleted.
 fn with_expiries(changes: impl Iterator<Item = Change>) -> Vec<Change> {
     let mut all = Vec::with_capacity(1);
     let mut expired = BTreeSet::new();

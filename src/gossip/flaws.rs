@@ -1,7 +1,7 @@
 //! Injected bugs, which the simulation and the referee have to detect. Only test builds have them.
 //!
-//! The protocol knows none of them. At each `flaw!`, the core passes a message, its state or its
-//! responses through a function here, which damages them.
+//! The protocol code is unaware of them. At each `flaw!`, the core passes a message, its state or
+//! its responses through a function in this module, which corrupts them.
 
 use std::collections::BTreeSet;
 
@@ -24,9 +24,9 @@ pub struct GossipFlaws {
     pub never_resolve: bool,
     /// A node that catches up keeps what its peer has removed, like a union without versions.
     pub transfer_without_version: bool,
-    /// A conflict that cannot be decided at once is not looked at again.
+    /// A conflict that cannot be decided immediately is never retried.
     pub forget_undecided: bool,
-    /// Any page of a peer's state counts as the one that was asked for.
+    /// Any page of a peer's state is accepted as the requested page.
     pub mix_pages: bool,
     /// Each node ranks the grants of other nodes above its own.
     pub remote_wins: bool,
@@ -41,14 +41,14 @@ pub struct GossipFlaws {
     pub leases: Option<LeaseFlaw>,
 }
 
-/// A mistake with leases.
+/// An injected bug in lease handling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseFlaw {
     /// An expired timer ends the lease's timers at all other nodes too.
     ExpiryEndsAll,
     /// Entries are removed as soon as this node knows no timer of their lease.
     CollectsAtOnce,
-    /// The timers of a node stop counting as soon as it is out of reach.
+    /// A node's timers are hidden as soon as the node is unreachable.
     HidesWithContact,
     /// A peer counts as alive before this node has caught up with it.
     CountsOnContact,
@@ -58,15 +58,15 @@ pub enum LeaseFlaw {
     KeepsRemoved,
     /// A grant whose home is down wins no conflict, and keep-alives do not report that.
     DoubtsAbsentHome,
-    /// A peer that is heard only through a third node is taken for the process that it was before.
+    /// A peer that is heard only through a third node is mistaken for its previous incarnation.
     KeepsFormerRun,
 }
 
-/// The flaws of one process, with their memory.
+/// The injected bugs of one process, with their state.
 #[derive(Debug)]
 pub struct FlawInjector {
     flaws: GossipFlaws,
-    /// The tokens that have left before. Empty without the flaw `leaves_once`.
+    /// The fencing tokens of members that have left before. Empty unless `leaves_once` is set.
     left: BTreeSet<Token>,
 }
 
@@ -75,7 +75,7 @@ impl FlawInjector {
         Self { flaws, left: BTreeSet::new() }
     }
 
-    /// Damages a message that has arrived. Returns whether it is to be handled.
+    /// Corrupts an incoming message. Returns false if the message should be dropped.
     pub fn damage_message(
         &self,
         from: NodeId,

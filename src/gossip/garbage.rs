@@ -1,7 +1,7 @@
-//! Garbage collection: of entries whose lease has ended everywhere (protocol A3), and of what is
-//! left of ended processes (protocol A14).
+//! Garbage collection of entries whose lease has ended on all nodes (protocol A3), and of state
+//! left behind by past incarnations (protocol A14).
 //!
-//! Both wait for a [`Round`], after which nothing that matters can still be on its way.
+//! Both wait for a [`Round`], after which no relevant operation can still be in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -16,15 +16,16 @@ use crate::effects::{Effect, Effects};
 use crate::message::SideId;
 use crate::replica::{REMOVE_LEN_MAX, Replica};
 
-/// How often garbage is looked for, and peers are asked what they have applied.
+/// The interval at which this node looks for garbage and asks its peers what they have applied.
 const PERIOD_MS: u64 = 500;
-/// Leases that are looked at for one round, at most.
+/// Maximum number of leases examined for one round.
 const LEASES_MAX: usize = 10_000;
-/// Entries that one step looks at, at most. Those of other homes make way as these remove them.
-const LOOK_LEN_MAX: usize = 20_000;
-/// The last messages of an ended process have this long to arrive.
+/// Maximum number of entries examined in one step. Entries with other homes cannot block the scan
+/// for long, because their homes remove them.
+const SCAN_LEN_MAX: usize = 20_000;
+/// The time allowed for the last messages of a stopped incarnation to arrive.
 const CLOSE_AFTER_MS: u64 = 10_000;
-/// Fewer newly closed runs are not worth a new list of all.
+/// Minimum number of newly closed incarnations for which a new list is published.
 const CLOSE_LEN_MIN: usize = 8;
 
 #[derive(Debug, Default)]
@@ -35,8 +36,9 @@ pub struct GarbageCollector {
     /// The next round begins after this lease.
     last_lease: Option<LeaseId>,
     runs: Option<ClosingRuns>,
-    /// While a member is down: what the nodes in reach report of their side, and this process's
-    /// last operation before they all did. Its later operations have not left the side.
+    /// Set while a member is down: the sides that the reachable nodes report, and this process's
+    /// last operation number when they all agreed. Later operations have not left this side of the
+    /// partition.
     side: Option<(Vec<SideId>, u64)>,
 }
 
@@ -44,15 +46,15 @@ pub struct GarbageCollector {
 struct ClosingRuns {
     round: Round,
     ended: VersionVector,
-    /// Operations of these runs that this node waits for.
+    /// The operations of these incarnations that this node is waiting for.
     awaited: BTreeSet<OpId>,
 }
 
-/// Waits until each peer in reach has applied what this node had, and this node has applied what
-/// each of them had by then.
+/// A barrier. It completes when every reachable peer has applied what this node had at the start,
+/// and this node has applied what each peer had by then.
 #[derive(Debug)]
 struct Round {
-    /// Earlier reports do not count.
+    /// Reports from before this time are ignored.
     from_ms: u64,
     mark: VersionVector,
     had: BTreeMap<NodeId, VersionVector>,
@@ -111,8 +113,8 @@ impl GarbageCollector {
         }
     }
 
-    /// Begins a round for the next leases without a timer that no absent member can know of,
-    /// if this node has to remove some of their entries.
+    /// Starts a round for the next batch of leases that have no timer, that no unreachable member
+    /// can know of, and that have entries for this node to remove.
     fn find_leases(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) {
         let is_after = |origin: OpId, last: u64| origin.run == replica.run && origin.number > last;
         let start = self.last_lease.take().map_or(Unbounded, Excluded);
@@ -131,7 +133,7 @@ impl GarbageCollector {
         });
         let bound = leases
             .flat_map(|(lease, _)| replica.map.grants.bound_to(lease).map(move |id| (lease, id)));
-        let mine = bound.take(LOOK_LEN_MAX).filter(|(_, id)| removes(*id, replica, contacts));
+        let mine = bound.take(SCAN_LEN_MAX).filter(|(_, id)| removes(*id, replica, contacts));
         let mut leases = mine.map(|(lease, _)| lease.clone()).collect::<Vec<_>>();
         leases.dedup();
         self.leases = (!leases.is_empty()).then(|| (Round::new(replica, now.ms), leases));
@@ -149,7 +151,7 @@ impl GarbageCollector {
         let grants = &replica.map.grants;
         let len = leases.len().min(REMOVE_LEN_MAX);
         let ended = leases[..len].iter().filter(|lease| grants.orphaned().contains_key(*lease));
-        let bound = ended.flat_map(|lease| grants.bound_to(lease)).take(LOOK_LEN_MAX);
+        let bound = ended.flat_map(|lease| grants.bound_to(lease)).take(SCAN_LEN_MAX);
         let mine = bound.filter(|id| removes(*id, replica, contacts));
         let mine = mine.take(REMOVE_LEN_MAX).collect::<Vec<_>>();
         replica.remove_all(&mine, &RemoveReason::LeaseEnded, now);
@@ -162,7 +164,8 @@ impl GarbageCollector {
         }
     }
 
-    /// Closes the ended runs of which every member has the same: nothing more of them will come.
+    /// Closes past incarnations once every member has the same operations from them, which means
+    /// that no more can arrive.
     fn close_runs(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         if !contacts.are_all_alive() {
             self.runs = None;
@@ -199,9 +202,9 @@ impl GarbageCollector {
     }
 }
 
-/// Returns whether this node removes a grant whose lease has ended: its home does, or the lowest
-/// node for a home that was removed. While a member is down, only the node that created a lease
-/// knows that its entries may go.
+/// Returns whether this node is responsible for removing a grant whose lease has ended. Normally
+/// the grant's home is, or the node with the lowest id if the home was removed. While a member is
+/// down, only the node that created a lease knows that its entries can be removed.
 fn removes(grant: OpId, replica: &Replica, contacts: &PeerContacts) -> bool {
     let home = grant.run.node;
     home == replica.run.node

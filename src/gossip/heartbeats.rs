@@ -1,9 +1,10 @@
-//! When each process was last known to be alive (protocol A1): the only evidence that this node has
-//! of peers, and of the leases that they keep.
+//! Tracks when each process was last known to be alive (protocol A1). This is a node's only
+//! evidence for the liveness of its peers and of their leases.
 //!
-//! A node pings every member, and a pong says how long ago its sender heard each process. The ages
-//! are counted back from when the *ping was sent*. So a time here is never later than the truth:
-//! neither a pong that waited in a buffer, nor hearsay that goes round, keeps a dead process alive.
+//! A node pings every member, and each pong says how long ago its sender heard from each process.
+//! The ages are counted back from when the *ping was sent*, so a recorded time is never later than
+//! the true time. Neither a pong that waited in a buffer nor a report that circulates among peers
+//! can keep a dead process alive.
 
 use std::collections::BTreeMap;
 
@@ -15,27 +16,28 @@ use crate::message::Heartbeat;
 
 /// How often each member is pinged.
 pub const PING_PERIOD_MS: u64 = 200;
-/// A process is down after this much silence. TCP can repeat a segment twice in that time, and the
-/// shortest lease still counts for half a second, in which its holder can move.
+/// A process is down after this much silence. TCP can retransmit a segment twice in that time, and
+/// the shortest lease stays live for another half second, in which its holder can fail over.
 pub const DOWN_AFTER_MS: u64 = 1_500;
-/// A timer counts this much longer than its ttl after its process was last heard: the process may
-/// have taken a keep-alive after that.
+/// After its process was last heard, a timer stays active for its TTL plus this margin, because the
+/// process may have accepted a keep-alive since.
 pub const SILENCE_EXTRA_MS: u64 = 1_000;
-/// Processes that are remembered, at most. Beyond that, hearsay of new ones is ignored.
+/// Maximum number of processes tracked. Beyond that, indirect reports of new ones are ignored.
 const HEARD_MAX: usize = 1_000;
 
-/// Times are negative if they were before this process began.
+/// What is known about one process. Times before the local process started are negative.
 #[derive(Clone, Copy, Debug, Default)]
 struct Heard {
-    /// By way of any number of nodes.
+    /// When the process was last heard, through any number of intermediate nodes.
     at_ms: i64,
-    /// By way of one node at most, which is as far as messages are relayed.
+    /// When it was last heard through at most one intermediate node, which is as far as messages
+    /// are relayed.
     in_reach_ms: Option<i64>,
-    /// When a peer last spoke of the process.
+    /// When a peer last mentioned the process.
     mentioned_ms: u64,
     /// Its last operation at `at_ms`.
     last: u64,
-    /// The operation up to which this node must have applied before it trusts the process's timers.
+    /// The operation number that this node must reach before it trusts the process's timers.
     awaited: u64,
 }
 
@@ -45,7 +47,7 @@ pub struct HeartbeatTable {
 }
 
 impl HeartbeatTable {
-    /// Takes the heartbeats with which a peer has answered a ping that was sent at `sent_ms`.
+    /// Records the heartbeats from a peer's response to a ping that was sent at `sent_ms`.
     pub fn add(&mut self, from: NodeId, sent_ms: u64, heartbeats: &[Heartbeat], now: Now) {
         for (at, Heartbeat { run, age_ms, is_direct, last }) in heartbeats.iter().enumerate() {
             let is_sender = at == 0 && run.node == from;
@@ -56,7 +58,8 @@ impl HeartbeatTable {
             let heard =
                 self.heard.entry(*run).or_insert(Heard { at_ms: i64::MIN, ..Heard::default() });
             let was_silent = now.ms.saturating_sub_signed(heard.at_ms) >= SILENCE_EXTRA_MS;
-            // The latest number counts, not the highest: a wrong one must not be awaited for ever.
+            // Use the most recent number rather than the highest, so that a wrong one is not
+            // awaited forever.
             if at_ms >= heard.at_ms {
                 heard.at_ms = at_ms;
                 heard.last = *last;
@@ -67,7 +70,7 @@ impl HeartbeatTable {
         }
     }
 
-    /// Returns how long a process has been silent. None: no peer has spoken of it.
+    /// Returns how long a process has been silent, or `None` if no peer has mentioned it.
     pub fn silence_ms(&self, run: Run, now: Now) -> Option<u64> {
         self.heard.get(&run).map(|heard| now.ms.saturating_sub_signed(heard.at_ms))
     }
@@ -89,7 +92,7 @@ impl HeartbeatTable {
         self.heard.get(&run).is_some_and(|heard| version.get(run) < heard.awaited)
     }
 
-    /// Returns the process that answers at a node now, to this node or to one of its peers.
+    /// Returns the node's incarnation that currently responds to this node or to one of its peers.
     pub fn answering(&self, node: NodeId, now: Now) -> Option<Run> {
         let runs = self.heard.range(Run { node, bits: 0 }..=Run { node, bits: u64::MAX });
         let (at_ms, run) =
@@ -101,7 +104,7 @@ impl HeartbeatTable {
         self.heard.keys().copied()
     }
 
-    /// Forgets the processes that this node does not need, and of which nobody speaks any more.
+    /// Forgets the processes that this node does not need and that no peer mentions any more.
     pub fn forget(&mut self, is_needed: impl Fn(Run) -> bool, now: Now) {
         self.heard
             .retain(|run, heard| now.ms < heard.mentioned_ms + DOWN_AFTER_MS || is_needed(*run));

@@ -1,8 +1,9 @@
 //! Leases at one node: creating, renewing and ending them (protocol A1, A2).
 //!
-//! A node that receives a keep-alive starts its own timer for the lease, and answers at once. The
-//! node that received the previous keep-alive lets its timer run out. A lease lives as long as any
-//! node's timer counts: a timer whose process is silent counts for the ttl and a second.
+//! A node that receives a keep-alive starts its own timer for the lease, and responds immediately.
+//! The node that received the previous keep-alive lets its timer expire. A lease is live as long as
+//! any node's timer is active. The timer of a silent process stays active for the TTL plus one
+//! second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,19 +25,20 @@ use crate::replica::{REMOVE_LEN_MAX, Replica};
 
 /// The maximum number of timers that one operation ends.
 const END_LEN_MAX: usize = 500;
-/// A timer runs this much longer than the ttl. Another node may have received a keep-alive at the
+/// A timer runs this much longer than the TTL. Another node may have received a keep-alive at the
 /// last moment, and its new timer must reach all nodes first.
 const EXTRA_MS: u64 = 500;
-/// A deadline is looked at this often at least, so that those of revoked leases do not pile up.
+/// Maximum interval between checks of a deadline, so that the deadlines of revoked leases do not
+/// accumulate.
 const CHECK_PERIOD_MS: u64 = 60_000;
 
-/// When this process's timers run out, unless their leases are kept alive.
+/// The times at which this process's timers expire unless their leases are kept alive.
 #[derive(Debug, Default)]
 pub struct OwnDeadlines {
-    /// By the number of the timer.
+    /// Keyed by the timer's operation number.
     deadlines_ms: BTreeMap<u64, u64>,
     /// When to check each timer again: exactly once for each deadline. A keep-alive only moves the
-    /// deadline, so a timer is checked once per ttl, however often its lease is kept alive.
+    /// deadline, so a timer is checked once per TTL, however often its lease is kept alive.
     due: BTreeSet<(u64, u64)>,
 }
 
@@ -74,12 +76,12 @@ impl OwnDeadlines {
     }
 }
 
-/// The answer to "does this lease hold this token?" at one node.
+/// Whether a lease holds a fencing token, as one node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TokenState {
     Held,
     Ended,
-    /// The grant has not arrived, or is behind another holder's.
+    /// The grant has not arrived, or is outranked by another holder's grant.
     Unconfirmed,
 }
 
@@ -92,7 +94,7 @@ pub struct LeaseView<'a> {
 }
 
 impl LeaseView<'_> {
-    /// Returns the timer that defines the lease's ttl and credential.
+    /// Returns the timer that defines the lease's TTL and credential.
     pub fn terms(&self, lease: &LeaseId) -> Option<Arc<LeaseTimer>> {
         self.replica.map.timers.terms(lease).cloned()
     }
@@ -107,8 +109,9 @@ impl LeaseView<'_> {
         was_created && map.timers.of(lease).is_empty() && self.contacts.are_all_alive()
     }
 
-    /// Returns why a lease cannot be read, kept alive or bound to, or None if it is live. A hidden
-    /// lease is refused too: a keep-alive must not bring back what has run out here (protocol A2).
+    /// Returns why a lease cannot be read, kept alive or bound to, or `None` if it is live. A
+    /// hidden lease is rejected too, because a keep-alive must not revive a lease that has expired
+    /// here (protocol A2).
     pub fn refusal(&self, lease: &LeaseId) -> Option<Refusal> {
         match self.replica.map.timers.state(lease) {
             LeaseState::Live => None,
@@ -117,7 +120,7 @@ impl LeaseView<'_> {
         }
     }
 
-    /// Returns whether a call that needs this lease can stop waiting to learn of it.
+    /// Returns whether a request that needs this lease can stop waiting to learn of it.
     pub fn is_decided(&self, lease: &LeaseId) -> bool {
         self.refusal(lease) != Some(Refusal::LeaseUnknown)
             || self.contacts.peers_in_reach().is_empty()
@@ -135,7 +138,7 @@ impl LeaseView<'_> {
         own.find_map(|timer| Some((timer.id, *self.own.deadlines_ms.get(&timer.id.number)?)))
     }
 
-    /// Returns how much of their ttl the timers of another process have used up by its silence.
+    /// Returns how much TTL another process's timers have used up while that process was silent.
     fn used_ms(&self, run: Run, now: Now) -> u64 {
         self.contacts
             .heartbeats
@@ -229,7 +232,8 @@ impl LeaseHandler<'_> {
             .iter()
             .map(|lease| self.keep_one_alive(lease, keep.by.as_ref()))
             .collect::<Vec<_>>();
-        // Only of the leases that were kept alive, so that nobody acknowledges another's records.
+        // Accept acknowledgements only for leases that were kept alive, so that no client can
+        // acknowledge another client's records.
         let kept =
             keep.leases.iter().zip(&ttls).filter(|(_, ttl)| ttl.is_ok()).map(|(lease, _)| lease);
         let kept = kept.collect::<BTreeSet<_>>();
@@ -240,7 +244,7 @@ impl LeaseHandler<'_> {
                 self.replica.acknowledge(loser, self.now);
             }
         }
-        // The next call returns further records, once these have been seen.
+        // Further records are returned by later keep-alives, once these have been acknowledged.
         let mut room = KEEP_ALIVE_LEN_MAX;
         let replies = keep.each().zip(ttls).map(|((lease, tokens), ttl)| {
             let expires_in_ms = ttl?;
@@ -269,13 +273,14 @@ impl LeaseHandler<'_> {
         replies.collect()
     }
 
-    /// Keeps one lease alive, and returns its ttl.
+    /// Keeps one lease alive, and returns its TTL.
     fn keep_one_alive(
         &mut self,
         lease: &LeaseId,
         by: Option<&CredentialName>,
     ) -> Result<u64, Refusal> {
-        // After a pause, thousands of timers may wait for their turn to be ended.
+        // After a pause, thousands of expired timers may be queued for removal, so check this one
+        // now.
         if let Some((timer, _)) =
             self.view().own_timer(lease).filter(|(_, ms)| self.now.ms >= ms + EXTRA_MS)
         {
@@ -309,7 +314,8 @@ impl LeaseHandler<'_> {
         self.replica.commit(Operation::StartTimer(Arc::new(timer)));
     }
 
-    /// Ends those of the timers that still exist. Other nodes' timers keep their leases alive.
+    /// Ends the given timers, if they still exist. A lease stays alive if another node has a timer
+    /// for it.
     fn end_timers(&mut self, mut ended: Vec<OpId>) {
         ended.retain(|id| self.replica.map.timers.get(*id).is_some());
         for ended in ended.chunks(END_LEN_MAX) {
@@ -334,8 +340,8 @@ impl LeaseHandler<'_> {
         self.own.is_due(self.now)
     }
 
-    /// Hides the timers that have run out by the silence of their process, and shows those whose
-    /// process was heard after all (protocol A1). Returns whether there may be more.
+    /// Hides the timers whose process has been silent for too long, and reactivates those whose
+    /// process has been heard again (protocol A1). Returns whether there may be more.
     pub fn follow_heartbeats(&mut self, is_serving: bool) -> bool {
         let runs = self
             .replica
@@ -350,12 +356,12 @@ impl LeaseHandler<'_> {
             let timers = &self.replica.map.timers;
             let is_ahead = self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
             let stays_hidden = match (is_serving, is_ahead) {
-                // A new process begins with all hidden, and must not serve with only a part of the
-                // live leases.
+                // A new process starts with all timers hidden, and must not begin serving with only
+                // some of the live leases.
                 (false, _) => 0,
                 // The timers that are yet to arrive may have ended long ago.
                 (true, true) if !timers.has_run(run) => u64::MAX,
-                // Hidden timers stay hidden while their ends may be on the way.
+                // Hidden timers stay hidden while operations that end them may be in flight.
                 _ if is_ahead || is_catching_up => timers.hidden_ttl(run),
                 _ => 0,
             };
@@ -373,7 +379,7 @@ impl LeaseHandler<'_> {
     /// Ends a batch of the hidden timers that no process will ever end: those that this node had
     /// before its restart, and those of removed nodes. Returns whether there may be more.
     pub fn end_abandoned_timers(&mut self) -> bool {
-        // A peer may have heard their process later than this node knows.
+        // A peer may have heard from the timers' process more recently than this node knows.
         if self.contacts.is_catching_up() {
             return false;
         }
@@ -385,7 +391,7 @@ impl LeaseHandler<'_> {
         let runs =
             timers.runs().filter(|run| *run != me && (run.node == me.node || is_removed(run)));
         let hidden =
-            runs.flat_map(|run| timers.of_run(run).take_while(|timer| !timers.counts(timer)));
+            runs.flat_map(|run| timers.of_run(run).take_while(|timer| !timers.is_active(timer)));
         let hidden = hidden.map(|timer| timer.id).take(END_LEN_MAX).collect::<Vec<_>>();
         let has_more = hidden.len() == END_LEN_MAX;
         self.end_timers(hidden);
@@ -432,16 +438,16 @@ impl LeaseHandler<'_> {
         Executed { outcome: Outcome::LeaseCreated { lease, ttl_ms }, operation: Some(id) }
     }
 
-    /// Removes some of what is left of a lease that is not live, before its id is used again: the
-    /// new lease must not bring the old entries back. Returns whether there may be more.
+    /// Removes one batch of the remains of a lease that is not live, so that reusing its id does
+    /// not revive the old entries. Returns whether there may be more.
     pub fn clear_for_reuse(
         &mut self,
         lease: &LeaseId,
         credential: Option<&CredentialName>,
     ) -> bool {
         let map = &self.replica.map;
-        // Beyond a partition the lease may live on. Only its own credential may end it, and only on
-        // the side that its holder would have moved to.
+        // The lease may still be live across a partition. Only its own credential may end it, and
+        // only on the majority side, to which its holder would have failed over.
         let is_own = self.view().terms(lease).is_none_or(|terms| may_act(credential, &terms));
         let may_end = is_own && self.contacts.has_majority();
         if OpId::parse(lease.as_str()).is_some()
@@ -457,7 +463,7 @@ impl LeaseHandler<'_> {
         former.len() == REMOVE_LEN_MAX
     }
 
-    /// Ends a lease with all entries that are known to be bound to it.
+    /// Revokes a lease, and removes all entries that are known to be bound to it.
     pub fn revoke(&mut self, lease: &LeaseId, by: Option<&CredentialName>) -> Executed {
         let Some(terms) = self.view().terms(lease) else {
             return match self.view().has_ended(lease) {
@@ -491,7 +497,7 @@ impl LeaseHandler<'_> {
     }
 }
 
-/// Returns whether this caller may keep a lease alive and end it.
+/// Returns whether a client with this credential may renew and revoke the lease.
 pub fn may_act(by: Option<&CredentialName>, terms: &LeaseTimer) -> bool {
     by.is_none() || by == terms.credential.as_ref()
 }

@@ -1,4 +1,5 @@
-//! Messages between nodes, in postcard. The handshake has chosen the protocol version.
+//! Messages between nodes, encoded with postcard. The protocol version is negotiated in the
+//! handshake.
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -7,18 +8,19 @@ use crate::crdt::operation::Operation;
 use crate::crdt::state::{MapDelta, StateKey};
 use crate::crdt::version_vector::{OpId, Run, VersionVector};
 
-/// The texts of one message's operations, or of a page of a state, in bytes, at most.
+/// Maximum size in bytes of the operations in one message, or of one page of a state transfer.
 pub const BATCH_BYTES_MAX: usize = 128 << 10;
 
-/// A message with its way. Messages hold no messages: a frame cannot nest.
+/// A message with its route. Messages cannot contain messages, so frames cannot nest.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Envelope {
-    /// None: straight from one node to the other.
+    /// `None` if the message is sent directly.
     pub relay: Option<Relay>,
     pub message: Message,
 }
 
-/// The ends of a way by one node in between, for two nodes that do not reach each other.
+/// The sender and final recipient of a message that a third node relays, because the two cannot
+/// reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relay {
     pub from: NodeId,
@@ -30,18 +32,19 @@ pub struct Relay {
 pub enum Message {
     /// Asks whether the receiver is alive, and whom it hears.
     Ping(Ping),
-    /// The answer to a ping. The first heartbeat is the sender's own.
+    /// The response to a ping. The first heartbeat is the sender's own.
     Pong {
         ping: Ping,
-        /// True if the sender is sure. Only operators are shown this: it decides nothing.
+        /// True if the sender is sure. This is only shown to operators, and does not affect the
+        /// protocol.
         is_sure: bool,
         heartbeats: Vec<Heartbeat>,
     },
-    /// New operations of the sender's own run.
+    /// New operations of the sender's own incarnation.
     Push {
         operations: Vec<Operation>,
     },
-    /// The last operation of that run which the sender has applied.
+    /// The response to a push: the last operation of that incarnation that has been applied.
     Confirmed {
         last: OpId,
     },
@@ -54,17 +57,19 @@ pub enum Message {
         version: VersionVector,
         side: SideId,
     },
-    /// Anti-entropy: the hash of the sender's version vector. Answered only on a difference, by
-    /// `Vector`.
+    /// Anti-entropy: the hash of the sender's version vector. The receiver responds with `Vector`
+    /// only if its own hash differs.
     Compare {
         hash: u64,
     },
-    /// The sender's version vector. `answer`: the receiver's is wanted if it covers more.
+    /// The sender's version vector. If `answer` is set and the receiver has operations that the
+    /// sender lacks, the receiver responds with its own vector.
     Vector {
         version: VersionVector,
         answer: bool,
     },
-    /// Asks for what this version vector does not cover. `id` tells the answers apart.
+    /// Requests everything that this version vector does not cover. `id` matches the response to
+    /// the request.
     Pull {
         id: u64,
         version: VersionVector,
@@ -86,16 +91,16 @@ fn only_in_test_builds<'de, D: Deserializer<'de>>(_: D) -> Result<(), D::Error> 
 /// A node's side of a partition. While it stays the same, the node sends nothing to other sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SideId {
-    /// A hash of the node and its peers in reach.
+    /// A hash of the ids of the node and its reachable peers.
     pub nodes: u64,
-    /// Changes with each restart, and each contact with a peer that was away.
+    /// Changes with each restart, and each contact with a peer that was down.
     pub epoch: u64,
 }
 
-/// The process that has sent a ping, and when by its own clock.
+/// The incarnation that sent a ping, and the send time by its own clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ping {
-    /// The bits of its run.
+    /// The random bits that identify the incarnation.
     pub run: u64,
     pub sent_ms: u64,
 }
@@ -105,7 +110,8 @@ pub struct Ping {
 pub struct Heartbeat {
     pub run: Run,
     pub age_ms: u64,
-    /// True if the process answers the sender's own pings, so that the sender can relay to it.
+    /// True if the process responds directly to the sender's pings, so that the sender can relay to
+    /// it.
     pub is_direct: bool,
     /// The number of the last operation that the process had made by then.
     pub last: u64,
@@ -116,14 +122,14 @@ pub struct Heartbeat {
 pub struct OperationsPage {
     /// The pull's id.
     pub id: u64,
-    /// All that the sender has applied.
+    /// The sender's version vector.
     pub version: VersionVector,
     pub operations: Vec<Operation>,
     /// True if the sender has more operations to send.
     pub more: bool,
     /// True if the sender is sure (protocol A15).
     pub is_sure: bool,
-    /// The last time that the sender has given out or seen.
+    /// The latest timestamp that the sender has issued or seen.
     pub hlc: u64,
 }
 
@@ -133,7 +139,7 @@ pub struct StatePage {
     /// The pull's id.
     pub id: u64,
     pub delta: Box<MapDelta>,
-    /// The last time that the sender has given out or seen.
+    /// The latest timestamp that the sender has issued or seen.
     pub hlc: u64,
 }
 
@@ -175,7 +181,7 @@ impl Message {
         }
     }
 
-    /// Returns the message on its way straight to its receiver.
+    /// Wraps the message in an envelope for direct delivery.
     pub fn straight(self) -> Envelope {
         Envelope { relay: None, message: self }
     }
@@ -187,7 +193,7 @@ impl Envelope {
         postcard::to_stdvec(self).expect("a message always encodes")
     }
 
-    /// Decodes a message. None: it is not well formed.
+    /// Decodes a message. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (envelope, rest) = postcard::take_from_bytes(bytes).ok()?;
         rest.is_empty().then_some(envelope)

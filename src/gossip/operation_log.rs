@@ -1,5 +1,5 @@
-//! The latest operations of each run. A peer that lags a little gets these instead of the whole
-//! state.
+//! The latest operations of each incarnation. A peer that lags only slightly receives these instead
+//! of the whole state.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,14 +8,15 @@ use quorate_api::memory::{AGELESS_BYTES, HistoryAge};
 use crate::crdt::operation::Operation;
 use crate::crdt::version_vector::{OpId, Run, VersionVector};
 
-/// About how many bytes an operation takes in memory beside its texts.
+/// The approximate memory of an operation in bytes, excluding its strings.
 const OPERATION_BYTES: usize = 300;
-/// Early operations, and their bytes, at most. Anti-entropy brings again what is dropped.
+/// Maximum number and size of buffered out-of-order operations. Anti-entropy redelivers any that
+/// are dropped.
 const EARLY_LEN_MAX: usize = 16_384;
 const EARLY_BYTES_MAX: usize = 16 << 20;
 
-/// The operations of each run up to the last one applied, without gaps. The oldest of all are
-/// dropped first.
+/// For each incarnation, a contiguous range of operations that ends at the last one applied. The
+/// oldest operations overall are dropped first.
 #[derive(Clone, Debug, Default)]
 pub struct OperationLog {
     runs: BTreeMap<Run, RunLog>,
@@ -43,7 +44,8 @@ fn bytes(operation: &Operation) -> usize {
 }
 
 impl RunLog {
-    /// Returns the operations after `covered`, up to `last`. None: some are no longer kept.
+    /// Returns the operations after `covered` and up to `last`, or `None` if some have been
+    /// dropped.
     fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &Operation>> {
         let has_first = self.first.max(self.valid_from) <= covered + 1;
         let is_complete = has_first && self.first + self.operations.len() as u64 == last + 1;
@@ -53,7 +55,7 @@ impl RunLog {
 }
 
 impl OperationLog {
-    /// Returns a log of at most so many operations and bytes.
+    /// Returns an empty log with the given limits.
     pub fn new(len_max: usize, bytes_max: usize) -> Self {
         Self { len_max, bytes_max, ..Self::default() }
     }
@@ -62,11 +64,12 @@ impl OperationLog {
         self.bytes
     }
 
-    /// Keeps an operation that was just applied.
+    /// Appends an operation that was just applied.
     pub fn push(&mut self, operation: Operation) {
         let id = operation.id();
         let log = self.runs.entry(id.run).or_default();
-        // A state transfer skips operations: dropping all before it at once would take too long.
+        // A state transfer leaves a gap. Dropping all earlier operations now would take too long,
+        // so only mark them as invalid.
         if log.first + log.operations.len() as u64 != id.number {
             log.first = id.number - log.operations.len() as u64;
             log.valid_from = id.number;
@@ -106,8 +109,9 @@ impl OperationLog {
             .map(Box::as_ref)
     }
 
-    /// Returns the operations that `have` covers and `lacking` does not, in the order of each run,
-    /// as many as fit `bytes_max` or one; and whether these are all. None: some are no longer kept.
+    /// Returns the operations that `have` covers and `lacking` does not, in order within each
+    /// incarnation, and whether the list is complete. The list is limited to `bytes_max`, but the
+    /// first operation always fits. Returns `None` if some of the operations have been dropped.
     pub fn missing(
         &self,
         have: &VersionVector,
@@ -135,7 +139,7 @@ impl OperationLog {
     }
 }
 
-/// Operations that arrived before an earlier one of their run.
+/// Operations that arrived before an earlier operation of the same incarnation.
 #[derive(Debug, Default)]
 pub struct EarlyOperations {
     by_id: BTreeMap<OpId, Operation>,
@@ -162,7 +166,7 @@ impl EarlyOperations {
         }
     }
 
-    /// Takes out the next operation of a run, and drops those before it.
+    /// Removes and returns the operation `next`, and drops earlier operations of its incarnation.
     pub fn take(&mut self, next: OpId) -> Option<Operation> {
         while let Some((id, _)) = self.by_id.range(OpId { number: 0, ..next }..=next).next() {
             let id = *id;
@@ -183,7 +187,7 @@ mod tests {
     use crate::crdt::version_vector::Stamp;
 
     #[test]
-    fn the_log_is_bounded_by_bytes_and_keeps_nothing_of_an_old_run() {
+    fn the_log_is_bounded_by_bytes_and_forgets_old_incarnations() {
         let mut log = OperationLog::new(200_000, 64 << 20);
         let id = |number| OpId { run: Run { node: 1, bits: u64::from(number > 1_000) }, number };
         let meta =

@@ -1,5 +1,5 @@
-//! This node's copy of the replicated state: applies operations, keeps the latest ones for peers,
-//! and has events made after each.
+//! This node's copy of the replicated state. It applies operations, retains the latest ones for
+//! peers, and produces events after each operation.
 
 use crate::clock::{HybridClock, Now};
 use crate::crdt::map::{ApplyResult, ReplicatedMap};
@@ -10,20 +10,21 @@ use crate::crdt::visibility::Visibility;
 use crate::events::EventQueue;
 use crate::operation_log::{EarlyOperations, OperationLog};
 
-/// Grants that one operation removes, at most.
+/// Maximum number of grants that one operation removes.
 pub const REMOVE_LEN_MAX: usize = 500;
 
-/// The map of one process, with the operations around it.
+/// The map of one process, with its operation log, clock and event queue.
 ///
-/// Always true between two steps ([`Replica::assert_invariants`]), whatever peers send:
-/// - The rules of [`ReplicatedMap`].
-/// - Every change of the map has become an event. Otherwise an answer could show what the watch
-///   that resumes from its revision reports once more.
-/// - No early operation is the next of its run: it would wait for a gap that has been filled.
+/// Invariants between steps ([`Replica::assert_invariants`]), regardless of what peers send:
+/// - The invariants of [`ReplicatedMap`].
+/// - Every change to the map has produced an event. Otherwise a response could reflect a change
+///   that a watch from the response's revision would report again.
+/// - No buffered early operation is the next one of its incarnation, because it would be waiting
+///   for a gap that has already been filled.
 /// - The log has no operation beyond the version vector, so a peer that pulls gets only what this
 ///   node has applied.
 pub struct Replica {
-    /// This process's run.
+    /// This process's incarnation.
     pub run: Run,
     pub map: ReplicatedMap,
     pub log: OperationLog,
@@ -46,8 +47,8 @@ impl Replica {
         }
     }
 
-    /// Panics if a rule that is listed above the type is broken. The map is visited only if it has
-    /// changed.
+    /// Panics if one of the type's documented invariants is violated. The map is checked only if it
+    /// has changed.
     pub fn assert_invariants(&self, has_changed: bool) {
         assert!(!self.map.grants.change_log.has_changes(), "every change has become an event");
         if !has_changed {
@@ -76,8 +77,8 @@ impl Replica {
             if !self.map.is_mentioned(id) {
                 return stamp;
             }
-            // Somebody ended this number before it was given out (protocol T5): an operation that
-            // does nothing takes it, or the next grant would end at once.
+            // A removal refers to this number although it has not been issued yet (protocol T5).
+            // Fill it with a no-op, or the next grant would be removed immediately.
             self.commit(Operation::Remove {
                 stamp,
                 grants: Vec::new(),
@@ -114,7 +115,7 @@ impl Replica {
         true
     }
 
-    /// Applies operations of other runs, and those that waited for them.
+    /// Applies operations of other incarnations, and any buffered operations that they unblock.
     pub fn apply_all(&mut self, operations: Vec<Operation>, now: Now) {
         for operation in operations {
             let stamp = operation.stamp();
@@ -125,19 +126,19 @@ impl Replica {
         }
     }
 
-    /// Applies the operations of a run that waited for earlier ones.
+    /// Applies an incarnation's buffered operations whose predecessors have now arrived.
     fn apply_early(&mut self, run: Run, now: Now) {
         while let Some(operation) =
             self.early.take(OpId { run, number: self.map.version.get(run) + 1 })
         {
             self.clock.observe(operation.stamp().hlc, now);
-            assert_eq!(self.apply(operation), ApplyResult::Now, "it is the next of its run");
+            assert_eq!(self.apply(operation), ApplyResult::Now, "the operation is next in order");
         }
     }
 
-    /// Applies an operation, or keeps it until the earlier ones of its run are here.
+    /// Applies an operation, or buffers it until its predecessors have arrived.
     fn apply(&mut self, operation: Operation) -> ApplyResult {
-        // What has changed before must not be put down to this operation.
+        // Earlier changes must not be attributed to this operation.
         self.events.make(&mut self.map, None);
         let result = self.map.apply(&operation);
         match result {
@@ -151,12 +152,12 @@ impl Replica {
         result
     }
 
-    /// Returns the operations that have not been applied, and for which something is kept.
+    /// Returns the unapplied operations that are buffered or have pending changes.
     pub fn awaited(&self) -> impl Iterator<Item = OpId> {
         self.map.awaited().chain(self.early.ids())
     }
 
-    /// Forgets what is kept for an operation that will never be applied.
+    /// Discards everything that is buffered for an operation that will never be applied.
     pub fn stop_waiting(&mut self, id: OpId) {
         self.map.stop_waiting(id);
         self.early.take(id);
@@ -168,7 +169,8 @@ impl Replica {
         self.map.merge_page(page);
     }
 
-    /// Notes that all pages of a state are merged, which was made for this vector.
+    /// Completes a state transfer after its last page. `version` is the sender's vector at the
+    /// first page.
     pub fn finish_merge(&mut self, version: &VersionVector, now: Now) {
         self.map.finish_merge(version);
         for (run, _) in version.iter() {

@@ -1,11 +1,11 @@
-//! Revisions and positions as callers see them (protocol A10, A11).
+//! Revisions and positions as clients see them (protocol A10, A11).
 //!
-//! | text | is in | lets a caller |
+//! | content | appears in | lets a client |
 //! |---|---|---|
 //! | an operation | an entry, a change | wait for that operation, at any node |
-//! | a version vector | a change that no operation made | wait for all of it, at any node |
-//! | a run and the number of its next event | the `id` of an event | resume at that process |
-//! | one of the first two, `~`, and the third | an answer | do both |
+//! | a version vector | a change not caused by an operation | wait for all of it, at any node |
+//! | an incarnation and its next event number | the `id` of an event | resume at that process |
+//! | one of the first two, `~`, and the third | a response | do both |
 
 use std::fmt::Write;
 
@@ -15,12 +15,12 @@ use crate::crdt::entries;
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 
-/// The longest version vector in a revision: a longer header does not pass every proxy.
+/// Maximum length of the version vector in a revision. Some proxies reject longer headers.
 const TEXT_LEN_MAX: usize = 8 * 1024;
-/// The length that the revision of a response does not exceed in a small cluster.
+/// The typical maximum length of a response's revision in a small cluster.
 const TEXT_LEN_USUAL: usize = 128;
 
-/// The place before one event of one process.
+/// The position just before one event of one incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EventPosition {
     pub run: Run,
@@ -28,7 +28,8 @@ pub struct EventPosition {
 }
 
 impl EventPosition {
-    /// Returns the position as text: that of an operation's id, which has the same parts.
+    /// Returns the position as a revision. It is formatted like an operation id, which has the same
+    /// parts.
     pub fn revision(self) -> Revision {
         Revision::Ap(self.as_id().to_string().into())
     }
@@ -38,7 +39,7 @@ impl EventPosition {
     }
 }
 
-/// The parts of a revision that a caller has sent. A made-up revision has none.
+/// The parts of a revision that a client has sent. Both are `None` for an invalid revision.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct RevisionParts {
     pub applied: Option<VersionVector>,
@@ -63,8 +64,8 @@ impl RevisionParts {
     }
 }
 
-/// Returns the revision of an answer. If the version vector is too long, the revision has the last
-/// operation of the answering process instead.
+/// Returns the revision for a response. If the version vector is too long, the revision contains
+/// this process's last operation instead.
 pub fn of_answer(map: &ReplicatedMap, position: EventPosition) -> Revision {
     let applied = match map.revision() {
         Revision::Ap(text) if text.len() > TEXT_LEN_MAX => entries::revision(Stamp {
@@ -73,8 +74,9 @@ pub fn of_answer(map: &ReplicatedMap, position: EventPosition) -> Revision {
         }),
         short => short,
     };
-    // Answers are ahead of the events until a long lease is recounted, so no position fits them. If
-    // the lease returns meanwhile, its last entries have no events at all.
+    // Until a large lease has been recounted, responses are ahead of the events, so no position
+    // matches them. If the lease reappears in the meantime, its remaining entries get no events at
+    // all.
     if map.grants.is_stale() {
         return applied;
     }
@@ -99,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_names_what_was_applied_and_where_a_watch_continues() {
+    fn a_response_revision_contains_the_version_vector_and_a_watch_position() {
         let parts = RevisionParts::of(&of_answer(&map(100), POSITION));
         assert_eq!(
             parts,
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_version_vector_gives_way_to_the_last_own_operation() {
+    fn a_long_version_vector_is_replaced_by_the_last_own_operation() {
         let revision = of_answer(&map(1_000), POSITION);
         assert_eq!(revision, Revision::Ap("0.3.abc.7~3.abc.9".into()));
         assert_eq!(RevisionParts::of(&revision).applied, Some(map(0).version));

@@ -1,6 +1,6 @@
 //! Replication: how peers get the operations that they are missing.
 //!
-//! New operations are pushed to every peer in reach, one push at a time. Every second one random
+//! New operations are pushed to every reachable peer, one push at a time. Every second one random
 //! peer gets a hash of the version vector; the vectors follow only if the hashes differ. A node
 //! that is behind pulls from one peer at a time: operations if the peer still has them, otherwise
 //! its state. The receiver requests each page, so a slow receiver blocks nobody.
@@ -22,9 +22,9 @@ use crate::replica::Replica;
 const RESUME_MAX: u64 = 1_000;
 /// How often version vectors are compared with a random peer.
 const COMPARE_PERIOD_MS: u64 = 1_000;
-/// Pushed operations have this long to arrive before they are pulled.
+/// The time allowed for pushed operations to arrive before they are pulled.
 const PUSH_TIME_MS: u64 = 200;
-/// How many tries a peer gets in a pull, and how many for a later page of its state.
+/// Maximum number of attempts for a pull, and for a later page of a state transfer.
 const TRIES_MAX: u32 = 2;
 const STATE_TRIES_MAX: u32 = 5;
 /// The maximum number of pages in a peer's state: about 4 GiB.
@@ -70,9 +70,9 @@ struct Pull {
     /// The part that was last asked for, and the number of failed tries.
     part: PullPart,
     tries: u32,
-    /// The peer's version vector in its first answer.
+    /// The peer's version vector in its first response.
     announced: Option<VersionVector>,
-    /// True if the peer was sure in its last answer.
+    /// True if the peer was sure in its last response.
     is_sure: bool,
     state: Option<PulledState>,
 }
@@ -99,13 +99,13 @@ impl Pull {
 
 /// The result of one part of a pull.
 pub enum PullProgress {
-    /// An answer to an abandoned pull.
+    /// The response belongs to an abandoned pull.
     Stale,
     /// The peer has sent some of what it announced.
     Some,
-    /// The peer has sent all, and its announcement was made after contact returned.
+    /// The peer has sent everything that it announced after contact was restored.
     CaughtUp { is_sure: bool },
-    /// The peer has sent all that it could.
+    /// The pull has finished, but does not prove that this node has caught up.
     Ended,
 }
 
@@ -118,7 +118,7 @@ pub struct SyncHandler<'a> {
 
 /// Pushes.
 impl SyncHandler<'_> {
-    /// Sends every peer what is new, unless a push to it is under way.
+    /// Pushes new operations to every peer that has no push in flight.
     pub fn push_to_all(&mut self, effects: &mut Effects) {
         let last = self.replica.own_number();
         let waits = |peer: &Peer| {
@@ -132,7 +132,7 @@ impl SyncHandler<'_> {
     }
 
     /// Sends a peer this process's next operations. Only one push is in flight at a time;
-    /// operations that arrive meanwhile are sent together after the peer's answer.
+    /// operations that arrive meanwhile are sent together after the peer's response.
     pub fn push_to(&mut self, node: NodeId, effects: &mut Effects) {
         let run = self.replica.run;
         let last = self.replica.own_number();
@@ -152,7 +152,7 @@ impl SyncHandler<'_> {
             missing.as_ref().and_then(|(all, _)| all.last()).map_or(last, |last| last.id().number);
         if let Some((operations, _)) = missing {
             peer.push_due_ms = Some(due_ms);
-            self.contacts.post_by_any_way(node, Message::Push { operations }, effects);
+            self.contacts.post_by_any_route(node, Message::Push { operations }, effects);
         }
     }
 
@@ -182,8 +182,9 @@ impl SyncHandler<'_> {
 
     pub fn on_push(&mut self, from: NodeId, operations: Vec<Operation>, effects: &mut Effects) {
         let Some(pushed @ OpId { run, .. }) = operations.last().map(Operation::id) else { return };
-        // At a heal, a push can come before the pong. Its grants must not withdraw others before
-        // this node has caught up (protocol A5), and the pull will bring them.
+        // When a partition heals, a push can arrive before the pong. Its grants must not win
+        // conflicts before this node has caught up (protocol A5), and the pull will deliver them
+        // anyway.
         if self
             .contacts
             .members()
@@ -317,7 +318,7 @@ impl SyncHandler<'_> {
         self.ask_for(pull, PullPart::Beginning, effects);
     }
 
-    /// Asks for the next part of a pull under a new id, so that a duplicate answer is ignored.
+    /// Requests the next part of a pull under a new id, so that duplicate responses are ignored.
     fn ask_for(&mut self, mut pull: Pull, part: PullPart, effects: &mut Effects) {
         // A few lost pages must not slow down all the rest.
         if pull.announced.is_some() && pull.tries == 0 {
@@ -333,7 +334,7 @@ impl SyncHandler<'_> {
         pull.due_ms = self.now.ms + self.contacts.answer_timeout_ms(pull.from);
         let version = self.replica.map.version.clone();
         let message = Message::Pull { id: pull.id, version, part: pull.part.clone() };
-        self.contacts.post_by_any_way(pull.from, message, effects);
+        self.contacts.post_by_any_route(pull.from, message, effects);
         self.exchange.pull = Some(pull);
     }
 
@@ -341,7 +342,7 @@ impl SyncHandler<'_> {
     pub fn drop_pull(&mut self, node: NodeId) {
         self.exchange.wanted.retain(|wanted| *wanted != node);
         self.exchange.behind.remove(&node);
-        // A complete state is merged to the end, whatever happens to the peer.
+        // A complete state is merged to the end, regardless of what happens to the peer.
         self.exchange.pull.take_if(|pull| pull.from == node && !pull.is_merging());
     }
 
@@ -351,8 +352,9 @@ impl SyncHandler<'_> {
         self.replica.run.bits.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.exchange.pulls)
     }
 
-    /// Takes the pull that an answer belongs to. Drops the pull if the peer has less than at its
-    /// last page: the peer has restarted, and what it lost would count as applied here.
+    /// Takes the pull that a response belongs to. Abandons the pull if the peer's version vector
+    /// has gone backwards since its last page: the peer has restarted, and the operations that it
+    /// lost would otherwise count as applied here.
     fn take_pull(&mut self, from: NodeId, id: u64, theirs: &VersionVector) -> Option<Pull> {
         let is_answered = |pull: &Pull| pull.from == from && pull.id == id;
         let pull = self.exchange.pull.take_if(|pull| is_answered(pull) && !pull.is_merging())?;
@@ -392,7 +394,8 @@ impl SyncHandler<'_> {
                     hlc,
                 })
             }
-            // A half-done merge has removed grants by operations not yet in the vector.
+            // A partial merge has removed grants on behalf of operations that the vector does not
+            // cover yet.
             None if self.exchange.is_merging() => return,
             None => {
                 let delta =
@@ -424,7 +427,7 @@ impl SyncHandler<'_> {
                 self.replica.apply_all(operations, self.now);
                 more.then_some(PullPart::Beginning)
             }
-            // They follow what is in the pages.
+            // These operations are newer than the pages, so they are applied after the merge.
             Some(state) => {
                 for id in operations.iter().map(Operation::id) {
                     state.covered.raise(id.run, id.number);
@@ -461,7 +464,7 @@ impl SyncHandler<'_> {
         if !is_for_me || pull.state.as_ref().is_some_and(|state| state.pages.len() >= PAGES_MAX) {
             tracing::warn!(
                 peer = from,
-                "a state that was made for somebody else, or has no end, was dropped"
+                "dropped a state transfer that was built for another version vector or is too large"
             );
             return PullProgress::Some;
         }
@@ -498,7 +501,8 @@ impl SyncHandler<'_> {
             if !state.pages.is_empty() {
                 return Some((from, PullProgress::Some));
             }
-            // At once, or the map would hold grants whose operations this node has not applied.
+            // Finish in the same step, or the map would hold grants that its version vector does
+            // not cover.
             let version = state.version.clone();
             self.replica.finish_merge(&version, self.now);
             self.contacts.set_applied(from, &version, effects);

@@ -1,5 +1,5 @@
-//! Checks what peers say like any other input (protocol T2): a message that cannot be true is
-//! dropped whole.
+//! Validates messages from peers like any other input (protocol T2). A message that no correct node
+//! could have sent is dropped entirely.
 
 use quorate_api::TTL_MS_MAX;
 
@@ -9,13 +9,13 @@ use crate::crdt::state::MapDelta;
 use crate::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, Run, VersionVector};
 use crate::message::{Message, OperationsPage, PullPart};
 
-/// No run makes so many operations: there is always a next number.
+/// No incarnation creates this many operations. The limit keeps the next number from overflowing.
 const NUMBER_MAX: u64 = 1 << 62;
-/// A heavier operation would not fit a frame with others.
+/// A larger operation would not fit in a frame together with others.
 const OPERATION_BYTES_MAX: usize = 16 << 20;
 
-/// Returns whether a message can be true for a process that has made `last` operations: nobody else
-/// raises that number.
+/// Returns whether a correct peer could have sent this message to the incarnation `me`, which has
+/// created `last` operations. No peer can know of a later one.
 pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
     let vector = |version: &VersionVector| is_possible_vector(version, me, last);
     let all = |operations: &[Operation]| {
@@ -62,7 +62,8 @@ fn is_possible_timer(timer: &LeaseTimer) -> bool {
     timer.ttl_ms <= TTL_MS_MAX
 }
 
-/// Returns whether a state's version vector covers what the state has, and nothing that came early.
+/// Returns whether a state's version vector covers its grants and timers, and none of its `early_*`
+/// items.
 fn is_consistent(delta: &MapDelta, me: Run, last: u64) -> bool {
     let MapDelta { version, fresh, timers, early_timers, .. } = delta;
     is_possible_vector(version, me, last)

@@ -38,10 +38,10 @@ pub fn descendants_of(child: &Child) -> Vec<RawPid> {
     found
 }
 
-/// Returns the descendants of a process, given each process with its parent. Parents come first, so
-/// that a script gets its signal before it sees its child end and runs the next line.
-/// `unlisted` returns further children of a process. The spared ones are left out with theirs.
-fn below(
+/// Returns the descendants of a process, given the parent of each process. Parents come first, so
+/// that a script is signalled before it sees its child exit and runs the next line. `unlisted`
+/// returns additional children of a process. Spared children and their descendants are omitted.
+fn collect_descendants(
     root: RawPid,
     parents: &BTreeMap<RawPid, RawPid>,
     unlisted: impl Fn(RawPid) -> Vec<RawPid>,
@@ -57,7 +57,7 @@ fn below(
     let mut next = 0;
     while let Some(&parent) = found.get(next) {
         let mut own = children.remove(&parent).unwrap_or_default();
-        // Only listed processes are asked, so that a chain of forks cannot prolong the search.
+        // Only listed processes are queried, so that a chain of forks cannot prolong the search.
         if parents.contains_key(&parent) {
             own.extend(unlisted(parent));
         }
@@ -89,7 +89,7 @@ fn children_of(pid: RawPid) -> Vec<RawPid> {
 #[cfg(target_os = "linux")]
 fn list(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
     use std::fs;
-    // The name of a process is in these files, and can have any bytes.
+    // These files contain the process name, which need not be valid UTF-8.
     let read =
         |path: String| fs::read(path).ok().map(|text| String::from_utf8_lossy(&text).into_owned());
     let parent = |pid: RawPid| {
@@ -110,12 +110,12 @@ fn list(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let local = |pid: RawPid| match own.len() - 1 {
         0 => Some(pid),
-        // /proc belongs to an outer namespace, and its ids mean other processes here.
+        // /proc belongs to an outer PID namespace, so its ids must be translated.
         depth => ids(&pid.to_string())?.get(depth).copied(),
     };
     let parents = entries.filter_map(|entry| parent(entry.file_name().to_str()?.parse().ok()?));
     let is_spared = |pid| is_spared(local(pid));
-    below(own[0], &parents.collect(), children_of, is_spared)
+    collect_descendants(own[0], &parents.collect(), children_of, is_spared)
         .into_iter()
         .filter_map(local)
         .collect()
@@ -130,7 +130,7 @@ fn list(is_spared: impl Fn(Option<RawPid>) -> bool) -> Vec<RawPid> {
         let mut ids = line.split_whitespace().map(str::parse);
         Some((ids.next()?.ok()?, ids.next()?.ok()?))
     });
-    below(
+    collect_descendants(
         std::process::id() as RawPid,
         &parents.collect(),
         |_| Vec::new(),

@@ -15,19 +15,19 @@ use super::formats::{self, History, own};
 use crate::run::finished::ServerNaming;
 use crate::run::history::Process;
 
-/// Time for one file, unless the caller sets another.
+/// Default time limit for checking one file.
 pub const BUDGET_DEFAULT: Duration = Duration::from_secs(10);
 
-/// Size of the largest file that is read. Its calls need several times as much memory.
+/// Maximum size of a history file. The parsed operations need several times as much memory.
 const FILE_BYTES_MAX: u64 = 512 << 20;
 
 #[derive(Clone, Debug)]
 pub struct CheckOptions {
-    /// Model that replaces the one in the file.
+    /// Overrides the model that is inferred from the file.
     pub model: Option<HistoryModel>,
-    /// Name, group or key whose calls alone are checked.
+    /// Restricts the check to this name, group or key.
     pub key: Option<String>,
-    /// Value that registers begin with. None: nil or 0, whichever explains the history.
+    /// Initial value of registers. If `None`, either nil or 0 is accepted.
     pub initial: Option<InitialValue>,
     /// Time for the search in one file, after which the result is `Unknown`.
     pub budget: Duration,
@@ -39,16 +39,16 @@ impl Default for CheckOptions {
     }
 }
 
-/// Reason why a file has no result.
+/// The reason why a file could not be checked.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     #[error("{}: {error}", file.display())]
     Unreadable { file: PathBuf, error: io::Error },
     #[error("{}: {error}", file.display())]
     Malformed { file: PathBuf, error: FormatError },
-    #[error("{}: no call is about {key:?}", file.display())]
+    #[error("{}: no operation refers to {key:?}", file.display())]
     NoSuchKey { file: PathBuf, key: String },
-    #[error("{}: this history is not about registers. Leave out --initial", file.display())]
+    #[error("{}: this history is not about registers. Omit --initial", file.display())]
     NoRegisters { file: PathBuf },
 }
 
@@ -119,7 +119,7 @@ pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckedHistory,
 fn in_words(text: &str, violation: &Counterexample) -> Option<String> {
     let events = own::events(text).ok()?;
     let answer = events.get(violation.at as usize)?;
-    let calls = ops::pair(&events, ServerNaming::Numbered);
+    let calls = ops::pair(&events, ServerNaming::Numbered, false);
     let is_culprit = |call: &&ClientOp| {
         Process::Client(call.process) == answer.process && call.ended == Some(answer.time)
     };
@@ -131,7 +131,7 @@ fn read_text(file: &Path) -> Result<String, CheckError> {
     let unreadable = |error| CheckError::Unreadable { file: file.to_owned(), error };
     let refused = |advice: &str| Err(unreadable(io::Error::other(advice)));
     if file.is_dir() {
-        return refused("this is a directory. Give the history.edn or history.ndjson in it");
+        return refused("this is a directory. Pass the history.edn or history.ndjson in it");
     }
     let mut bytes = Vec::new();
     File::open(file)
@@ -146,11 +146,11 @@ fn read_text(file: &Path) -> Result<String, CheckError> {
             refused("this is UTF-16. Convert it with `iconv -f UTF-16 -t UTF-8`")
         }
         _ if is_binary(&bytes) => refused(
-            "this is not text. In place of Jepsen's test.fressian or test.jepsen, give the \
-             history.edn beside it",
+            "this is not text. Instead of Jepsen's test.fressian or test.jepsen, pass the \
+             history.edn in the same directory",
         ),
         _ if bytes.len() as u64 > FILE_BYTES_MAX => {
-            refused("this file is larger than 512 MiB. Check the history of each key by itself")
+            refused("this file is larger than 512 MiB. Check the history of each key separately")
         }
         _ => {
             Ok(String::from_utf8_lossy(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes))
@@ -159,7 +159,7 @@ fn read_text(file: &Path) -> Result<String, CheckError> {
     }
 }
 
-/// Returns whether the first line has bytes that no text has.
+/// Returns whether the first line contains bytes that do not occur in text.
 fn is_binary(bytes: &[u8]) -> bool {
     let line = bytes.iter().take(256).take_while(|&&byte| byte != b'\n');
     line.clone().any(|&byte| byte < b'\t') || line.take(1).any(|&byte| byte >= 0x80 && byte != 0xef)
@@ -203,7 +203,7 @@ pub struct ExpectedResult {
     pub verdict: ResultKind,
 }
 
-/// Reads a tab-separated list with the columns `name`, `expected` and perhaps `model`.
+/// Reads a tab-separated list with the columns `name`, `expected` and optionally `model`.
 pub fn read_expected(list: &Path) -> Result<Vec<ExpectedResult>, CheckError> {
     let text = read_text(list)?;
     parse_expected(&text).map_err(|error| CheckError::Malformed { file: list.to_owned(), error })
@@ -216,10 +216,7 @@ fn parse_expected(text: &str) -> Result<Vec<ExpectedResult>, FormatError> {
     let column = |names: &[&str]| columns.iter().position(|column| names.contains(column));
     let (Some(file), Some(verdict)) = (column(&["name", "file"]), column(&["expected", "verdict"]))
     else {
-        return Err(FormatError::new(
-            1,
-            "the header names the columns, among them name and expected",
-        ));
+        return Err(FormatError::new(1, "the header must include the columns name and expected"));
     };
     let model = column(&["model"]);
     lines

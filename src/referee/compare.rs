@@ -19,20 +19,20 @@ use crate::run::system::{Pace, System, WARNING};
 use crate::run::workload::context::Settings;
 use crate::saved::{self, HISTORY_FILE};
 
-/// Shortest fault in which a majority must elect a leader and go on.
+/// Minimum length of a fault during which the majority must elect a leader and make progress.
 const SHORTEST_JUDGED: Duration = Duration::from_millis(2_000);
 
 pub struct Comparison {
     /// Systems in the order of the report.
     pub entrants: Vec<Entrant>,
     pub skipped: Vec<SkippedSystem>,
-    /// The faults, which each run aims at its own leader.
+    /// The planned faults. Each run resolves their targets relative to its own leader.
     pub plan: FaultPlan,
     pub nodes: usize,
     pub settings: Settings,
     /// Existing directory for the schedule and each system's history.
     pub out: PathBuf,
-    /// Exact command that makes these runs again.
+    /// The exact command that repeats these runs.
     pub command: String,
     /// When the comparison began, RFC 3339 in UTC.
     pub started_at: String,
@@ -41,32 +41,33 @@ pub struct Comparison {
 
 pub struct Entrant {
     pub system: Box<dyn System>,
-    /// Whether the system's verdict decides the comparison's.
+    /// Whether this system's verdict counts towards the overall verdict.
     pub decides: bool,
 }
 
-/// Reason why there is nothing to report.
+/// The reason why a comparison produced no report.
 #[derive(Debug, thiserror::Error)]
 pub enum CompareError {
     #[error(transparent)]
     Runner(#[from] RunnerError),
     #[error("cannot write {}: {error}", path.display())]
     Unwritable { path: PathBuf, error: io::Error },
-    #[error("the judgement has died: {0}")]
+    #[error("the analysis failed: {0}")]
     Died(tokio::task::JoinError),
 }
 
-/// Runs all systems, one after the other. Those without a leader get the same nodes as the first
-/// one with a leader. `on_progress` is called with the system and the phase as each phase begins.
+/// Runs all systems sequentially. In leaderless systems, faults hit the same nodes as in the first
+/// system that has a leader. `on_progress` is called with the system and the phase as each phase
+/// begins.
 ///
-/// When `stop` becomes true, everything ends at once, and nothing is left running.
+/// When `stop` becomes true, the comparison ends immediately and stops all its processes.
 pub fn compare(
     comparison: Comparison,
     stop: watch::Receiver<bool>,
     on_progress: &(dyn Fn(&str, &str) + Sync),
 ) -> BoxFuture<'_, Result<RunSet, CompareError>> {
-    // An async fn is compiled in each crate that awaits it: here with the whole workload and all
-    // faults. A boxed future is compiled once, in this crate.
+    // An async fn is compiled in every crate that awaits it, which here would include the whole
+    // workload and all faults. A boxed future is compiled only once, in this crate.
     Box::pin(run_all(comparison, stop, on_progress))
 }
 
@@ -117,7 +118,7 @@ async fn run_all(
         let pace = entrant.system.pace();
         settings.timeout = pace.timeout.unwrap_or(settings.timeout);
         settings.clients_per_node = pace.clients_per_node.unwrap_or(settings.clients_per_node);
-        // Nodes that never agree are convicted only by views after their bound.
+        // A failure to converge can only be proved by views taken after the convergence deadline.
         let convergence = pace.convergence.unwrap_or_default();
         settings.agree_within = settings.agree_within.max(convergence + Duration::from_secs(2));
         let on_phase = |phase: &str| on_progress(name, phase);
@@ -126,7 +127,8 @@ async fn run_all(
                 .await
             {
                 Ok(recorded) => recorded,
-                // If a system that does not decide cannot run here, the others still can.
+                // A system that does not affect the verdict is skipped if it cannot run, so that
+                // the others still run.
                 Err(
                     why @ (RunnerError::Start { .. }
                     | RunnerError::Breakdown { .. }
@@ -159,9 +161,9 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
     facts.extend(recorded.facts.into_iter().map(|(what, value)| Fact::new(what, value)));
     let pace = entrant.system.pace();
     for (what, bound) in [
-        ("its time for a call", pace.timeout),
-        ("its time for an election", pace.election),
-        ("its time to agree", pace.convergence),
+        ("request timeout", pace.timeout),
+        ("time allowed for an election", pace.election),
+        ("time allowed for convergence", pace.convergence),
     ] {
         facts.extend(bound.map(|bound| Fact::new(what, format!("{} s", bound.as_secs_f64()))));
     }
@@ -178,12 +180,12 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
     }
 }
 
-/// Returns the bounds of a run. In a short run the majority has less time to elect a leader, so
-/// that some time is left in which it is judged, unless the system has a bound of its own.
+/// Returns the time limits of a run. In a short run, the time allowed for an election is reduced so
+/// that part of each fault remains to be checked, unless the system declares its own limit.
 fn bounds(plan: &FaultPlan, pace: Pace) -> Bounds {
     let usual = Bounds::default();
     let spans = plan.faults.iter().filter_map(|fault| Some(fault.until()? - fault.at()));
-    // Shorter faults judge nobody.
+    // Progress is not checked during shorter faults.
     let shortest = spans.filter(|span| *span >= SHORTEST_JUDGED).min();
     let judged = shortest.map(|span| span - Duration::from_millis(500));
     let shortened = judged.map_or(usual.election, |judged| judged.min(usual.election));
@@ -211,7 +213,7 @@ fn write_history(
     fs::create_dir_all(&dir)
         .and_then(|()| saved::write_history(&path, run, set, systems))
         .map_err(|error| CompareError::Unwritable { path, error })?;
-    // If the history cannot be read as calls, the analysis reports an unknown verdict.
+    // If the history cannot be read as operations, the analysis reports an unknown verdict.
     let Ok(calls) = own::calls(&run.events) else { return Ok(()) };
     let path = dir.join("history.edn");
     fs::write(&path, export::edn_of_many(&export::all_registers(&calls.names, &calls.registers)))

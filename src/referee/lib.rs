@@ -1,5 +1,6 @@
-//! Quorate's referee. It runs one workload under one schedule of faults on several systems, checks
-//! in Jepsen's manner what each of them promised, and shows them side by side.
+//! Quorate's referee, a test harness in the style of Jepsen. It runs the same workload and fault
+//! schedule on several systems, checks the guarantees that each one claims, and reports the results
+//! side by side.
 //!
 //! This is `quorate compare --systems caspaxos,3pc`, with two models that need no processes:
 //!
@@ -42,7 +43,7 @@
 //! | test a system of your own | [`system_named`], or implement [`System`] |
 //! | run systems through faults | [`compare()`], with a [`FaultPlan`] |
 //! | get verdicts, and show them | [`judge`], [`terminal_table`], [`write_report`] |
-//! | judge a saved run again | [`read_runs`] |
+//! | recheck a saved run | [`read_runs`] |
 //! | check a history in a file for linearizability | [`check_file`] |
 
 mod analysis;

@@ -24,8 +24,8 @@ pub fn machine_facts(dir: &Path) -> io::Result<Vec<Fact>> {
     ])
 }
 
-/// Returns whether the directory is in memory only, so that kills and power cuts would prove
-/// nothing. The directory need not exist yet.
+/// Returns whether the directory is on an in-memory file system, where kills and power failures
+/// would prove nothing about durability. The directory need not exist yet.
 pub fn is_in_memory(dir: &Path) -> bool {
     let Ok(dir) = std::path::absolute(dir) else { return false };
     let above = dir.ancestors().find(|above| above.exists());

@@ -1,7 +1,7 @@
 //! Saves the runs of a comparison, and reads them back.
 //!
-//! Each system has one file, `SYSTEM/history.ndjson`. Its first line has all that the verdicts and
-//! the page need beside the events, so a run is judged from that file alone.
+//! Each system has one file, `SYSTEM/history.ndjson`. Its first line holds everything other than
+//! the events that the verdicts and the report need, so that the file is self-contained.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -17,7 +17,8 @@ use crate::run::history::{Header, HistoryEvent, Operation};
 use crate::run::system::{Abilities, Promises};
 
 pub const HISTORY_FILE: &str = "history.ndjson";
-/// Greatest time or ttl in a history. No run is that long, and a report has a row for each second.
+/// Maximum timestamp or TTL in a history. No run lasts this long, and the limit bounds the report,
+/// which has a row for each second.
 const DAY_MS: u64 = 86_400_000;
 
 #[derive(Serialize, Deserialize)]
@@ -38,7 +39,7 @@ struct FirstLine {
 struct SharedFacts {
     command: String,
     started_at: String,
-    /// All systems that were asked for, in the order of the report.
+    /// All systems that were requested, in the order of the report.
     systems: Vec<String>,
     skipped: Vec<SkippedSystem>,
     facts: Vec<Fact>,
@@ -53,8 +54,8 @@ pub enum ReadError {
     #[error("{}: line {line}: {why}", path.display())]
     Malformed { path: PathBuf, line: usize, why: String },
     #[error(
-        "{} holds no run: neither it nor a directory in it has a {HISTORY_FILE}. Name the \
-         directory that `quorate compare` wrote, or files",
+        "{} holds no run: there is no {HISTORY_FILE} in it or in its subdirectories. Pass the \
+         directory that `quorate compare` wrote, or history files",
         dir.display()
     )]
     NoRun { dir: PathBuf },
@@ -64,14 +65,14 @@ pub enum ReadError {
     )]
     OfJepsen { file: PathBuf },
     #[error(
-        "{} and {} are of different comparisons: check their directories one by one",
+        "{} and {} belong to different comparisons: check their directories separately",
         one.display(),
         other.display()
     )]
     Mixed { one: PathBuf, other: PathBuf },
 }
 
-/// Writes the history of one run of `set` to `path`. `systems` names all that were asked for.
+/// Writes the history of one run of `set` to `path`. `systems` lists all requested systems.
 pub fn write_history(
     path: &Path,
     run: &FinishedRun,
@@ -131,14 +132,15 @@ pub fn read_runs(dir: &Path) -> Result<RunSet, ReadError> {
     for system in systems {
         let has_run = runs.iter().any(|run| run.header.system == system);
         if !has_run && !is_of_one_system && skipped.iter().all(|other| other.system != system) {
-            let why = format!("{system}/{HISTORY_FILE} is missing, so it is not judged");
+            let why = format!("{system}/{HISTORY_FILE} is missing, so the system was not checked");
             skipped.push(SkippedSystem { system, why });
         }
     }
     Ok(RunSet { version, seed, command, started_at, schedule, facts, runs, skipped })
 }
 
-/// Returns the error for a directory without a run, which names a history of Jepsen if it has one.
+/// Returns the error for a directory without a run. The error points to a Jepsen history if the
+/// directory contains one.
 fn no_run(dir: &Path) -> ReadError {
     let names = ["history.edn", "history.txt", "jepsen.log"];
     // In Jepsen's store, `latest` links to the last run.
@@ -174,7 +176,7 @@ fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
     let mut numbers = Vec::new();
     for (number, line) in lines {
         let event = serde_json::from_slice(line)
-            .map_err(|error| format!("this is no event: {}", message(&error)));
+            .map_err(|error| format!("this is not an event: {}", message(&error)));
         let event = event
             .and_then(|event| check_times(event, events.last()))
             .map_err(|why| malformed(number, why))?;
@@ -203,19 +205,20 @@ fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
 fn first_line(line: &[u8]) -> Result<FirstLine, String> {
     let first: FirstLine = serde_json::from_slice(line).map_err(|error| {
         format!(
-            "this is not the first line of a run, which says what the system promised ({}). To \
-             check only whether the history is linearizable, name the file",
+            "this is not the first line of a run, which lists the system's guarantees ({}). To \
+             check only whether the history is linearizable, pass the file instead of the \
+             directory",
             message(&error)
         )
     })?;
     match first.header.format {
         1 if first.header.nodes.is_empty() => Err("the run has no nodes".to_owned()),
         1 => Ok(first),
-        other => Err(format!("this is format {other}; 1 is known")),
+        other => Err(format!("this is format {other}, but only format 1 is supported")),
     }
 }
 
-/// Returns an error's text without its line, which is always the first.
+/// Returns an error's text without its line number, which is always 1.
 fn message(error: &serde_json::Error) -> String {
     error.to_string().replace(" at line 1 column", " at column")
 }
@@ -238,7 +241,7 @@ fn check_times(event: HistoryEvent, before: Option<&HistoryEvent>) -> Result<His
     }
 }
 
-/// Makes each event's index its position again, after events were added or removed by hand.
+/// Resets each event's index to its position, in case events were added or removed by hand.
 pub fn renumber(events: &mut [HistoryEvent]) {
     let mut positions = HashMap::new();
     for (position, event) in (0..).zip(events) {

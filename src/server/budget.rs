@@ -5,21 +5,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 const MIB: usize = 1 << 20;
 
-/// The budget of a node that has no limit of its own.
+/// The budget of a node that has neither `--memory` nor a cgroup limit.
 pub const BUDGET_DEFAULT: usize = 1_024 * MIB;
 /// The smallest budget that leaves something for data.
 pub const BUDGET_MIN: usize = 192 * MIB;
-/// For what does not grow with the data: the program, sled, queues and the first connections.
+/// Memory that does not grow with the data: the program, sled, queues and the first connections.
 const RESERVED: usize = 144 * MIB;
-/// The rest has so many equal parts:
+/// The rest of the budget is divided into this many equal parts:
 /// - two for the table of `cp`, which exists twice while a snapshot is written or received;
-/// - two for the table of `ap`, since a heal may join two full sides, or leave conflict records;
+/// - two for the table of `ap`, because healing a partition may merge two full tables, or leave
+///   conflict records;
 /// - one for the four histories;
-/// - one for the bodies of requests and for connections, which also get what the histories leave.
+/// - one for request bodies and connections, which also get whatever the histories do not use.
 const PARTS: usize = 6;
 /// One credential gets half of the bodies' share, which must hold the longest page or batch.
 const BODY_BYTES_MIN: usize = 8 * MIB;
-/// A larger budget is for more data, and not for a longer history.
+/// Caps each history, because a larger budget is meant for more data, not for a longer history.
 const HISTORY_MAX: usize = 40 * MIB;
 /// A follower that lags more is served from disk at little cost.
 const LOG_CACHE_MAX: usize = 4 * MIB;
@@ -30,7 +31,7 @@ pub const UNAUTHENTICATED_BYTES: usize = 8 * MIB;
 /// The memory of a connection whose buffers have not grown. An idle watch over TLS was measured at
 /// 24 KiB. The rest is for the kernel's socket and for a request in progress.
 pub const CONNECTION_BYTES: usize = 36 * 1024;
-/// The most connections that any budget allows, unless a flag asks for more.
+/// Maximum number of connections for any budget, unless a flag raises it.
 const CONNECTIONS_MAX: usize = 16_384;
 const SPARE_CONNECTIONS: usize = 256;
 
@@ -39,7 +40,7 @@ const SPARE_CONNECTIONS: usize = 256;
 pub struct ConnectionLimits {
     /// The number of authenticated connections.
     pub admitted: usize,
-    /// The number of further connections, which remain for probes and for new clients.
+    /// The number of additional connections that are reserved for probes and new clients.
     pub spare: usize,
     /// The memory of authenticated connections, with their streams and unsent responses.
     pub bytes: usize,
@@ -51,21 +52,21 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// Returns the memory for so many connections, of which a fifth is for buffers that have grown.
+/// Returns the memory for this many connections. A fifth of it is for buffers that have grown.
 pub fn bytes_for_connections(connections: usize) -> usize {
     connections.saturating_mul(CONNECTION_BYTES / 4 * 5)
 }
 
-/// Returns the number of connections that fit into so many bytes.
+/// Returns the number of connections that fit into this many bytes.
 pub fn connections_in(bytes: usize) -> usize {
     bytes / bytes_for_connections(1)
 }
 
-/// The bytes of memory that a node may use. Clones share what they know of other members.
+/// The memory that a node may use, in bytes. Clones share the other members' budgets.
 #[derive(Clone, Debug)]
 pub struct Budget {
     own: usize,
-    /// The smallest budget of any member. Every node holds all data, so that one decides.
+    /// The smallest budget of any member. It limits the tables, because every node holds all data.
     smallest: Arc<AtomicUsize>,
     table_max: Arc<AtomicUsize>,
 }
@@ -77,7 +78,7 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// Returns a budget of so many bytes, but at least [`BUDGET_MIN`].
+    /// Returns a budget of this many bytes, but at least [`BUDGET_MIN`].
     pub fn new(bytes: usize) -> Self {
         let own = bytes.max(BUDGET_MIN);
         Self {
@@ -91,7 +92,7 @@ impl Budget {
         self.own
     }
 
-    /// Sets the budgets of the other members, as they give them.
+    /// Sets the budgets that the other members report.
     pub fn set_members(&self, budgets: impl Iterator<Item = usize>) {
         self.smallest.store(budgets.fold(self.own, usize::min).max(BUDGET_MIN), Ordering::Relaxed);
     }
@@ -117,7 +118,8 @@ impl Budget {
         self.history().min(LOG_CACHE_MAX)
     }
 
-    /// Returns the limit for the bodies of requests, and the one for answers that are not sent yet.
+    /// Returns the limit for request bodies. Unsent responses have a separate limit of the same
+    /// size.
     pub fn bodies(&self) -> usize {
         (part(self.own) / 4).max(BODY_BYTES_MIN)
     }
@@ -138,7 +140,7 @@ fn part(budget: usize) -> usize {
     (budget - RESERVED) / PARTS
 }
 
-/// About how many bytes the parts of one registry take.
+/// The estimated memory usage of one registry's parts, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MemoryUsed {
     pub table: usize,

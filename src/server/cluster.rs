@@ -14,35 +14,37 @@ use tokio::time::Instant;
 
 use crate::registry::{CommandFailure, CommandOptions};
 
-/// The calls to a node that are not about a registry.
+/// The operations of a node that do not belong to either registry.
 #[async_trait]
 pub trait Cluster: Send + Sync + 'static {
     fn status(&self) -> ClusterStatus;
 
-    /// Returns why a majority of the peers refuses this node, if so. Its writes would reach nobody.
+    /// Returns the reason if a majority of the peers rejects this node, in which case its writes
+    /// would not be replicated.
     fn refused(&self) -> Option<String> {
         None
     }
 
-    /// Returns what this node waits for, if it joins the cluster and does not have its role yet.
+    /// Returns what this node is waiting for, if it is still joining the cluster.
     fn joining(&self) -> Option<String> {
         None
     }
 
-    /// Returns why this node serves neither mode, if it may be a second cluster (protocol T11).
+    /// Returns the reason if this node has suspended both modes because it may have formed a second
+    /// cluster (protocol T11).
     fn suspension(&self) -> Option<String> {
         None
     }
 
-    /// Changes the leader of the cluster through any node, or the members through the leader. Every
-    /// change is safe to repeat.
+    /// Applies a change to the cluster. Any node can transfer leadership, but only the leader can
+    /// change the membership. Every change is idempotent.
     async fn change(
         &self,
         change: MembershipChange,
         call: &CommandOptions,
     ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>;
 
-    /// Returns who uses a registry, by this node's own copy of it.
+    /// Returns the usage of a registry, computed from this node's local copy.
     async fn usage(&self, mode: Mode, deadline: Instant) -> Result<RegistryUsage, FailureReason>;
 
     /// Writes a snapshot of the `cp` table to disk. Returns the index of its last log entry.
@@ -67,11 +69,11 @@ pub trait Cluster: Send + Sync + 'static {
     /// Replaces the injected faults. Returns false if the node was started without fault injection.
     fn set_faults(&self, faults: Faults) -> bool;
 
-    /// Returns for each peer whether it answers through the injected faults before the deadline.
+    /// Returns whether each peer responds before the deadline. Injected faults apply to the probes.
     async fn probe(&self, deadline: Instant) -> BTreeMap<NodeId, bool>;
 }
 
-/// A backup in progress. The node waits while no pieces are read.
+/// A backup in progress. The node produces pieces only as fast as they are read.
 #[derive(Debug)]
 pub struct Backup {
     pub revision: u64,
@@ -80,42 +82,43 @@ pub struct Backup {
     pub pieces: mpsc::Receiver<Bytes>,
 }
 
-/// A member as the log has it.
+/// A member as recorded in the Raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMember {
-    /// No two members have the same name. A name may come again, unlike an id.
+    /// Unique among the current members. Unlike an id, a name can be reused.
     pub name: String,
     /// The address for its peers, HOST:PORT.
     pub addr: String,
-    /// Id of its data directory. A node with another disk has lost its promises.
+    /// The id of the member's data directory. A node with a different id has lost its vote and the
+    /// entries that it acknowledged.
     pub disk: u64,
-    /// The leader does not give this member a vote by itself.
+    /// If true, the leader does not promote this member automatically.
     pub stays_learner: bool,
-    /// The cluster version. It is the same for all members, so that one entry of the log decides
-    /// both who has to speak a version, and that it may be written (protocol V2).
+    /// The cluster version. It is the same for all members, so that a single log entry decides both
+    /// who must support a version and that the version may be written (protocol V2).
     pub version: u16,
 }
 
-/// A change of the cluster. A majority agrees on the change, as on commands of `cp`.
+/// A change to the cluster. Like a `cp` command, it needs a majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds a node as a learner, under an id that was never used. The member's version is the
-    /// highest that it speaks.
+    /// Adds a node as a learner, with a new id. `member.version` is the highest version that the
+    /// node supports.
     Add { member: ClusterMember },
-    /// Makes a learner that has caught up a voter.
+    /// Promotes a learner that has caught up.
     Promote { node: NodeId },
     /// Removes a node. Its id can never be used again.
     Remove { node: NodeId },
-    /// Makes a node the leader. None: the most up-to-date voter.
+    /// Transfers leadership to a node, by default to the most up-to-date voter.
     Lead { node: Option<NodeId> },
-    /// Raises the cluster version to the highest that all members speak.
+    /// Raises the cluster version to the highest that all members support.
     Upgrade,
 }
 
 /// The result of a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipOutcome {
-    /// The node is a member with this role. `now`: this call made it one.
+    /// The node is a member with this role. `now` is true if this request made the change.
     Member {
         node: NodeId,
         peer: String,
@@ -129,39 +132,39 @@ pub enum MembershipOutcome {
     Leads {
         node: NodeId,
     },
-    /// The cluster has this version. `now`: this call has raised it.
+    /// The cluster has this version. `now` is true if this request raised it.
     Version {
         version: u16,
         now: bool,
     },
 }
 
-/// Why a change was refused. Nothing has changed.
+/// Why a change was rejected. Nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeRefusal {
     /// There was never a node with that id.
     Unknown { node: NodeId },
     /// The node was removed.
     Removed { node: NodeId },
-    /// A node cannot be added, or keeps the cluster from being upgraded, with one line why.
+    /// A node cannot be added, or blocks an upgrade. `why` is a one-line explanation.
     Unfit { why: String },
     /// The learner cannot be reached, or is this many log entries behind.
     Behind { node: NodeId, entries: u64 },
     /// Too few voters would be reachable after the change to form a majority.
     QuorumAtRisk { voters: usize, in_reach: usize },
-    /// The node is not a voter, cannot be reached, or is behind. None: this is so for all other
-    /// nodes.
+    /// The node is not a voter, is unreachable, or is behind. `None` means that no other node is
+    /// eligible.
     CannotLead { node: Option<NodeId> },
     /// Another change is in progress.
     UnderWay,
 }
 
-/// Returns whether one more voter raises the quorum of a cluster with so many voters.
+/// Returns whether one more voter raises the quorum of a cluster with this many voters.
 pub fn one_more_raises_quorum(voters: usize) -> bool {
     quorum_of(voters + 1) > quorum_of(voters)
 }
 
-/// Returns the message for a learner that gets no vote while a voter is down (protocol T12).
+/// Returns the message for a learner that is not promoted while a voter is down (protocol T12).
 pub fn promotion_waits(learner: NodeId, down: NodeId, down_name: &str) -> String {
     format!(
         "node {learner} stays a learner, because its vote would raise the quorum while node {down} \

@@ -1,7 +1,7 @@
 //! Delivery of messages to the holder of a name or the members of a group.
 //!
-//! The node that a message is sent to finds out the receivers, and hands the message to all nodes.
-//! Each node puts it into the inboxes that are read there.
+//! The node that receives a message looks up its recipients, and forwards the message to all nodes.
+//! Each node delivers it to its own open inboxes.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -25,13 +25,14 @@ use crate::net::links::{Links, Purpose};
 use crate::net::rpc::{self, LateAnswer, RpcClients};
 use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
 
-/// Messages that wait for the connection to one peer. More are lost.
+/// Maximum number of messages queued for one peer. Further messages are dropped.
 const QUEUE_LEN_MAX: usize = 1_024;
-/// The time that a peer has to say how many inboxes took a message.
+/// How long to wait for a peer to report how many inboxes received a message.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The period in which inboxes without a reader are removed.
+/// The interval at which inboxes without a reader are removed.
 const CLEANUP_PERIOD: Duration = Duration::from_secs(60);
-/// The number of new inboxes after which that happens early: a client can open thousands a second.
+/// The number of new inboxes that triggers an early cleanup, because a client can open thousands
+/// per second.
 const CLEANUP_AFTER_OPENED: usize = 1_024;
 
 /// Sends and delivers the messages of one node. Its tasks end when it is dropped.
@@ -50,7 +51,7 @@ struct RoutedMessage {
     mode: Mode,
     to: Recipient,
     text: Arc<str>,
-    /// The owners (or members) that get the message, each with the token of the grant.
+    /// The owners or members that receive the message, each with its fencing token.
     receivers: Vec<(String, Token)>,
 }
 
@@ -78,15 +79,15 @@ impl MessageRouter {
             }
         });
         let me = links.identity().node;
-        // A message that a cut link has held back must not arrive when it is long stale.
+        // A message that was delayed by a partition must not be delivered long afterwards.
         let peers =
             RpcClients::new(links, Purpose::Messages, QUEUE_LEN_MAX, LateAnswer::ClosesConnection);
         let tasks = vec![receiving.abort_handle(), cleanup.abort_handle()];
         Self { local, me, members: Box::new(members), peers, tasks }
     }
 
-    /// Delivers a message on all nodes. Returns how many inboxes took it, as far as peers have said
-    /// so in time.
+    /// Delivers a message on all nodes. Returns how many inboxes received it, counting only peers
+    /// that respond in time.
     async fn deliver(&self, message: &RoutedMessage, deadline: Instant) -> u64 {
         let deadline = deadline.min(Instant::now() + PEER_TIMEOUT);
         let taken_here = self.local.deliver(message);
@@ -194,7 +195,7 @@ impl Drop for MessageRouter {
     }
 }
 
-/// Delivery to the inboxes that are read at this node.
+/// Delivers messages to the open inboxes on this node.
 struct LocalDelivery {
     cp: Arc<dyn Registry>,
     ap: Arc<dyn Registry>,
@@ -219,7 +220,7 @@ impl LocalDelivery {
         self.registry(mode).query(query, &options).await.map_err(|QueryFailure(why)| why)
     }
 
-    /// Returns how many inboxes took the message.
+    /// Returns how many inboxes received the message.
     fn deliver(&self, message: &RoutedMessage) -> u64 {
         let mut taken = 0;
         for (owner, token) in &message.receivers {
@@ -241,13 +242,13 @@ impl LocalDelivery {
 }
 
 fn unexpected(answer: &Answer) -> FailureReason {
-    FailureReason::Internal(format!("an answer that does not fit the question: {answer:?}"))
+    FailureReason::Internal(format!("unexpected result for this query: {answer:?}"))
 }
 
 /// The open inboxes of each owner.
 type OwnerInboxes = BTreeMap<String, Vec<Weak<InboxQueue>>>;
 
-/// The inboxes that are read at this node.
+/// The open inboxes on this node.
 #[derive(Default)]
 struct Inboxes {
     by_mode: RwLock<BTreeMap<Mode, OwnerInboxes>>,
@@ -273,7 +274,7 @@ impl Inboxes {
         inboxes.get(&mode).is_some_and(|owners| owners.contains_key(owner))
     }
 
-    /// Puts a message into every inbox of this owner. Returns how many took it.
+    /// Puts a message into every inbox of this owner. Returns how many received it.
     fn deliver(&self, mode: Mode, owner: &str, message: &Arc<InboxMessage>) -> u64 {
         let inboxes = self.by_mode.read().expect("no panic while held");
         let Some(queues) = inboxes.get(&mode).and_then(|owners| owners.get(owner)) else {

@@ -1,7 +1,7 @@
 //! Bugs that tests inject, to show that the referee and the simulation detect them.
 //!
-//! Only builds with the feature `flaws` contain them. Most are played by the wrappers in
-//! `node/flaws/`. Each of the others has a hook of one line, which a search for `injected!` finds.
+//! Only builds with the feature `flaws` contain these bugs. Most are implemented by the wrappers in
+//! `node/flaws/`. The others are one-line hooks in the production code: search for `injected!`.
 
 /// Returns whether a test has injected a bug. Without the feature, this expands to `false`.
 macro_rules! injected {
@@ -16,7 +16,7 @@ macro_rules! injected {
 }
 pub(crate) use injected;
 
-/// The bugs that are injected into one node. Without the feature, this type has no content.
+/// The bugs that are injected into one node. Without the feature, this type is zero-sized.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FlawSet(#[cfg(feature = "flaws")] u64);
 
@@ -38,59 +38,60 @@ impl FromIterator<Flaw> for FlawSet {
 #[cfg(feature = "flaws")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Flaw {
-    /// `cp` serves linearizable reads from what this node has applied.
+    /// `cp` serves linearizable reads from the node's local state, which may be stale.
     LocalReads,
     /// `cp` acknowledges a write before it is replicated.
     AckEarly,
-    /// `cp` makes nothing durable.
+    /// `cp` does not make writes durable.
     LostFsync,
-    /// sled's own syncs are not real, so that a power failure can damage its files.
+    /// sled's own syncs are not durable, so that a power failure can corrupt its files.
     RangeSyncs,
-    /// `cp` expires leases in half their time.
+    /// `cp` expires leases after half their TTL.
     EarlyExpiry,
-    /// `cp` expires leases in three times their time.
+    /// `cp` expires leases after three times their TTL.
     LateExpiry,
     /// `cp` measures leases by the wall clock.
     WallClockLeases,
-    /// `cp` gives the same fencing token to all grants, and checks none.
+    /// `cp` gives the same fencing token to all grants, and never checks fencing tokens.
     NoFencing,
     /// `cp` lists a member twice.
     DuplicateMember,
-    /// A leader of `cp` responds to keep-alives without asking a majority.
+    /// A `cp` leader responds to keep-alives without confirming its leadership with a majority.
     KeepAliveWithoutRound,
-    /// A leader of `cp` goes on leading while its disk hangs.
+    /// A `cp` leader does not step down when its disk hangs.
     NeverResign,
-    /// Elections get no more time with slow disks.
+    /// Election timeouts are not extended when disks are slow.
     FixedElectionTime,
     /// A forwarded keep-alive waits for a leader that has been replaced.
     WaitForOldLeader,
-    /// A voter campaigns against its candidate while it writes its vote.
+    /// While a voter is still persisting its vote, it campaigns against the candidate it voted for.
     ForgetUnsavedVote,
-    /// The lease timers of `cp` go on running while the leader has no quorum.
+    /// The lease timers of `cp` keep running while the leader has no quorum.
     ExpireDuringOutage,
-    /// A leader of `cp` appends any amount of entries that cannot be committed.
+    /// A `cp` leader appends an unlimited number of entries that it cannot commit.
     UnlimitedBacklog,
-    /// A leader of `cp` whose disk hangs resigns only if the others can commit under it.
+    /// A `cp` leader whose disk hangs steps down only if its followers can still commit entries.
     ResignOnlyAfterCommit,
-    /// `cp` takes writes and keeps its log regardless of the space on the disk.
+    /// `cp` accepts writes and retains its log regardless of the free disk space.
     NoDiskBudget,
-    /// `ap` leaves a conflict open while the winner's home is down, and tells neither owner.
+    /// `ap` leaves a conflict unresolved while the winner's home node is down, and notifies neither
+    /// owner.
     DoubtAbsentHome,
-    /// `ap` removes the entries of a lease that a member which is down may be keeping alive.
+    /// `ap` removes the entries of a lease even though an unreachable node may be keeping it alive.
     CollectAtOnce,
-    /// A node of `ap` is sure as soon as it reaches a majority.
+    /// An `ap` node stops being unsure as soon as it reaches a majority.
     SureWithMajority,
     /// `ap` resolves each conflict in favour of the other node.
     RemoteWins,
-    /// `ap` never tells the owner of a lease which names the lease has lost.
+    /// `ap` never notifies a lease holder of the names that it has lost.
     MuteLosers,
     /// `ap` never withdraws the loser of a conflict.
     NeverResolve,
-    /// `ap` keeps the entries that a peer has removed, when it catches up.
+    /// When an `ap` node catches up with a peer, it keeps the entries that the peer has removed.
     ForgetContext,
-    /// `ap` withdraws the loser of a conflict without a record of it.
+    /// `ap` withdraws the loser of a conflict without recording the conflict.
     ForgetRecords,
-    /// Both modes leave out the missed events when a watch is resumed.
+    /// Both modes skip the missed events when a watch is resumed.
     DropOnResume,
     /// Empty nodes bootstrap a cluster with however many nodes they see.
     BootstrapAnyNumber,

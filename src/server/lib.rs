@@ -24,7 +24,7 @@
 //! [`ServeArgs`] has all settings. [`restore`] makes the first node of a new cluster from a backup.
 //! To read the code, begin with `docs/architecture.md` in the repository.
 
-// These macros wait for the reader of the output. `log_queue` does not.
+// These macros block if nobody reads the output. Use `log_queue` instead.
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 // Unit tests run in the real world. `clippy.toml` is for the node.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -155,5 +155,5 @@ pub mod internals {
     }
 }
 
-/// True in test builds, which can inject bugs and speak a made-up next protocol version.
+/// True in test builds, which can inject bugs and support a made-up next protocol version.
 const FLAWS: bool = cfg!(feature = "flaws");

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-/// How much may wait for a reader.
+/// Maximum bytes of queued output.
 const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// The pause after a write to a full pipe that another process has made non-blocking.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -23,7 +23,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 pub static STDERR: LogQueue = LogQueue::new(|text| write_all(io::stderr(), text));
 pub static STDOUT: LogQueue = LogQueue::new(|text| write_all(io::stdout(), text));
 
-/// Lines that a thread of their own writes. Always true:
+/// A queue of lines that a dedicated thread writes. Invariants:
 ///
 /// - Only that thread waits for the reader, and it holds no lock while it does. A stuck log shipper
 ///   would otherwise stop every thread that logs, and with them the heartbeats.
@@ -46,7 +46,7 @@ struct State {
 }
 
 impl LogQueue {
-    /// How long a process that ends waits for the reader of its last lines.
+    /// How long an exiting process waits for its last lines to be written.
     pub const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
     const fn new(write: fn(&[u8]) -> io::Result<()>) -> Self {
@@ -60,7 +60,7 @@ impl LogQueue {
         self.push(format!("{text}\n").into_bytes(), QUEUED_BYTES_MAX);
     }
 
-    /// Queues the line that says why the process ends, also if the queue is full.
+    /// Queues the line that explains why the process exits, even if the queue is full.
     pub fn last_line(&'static self, text: &str) {
         self.push(format!("{text}\n").into_bytes(), usize::MAX);
     }
@@ -89,7 +89,7 @@ impl LogQueue {
         }
         state.bytes += line.len();
         state.lines.push_back(line);
-        // If the system has no thread to give, the next line asks again.
+        // If the thread cannot be spawned, the next line tries again.
         state.has_thread = state.has_thread
             || thread::Builder::new().name("log".to_owned()).spawn(|| self.write_lines()).is_ok();
         self.changed.notify_all();
@@ -119,13 +119,13 @@ impl LogQueue {
             state.reported = state.dropped;
             drop(state);
             tracing::warn!(
-                "{count} log lines were dropped: check the program or disk that takes the log"
+                "{count} log lines were dropped: check the program or disk that receives the log"
             );
         }
     }
 }
 
-/// Takes whole lines, one with each write.
+/// Each write must be one complete line.
 impl io::Write for &'static LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line.to_vec(), QUEUED_BYTES_MAX);

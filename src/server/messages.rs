@@ -13,9 +13,10 @@ use tokio::time::Instant;
 
 use crate::registry::{CommandFailure, StreamBacklog};
 
-/// The most messages that wait for one reader. Later ones are lost, and the reader gets a gap.
+/// Maximum number of messages queued for one reader. Further messages are dropped, and reported as
+/// a gap.
 pub const INBOX_LEN_MAX: usize = 256;
-/// The most bytes of messages that wait for one reader.
+/// Maximum bytes of messages queued for one reader.
 pub const INBOX_BYTES_MAX: usize = 1024 * 1024;
 /// The size of a message without its text, if its recipient has the longest name.
 const MESSAGE_BYTES: usize = 640;
@@ -23,10 +24,10 @@ const MESSAGE_BYTES: usize = 640;
 /// Sends messages, and opens inboxes.
 #[async_trait]
 pub trait Messaging: Send + Sync + 'static {
-    /// Sends a message, which is JSON. Returns the number of inboxes at nodes that answered in
-    /// time, or None if nobody holds the name.
+    /// Sends a message, which is JSON. Returns the number of inboxes at nodes that responded in
+    /// time, or `None` if nobody holds the name.
     ///
-    /// After the failure "unknown", some members of a large group may have the message.
+    /// After an unknown outcome, some members of a large group may have received the message.
     async fn send(
         &self,
         mode: Mode,
@@ -64,7 +65,7 @@ pub struct InboxQueue {
 struct Waiting {
     deliveries: VecDeque<Delivery>,
     bytes: usize,
-    /// The recipients whose messages the reader may have. None: all.
+    /// Selects the recipients whose messages the reader may see. `None` allows all.
     filter: Option<RecipientFilter>,
 }
 
@@ -83,7 +84,8 @@ impl InboxReader {
         self
     }
 
-    /// Returns the measure of the messages that wait. It does not keep the inbox open.
+    /// Returns a function that measures the queued messages. The function does not keep the inbox
+    /// open.
     pub fn backlog(&self) -> StreamBacklog {
         let queue = Arc::downgrade(&self.queue);
         Arc::new(move || {
@@ -93,7 +95,7 @@ impl InboxReader {
         })
     }
 
-    /// Returns the next message. A cancelled call loses nothing.
+    /// Returns the next message. This method is cancel-safe.
     pub async fn next(&mut self) -> Delivery {
         loop {
             if let Some(delivery) = self.queue.take() {
@@ -105,8 +107,8 @@ impl InboxReader {
 }
 
 impl InboxQueue {
-    /// Adds a message. Returns false if the reader may not have it, or if there is no room: then
-    /// the reader gets a gap instead.
+    /// Adds a message. Returns false if the reader may not see it, or if the queue is full, in
+    /// which case the reader gets a gap.
     pub fn put(&self, message: &Arc<InboxMessage>) -> bool {
         let mut waiting = self.waiting();
         if waiting.filter.as_ref().is_some_and(|filter| !filter(&message.to)) {

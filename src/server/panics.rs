@@ -1,8 +1,8 @@
-//! The effect of a panic: it ends one call, or the process (protocol T6).
+//! Panic handling: a panic ends either one request or the whole process (protocol T6).
 //!
-//! A node without its consensus task or gossip timer would still answer `/livez`, and nobody would
-//! restart it. So a panic ends the process, unless the work was for one caller or one peer, or the
-//! node can go on without its result.
+//! A node that has lost its consensus task or gossip timer would still pass `/livez`, and would
+//! never be restarted. A panic therefore ends the process, unless the work was for a single client
+//! or peer, or the node can continue without its result.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::future::Future;
@@ -11,7 +11,7 @@ use std::{process, thread};
 
 use crate::log_queue::{LogQueue, STDERR};
 
-/// The exit code of a node that cannot go on.
+/// The exit code of a node that cannot continue.
 const EXIT_FAILED: i32 = 3;
 
 tokio::task_local! {
@@ -24,8 +24,8 @@ pub async fn contained<T>(work: impl Future<Output = T>) -> T {
     CONTAINED.scope((), work).await
 }
 
-/// Runs work that must not end the process by a panic. Returns the text of the panic. The caller
-/// replaces what the work may have changed in part.
+/// Runs work whose panic must not end the process, and returns the panic message as an error. The
+/// caller must discard any state that the work may have partly changed.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let caught = CONTAINED.sync_scope((), || panic::catch_unwind(AssertUnwindSafe(work)));
     caught.map_err(|cause| {
@@ -34,9 +34,10 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// Ends the process with one line at every panic from now on, except in [`contained`] work.
+/// Installs a panic hook that exits the process with a one-line message, except in [`contained`]
+/// work.
 pub fn end_process_on_panic() {
-    // The usual hook would wait for the reader of standard error.
+    // The default hook would block if nobody reads standard error.
     panic::set_hook(Box::new(|info| {
         let mut report =
             format!("thread '{}' {info}", thread::current().name().unwrap_or("<unnamed>"));
@@ -49,12 +50,13 @@ pub fn end_process_on_panic() {
         }
         STDERR.last_line(&report);
         end_process(
-            "this is a bug, please report the lines above; this node stops, start it again",
+            "this is a bug, please report the lines above; this node is stopping and needs a \
+             restart",
         );
     }));
 }
 
-/// Ends the process with one line, also if nobody reads that line.
+/// Exits the process with a one-line message, even if nobody reads standard error.
 #[allow(clippy::disallowed_methods, reason = "this is the real world's `fatal`")]
 pub fn end_process(why: &str) -> ! {
     STDERR.last_line(&format!("quorate: {why}"));

@@ -12,14 +12,14 @@ use quorate_api::{
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// A registry of names and groups. Every call ends by its deadline.
+/// A registry of names and groups. Every method returns by its deadline.
 ///
 /// The outcome of a cancelled call is unknown.
 #[async_trait]
 pub trait Registry: Send + Sync + 'static {
     fn mode(&self) -> Mode;
 
-    /// Applies one command. A refusal is an outcome, not an error.
+    /// Applies one command. A rejection is an outcome, not an error.
     async fn execute(
         &self,
         action: Action,
@@ -31,19 +31,18 @@ pub trait Registry: Send + Sync + 'static {
         true
     }
 
-    /// Returns how many nodes a quorum read can ask, this one included. None: this registry has no
-    /// such reads, or does not know its members yet.
+    /// Returns how many nodes a quorum read can ask, including this one. Returns `None` if this
+    /// registry has no quorum reads, or does not know its members yet.
     fn read_nodes_max(&self) -> Option<usize> {
         None
     }
 
-    /// Answers one query.
+    /// Executes one query.
     async fn query(&self, query: Query, call: &QueryOptions)
     -> Result<Reply<Answer>, QueryFailure>;
 
-    /// Applies up to [`BATCH_LEN_MAX`](quorate_api::BATCH_LEN_MAX) commands in order.
-    /// None of them may be about a lease. `cp`: one log entry, so that all commands are applied or
-    /// none.
+    /// Applies up to [`BATCH_LEN_MAX`](quorate_api::BATCH_LEN_MAX) commands in order. Lease
+    /// commands are not allowed. In `cp`, the batch is one log entry, and is therefore atomic.
     async fn batch(
         &self,
         actions: Vec<Action>,
@@ -58,7 +57,7 @@ pub trait Registry: Send + Sync + 'static {
         call: &CommandOptions,
     ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure>;
 
-    /// Begins a watch. The deadline is for the beginning only.
+    /// Opens a watch. The deadline applies only to opening it.
     async fn watch(
         &self,
         watch: WatchRequest,
@@ -66,7 +65,7 @@ pub trait Registry: Send + Sync + 'static {
     ) -> Result<Box<dyn WatchStream>, WatchFailure>;
 
     /// Looks for changes of the wanted names in this node's history, without asking other nodes.
-    /// Returns none while queries show changes that the history does not have yet.
+    /// Returns `None` while queries show changes that the history does not have yet.
     fn check_history(
         &self,
         _since: Option<&Position>,
@@ -122,8 +121,8 @@ impl WatchItem {
 /// The messages of a watch.
 #[async_trait]
 pub trait WatchStream: Send {
-    /// Returns the next message. None after an `Overflow` event, or when the node stops. A
-    /// cancelled call loses nothing.
+    /// Returns the next message. None after an `Overflow` event, or when the node stops. This
+    /// method is cancel-safe.
     async fn next_item(&mut self) -> Option<WatchItem>;
 
     /// Returns the next message without its encoding.
@@ -132,7 +131,8 @@ pub trait WatchStream: Send {
         self.next_item().await.map(WatchItem::into_message)
     }
 
-    /// Returns the measure of the watch's memory, if that can grow while nobody reads the watch.
+    /// Returns a function that measures the watch's memory, if that can grow while nobody reads the
+    /// watch.
     fn backlog(&self) -> Option<StreamBacklog> {
         None
     }
@@ -155,9 +155,9 @@ pub struct CommandOptions {
     /// `cp`: whether to forward the command to the leader. If not, it fails with
     /// [`FailureReason::NotLeader`].
     pub forward: bool,
-    /// `ap`: how many nodes must have the command before the answer, with this node.
+    /// `ap`: how many nodes, including this one, must have the command before the response is sent.
     pub acks: usize,
-    /// The caller, who may bind entries only to own leases. None: a caller who may use any lease.
+    /// The credential whose leases the command may use. `None` allows any lease.
     pub by: Option<CredentialName>,
 }
 
@@ -178,8 +178,7 @@ pub struct QueryOptions {
     /// The revision that this node must have applied. Otherwise the query fails with
     /// [`FailureReason::Behind`].
     pub min_revision: Option<Position>,
-    /// `ap`: whether the answer has entries that this node hides, as it cannot reach the nodes that
-    /// keep them.
+    /// `ap`: whether to include hidden entries, whose leases are tracked only by unreachable nodes.
     pub include_hidden: bool,
 }
 
@@ -190,7 +189,7 @@ impl QueryOptions {
     }
 }
 
-/// A command whose outcome is not known.
+/// A command that failed without returning an outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandFailure {
     /// Not applied, and never will be.
@@ -199,7 +198,7 @@ pub enum CommandFailure {
     Unknown(FailureReason),
 }
 
-/// A query without an answer.
+/// A failed query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryFailure(pub FailureReason);
 
@@ -211,11 +210,11 @@ impl From<CommandFailure> for FailureReason {
     }
 }
 
-/// The bytes of metas in the refusals of one batch: a short command may be refused with a long
-/// meta.
+/// Maximum bytes of metadata in the rejections of one batch. A short command can be rejected with a
+/// large existing entry.
 pub const REFUSED_META_LEN_MAX: usize = 1 << 20;
 
-/// Empties the metas of a batch's refusals beyond [`REFUSED_META_LEN_MAX`].
+/// Empties the metadata of a batch's rejections beyond [`REFUSED_META_LEN_MAX`].
 ///
 /// Outcomes leave a node in two places, and each has to bound its own buffer: the HTTP response in
 /// either mode, and the Raft leader's response to a follower that has forwarded the batch.

@@ -3,9 +3,9 @@
 /** Returns the colour of the owner at this place in a timeline's `owners`. */
 export const nthOwnerColour = (nth) => `var(--owner-${nth % 6})`;
 
-/** The least distance between two labels, in pixels. */
+/** The minimum distance between two labels, in pixels. */
 const LABEL_GAP = 6;
-/** A timeline of fewer pixels has fewer times on its axis. */
+/** A timeline that is narrower than this many pixels has fewer ticks on its axis. */
 const NARROW_TIMELINE = 520;
 
 /**
@@ -14,7 +14,7 @@ const NARROW_TIMELINE = 520;
  * time.
  */
 const fitLabels = (track) => {
-  // These tracks have no name, so a label may use the room of the names.
+  // These tracks have no name, so a label may extend into the column of names.
   const bounds = track.parentElement.getBoundingClientRect();
   const labels = [...track.querySelectorAll(".tl-text")].map((label) => {
     const { left, width } = label.getBoundingClientRect();
@@ -44,7 +44,7 @@ const fitLabels = (track) => {
 
 /**
  * Measures the labels of a track's bars. Returns a function that hides those that do not fit. The
- * label of a bar that still lasts always shows: if the bar is too short, after it, or before it.
+ * label of an ongoing bar is always shown, next to the bar if the bar is too short.
  */
 const fitBarLabels = (track) => {
   const bounds = track.getBoundingClientRect();
@@ -77,12 +77,12 @@ const fitBarLabels = (track) => {
  *
  * Times are in milliseconds.
  *   from, to   the visible range
- *   now        the present, if it is before `to`; a bar that reaches it still lasts
+ *   now        the present, if it is before `to`; a bar that reaches it is ongoing
  *   label      describes the picture for screen readers
  *   owners     in the order of their colours, so that timelines agree; other owners are appended
  *   rows       [{ name, side, bars, marks }]; rows of one side are adjacent
  *     bars       [{ from, to, owner, kind, text, title }]
- *                kind: "" (certainly the owner), "uncertain", or "silent" (no answer)
+ *                kind: "" (certainly the owner), "uncertain", or "silent" (no response)
  *     marks      [{ at, sign, kind, title }]
  *   cuts       [{ from, to, text }]; the text is written on a line between the first two sides
  *   notes      [{ from, to, text, kind }] above the rows; kind: "two-owners" or "resolved"

@@ -1,4 +1,4 @@
-//! Nodes of `ap` in one process, whose registries a test calls directly.
+//! An in-process `ap` cluster, whose registries a test calls directly.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -32,7 +32,7 @@ pub struct Node {
 pub struct Cluster {
     pub nodes: BTreeMap<NodeId, Node>,
     addrs: BTreeMap<NodeId, String>,
-    /// A simulated disk takes only the name of this directory.
+    /// A simulated disk uses only the path of this directory.
     pub directory: tempfile::TempDir,
     flaws: GossipFlaws,
     runs: u64,
@@ -121,7 +121,7 @@ impl Cluster {
         self.nodes.insert(node, Node { gossip, links });
     }
 
-    /// Ends a node as kill -9 would.
+    /// Stops a node abruptly, like `kill -9`.
     pub fn kill(&mut self, node: NodeId) {
         let node = self.nodes.remove(&node).unwrap();
         node.links.close();
@@ -134,7 +134,7 @@ impl Cluster {
         self.start_node(links).await;
     }
 
-    /// Starts a node as a new process that reaches nobody yet.
+    /// Starts a new incarnation of a node, which cannot reach any peer yet.
     pub async fn restart_alone(&mut self, node: NodeId) {
         self.runs += 1;
         let links = bind(&self.world, node, self.runs, &self.addrs[&node].clone()).await;
@@ -170,7 +170,7 @@ impl Cluster {
     ) -> Duration {
         let began = Instant::now();
         while !holds(self).await {
-            assert!(began.elapsed() < Duration::from_secs(15), "waited in vain: {what}");
+            assert!(began.elapsed() < Duration::from_secs(15), "timed out waiting until: {what}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         began.elapsed()

@@ -24,7 +24,7 @@ pub async fn bind(world: &World, node: NodeId, run: u64, at: &str) -> Links {
         .await;
         match bound {
             Ok(links) => return links,
-            // The port of a node that was just killed.
+            // A node that was just killed may still hold the port.
             Err(error) => assert!(began.elapsed() < Duration::from_secs(5), "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -40,8 +40,8 @@ pub fn cut_off<'a>(links: &Links, peers: impl IntoIterator<Item = &'a NodeId>) {
     links.faults().set(peers.into_iter().flat_map(both));
 }
 
-/// Makes bare links a member of a cluster of whole nodes, as a node with an empty disk would. The
-/// links' id must be unused.
+/// Joins a cluster of real nodes with only the link layer, following the steps of a node with an
+/// empty disk. The node id of `links` must be unused.
 pub async fn join_as_learner(links: &Links, seeds: &[String]) {
     let disk = 44;
     let peer = links.local_addr().to_string();

@@ -1,4 +1,4 @@
-//! Nodes of `cp` in one process, whose registries a test calls directly.
+//! An in-process `cp` cluster, whose registries a test calls directly.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ pub struct Cluster {
     pub nodes: BTreeMap<NodeId, RaftNode>,
     links: BTreeMap<NodeId, Links>,
     members: BTreeMap<NodeId, String>,
-    /// A simulated disk takes only the name of this directory.
+    /// A simulated disk uses only the path of this directory.
     data: TempDir,
     world: World,
     tune: fn(&mut RaftConfig),
@@ -176,7 +176,7 @@ impl Cluster {
         registry.execute(register(name, owner), &command_call(3_000)).await.map(|reply| reply.value)
     }
 
-    /// Returns a node's registry as a node with these flaws serves it.
+    /// Returns a node's registry with these bugs injected.
     pub fn flawed(&self, node: NodeId, flaws: &[Flaw]) -> FlawedRegistry {
         FlawedRegistry::cp(self.nodes[&node].registry.clone(), flaws)
     }
@@ -242,7 +242,7 @@ pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
         let call = query_call(Consistency::Linearizable, 20_000);
         let reply = node.registry.query(Query::Names { page: page.clone() }, &call).await.unwrap();
         let Answer::Entries { entries, next } = reply.value else {
-            panic!("entries were asked for")
+            panic!("expected a list of entries")
         };
         count += entries.len();
         match next {
@@ -254,7 +254,7 @@ pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
 
 pub type ChangeResult = Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>;
 
-/// Makes a change as clients do: a node that does not lead names the leader, which is asked next.
+/// Requests a membership change, and follows redirects to the leader as a client does.
 pub async fn change(
     cluster: &Cluster,
     mut through: NodeId,

@@ -1,4 +1,4 @@
-//! Calls about leases at a cluster of `cp`.
+//! Helpers for lease requests to a `cp` cluster.
 
 use quorate_api::{
     Action, Answer, Consistency, KeepAliveReply, LeaseId, LeaseStatus, NodeId, Outcome, Page,

@@ -1,4 +1,4 @@
-//! Watches of a cluster of `cp`, and a reader that checks them.
+//! Helpers for watches on a `cp` cluster, and a reader that checks their events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ pub async fn names(node: &RaftNode) -> Vec<Entry> {
             .await
             .unwrap();
         let Answer::Entries { entries, next } = reply.value else {
-            panic!("entries were asked for")
+            panic!("expected a list of entries")
         };
         all.extend(entries);
         match next {
@@ -87,7 +87,7 @@ pub fn fold(state: &mut BTreeMap<Holder, Entry>, event: &ChangeSet) {
 pub struct Reader {
     pub events: Vec<Arc<ChangeSet>>,
     pub position: u64,
-    /// The flaws of the nodes that it reads from.
+    /// The bugs to inject into the nodes that this reader watches.
     pub flaws: Vec<Flaw>,
 }
 
@@ -115,7 +115,7 @@ impl Reader {
     pub async fn read_until(&mut self, node: &RaftNode, revision: u64) {
         let mut watch = self.watch(node).await;
         while self.position < revision {
-            let message = next(&mut watch).await.expect("the node goes on");
+            let message = next(&mut watch).await.expect("the watch should stay open");
             self.take(message);
         }
     }

@@ -1,10 +1,12 @@
-"""What the fuzzer has to know of this API beyond its description.
+"""Adjusts the fuzzer's requests in two ways that the OpenAPI document cannot express.
 
-1. Requests may ask for what one node in its time cannot give: an answer within a millisecond, the word of five nodes, a revision of
-   the future. The honest answers are 503 and 504, and both are described; they are taken out so that every 5xx that is left is a
-   finding. For the same reason calls are given more time than they have unless it is given: the disk may be busy with other things.
-2. On a stream whose filter or owner was drawn at random nothing ever comes. Watches are widened, and most inboxes are those of the owner
-   that the writer writes to, so that there are events to hold against the description.
+1. A valid request can ask for the impossible: a response within a millisecond, acknowledgements from
+   five nodes in a cluster of one, or a future revision. The server correctly responds with 503 or
+   504. Such values are replaced, so that every remaining 5xx indicates a bug. For the same reason,
+   an explicit timeout is replaced with a generous one, because the disk may be busy.
+2. A stream with a random filter or owner would never receive an event. Watches are therefore widened
+   to all names, and most inboxes use the owner that writer.py sends messages to. This produces events
+   that can be validated against the schema.
 """
 
 import itertools
@@ -23,7 +25,7 @@ def _number(value):
         return None
 
 
-def _is_fine(case):
+def _is_valid(case):
     return case.meta is None or case.meta.generation.mode == GenerationMode.POSITIVE
 
 
@@ -33,14 +35,14 @@ def before_call(context, case, kwargs):
         query = case.query or {}
         prefixes = query.get("name_prefix", [])
         case.query = {**query, "name_prefix": [*(prefixes if isinstance(prefixes, list) else [prefixes]), ""]}
-    if _is_fine(case) and case.operation.path.endswith("/inbox/{owner}") and next(_inboxes) % 8 != 0:
+    if _is_valid(case) and case.operation.path.endswith("/inbox/{owner}") and next(_inboxes) % 8 != 0:
         case.path_parameters["owner"] = "reader"
     query = case.query
     if not query:
         return
     for name, least, most, instead in [("timeout_ms", 1, 30_000, TIMEOUT_MS), ("w", 1, 1_000, 1), ("r", 1, 1_000, 1)]:
         number = _number(query.get(name))
-        # Values out of bounds are kept: the server has to refuse them.
+        # Out-of-range values are kept, because the server must reject them.
         if number is not None and least <= number <= most:
             query[name] = instead
     if _number(query.get("min_revision")) is not None:

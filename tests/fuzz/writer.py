@@ -1,6 +1,6 @@
-"""Has something to tell on every stream while the fuzzer reads: changes of every kind, and messages to the owner `reader`.
+"""Produces events for the streams that the fuzzer reads: all kinds of changes, and messages to `reader`.
 
-Runs until it is killed. Answers are not looked at: that is what the fuzzer is for.
+Runs until it is killed. It ignores the responses, because checking them is the fuzzer's job.
 """
 
 import http.client
@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 ROUND_SECONDS = 0.1
 
 
-def calls(mode, number):
-    """One round: what stands for good, and what comes, changes and goes."""
+def requests(mode, number):
+    """Yields one round of requests, for permanent entries and for entries that change and are deleted."""
     lease = f"fuzzed-{number}"
     name, member = f"/v1/{mode}/names/fuzzed", f"/v1/{mode}/groups/fuzzed/members/m"
     yield "PUT", f"/v1/{mode}/names/read", {"owner": "reader"}
@@ -36,7 +36,7 @@ def main(url):
     connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=30)
     for number in itertools.count():
         for mode in ["cp", "ap"]:
-            for method, path, body in calls(mode, number):
+            for method, path, body in requests(mode, number):
                 try:
                     connection.request(method, path, None if body is None else json.dumps(body))
                     connection.getresponse().read()

@@ -1,7 +1,7 @@
 //! Files of golden bytes: one line for each case, with its label and its bytes in hexadecimal.
 //!
-//! A file's name has the version of its format, and no test overwrites a file. So bytes cannot
-//! change unless the version is raised.
+//! A file's name contains the version of its format, and tests never overwrite a file, so an
+//! encoding cannot change unless its version is incremented.
 
 use std::fmt::{Debug, Display, Write};
 use std::fs;
@@ -16,10 +16,10 @@ use crate::root;
 /// A byte that repeats at least this often is written once, with its count: `07*70000`.
 const RUN_LEN_MIN: usize = 32;
 
-/// The golden bytes of one format, and what this program makes of the same cases.
+/// Compares the golden bytes of one format with this build's encoding of the same cases.
 pub struct Golden {
     path: PathBuf,
-    /// The constant that has the format's version.
+    /// The name of the constant that holds the format's version.
     constant: &'static str,
     lines: String,
     /// Cases whose golden bytes were decoded to another value.
@@ -44,7 +44,7 @@ impl Golden {
         cases.map(|(_, hex)| from_hex(hex)).collect()
     }
 
-    /// Adds the bytes that this program has written. Returns the golden ones, for decoding.
+    /// Records this build's encoding of a case. Returns the golden bytes, for the caller to decode.
     pub fn bytes(&mut self, label: &str, written: &[u8]) -> Vec<u8> {
         let prefix = format!("{label}: ");
         assert!(
@@ -60,8 +60,8 @@ impl Golden {
             .map_or_else(|| written.to_vec(), from_hex)
     }
 
-    /// Encodes each value, and decodes its golden bytes. Values are compared as they are printed,
-    /// since some of openraft's have no `==`.
+    /// Encodes each value, and decodes its golden bytes. Values are compared by their `Debug`
+    /// output, because some openraft types do not implement `PartialEq`.
     pub fn values<T: Debug>(
         &mut self,
         cases: impl IntoIterator<Item = (&'static str, T)>,
@@ -76,7 +76,7 @@ impl Golden {
         }
     }
 
-    /// Adds values that are parts of steps, messages or snapshots, encoded as they are there.
+    /// Adds values in the encoding that they have inside steps, messages and snapshots.
     pub fn parts<T: Debug + Serialize + DeserializeOwned>(
         &mut self,
         cases: Vec<(&'static str, T)>,
@@ -100,13 +100,13 @@ impl Golden {
         assert!(self.misread.is_empty(), "{}\n{:#?}", self.advice(), self.misread);
     }
 
-    /// Compares a whole file with the golden one of this extension, and returns that one's path.
+    /// Compares `written` with the golden file that has this extension, and returns its path.
     pub fn check_file(&self, extension: &str, written: &[u8]) -> PathBuf {
         assert!(self.file(extension, written) == written, "{}", self.advice());
         self.path.with_extension(extension)
     }
 
-    /// Returns the content of a golden file. On request it writes a file that does not exist.
+    /// Returns the content of a golden file. With `UPDATE_GOLDENFILES=1`, creates a missing file.
     fn file(&self, extension: &str, written: &[u8]) -> Vec<u8> {
         let path = self.path.with_extension(extension);
         if !path.exists() && std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|set| set == "1") {

@@ -14,8 +14,8 @@ pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in tests/kit")
 }
 
-/// Returns one labelled value for each variant of an enum. A new variant does not compile before it
-/// has a value here.
+/// Returns one labelled value for each variant of an enum. Fails to compile if a variant is
+/// missing.
 #[macro_export]
 macro_rules! variants {
     ($type:ident { $($variant:ident => $value:expr),* $(,)? }) => {{
@@ -34,7 +34,7 @@ macro_rules! variants {
     }};
 }
 
-/// Parses a name, an id or the like that a test has written.
+/// Parses a literal in a test, such as a name or an id. Panics if it is invalid.
 pub fn text<T: FromStr<Err: Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }

@@ -1,4 +1,4 @@
-//! The entries that a watcher has, by the events alone.
+//! A watcher's view of the registry, reconstructed only from watch events.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ impl FromIterator<Entry> for View {
 }
 
 impl View {
-    /// Applies a change. Fails if the change does not begin at what the watcher has.
+    /// Applies a change. Fails if the change's previous state does not match this view.
     pub fn apply(&mut self, change: &Change) -> Result<(), String> {
         let (entry, before, after) = match change {
             Change::Registered { entry, previous } => (entry, previous.as_deref(), Some(entry)),

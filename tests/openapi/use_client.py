@@ -1,4 +1,4 @@
-"""Calls a node through the client that `run` has generated: use_client.py URL TOKEN_FILE."""
+"""Tests the client that `run` has generated against a node: use_client.py URL TOKEN_FILE."""
 
 import sys
 from pathlib import Path
@@ -10,7 +10,7 @@ from generated.api.names import register, whereis
 
 
 def expect(response, status, kind):
-    """Returns the parsed body of an answer that has this status and type."""
+    """Asserts the status and type of a response, and returns its parsed body."""
     assert response.status_code == status and isinstance(response.parsed, kind), response
     return response.parsed
 
@@ -21,7 +21,8 @@ for mode in ["cp", "ap"]:
     body = models.CreateLeaseBody(ttl_ms=60_000)
     lease = expect(create_lease.sync_detailed(mode, client=client, body=body), 201, models.LeaseBody).lease
 
-    # These two have no body. If the document said "this or null", the client would fail here.
+    # The next two requests have no body. The client would fail if the schema made the body
+    # nullable.
     kept = expect(keep_alive.sync_detailed(mode, lease, client=client), 200, models.KeptAliveBody)
     assert 0 < kept.expires_in_ms <= 60_000 and len(kept.digest) == 16, kept
     joined = expect(join.sync_detailed(mode, "web", "10.0.0.5:80", client=client), 201, models.Membership)

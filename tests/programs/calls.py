@@ -1,18 +1,18 @@
-"""Plays calls.txt against a real Consul or the agent, and brings the answers into one form.
+"""Sends the requests in calls.txt to a real Consul or to the agent, and normalises the responses.
 
 The lines of calls.txt:
 
-    METHOD PATH [BODY]       A call below /v1/. BODY has Python's escapes; `x*9` is nine times x.
-    START PATH               Starts a blocking GET, and FINISH waits for its answer.
+    METHOD PATH [BODY]       A request below /v1/. BODY uses Python's escapes; `x*9` is x nine times.
+    START PATH               Starts a blocking GET, and FINISH waits for its response.
     AWAIT PATH PATTERN       Repeats a GET until its body matches the regular expression.
     REGISTER BODY            Short for `PUT agent/service/register BODY`.
     JOIN GROUP MEMBER META   Adds an instance, in each system's own way. LEAVE removes one.
-    DIG NAME TYPE [OPTION]   A question to DNS.
+    DIG NAME TYPE [OPTION]   A DNS query.
 
 A line may end with one of these:
 
-    > name                   `$name` is from now on the new session, or else the answer's index.
-    ! STATUS Difference      The agent answers with this status, and not as Consul does.
+    > name                   Sets `$name` to the new session's id, or else to the response's index.
+    ! STATUS Difference      A known difference from Consul. The agent responds with STATUS.
 """
 
 import json
@@ -31,7 +31,8 @@ Call = namedtuple("Call", "number verb rest variable status difference")
 
 # The node name of both the real Consul and the agent.
 NODE = "reference"
-# Seconds for a blocking read to arrive. A late one gets the same answer, but proves less.
+# Seconds allowed for a blocking query to reach the agent. A query that arrives later gets the same
+# response, but does not test blocking.
 ARRIVAL = 0.3
 HEADERS = ["Content-Type", "X-Consul-KnownLeader"]
 # Maps whose keys are data or describe Consul's internals. No client can rely on a particular key.
@@ -56,7 +57,7 @@ def missing_fields(expected, got, path=""):
         return [path]
     missing = []
     if isinstance(expected, list):
-        # The lengths are compared with the values.
+        # A difference in length is detected later, when the values are compared.
         for index, pair in enumerate(zip(expected, got)):
             missing += missing_fields(*pair, f"{path}.{index}")
     elif isinstance(expected, dict) and not FREE_FORM.search(path):
@@ -79,7 +80,7 @@ class _StatusHandler(BaseHTTPRequestHandler):
 
 
 class Player:
-    """Makes the calls at one system. A subclass has `join` and `leave`."""
+    """Sends the requests to one system. Subclasses implement `join` and `leave`."""
 
     def __init__(self, box, system):
         self._box, self.system = box, system
@@ -97,7 +98,7 @@ class Player:
         self.last_json = None
 
     def play(self, call):
-        """Returns the fields of the answer, by their paths."""
+        """Returns the fields of the response, keyed by their paths."""
         rest = Template(call.rest).substitute(self._variables)
         self.last_json = None
         match call.verb:
@@ -163,7 +164,7 @@ class Player:
             return {**fields, "Location": answer.headers["Location"]}
         # The status of these responses is the health of a service.
         if answer.status != 200 and not path.startswith("agent/health/"):
-            # Patroni looks for these words. No other text of an error is compared.
+            # Patroni depends on this error text. Other error texts are not compared.
             return {**fields, "invalid session": answer.body.startswith(b"invalid session")}
         fields |= {header: answer.headers[header] for header in HEADERS}
         fields["has a last contact"] = "X-Consul-LastContact" in answer.headers
@@ -183,7 +184,7 @@ class Player:
         return fields | named
 
     def _count_indexes(self, entry):
-        """Replaces a key's indexes by how many others the key has had. The numbers never agree."""
+        """Replaces a key's indexes with ordinals, because the raw values differ between systems."""
         for field in ["CreateIndex", "ModifyIndex"]:
             seen = self._indexes.setdefault((entry["Key"], field), {})
             entry[field] = seen.setdefault(entry[field], len(seen))
@@ -191,7 +192,7 @@ class Player:
 
 
 class ConsulPlayer(Player):
-    """Registers what the agent makes of a member: a service with one check, on its host."""
+    """Registers a member as the agent presents it: as a service with one check, on its host."""
 
     def join(self, group, member, meta):
         host, port = _host_and_port(member)
@@ -237,7 +238,7 @@ def _host_and_port(member):
 
 
 def _without_servers(body):
-    """Removes Consul's own service and node. Sorts tags and checks, whose order means nothing."""
+    """Removes Consul's own service and node. Sorts tags and checks, whose order is arbitrary."""
     if isinstance(body, dict):
         return {service: sorted(tags) for service, tags in body.items() if service != "consul"}
     others = [each for each in body if each["Node"] != NODE or each.get("ServiceID")]

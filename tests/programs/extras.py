@@ -9,7 +9,7 @@ from harness import program
 
 
 def conda_package(name, version):
-    """Returns the directory of a package, which is its own so that it hides no other program."""
+    """Returns a package's directory. Each package has its own, so that it shadows no other program."""
     prefix = Path(os.environ["QUORATE_PROGRAMS"]) / f"{name}-{version}"
     marker = prefix / "installed.txt"
     if not marker.exists():

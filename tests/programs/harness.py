@@ -1,6 +1,6 @@
-"""Real servers, agents and services for the tests, and the faults between them.
+"""Starts real servers, agents and services for the tests, and injects network faults.
 
-Everything belongs to a `Sandbox`, which ends it:
+Everything belongs to a `Sandbox`, which cleans it up:
 
     with Sandbox() as box:
         cluster = Cluster(box)
@@ -33,12 +33,13 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-# Seconds after which a condition counts as never met. No test claims to be that slow.
+# The default timeout in seconds. It is deliberately generous, and is not a performance requirement.
 SOON = 60.0
-# Errors of a call to a program that has not started yet, or has just ended.
+# Errors of a request to a program that has not started yet, or has just exited.
 UNREACHABLE = (OSError, HTTPException)
 
-# SIGTERM closes the sandboxes, as Ctrl-C does. No signal to this process reaches their programs.
+# Handle SIGTERM like Ctrl-C, so that the sandboxes are closed. Their programs do not receive the
+# signals that are sent to this process.
 signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
@@ -66,12 +67,12 @@ def until(what, condition, timeout=SOON, period=0.1):
         except UNREACHABLE as error:
             last = error
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {timeout} s: {what} (last: {last!r})")
+            raise AssertionError(f"timed out after {timeout} s waiting for: {what} (last: {last!r})")
         time.sleep(period)
 
 
 def throughout(seconds, check, period=0.25):
-    """Calls `check`, which asserts something, again and again for so many seconds."""
+    """Calls the assertion `check` repeatedly for the given number of seconds."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         check()
@@ -80,7 +81,7 @@ def throughout(seconds, check, period=0.25):
 
 
 class Answer(namedtuple("Answer", "status headers body")):
-    """An HTTP answer, with its body in bytes."""
+    """An HTTP response, with its body as bytes."""
 
     def json(self):
         """Returns the parsed body, or None if the status is not a success."""
@@ -96,7 +97,7 @@ _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}), _NoRedire
 
 
 def http(url, method="GET", body=None, headers=None, timeout=30):
-    """Returns the answer, whatever its status. A body that is not bytes is sent as JSON."""
+    """Returns the response, regardless of its status. A body that is not bytes is sent as JSON."""
     if body is not None and not isinstance(body, bytes):
         body = json.dumps(body).encode()
     request = urllib.request.Request(url, body, headers or {}, method=method)
@@ -119,7 +120,7 @@ def dig(box, port, name, kind, *options):
 def printed(language, containing, replacements=None, page="docs/agent.md"):
     """Returns the one fenced block of a page that has this language and contains this text.
 
-    `replacements` maps printed text, such as a port, to what the test uses. Each has to occur.
+    `replacements` maps documented text, such as a port, to the test's value. Each key must occur.
     """
     blocks = re.findall(r"^```(\w*)\n(.*?)^```$", (ROOT / page).read_text(), re.M | re.S)
     found = [text for kind, text in blocks if kind == language and containing in text]
@@ -129,19 +130,19 @@ def printed(language, containing, replacements=None, page="docs/agent.md"):
         assert old in found[0], f"the block with {containing!r} lacks {old!r}"
     if not replacements:
         return found[0]
-    # One pass, because a new port may contain the digits of a printed one.
+    # Replace in one pass, because a new port may contain the digits of a documented port.
     pattern = "|".join(map(re.escape, replacements))
     return re.sub(pattern, lambda match: replacements[match[0]], found[0])
 
 
 def play_console(box, block, env=None):
-    """Runs the commands of a `console` block. Returns the block with what they really print."""
+    """Runs the commands of a `console` block. Returns the block with their actual output."""
     lines = [line for line in block.splitlines() if line.startswith("$ ")]
     return "".join(f"{line}\n{box.run(*shlex.split(line[2:]), env=env).stdout}" for line in lines)
 
 
 class Process:
-    """A program in a process group of its own. Both of its outputs go to one file."""
+    """A program in its own process group. Its stdout and stderr go to one file."""
 
     def __init__(self, command, log, **options):
         self.log = log
@@ -172,7 +173,7 @@ class Process:
         return self.popen.wait(SOON)
 
     def kill(self):
-        """Kills the program and all that runs in its process group."""
+        """Kills the program's whole process group."""
         if self.popen.stdin.closed:
             return
         with contextlib.suppress(ProcessLookupError):
@@ -182,7 +183,7 @@ class Process:
 
 
 class Sandbox(contextlib.ExitStack):
-    """A temporary directory, ports and processes. Closing it ends them, the newest first."""
+    """A temporary directory, ports and processes, which are cleaned up in reverse order."""
 
     def __init__(self):
         super().__init__()
@@ -192,7 +193,7 @@ class Sandbox(contextlib.ExitStack):
     def port(self):
         """Returns a port of 127.0.0.1 that stays reserved, also while its program restarts.
 
-        The kernel hands a bound port to nobody else. A server can still listen there, because this
+        The kernel does not reassign a bound port. A server can still listen on it, because this
         socket does not listen, and servers set SO_REUSEADDR.
         """
         holder = self.enter_context(socket.socket())
@@ -216,7 +217,7 @@ class Sandbox(contextlib.ExitStack):
         return process
 
     def run(self, name, *arguments, env=None, check=True, **options):
-        """Runs a program to its end, and returns its `CompletedProcess` with text."""
+        """Runs a program to completion, and returns its `CompletedProcess` with text output."""
         options = {"cwd": self.dir, "env": {**os.environ, **(env or {})}, **options}
         command = [program(name), *map(str, arguments)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=SOON, **options)
@@ -230,7 +231,7 @@ class Sandbox(contextlib.ExitStack):
 
 
 class ProgramTest(unittest.TestCase):
-    """A test with a sandbox, `self.box`. If the test fails, the ends of all logs are printed."""
+    """A test with a sandbox, `self.box`. If the test fails, the tail of each log is printed."""
 
     def run(self, result=None):
         result = result or self.defaultTestResult()
@@ -243,7 +244,7 @@ class ProgramTest(unittest.TestCase):
 
 
 class Cluster:
-    """Nodes of `quorate serve`. A node is named by its id, from 1; `urls[0]` is node 1."""
+    """A cluster of `quorate serve` processes. Node ids start at 1, so `urls[0]` is node 1."""
 
     def __init__(self, box, count=3, flags=()):
         self._box, self._flags = box, flags
@@ -258,7 +259,7 @@ class Cluster:
         return self.urls[node - 1]
 
     def start(self, *nodes):
-        """Starts these nodes, or all that do not run, and waits until they serve both modes."""
+        """Starts the given nodes, or all stopped nodes, and waits until they serve both modes."""
         nodes = nodes or [node for node in self.ids if node not in self.processes]
         seeds = ",".join(self._peers)
         for node in nodes:
@@ -272,7 +273,7 @@ class Cluster:
             until(f"node {node} serves", lambda: http(f"{self.url(node)}/readyz").status == 200)
 
     def kill(self, *nodes):
-        """Kills these nodes, or all."""
+        """Kills the given nodes, or all nodes by default."""
         for node in nodes or list(self.processes):
             self.processes.pop(node).kill()
 
@@ -289,7 +290,7 @@ class Cluster:
         return until("a leader", lambda: next(filter(leads, self.processes), None))
 
     def until_sure(self):
-        """Waits until every node that runs is sure in `ap`. A new cluster takes 10 s."""
+        """Waits until no running node is unsure in `ap`, which takes 10 s in a new cluster."""
         for node in self.processes:
             until(f"node {node} is sure", lambda: self.status(node)["ap"]["sure"])
 
@@ -307,7 +308,7 @@ class Cluster:
 
 
 class Network:
-    """A TCP proxy for each of some URLs. A client that uses `urls` instead can be cut off."""
+    """A TCP proxy for each given URL. A client that connects through `urls` can be partitioned."""
 
     def __init__(self, box, urls):
         self._box = box
@@ -330,18 +331,18 @@ class Network:
         return listener.getsockname()[1]
 
     def cut(self):
-        """Silently holds all traffic back, as a network does that drops packets."""
+        """Silently blocks all traffic, like a network that drops packets."""
         self._passes.clear()
 
     def refuse(self):
-        """Closes all connections, and each new one, as if the servers had ended."""
+        """Closes all current and future connections, as if the servers had stopped."""
         self._refuses = True
         for connection in list(self._sockets):
             _shut_down(connection)
         self._passes.set()
 
     def heal(self):
-        """Passes on what was held back, as TCP would, and all that follows."""
+        """Resumes forwarding. Blocked data is delivered, as TCP retransmission would deliver it."""
         self._refuses = False
         self._passes.set()
 
@@ -365,7 +366,7 @@ class Network:
             while data := source.recv(65536):
                 self._passes.wait()
                 target.sendall(data)
-        # The end of a connection does not cross a cut either.
+        # A partition also delays the closing of a connection.
         self._passes.wait()
         _shut_down(target)
 
@@ -395,7 +396,7 @@ class Agent:
         self.start(wait)
 
     def start(self, wait=True):
-        """Starts the agent at its ports. With `wait`, returns once its copy is complete."""
+        """Starts the agent. With `wait`, returns once its copy of the catalog is complete."""
         self.process = self._box.start("quorate", "agent", *self._flags)
         path = "readyz" if wait else "livez"
         until(f"the agent's /{path}", lambda: http(f"{self.url}/{path}").status == 200)
@@ -413,14 +414,14 @@ class Consul:
         config = {"ports": ports, "disable_update_check": True, "log_level": "warn"}
         path = box.write(f"consul-{self.port}.json", json.dumps(config))
         self.process = box.start("consul", "agent", "-dev", "-config-file", path, *flags)
-        # A session needs the node's own check, which comes a moment after the election.
+        # A session needs the node's health check, which appears shortly after the election.
         until("Consul serves", lambda: http(f"{self.url}/v1/health/service/consul").json())
 
 
 class Service:
-    """A web server that is in a group as `address`, through `quorate join --ttl`.
+    """A web server that joins a group as `address`, using `quorate join --ttl`.
 
-    It answers every GET with a comment that has its address, which Prometheus takes as metrics.
+    It responds to every GET with its address in a comment, which Prometheus accepts as metrics.
     """
 
     def __init__(self, box, mode, urls, group, meta=None, host="127.0.0.1"):
@@ -434,12 +435,12 @@ class Service:
         self.process = box.start("quorate", "join", group, self.address, *flags)
 
     def leave(self):
-        """Leaves the group. The server still answers, so only the registry can take it away."""
+        """Leaves the group but keeps serving, so proxies can learn of it only from the registry."""
         self.process.stop()
 
     @staticmethod
     def address_in(answer):
-        """Returns the address of the service that gave this answer, or else its status."""
+        """Returns the address of the service that responded, or the status of a failed request."""
         return answer.body.decode()[2:-1] if answer.status == 200 else answer.status
 
 

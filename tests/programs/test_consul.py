@@ -1,4 +1,4 @@
-"""Consul's command line and py-consul against the agent, and the agent beside a real Consul."""
+"""Tests Consul's CLI and py-consul against the agent, and compares the agent with a real Consul."""
 
 import contextlib
 import json
@@ -43,7 +43,7 @@ class Clients(ProgramTest):
         self.box.start("consul", "watch", *flags, handler, env=self.env)
         return lambda: json.loads(path.read_text())
 
-    def test_the_commands_work_as_printed(self):
+    def test_the_commands_work_as_documented(self):
         block = printed("console", "$ consul kv")
         self.assertEqual(play_console(self.box, block, self.env), block)
 
@@ -88,12 +88,12 @@ class Clients(ProgramTest):
         service.leave()
         until("empty lists again", lambda: [len(last()) for last in lists] == [0, 0, 0, 0])
 
-    def test_py_consul_works_as_printed(self):
+    def test_py_consul_works_as_documented(self):
         source = printed("python", "import consul", {8500: self.agent.port})
         output = self.box.run(sys.executable, "-c", source).stdout
         self.assertEqual(output.splitlines(), re.findall("# prints: (.*)", source))
 
-    def test_py_consul_waits_for_a_service_and_for_a_session_to_run_out(self):
+    def test_py_consul_waits_for_a_service_and_for_a_session_to_expire(self):
         client = consul.Consul(port=self.agent.port)
         index, _ = client.health.service("web", passing=True)
         service = Service(self.box, "cp", self.cluster.urls, "web")
@@ -109,16 +109,16 @@ class Clients(ProgramTest):
         self.assertRaises(consul.NotFound, client.session.renew, first)
 
 
-# A command under the lock. The kernel's own lock shows whether another one still runs. It ignores
-# SIGTERM, so it works for as long as `consul lock` lets it.
+# The command that runs under the lock. It uses flock to detect whether another instance is still
+# running. It ignores SIGTERM, so it runs for as long as `consul lock` allows.
 COMMAND = """
 trap '' TERM
 exec 9>>running
 if flock --nonblock 9; then echo "$1 alone $$"; else echo "$1 overlap $$"; fi >>starts
 exec tail --pid="$2" -f /dev/null
 """
-# Seconds for which a session of `consul lock` keeps its lock without a renewal, and a few more.
-SESSION_ENDS = 2 * 15 + 15 + 5
+# Seconds for which a session of `consul lock` keeps its lock without a renewal, plus a margin.
+SESSION_EXPIRY = 2 * 15 + 15 + 5
 
 
 class Locks(ProgramTest):
@@ -130,7 +130,8 @@ class Locks(ProgramTest):
         self.others = [self.cluster.url(node) for node in self.cluster.ids if node != self.leader]
         self.box.write("command", COMMAND)
         self._starts = self.box.write("starts", "")
-        # A command has a process group of its own, which the sandbox misses. It waits for this.
+        # The sandbox cannot kill the commands, because each has its own process group. Instead,
+        # they exit when this process does.
         self._lifetime = self.box.start("cat")
 
     def compete(self, urls_of_a, urls_of_b, flags=""):
@@ -153,31 +154,31 @@ class Locks(ProgramTest):
         self.assertNotIn("overlap", [verdict for _, verdict, _ in self.starts()], self.starts())
 
     def assert_b_takes_over(self):
-        until("b runs", lambda: self.starts()[-1][0] == "b", timeout=2 * SESSION_ENDS)
+        until("b runs", lambda: self.starts()[-1][0] == "b", timeout=2 * SESSION_EXPIRY)
         self.assert_no_overlap()
 
     def assert_the_lock_survives_or_passes_on(self):
-        """Watches until a lost session would have ended. Then ends the command that runs."""
-        throughout(SESSION_ENDS, self.assert_no_overlap)
+        """Checks for overlaps until a lost session would have expired, then kills the command."""
+        throughout(SESSION_EXPIRY, self.assert_no_overlap)
         count = len(self.starts())
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(self.starts()[-1][2]), signal.SIGKILL)
-        until("the next command", lambda: len(self.starts()) > count, timeout=2 * SESSION_ENDS)
+        until("the next command", lambda: len(self.starts()) > count, timeout=2 * SESSION_EXPIRY)
         self.assert_no_overlap()
 
-    def test_a_holder_whose_only_server_is_cut_off_stops_before_the_next_starts(self):
+    def test_a_holder_whose_only_server_is_isolated_stops_before_the_next_starts(self):
         self.compete([self.cluster.url(self.leader)], self.others)
         self.cluster.cut(self.leader)
         self.assert_b_takes_over()
         self.cluster.heal()
         throughout(5, self.assert_no_overlap)
 
-    def test_a_cut_between_servers_with_agents_that_know_all_of_them(self):
+    def test_a_partition_between_servers_causes_no_overlap_if_agents_know_all_servers(self):
         self.compete(self.cluster.urls, self.cluster.urls)
         self.cluster.cut(self.leader)
         self.assert_the_lock_survives_or_passes_on()
 
-    def test_a_holder_that_is_cut_off_from_all_servers_stops_before_the_next_starts(self):
+    def test_a_holder_partitioned_from_all_servers_stops_before_the_next_starts(self):
         network = Network(self.box, self.cluster.urls)
         self.compete(network.urls, self.cluster.urls)
         network.cut()
@@ -197,9 +198,9 @@ class Locks(ProgramTest):
         self.assert_the_lock_survives_or_passes_on()
 
     def test_a_holder_that_has_given_up_renewing_stops_before_the_next_starts(self):
-        # After 15 s without a renewal `consul lock` stops trying for good, and says nothing. If its
-        # blocking read has retries left, only the answer to that read can stop the command. With
-        # the default of three retries, that takes an outage of just the right length.
+        # After 15 s without a renewal, `consul lock` silently stops renewing. If its blocking query
+        # has retries left, only the response to that query can stop the command. With the default
+        # of three retries, this happens only in an outage of exactly the right length.
         self.outage(Network.refuse, 22, "-monitor-retry=30")
         until("the next command", lambda: len(self.starts()) > 1)
         self.assert_no_overlap()
@@ -210,7 +211,7 @@ class Locks(ProgramTest):
         self.assert_the_lock_survives_or_passes_on()
 
     def test_a_frozen_agent_lets_two_commands_overlap_as_the_docs_say(self):
-        # This is also the control: the check sees an overlap.
+        # This test is also the control, which shows that the check can detect an overlap.
         self.compete(self.cluster.urls, self.cluster.urls).process.signal(signal.SIGSTOP)
         with self.assertRaisesRegex(AssertionError, "overlap"):
             self.assert_b_takes_over()
@@ -220,9 +221,9 @@ class Locks(ProgramTest):
         until("both run", lambda: [machine for machine, *_ in self.starts()] == ["a", "b"])
 
 
-# Values that differ in many responses: the name of the difference, the requests, and the fields.
-# No rule excuses a field that is missing or has another type.
-# Differences of single calls are marked in calls.txt.
+# Values that may differ in many responses. Each rule has the name of the difference, a pattern for
+# the requests, and a pattern for the fields. A missing field or a different type is never allowed.
+# Differences in individual requests are marked in calls.txt.
 FIELDS = [
     ("Facts about the agent", "agent/self", r"^\.(?!(Config\.(Datacenter|NodeName)|Member\.Addr)$)"),
     ("Facts about the agent", "status/leader", r"^$"),
@@ -240,10 +241,10 @@ FIELDS = [
 ]
 
 
-class BesideConsul(ProgramTest):
+class ComparedWithConsul(ProgramTest):
     def test_the_docs_name_exactly_the_differences_that_the_script_allows(self):
         page = (ROOT / "docs/coming-from-consul.md").read_text()
-        section = page.split("## Different answers")[1].split("\n## ")[0]
+        section = page.split("## Differences in responses")[1].split("\n## ")[0]
         allowed = {call.difference for call in calls.script()} | {name for name, *_ in FIELDS}
         self.assertEqual(set(re.findall(r"^\| \*\*(.+?)\*\*", section, re.M)), allowed - {None})
 
@@ -254,15 +255,16 @@ class BesideConsul(ProgramTest):
         self.assertEqual(calls.missing_fields([node], [other]), missing)
         self.assertEqual(calls.missing_fields(node, node | {"Meta": None}), [".Meta"])
 
-    def test_cp_answers_as_consul_does(self):
+    def test_cp_responds_like_consul(self):
         self.compare("cp")
 
-    def test_ap_answers_as_consul_does(self):
+    def test_ap_responds_like_consul(self):
         self.compare("ap")
 
     def compare(self, mode):
         cluster = Cluster(self.box)
-        # In `ap` a key is compared and set at one server only, so both use the same one.
+        # In `ap`, compare-and-set is local to one server, so the agent and the test use the same
+        # one.
         flags = ["--domain", "consul", "--node-name", calls.NODE, "--advertise", "127.0.0.1"]
         agent = Agent(self.box, mode, cluster.urls[:1], flags)
         ours = calls.AgentPlayer(self.box, agent, f"{cluster.urls[0]}/v1/{mode}")

@@ -1,7 +1,7 @@
-"""What callers see of deploys and crashes, through the proxies as docs/agent.md configures them.
+"""Tests how deploys and crashes affect clients, behind the proxies configured as in docs/agent.md.
 
-All proxies stand in front of the same four servers, and each gets 50 requests a second. A path
-names its proxy and is unique, so the servers' logs show where and how often a request arrived.
+All proxies stand in front of the same four servers, and each gets 50 requests a second. Each path
+is unique and names its proxy, so the servers' logs show where and how often a request arrived.
 """
 
 import itertools
@@ -52,7 +52,7 @@ class Load:
         box.callback(self._stopping.set)
 
     def _run(self):
-        # Methods that alternate would fall in step with round robin: two servers would get no POST.
+        # Alternating methods would synchronise with round robin, so two servers would get no POST.
         methods = random.Random(0)
         start = time.monotonic()
         for number in itertools.count():
@@ -219,7 +219,7 @@ class WithoutDrain(Deployment):
 
 class WithoutAgent(Deployment):
     def test_the_proxies_keep_their_members(self):
-        # This one needs the agent for each request, as the docs say.
+        # As documented, the older nginx needs the agent for each request.
         del self.urls["older-nginx"]
         load = self.start_load()
         self.agent.process.kill()
@@ -258,7 +258,7 @@ class Retries(Deployment):
     def count_attempts(self, proxy, method, body=None):
         """Returns how often a request arrives if each server disconnects after reading it."""
         url = self.urls[proxy]
-        # This leaves idle connections, after whose failure a proxy is most inclined to retry.
+        # Create idle connections, because a proxy is most likely to retry when a reused one fails.
         for _ in HOSTS:
             until(f"{proxy} has a server", lambda: send(url) is None)
         path = f"/drop/{proxy}/{time.monotonic_ns()}"

@@ -27,8 +27,8 @@ class Balancer:
         self.name, self._url = name, url
 
     def reached(self):
-        """Returns who answers: addresses of services, and the status of each failed request."""
-        # Both take turns among the services, and may begin again once when their list changes.
+        """Returns the addresses of the services that respond, and the statuses of failed requests."""
+        # Both use round robin, and may restart the rotation once when their list changes.
         answers = [http(self._url, headers={"Host": "web.example.com"}) for _ in range(10)]
         return {Service.address_in(answer) for answer in answers}
 
@@ -68,7 +68,7 @@ class Discovery:
         self.services.pop(0).leave()
         until_all_agree("a member has left")
 
-    def test_haproxy_and_traefik_follow_the_group_and_outlast_all_servers(self):
+    def test_haproxy_and_traefik_follow_the_group_and_survive_an_outage_of_all_servers(self):
         balancers = [
             Balancer("HAProxy", proxies.haproxy(self.box, self.agent)),
             Balancer("Traefik", proxies.traefik(self.box, self.agent)),
@@ -86,11 +86,12 @@ class Discovery:
         starting = self.box.enter_context(ThreadPoolExecutor(1)).submit(self.cluster.start)
         until("the servers are back", lambda: route_to_all() or starting.done())
         starting.result()
-        # By then the servers are sure, an old lease has run out, and Traefik has asked again.
+        # After 30 s, the servers are no longer unsure, old leases have expired, and Traefik has
+        # polled again.
         throughout(30, route_to_all)
         self.assert_follow_the_group(*[balancer.reached for balancer in balancers])
 
-    def test_prometheus_scrapes_the_members_with_their_meta(self):
+    def test_prometheus_scrapes_the_members_with_their_metadata(self):
         address = f"127.0.0.1:{self.box.port()}"
         config = printed("yaml", "consul_sd_configs", {8500: self.agent.port})
         path = self.box.write("prometheus.yaml", config)
@@ -118,7 +119,7 @@ class Discovery:
         self.assert_follow_the_group(resolved)
         self.assertEqual(dig(self.box, port, "none.service.quorate", "A"), ("NXDOMAIN", []))
 
-    def test_dig_finds_a_program_under_quorate_run_as_printed(self):
+    def test_dig_finds_a_program_under_quorate_run_as_documented(self):
         while self.services:
             self.services.pop().leave()
         changes = {8000: self.box.port(), "--mode ap": f"--mode {self.mode}"}

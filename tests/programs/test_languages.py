@@ -19,7 +19,7 @@ def go_environment():
 
 
 def build(box, file, source, env):
-    """Builds an example with the printed commands. Returns a function that starts it."""
+    """Builds an example with the documented commands. Returns a function that starts it."""
     directory = Path(tempfile.mkdtemp(dir=box.dir))
     (directory / file).write_text(source)
 
@@ -102,7 +102,7 @@ class Elections(ProgramTest):
         def tokens(process):
             return [int(token) for token in re.findall(r"fencing token (\d+)\n", process.output())]
 
-        # The name is taken until both candidates run, however long they take to start.
+        # The test holds the name until both candidates are running, however slowly they start.
         http(name, "PUT", {"owner": "test"})
         candidates = [start(), start()]
         until("both wait", lambda: all("name_taken" in each.output() for each in candidates))

@@ -1,7 +1,7 @@
-"""Patroni, unchanged, with two PostgreSQL servers. examples/patroni/sites.py sets them up.
+"""Tests unmodified Patroni with two PostgreSQL servers, set up by examples/patroni/sites.py.
 
-Two databases are primary at once if both commit rows. Replication is asynchronous wherever that is
-checked, since a commit that waits for its replica would hide a second primary.
+There is a split brain if both databases commit rows. The tests that check for it use asynchronous
+replication, since a commit that waits for its replica would hide a second primary.
 """
 
 import re
@@ -14,9 +14,9 @@ from harness import ROOT, ProgramTest, printed, throughout, until
 sys.path.insert(0, str(ROOT / "examples/patroni"))
 from sites import CONFIG, SLOW, Sites, Span, Write, overlaps, spans
 
-# Patroni's own defaults. They leave a primary the least time to step down before its key ends.
+# Patroni's defaults, which leave a primary the least time to step down before its key expires.
 DEFAULT_TIMINGS = {"ttl": 30, "loop_wait": 10, "retry_timeout": 10}
-# Longer than the `ttl` of patroni.yml, so a session that is no longer renewed would have ended.
+# Longer than the `ttl` in patroni.yml, so a session that is no longer renewed would have expired.
 BEYOND_TTL = 25
 
 
@@ -25,7 +25,7 @@ class PatroniTest(ProgramTest):
         self.assertEqual(sites.two_primaries(), [])
 
     def assert_b_takes_over_alone(self, sites):
-        """Checks that `a` commits its last row before `b` its first, and follows after the heal."""
+        """Checks that `a` stops committing before `b` starts, and becomes a replica afterwards."""
         sites.until_commits(sites.b)
         throughout(3, lambda: self.assert_never_two_primaries(sites))
         sites.heal()
@@ -67,15 +67,15 @@ class SwitchoverAndFailover(PatroniTest):
 
 
 class NeverTwoPrimariesOnCp(PatroniTest):
-    def test_through_a_cut_between_servers_with_the_default_timings(self):
+    def test_during_a_partition_between_servers_with_the_default_timings(self):
         sites = Sites(self.box, "cp", DEFAULT_TIMINGS)
         sites.cut()
         self.assert_b_takes_over_alone(sites)
 
-    def test_through_a_cut_between_an_agent_and_all_servers(self):
+    def test_during_a_partition_between_an_agent_and_all_servers(self):
         sites = Sites(self.box, "cp")
         sites.cut_agent()
-        # Otherwise b would ask a, and wait for as long as a says that it is primary.
+        # Otherwise site b would query site a, and wait for as long as a claims to be the primary.
         sites.a.network.cut()
         self.assert_b_takes_over_alone(sites)
 
@@ -99,15 +99,15 @@ class Demonstration(ProgramTest):
             nonlocal length, grew_at
             if len(demo.output()) > length:
                 length, grew_at = len(demo.output()), time.monotonic()
-            self.assertLess(time.monotonic() - grew_at, 30, "it waits in silence")
+            self.assertLess(time.monotonic() - grew_at, 30, "the demo has printed nothing for 30 s")
             return not demo.is_running()
 
         until("the demonstration ends", has_ended, 4 * SLOW, period=0.5)
         self.assertEqual(demo.popen.returncode, 0, demo.output())
         return demo.output()
 
-    def test_it_runs_as_printed_and_convicts_ap(self):
-        command = printed("sh", "examples/patroni/run", page="README.md").split("#")[0]
+    def test_it_runs_as_documented_and_detects_split_brain_in_ap(self):
+        command = printed("sh", "runs for three minutes").split("#")[0]
         output = self.output_of(command, "--picture", "run.svg")
         verdicts = re.findall(r"^(?:cp|ap): .*", output, re.M)
         print(*verdicts, "", sep="; ", end="", file=sys.stderr)

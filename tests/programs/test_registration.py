@@ -1,4 +1,4 @@
-"""Programs that register their own services through the agent, unchanged.
+"""Tests unmodified programs that register their own services through the agent.
 
 A program talks to the agent of its machine. The tests look at the agent of another machine, the
 observer, which knows only what the servers tell it.
@@ -168,7 +168,7 @@ class Registration:
         env = {"CONSUL_HTTP_ADDR": self.agents[0].address}
         return self.box.run("consul", *arguments, env=env).stdout
 
-    def test_consul_services_and_maint_work_as_printed(self):
+    def test_consul_services_and_maint_work_as_documented(self):
         lines = printed("console", "$ consul services", page=PAGE).splitlines(keepends=True)
         steps = [command + output for command, output in zip(lines[::2], lines[1::2])]
         env = {"CONSUL_HTTP_ADDR": self.agents[0].address}
@@ -189,7 +189,8 @@ class Registration:
         self.until_resolves("mail", "10.0.0.5:25")
 
     def test_the_services_of_an_agent_that_stays_down_expire(self):
-        # This is also the control: the check sees a gap, and waits long enough for a lease.
+        # This test is also the control, which shows that the check can detect a gap, and waits long
+        # enough for a lease to expire.
         self.cluster.until_sure()
         self.consul("services", "register", "-name=mail", "-address=10.0.0.5", "-port=25")
         until("all servers list mail", lambda: all(self.members("mail")))

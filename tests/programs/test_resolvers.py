@@ -16,13 +16,14 @@ from harness import Cluster, ProgramTest, Sandbox, dig, http, printed, program, 
 
 CLONE_NEWNET = 0x40000000
 LIBC = ctypes.CDLL(None, use_errno=True)
-# The name server of all other domains. It forwards `silent.example` to a socket that only listens.
+# The name server for all other domains. It forwards `silent.example` to a socket that never
+# responds.
 UPSTREAM = "127.0.0.53"
 SILENT = "127.0.0.54"
 HOSTS = {"wiki": "10.9.0.9", "web1": "10.9.0.1", "web2": "10.9.0.2", "db": "10.9.0.3"}
 SEARCH = "node.quorate query.quorate service.dc2.quorate service.quorate corp.example"
 LARGE = {f"127.1.0.{number}" for number in range(1, 61)}
-# The path of resolve.c's program for each C library.
+# The binary built from resolve.c, for each C library.
 RESOLVERS = {}
 
 
@@ -31,7 +32,7 @@ def setUpModule():
         raise unittest.SkipTest("network namespaces need root")
     box = Sandbox()
     unittest.addModuleCleanup(box.close)
-    # musl comes first, because a retry of glibc over TCP would fill the cache of dnsmasq for it.
+    # musl is tested first, because glibc's retry over TCP would fill the cache of dnsmasq for musl.
     for library, compiler in [("musl", "musl-gcc"), ("glibc", "gcc")]:
         RESOLVERS[library] = box.dir / library
         box.run(compiler, "-o", RESOLVERS[library], Path(__file__).resolve().with_name("resolve.c"))
@@ -153,7 +154,7 @@ class Resolving:
         for name in ["web1.corp.example", "wiki.corp.example"]:
             self.assertEqual(self.dig_agent(name, "A"), ("REFUSED", []))
 
-    def test_a_host_named_like_its_service_follows_dns_and_outlasts_an_outage_of_dns(self):
+    def test_a_host_named_like_its_service_follows_dns_and_survives_a_dns_outage(self):
         self.use_name_servers(*self.name_servers, search="service.quorate corp.example")
         self.join("db", "10.0.0.1", "db", "printer")
         self.assert_resolves("db", "10.0.0.1", "10.9.0.3", "10.9.0.7")
@@ -188,7 +189,7 @@ class Resolving:
         self.agent.signal(signal.SIGTERM)
         self.assertEqual(self.agent.popen.wait(3), 0)
 
-    def test_a_large_group_resolves_whoever_has_asked_before(self):
+    def test_a_large_group_resolves_regardless_of_earlier_queries(self):
         self.join("web", *LARGE)
         for library in [*RESOLVERS] * 3:
             found = set(self.resolve(library, "web.service.quorate"))
@@ -197,7 +198,7 @@ class Resolving:
                 _, records = dig(self.box, 53, "web.service.quorate", "A", *options)
                 self.assertEqual(set(records), LARGE)
 
-    def test_callers_spread_over_a_large_group(self):
+    def test_clients_spread_over_a_large_group(self):
         hosts = [f"10.0.1.{number}" for number in range(1, 31)]
         self.join("web", *hosts)
         self.assert_each_comes_first("web.service.quorate", hosts)
@@ -211,7 +212,7 @@ class Resolving:
         self.restart_agent("--prefix", "web")
         self.assert_resolves("wiki", "10.9.0.9")
 
-    def test_an_outage_of_the_registry_takes_away_neither_services_nor_other_domains(self):
+    def test_an_outage_of_the_registry_breaks_neither_services_nor_other_domains(self):
         self.use_name_servers(*self.name_servers, search="service.quorate corp.example")
         self.join("web", "10.0.0.1")
         self.cluster.kill()
@@ -219,7 +220,8 @@ class Resolving:
         self.assert_resolves("web", "10.0.0.1")
         self.assert_resolves("wiki", "10.9.0.9")
 
-        # An agent without a copy denies no service, so musl needs the documented order.
+        # An agent without a copy of the catalog cannot tell that a service does not exist, so musl
+        # needs the documented search order.
         self.restart_agent(probe="livez")
         self.assertEqual(self.dig_agent("web.service.quorate", "A"), ("SERVFAIL", []))
         self.assert_resolves("wiki.corp.example", "10.9.0.9")

@@ -34,7 +34,8 @@ class Handler(BaseHTTPRequestHandler):
 
         if self.path.startswith("/slow"):
             time.sleep(0.5)
-        # One write, because no proxy can retry after it has passed on a part of a response.
+        # Use a single write, because a proxy cannot retry after it has forwarded part of a
+        # response.
         self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
 
     do_GET = do_POST = do_PATCH = do_PUT = do_DELETE = respond

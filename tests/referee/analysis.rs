@@ -1,4 +1,4 @@
-//! Every analysis convicts a history with its fault, and accepts the same history without it.
+//! Each analysis detects its anomaly in a history, and passes the same history without the anomaly.
 
 use quorate_referee::Side::{Majority, Whole};
 use quorate_referee::Verdict::{self, Holds, Violated};
@@ -15,7 +15,7 @@ pub fn verdict(found: &Findings, id: &str) -> Verdict {
     promise.unwrap_or_else(|| panic!("{id} is not among {:?}", found.promises)).verdict
 }
 
-/// Returns the violations of a promise in words.
+/// Returns the descriptions of a guarantee's violations.
 pub fn violations(found: &Findings, id: &str) -> Vec<String> {
     found.promise(id).unwrap().evidence()
 }
@@ -28,7 +28,7 @@ pub fn ap(log: Log) -> Findings {
     analyse(&log.run("ap", AP))
 }
 
-/// Makes all nodes show the same from `at` on, twice.
+/// Adds two rounds of identical views of all nodes, starting at `at`.
 pub fn all_show(log: &mut Log, at: f64, names: &[(&str, &str, &str)]) {
     for round in 0..2 {
         for node in 1..=5 {
@@ -70,7 +70,7 @@ fn an_anomaly_that_ap_allows_is_shown_but_is_not_a_failure() {
         .promises
         .iter()
         .find(|promise| promise.id == "linearizable-names")
-        .expect("it is there");
+        .expect("it exists");
     assert_eq!((promise.verdict, promise.promised), (Violated, false));
     assert_ne!(found.verdict, Violated);
 }
@@ -202,7 +202,7 @@ fn a_list_without_a_member_that_had_joined_is_stale() {
 
 // --- interrupted registrations
 
-/// Registers `x` for `a` at node 1 as the network is cut, and returns the outcome. `later` adds
+/// Registers `x` for `a` at node 1 as a partition begins, and returns the outcome. `later` adds
 /// further events.
 fn interrupted(end: EventKind, later: impl Fn(&mut Log)) -> Vec<InterruptionOutcome> {
     let mut log = Log::default();
@@ -213,7 +213,7 @@ fn interrupted(end: EventKind, later: impl Fn(&mut Log)) -> Vec<InterruptionOutc
 }
 
 #[test]
-fn a_registration_that_only_some_nodes_carried_out_is_split() {
+fn a_registration_that_only_some_nodes_applied_is_split() {
     let shown_by = |nodes: &'static [u64]| {
         move |log: &mut Log| {
             for node in 1..=5 {
@@ -231,7 +231,7 @@ fn a_registration_that_only_some_nodes_carried_out_is_split() {
 }
 
 #[test]
-fn a_name_is_locked_if_a_node_says_so_and_answers_no_read_of_it() {
+fn a_name_is_locked_if_a_node_says_so_and_serves_no_read_of_it() {
     let outcomes = |error: &str, answered: &str| {
         interrupted(EventKind::Fail, |log| {
             log.call(1, 3, Majority, 2_000.0, whereis("x", None), Some((2_600.0, EventKind::Fail)));
@@ -242,11 +242,11 @@ fn a_name_is_locked_if_a_node_says_so_and_answers_no_read_of_it() {
     let locked = format!("x {LOCKED}");
     assert_eq!(outcomes(&locked, "y"), [InterruptionOutcome::Locked { node: 3 }]);
     assert_eq!(outcomes(&locked, "x"), []);
-    assert_eq!(outcomes("no majority of acceptors answered", "y"), []);
+    assert_eq!(outcomes("no majority of acceptors responded", "y"), []);
 }
 
 #[test]
-fn a_registration_without_an_answer_is_finished_or_overwritten() {
+fn a_registration_without_a_response_is_finished_or_overwritten() {
     let finished =
         |log: &mut Log| (1..=5).for_each(|node| log.view(node, 6_000.0, &[("x", "a", "a")]));
     assert_eq!(interrupted(EventKind::Info, finished), [InterruptionOutcome::Finished]);

@@ -1,4 +1,4 @@
-//! The command that the page suggests finds the violation again: `quorate check --key`, on the
+//! The command that the page suggests, `quorate check --key`, reproduces a violation from the
 //! history of one system.
 
 use std::path::Path;
@@ -21,7 +21,7 @@ fn written(set: RunSet, dir: &Path) -> Value {
         write_history(&system.join("history.ndjson"), run, &set, &[]).expect("it is written");
     }
     let index = write_report(&judge(set), dir).expect("it is written");
-    let page = std::fs::read_to_string(index).expect("it is there");
+    let page = std::fs::read_to_string(index).expect("it exists");
     data_in(&page)
 }
 
@@ -36,7 +36,7 @@ fn check(dir: &Path, key: &str, system: &str) -> Output {
 }
 
 #[test]
-fn a_case_is_convicted_again_by_the_command_that_the_page_gives() {
+fn an_anomaly_is_reproduced_by_the_command_that_the_page_gives() {
     let dir = temporary();
     let page = written(comparison(), dir.path());
     let cases = page["systems"].as_array().expect("a list").iter();
@@ -47,7 +47,7 @@ fn a_case_is_convicted_again_by_the_command_that_the_page_gives() {
     assert!(given.len() > 2 && given.contains(&"quorate check --explain ."), "{given:?}");
     let of_keys = given.iter().filter(|command| command.contains("--key=")).take(3);
     for command in of_keys.chain([&"quorate check --explain ."]) {
-        // As a person would do it: in a shell, in the page's directory.
+        // Run the command as a user would: in a shell, in the page's directory.
         let words = command.strip_prefix("quorate ").expect("our own command");
         let line = format!("exec \"$QUORATE\" {words}");
         let done = Command::new("sh")
@@ -59,9 +59,9 @@ fn a_case_is_convicted_again_by_the_command_that_the_page_gives() {
         let out = String::from_utf8_lossy(&done.stdout);
         let why = String::from_utf8_lossy(&done.stderr);
         if !command.contains("--key=") {
-            // No anomaly of these runs breaks a promise that its system makes.
+            // No anomaly in these runs violates a guarantee that its system claims.
             assert!(matches!(done.status.code(), Some(0 | 2)), "{command}: {out}{why}");
-            assert!(why.contains("ap: one-owner: violated (not promised): "), "{command}: {why}");
+            assert!(why.contains("ap: one-owner: violated (not claimed): "), "{command}: {why}");
             continue;
         }
         assert_eq!(done.status.code(), Some(1), "{command}: {out}{why}");
@@ -71,9 +71,9 @@ fn a_case_is_convicted_again_by_the_command_that_the_page_gives() {
     }
 }
 
-/// Repeats a granted registration of `ap` later, by another process, so that nothing is wrong with
-/// the name.
-fn add_an_innocent_name(set: &mut RunSet, name: &str) {
+/// Adds a name without violations to the `ap` run, by copying a successful registration to a later
+/// time and another process.
+fn add_linearizable_name(set: &mut RunSet, name: &str) {
     let run = set.runs.iter_mut().find(|run| run.header.system == "ap").expect("it ran");
     let granted = |event: &&HistoryEvent| {
         matches!(
@@ -100,23 +100,24 @@ fn add_an_innocent_name(set: &mut RunSet, name: &str) {
 fn a_single_key_can_be_checked() {
     let dir = temporary();
     let mut set = comparison();
-    add_an_innocent_name(&mut set, "alone");
+    add_linearizable_name(&mut set, "alone");
     written(set, dir.path());
-    let report = std::fs::read_to_string(dir.path().join("report.json")).expect("it is there");
+    let report = std::fs::read_to_string(dir.path().join("report.json")).expect("it exists");
     let report: Value = serde_json::from_str(&report).expect("it is JSON");
     let promise = &report["systems"][1]["promises"][0];
     assert_eq!(promise["id"], "linearizable-names");
-    let convicted =
+    let violating =
         promise["keys"].as_array().expect("a list").iter().find(|key| *key == "scheduler");
-    let convicted = convicted.and_then(Value::as_str).expect("both sides granted it");
+    let violating = violating.and_then(Value::as_str).expect("both sides granted it");
     let code = |key, system| check(dir.path(), key, system).status.code();
-    assert_eq!(code(convicted, "ap"), Some(1));
-    // The same file, which other names convict; and the same name in another file.
+    assert_eq!(code(violating, "ap"), Some(1));
+    // Violations of other names in the same file, or of the same name in another file, do not
+    // count.
     assert_eq!(code("alone", "ap"), Some(0));
-    assert_eq!(code(convicted, "cp"), Some(0));
-    // A name without any call is an error, not a linearizable history.
+    assert_eq!(code(violating, "cp"), Some(0));
+    // A name without any operation is an error, not a linearizable history.
     let nobody = check(dir.path(), "nobody/knows", "ap");
     assert_eq!(nobody.status.code(), Some(3));
     let why = String::from_utf8_lossy(&nobody.stderr);
-    assert!(why.contains("no call is about \"nobody/knows\""), "{why}");
+    assert!(why.contains("no operation refers to \"nobody/knows\""), "{why}");
 }

@@ -1,4 +1,4 @@
-//! Real comparisons: our nodes as processes that are cut off and killed.
+//! Real comparisons, in which Quorate's processes are partitioned and killed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,7 +12,7 @@ use serde_json::Value;
 use test_support::temporary;
 use tokio::sync::{Mutex, watch};
 
-/// Allows one comparison at a time of those that keep the machine busy and need a verdict.
+/// Serialises the comparisons that load the machine and need a definite verdict.
 pub static TURN: Mutex<()> = Mutex::const_new(());
 
 pub struct Run {
@@ -71,7 +71,7 @@ impl Run {
 
 /// Runs a comparison in a child process, because only a single-threaded process can enter new
 /// namespaces. Returns the exit code, the report and the output.
-pub fn by_program(out: &Path, args: &[&str]) -> (Option<i32>, Value, String) {
+pub fn compare_in_child(out: &Path, args: &[&str]) -> (Option<i32>, Value, String) {
     let _turn = TURN.blocking_lock();
     let done = Command::new(env!("CARGO_BIN_EXE_quorate"))
         .arg("compare")
@@ -159,7 +159,7 @@ async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn both_modes_keep_their_promises_through_kills_and_pauses() {
+async fn both_modes_keep_their_guarantees_through_kills_and_pauses() {
     let run = Run { systems: &["cp", "ap"], nodes: 3, seconds: 14, faults: "kill,pause", seed: 2 };
     let (findings, verdict) = run.judged().await;
     assert_eq!(verdict, Some(Verdict::Holds), "{}\n{}", shown(&findings[0]), shown(&findings[1]));

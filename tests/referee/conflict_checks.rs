@@ -1,4 +1,4 @@
-//! Conflicts, their records and notices, and agreement, in histories written by hand.
+//! Checks of conflict records, loss notifications and convergence, on handwritten histories.
 
 use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
@@ -14,8 +14,8 @@ use crate::history_builder::{
 
 const RECORDS: &str = "one-record-per-loser";
 
-/// Registers a name on both sides of a cut from 1 to 5 s. Afterwards all nodes show `after` and
-/// have `records`.
+/// Registers a name on both sides of a partition that lasts from 1 to 5 s. Afterwards all nodes
+/// show `after` and have `records`.
 fn contested(
     after: &[(&str, &str, &str)],
     records: impl Fn(u64) -> Vec<quorate_referee::Conflict>,
@@ -67,13 +67,13 @@ fn a_resolved_conflict_is_clean_and_its_duplicate_owners_end_with_it() {
 }
 
 #[test]
-fn a_loser_without_a_record_with_two_or_with_one_that_differs_between_nodes_is_convicted() {
+fn a_loser_without_a_record_with_two_or_with_one_that_differs_between_nodes_is_detected() {
     let wrong = |log: Log| violations(&ap(log), RECORDS).join("\n");
     assert!(
         wrong(contested(A_WINS, |_| vec![]))
             .starts_with("x: the grant of b (token 3.3.0.1) has no conflict record")
     );
-    let twice = "x: the record that b lost to a is not the only one of that grant: it has r1, r2";
+    let twice = "x: the record that b lost to a is one of several records for that grant: r1, r2";
     assert_eq!(wrong(contested(A_WINS, |_| vec![b_lost("r1"), b_lost("r2")])), twice);
     assert_eq!(
         wrong(contested(A_WINS, |node| vec![b_lost(if node < 3 { "r1" } else { "r2" })])),
@@ -84,7 +84,7 @@ fn a_loser_without_a_record_with_two_or_with_one_that_differs_between_nodes_is_c
 }
 
 #[test]
-fn a_younger_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
+fn a_newer_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
     for (action, is_convicted) in [(ActionName::Delay, true), (ActionName::Skew, false)] {
         let a_lost = record("r1", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
         let mut log = contested(&[("x", "b", "3.3.0.1")], |_| vec![a_lost.clone()]);
@@ -137,7 +137,7 @@ fn a_loser_has_a_record_even_if_the_server_of_the_winner_was_removed() {
 }
 
 #[test]
-fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
+fn records_are_not_tested_if_all_nodes_were_restarted_after_the_partition() {
     let detail = |killed: Vec<u64>| {
         let mut log = contested(&[], |_| vec![]);
         log.fault(
@@ -160,7 +160,7 @@ fn records_are_not_tested_if_all_nodes_were_restarted_after_the_cut() {
 }
 
 #[test]
-fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
+fn an_unconditional_delete_may_have_removed_the_other_of_two_owners() {
     use quorate_referee::{EndResult, Operation};
     for has_rival in [true, false] {
         let mut log = Log::default();
@@ -183,7 +183,7 @@ fn an_end_without_a_token_may_have_ended_the_other_of_two_owners() {
 fn a_record_that_names_the_wrong_loser_or_winner_is_reported() {
     let blames_winner = record("r2", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
     let found = ap(contested(A_WINS, |_| vec![b_lost("r1"), blames_winner.clone()]));
-    // b asked later, so the name was not free for it.
+    // b registered later, so it must not win.
     let younger = "x: the record that a lost to b takes the name from an owner who had it 98 ms \
         before b asked for it";
     assert!(
@@ -201,7 +201,7 @@ fn a_record_that_names_the_wrong_loser_or_winner_is_reported() {
 }
 
 #[test]
-fn nodes_that_never_agree_after_a_heal_are_convicted() {
+fn nodes_that_never_agree_after_a_heal_are_detected() {
     let mut log = contested(A_WINS, |_| vec![b_lost("r1")]);
     for at in [12_900.0, 14_000.0] {
         for node in 1..=5 {
@@ -232,8 +232,8 @@ fn a_write_that_is_still_spreading_is_not_a_disagreement() {
     assert_eq!(verdict(&found, "agreement"), Holds);
 }
 
-/// Lets both sides of a cut register `x` under leases that stay alive. `a` loses, and a watcher is
-/// notified.
+/// Registers `x` on both sides of a partition, under leases that stay alive. `a` loses, and a
+/// watcher is notified.
 fn watched(notified: Option<&str>) -> Log {
     let mut log = unwatched(notified);
     let key = "x".into();
@@ -283,7 +283,7 @@ fn unwatched(notified: Option<&str>) -> Log {
 }
 
 #[test]
-fn a_missing_or_misdirected_loss_notice_convicts() {
+fn a_missing_or_misdirected_loss_notice_is_a_violation() {
     let found = ap(watched(Some("a")));
     assert_eq!(verdict(&found, "losers-notified"), Holds, "{:?}", found.promises);
     assert_eq!(verdict(&ap(watched(None)), "losers-notified"), Violated);
@@ -297,14 +297,14 @@ fn a_missing_or_misdirected_loss_notice_convicts() {
     assert_eq!(
         verdict(&ap(cut_again), "losers-notified"),
         Unknown,
-        "whoever answered may not have known"
+        "the responding node may not have known"
     );
     let found = ap(watched(Some("b")));
     assert_eq!(violations(&found, "losers-notified").len(), 2, "a was not notified, and b was");
 }
 
 #[test]
-fn a_contested_name_that_everybody_lost_is_convicted() {
+fn a_contested_name_that_everybody_lost_is_detected() {
     let history = |last: &[(&str, &str, &str)]| {
         let mut log = Log::default();
         log.cut(100.0, 2_000.0);
@@ -324,7 +324,7 @@ fn a_contested_name_that_everybody_lost_is_convicted() {
 }
 
 #[test]
-fn a_conflict_is_expected_in_a_partition_but_not_in_a_cut_that_gossip_routes_around() {
+fn a_conflict_is_expected_in_a_partition_unless_gossip_can_route_around_it() {
     let history = |links: &[(u64, u64)]| {
         let mut log = Log::default();
         let both_ways = links.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).collect();
@@ -345,7 +345,7 @@ fn a_conflict_is_expected_in_a_partition_but_not_in_a_cut_that_gossip_routes_aro
 }
 
 #[test]
-fn a_digest_may_lack_a_name_briefly_only_if_an_older_rival_can_have_arrived() {
+fn a_digest_may_lack_a_name_briefly_only_if_an_older_competing_grant_can_have_arrived() {
     for has_rival in [true, false] {
         let mut log = Log::default();
         log.cut(1_000.0, 5_000.0);

@@ -9,7 +9,7 @@ use quorate_referee::Verdict;
 use crate::comparison::{Run, shown};
 
 /// Checks that this guarantee applies and is violated.
-async fn convicts(run: Run, id: &str) {
+async fn assert_detects(run: Run, id: &str) {
     let (findings, _) = run.judged().await;
     let found = &findings[0];
     let is_violated =
@@ -22,22 +22,22 @@ fn run(system: &'static [&'static str], faults: &'static str, seed: u64) -> Run 
     Run { systems: system, nodes: 3, seconds: 10, faults, seed }
 }
 
-/// One control is in every run of the tests, so that a referee that convicts nobody cannot land.
+/// This control always runs, so that CI fails if the referee stops detecting violations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cp_that_reads_locally_is_convicted() {
-    convicts(run(&["cp-local-reads"], "halves", 3), "linearizable-names").await;
+async fn cp_that_reads_locally_is_detected() {
+    assert_detects(run(&["cp-local-reads"], "halves", 3), "linearizable-names").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn cp_whose_tokens_fence_nobody_off_is_convicted() {
-    // Long enough for a former owner to write. Ten seconds were once too short for that.
+async fn cp_with_broken_fencing_tokens_is_detected() {
+    // The run must be long enough for a former owner to write. Ten seconds is not always enough.
     let long = Run { seconds: 20, ..run(&["cp-no-fencing"], "none", 11) };
-    convicts(long, "stale-owners-fenced").await;
+    assert_detects(long, "stale-owners-fenced").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn caspaxos_whose_acceptors_forget_free_names_is_convicted() {
-    convicts(run(&["caspaxos-forgets-free"], "halves", 18), "linearizable-names").await;
+async fn caspaxos_whose_acceptors_forget_free_names_is_detected() {
+    assert_detects(run(&["caspaxos-forgets-free"], "halves", 18), "linearizable-names").await;
 }

@@ -1,8 +1,8 @@
-//! Histories with known verdicts: our own, and those of others if they are on this machine.
+//! Histories with known verdicts: our own, and third-party histories if they are available.
 //!
-//! The generator below makes `tests/corpus`: small histories of toys in every format, some with a
-//! planted flaw, with verdicts by brute force. After a change of the generator,
-//! `QUORATE_WRITE_CORPUS=1 cargo test --test referee corpus` writes them again.
+//! The generator below creates `tests/corpus`: small histories of toy systems in every format. Some
+//! have an injected bug, and all verdicts are computed by brute force. After changing the
+//! generator, regenerate them with `QUORATE_WRITE_CORPUS=1 cargo test --test referee corpus`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ const FILES_PER_VERDICT: usize = 6;
 /// Checks every file of a list, and panics unless all verdicts are correct.
 fn all_are_right(dir: &Path) -> ResultCount {
     let mut list = read_expected(&dir.join("verdicts.tsv")).unwrap();
-    // Knossos passes a file in which no client made a call. Here that is unknown.
+    // Knossos passes a file without any client operation, but our verdict is unknown.
     for expected in &mut list {
         if !std::fs::read_to_string(dir.join(&expected.file)).unwrap().contains("invoke") {
             expected.verdict = ResultKind::Unknown;
@@ -73,7 +73,7 @@ fn the_histories_of_porcupine_and_knossos_get_their_verdicts() {
     }
 }
 
-/// Makes small histories of one kind, half of them with a flaw.
+/// Generates small histories of one kind, half of them with an injected bug.
 fn file<T: Toy, O: Clone, R: Clone, S: Spec<Op = O, Ret = R>>(
     files: &mut BTreeMap<String, (HistoryModel, bool, String)>,
     name: &str,

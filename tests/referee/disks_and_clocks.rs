@@ -8,7 +8,7 @@ use quorate_referee::internals::systems::{clock, disk, missing_program};
 use serde_json::Value;
 use test_support::{skipped, temporary};
 
-use super::comparison::by_program;
+use super::comparison::compare_in_child;
 use super::other_systems::verdict;
 
 /// A replacement in a file of `examples/redis`: the file, the old text and the new text.
@@ -57,7 +57,7 @@ fn run_redis(
         "--seconds-per-system",
         "18",
     ];
-    let (exit, mut report, printed) = by_program(&dir.path().join("run"), &args);
+    let (exit, mut report, printed) = compare_in_child(&dir.path().join("run"), &args);
     let found = report["systems"][0].take();
     assert_eq!(exit, Some(code), "{printed}\n{}", found["faults"]);
     assert!(!dir.path().join("run/redis/node-1").exists(), "the data was left behind");
@@ -123,7 +123,7 @@ fn a_server_that_stays_down_after_a_disk_fault_makes_the_run_unknown() {
 #[test]
 #[ignore = "long: two comparisons"]
 fn clock_skew_makes_keys_expire_early() {
-    // This time to live outlasts the run, but not a jump of the clock.
+    // This TTL outlasts the run, but not a clock jump.
     let expiring = ("redis_adapter.py", r#""NX""#, r#""EX", 100, "NX""#);
     let Some(found) = run_redis("always", "skew", &[expiring], 1) else { return };
     assert_eq!(verdict(&found, "nothing-lost"), "violated");

@@ -1,14 +1,14 @@
-//! Our nodes as processes under all other kinds of fault. They keep their promises, and the history
-//! shows that the faults happened.
+//! Real Quorate processes under the remaining kinds of fault. All guarantees have to hold, and the
+//! history has to show that the faults took effect.
 
 use quorate_referee::internals::systems::{clock, disk};
 use quorate_referee::{FaultState, Verdict};
 use serde_json::Value;
 use test_support::{skipped, temporary};
 
-use super::comparison::{Run, by_program, shown};
+use super::comparison::{Run, compare_in_child, shown};
 
-async fn keeps_its_promises(run: Run) {
+async fn assert_guarantees_hold(run: Run) {
     let kinds = run.faults.split(',').map(str::to_owned).collect::<Vec<_>>();
     let (findings, verdict) = run.judged().await;
     for found in &findings {
@@ -28,35 +28,35 @@ async fn keeps_its_promises(run: Run) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn both_modes_keep_their_promises_through_odd_cuts_and_bad_links() {
+async fn both_modes_keep_their_guarantees_through_partial_partitions_and_bad_links() {
     let faults = "ring,bridge,oneway,loss,drop-response";
-    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 26, faults, seed: 31 })
+    assert_guarantees_hold(Run { systems: &["cp", "ap"], nodes: 5, seconds: 26, faults, seed: 31 })
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn both_modes_keep_their_promises_through_membership_changes_transfers_and_full_restarts() {
+async fn both_modes_keep_their_guarantees_through_replacements_transfers_and_full_restarts() {
     let faults = "membership,transfer,kill-all";
-    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 3, seconds: 26, faults, seed: 32 })
+    assert_guarantees_hold(Run { systems: &["cp", "ap"], nodes: 3, seconds: 26, faults, seed: 32 })
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn both_modes_keep_their_promises_through_chaos_and_with_only_a_core_left() {
+async fn both_modes_keep_their_guarantees_through_chaos_and_with_only_a_majority_left() {
     let faults = "chaos,core-only";
-    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 26, faults, seed: 33 })
+    assert_guarantees_hold(Run { systems: &["cp", "ap"], nodes: 5, seconds: 26, faults, seed: 33 })
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn both_modes_keep_their_promises_while_wall_clocks_jump() {
+async fn both_modes_keep_their_guarantees_while_wall_clocks_jump() {
     if clock::library().is_none() {
         return skipped(clock::MISSING);
     }
-    keeps_its_promises(Run {
+    assert_guarantees_hold(Run {
         systems: &["cp", "ap"],
         nodes: 3,
         seconds: 10,
@@ -69,7 +69,7 @@ async fn both_modes_keep_their_promises_while_wall_clocks_jump() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
 async fn a_node_with_corrupt_files_does_not_spread_the_damage() {
-    keeps_its_promises(Run {
+    assert_guarantees_hold(Run {
         systems: &["cp"],
         nodes: 3,
         seconds: 10,
@@ -81,9 +81,9 @@ async fn a_node_with_corrupt_files_does_not_spread_the_damage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a whole comparison"]
-async fn both_modes_keep_their_promises_while_disks_hang_or_are_slow() {
+async fn both_modes_keep_their_guarantees_while_disks_hang_or_are_slow() {
     let faults = "disk-hang,disk-slow";
-    keeps_its_promises(Run { systems: &["cp", "ap"], nodes: 5, seconds: 32, faults, seed: 38 })
+    assert_guarantees_hold(Run { systems: &["cp", "ap"], nodes: 5, seconds: 32, faults, seed: 38 })
         .await;
 }
 
@@ -97,7 +97,7 @@ fn all_installed(found: &Value) {
 
 #[test]
 #[ignore = "long: a whole comparison"]
-fn a_node_with_a_full_disk_goes_on_running_and_loses_nothing() {
+fn a_node_with_a_full_disk_keeps_running_and_loses_nothing() {
     if let Some(why) = disk::missing() {
         return skipped(&why);
     }
@@ -115,12 +115,12 @@ fn a_node_with_a_full_disk_goes_on_running_and_loses_nothing() {
         "--faults",
         "disk-full",
     ];
-    let (code, report, printed) = by_program(&out, &args);
+    let (code, report, printed) = compare_in_child(&out, &args);
     let found = &report["systems"][0];
     assert_eq!(code, Some(0), "{printed}");
     all_installed(found);
     let detail = found["faults"][0]["detail"].as_str().unwrap();
-    assert!(detail.contains("it went on without room"), "{detail}");
+    assert!(detail.contains("it kept running with a full disk"), "{detail}");
     let left = std::fs::read_dir(out.join("cp"))
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -131,7 +131,7 @@ fn a_node_with_a_full_disk_goes_on_running_and_loses_nothing() {
     );
 }
 
-/// Commit d23dd640 had this bug, and the power failures of that time did not detect it.
+/// Release 0.2.0 had this bug, which power failures at random instants did not detect.
 #[test]
 #[ignore = "long: a whole comparison"]
 fn a_power_failure_detects_syncs_of_sled_that_are_not_real() {
@@ -149,7 +149,7 @@ fn a_power_failure_detects_syncs_of_sled_that_are_not_real() {
         "--faults",
         "power-cut",
     ];
-    let (exit, report, printed) = by_program(&dir.path().join("run"), &args);
+    let (exit, report, printed) = compare_in_child(&dir.path().join("run"), &args);
     assert_eq!(exit, Some(1), "{printed}");
     let promises = report["systems"][0]["promises"].as_array().unwrap();
     let serves = promises.iter().find(|promise| promise["id"] == "serves-again").unwrap();
@@ -157,16 +157,16 @@ fn a_power_failure_detects_syncs_of_sled_that_are_not_real() {
     assert!(serves.to_string().contains("did not start again"), "{serves}");
 }
 
-/// Long, and still in every run of the tests: nothing else shows that writes reach the disk.
+/// This test is slow but always runs, because it shows that writes really reach the disk.
 #[test]
-fn acknowledged_writes_survive_a_power_cut_of_all_nodes_only_with_fsync() {
+fn acknowledged_writes_survive_a_power_failure_of_all_nodes_only_with_fsync() {
     if let Some(why) = disk::missing() {
         return skipped(&why);
     }
     let dir = temporary();
     let check = |system: &str, faults: &[&str], code, verdict| {
         let (exit, report, printed) =
-            by_program(&dir.path().join(system), &[&["--systems", system], faults].concat());
+            compare_in_child(&dir.path().join(system), &[&["--systems", system], faults].concat());
         let found = &report["systems"][0];
         assert_eq!(exit, Some(code), "{printed}");
         all_installed(found);
@@ -185,7 +185,8 @@ fn acknowledged_writes_survive_a_power_cut_of_all_nodes_only_with_fsync() {
         "holds",
     );
 
-    // Under heavy writes the flawed nodes would damage their files, and never show what they lost.
+    // Under heavy writes the buggy nodes would corrupt their files, which would hide the lost
+    // writes.
     let schedule = dir.path().join("cp/schedule.json");
     let planned = std::fs::read_to_string(&schedule).unwrap();
     std::fs::write(&schedule, planned.replace(r#""before_sync": true"#, r#""before_sync": false"#))

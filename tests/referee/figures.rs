@@ -1,7 +1,7 @@
-//! Counts every figure of the report again, from the histories in `tests/runs` as plain JSON.
+//! Recomputes every figure of the report from the raw JSON of the histories in `tests/runs`.
 //!
-//! Nothing here uses the referee's analysis, and nothing is meant to be fast. It is enough for
-//! these runs, whose faults do not overlap. A figure that has no count here fails the test.
+//! This code is independent of the referee's analysis, and is not optimised. It assumes that faults
+//! do not overlap, which holds for these runs. A figure that is not recomputed here fails the test.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,14 +26,15 @@ struct Call {
     from: u64,
     to: u64,
     node: u64,
-    /// True if the node was stopped when the call began.
+    /// True if the node was stopped when the operation began.
     was_stopped: bool,
-    /// "answered", "refused", "unknown" or "got no answer".
+    /// "answered", "rejected", "unknown" or "no response".
     end: &'static str,
 }
 
 struct Fault {
-    /// Times of its four events: it begins, is in force, begins to end, has ended.
+    /// The times of the fault's four events: injection started and finished, healing started and
+    /// finished.
     times: Vec<u64>,
     small_side: Vec<u64>,
     killed: Vec<u64>,
@@ -71,9 +72,9 @@ impl History {
                 ("ok", _) => "answered",
                 ("info", _) => "unknown",
                 (_, error) if error.contains("timed out") || error.contains("connection lost") => {
-                    "got no answer"
+                    "no response"
                 }
-                _ => "refused",
+                _ => "rejected",
             },
         };
         let mut faults = BTreeMap::new();
@@ -114,10 +115,10 @@ impl History {
             _ if call.was_stopped || (killed.contains(&call.node) && call.end != "answered") => {
                 "not counted"
             }
-            _ if call.from < times[1] || call.to > times[2] => "as faults changed",
-            _ if small_side.is_empty() => "faults without sides",
-            _ if small_side.contains(&call.node) => "small side",
-            _ => "large side",
+            _ if call.from < times[1] || call.to > times[2] => "fault transitions",
+            _ if small_side.is_empty() => "other faults",
+            _ if small_side.contains(&call.node) => "minority",
+            _ => "majority",
         }
     }
 
@@ -125,7 +126,7 @@ impl History {
         self.calls.iter().filter(|call| self.period(call) == period).collect()
     }
 
-    /// Returns how long each answered call took.
+    /// Returns the latency of each operation that has a definite result.
     fn latency(&self, in_faults: bool) -> Vec<u64> {
         let calls = self.calls.iter().filter(|call| {
             (self.period(call) != "no fault") == in_faults && self.period(call) != "not counted"
@@ -201,7 +202,7 @@ impl History {
             let proofs = of_lease().filter(|call| {
                 call.value["result"] == "made" || call.value["result"]["alive"].is_object()
             });
-            // A node rounds the time to live to milliseconds.
+            // A node rounds the TTL to milliseconds.
             let due = proofs.map(|call| call.from).max()?
                 + (number(&made.value["ttl_ms"]) - 1) * 1_000_000;
             let is_expiry =
@@ -216,7 +217,8 @@ impl History {
         made.into_iter().filter_map(delay).collect()
     }
 
-    /// Asks between any two events of the observer which members each node had and lacked.
+    /// Returns the longest disagreement, by comparing the nodes' members between each two observer
+    /// events.
     fn longest_disagreement(&self) -> Option<f64> {
         let views = self.of_kind("view").into_iter().filter(|view| view["type"] == "ok");
         let mut by_node = BTreeMap::<u64, Vec<(u64, u64, &Value)>>::new();
@@ -238,7 +240,8 @@ impl History {
         let mut since = BTreeMap::from_iter(groups.map(|group| (group, None)));
         let mut longest = None;
         for pair in edges.windows(2).filter(|pair| pair[0] < pair[1]) {
-            // For each node: from the last view that ended before, to the first that began after.
+            // For each node, take the views from the last one before this interval to the first one
+            // after it.
             let around = by_node.iter().filter_map(|(node, views)| {
                 let first = views.iter().rposition(|(_, to, _)| *to <= pair[0])?;
                 let last = views.iter().position(|(from, ..)| *from >= pair[1])?;
@@ -268,9 +271,10 @@ impl History {
         longest.map(|ns| ns as f64 / MS)
     }
 
-    /// Returns the number of names with two owners, and the longest time. The rules of the promise
-    /// are not repeated here. Its list must have only names with two grants, and every name that
-    /// two sides of a cut granted for good.
+    /// Returns the number of names with two owners, and the longest such period. Instead of
+    /// reimplementing the guarantee, this checks the report's list: it may contain only names with
+    /// two grants, and must contain every name that both sides of a partition granted and never
+    /// released.
     fn two_owners(&self) -> Option<(usize, f64)> {
         let periods = list(&self.report["duplicates"]["list"]);
         let names: BTreeSet<&str> = periods.iter().map(|period| text(&period["name"])).collect();
@@ -281,14 +285,14 @@ impl History {
                 .iter()
                 .filter(|call| call.f == "register" && call.value["name"] == period["name"]);
             let before = asked.filter(|call| {
-                call.end != "refused" && call.from as f64 / MS <= ms(&period["from_ms"])
+                call.end != "rejected" && call.from as f64 / MS <= ms(&period["from_ms"])
             });
             assert!(
                 before.map(|call| text(&call.value["owner"])).collect::<BTreeSet<_>>().len() > 1,
                 "{period}"
             );
         }
-        for small in self.grants().filter(|call| self.period(call) == "small side") {
+        for small in self.grants().filter(|call| self.period(call) == "minority") {
             let of_name =
                 || self.calls.iter().filter(|call| call.value["name"] == small.value["name"]);
             let is_for_good =
@@ -309,7 +313,7 @@ impl History {
     /// Returns the value and the note of a figure.
     fn figure(&self, title: &str) -> Option<(String, String)> {
         let alone = |value: String| Some((value, String::new()));
-        if let Some(period) = title.strip_prefix("Calls answered, ") {
+        if let Some(period) = title.strip_prefix("Requests served, ") {
             return outcomes(self.calls_of(period));
         }
         if let Some(period) = title.strip_prefix("Writes acknowledged, ") {
@@ -324,28 +328,28 @@ impl History {
             let (value, note) = outcomes(writes)?;
             return Some(match cuts.iter().filter(|has_acked| !**has_acked).count() {
                 none if none == 0 || none == cuts.len() => (value, note),
-                none => (value, format!("none in {none} of {} cuts; {note}", cuts.len())),
+                none => (value, format!("none in {none} of {} partitions; {note}", cuts.len())),
             });
         }
         match title {
-            "Calls not counted" => alone(self.calls_of("not counted").len().to_string()),
+            "Requests not counted" => alone(self.calls_of("not counted").len().to_string()),
             "Names with two owners" => match self.two_owners() {
                 Some((names, longest)) => {
                     Some((names.to_string(), format!("for up to {}", time(longest))))
                 }
                 None => alone("none".to_owned()),
             },
-            "Servers disagree about members" => {
+            "Replica divergence" => {
                 let reads: Vec<&Call> = self
-                    .calls_of("small side")
+                    .calls_of("minority")
                     .into_iter()
                     .filter(|call| call.f == "members")
                     .collect();
                 let note = match reads.iter().filter(|call| call.end == "answered").count() {
-                    _ if self.report["system"] == "cp" => "no client got an old list".to_owned(),
-                    0 => "small side served no list".to_owned(),
+                    _ if self.report["system"] == "cp" => "never visible to clients".to_owned(),
+                    0 => "the minority served no reads".to_owned(),
                     served => format!(
-                        "small side served {served} of {} list{}",
+                        "the minority served {served} of {} read{}",
                         reads.len(),
                         if reads.len() == 1 { "" } else { "s" }
                     ),
@@ -368,11 +372,11 @@ impl History {
                     stale => Some((format!("{stale} of {answered}"), format!("up to {age} old"))),
                 }
             }
-            "Median call, no fault" => {
+            "Median latency, no fault" => {
                 let times = self.latency(false);
-                Some((percentile(&times, 50), format!("of {} answered calls", times.len())))
+                Some((percentile(&times, 50), format!("of {} requests", times.len())))
             }
-            "Longest pause of writes" => alone(time(self.longest_pause() as f64 / MS)),
+            "Longest write outage" => alone(time(self.longest_pause() as f64 / MS)),
             "Conflict records" => {
                 let reports = self.of_kind("conflicts");
                 let records: Vec<&Value> =
@@ -389,11 +393,11 @@ impl History {
                     )),
                 }
             }
-            "Latency, no fault" => quantiles(&self.latency(false), "call"),
-            "Latency, during faults" => quantiles(&self.latency(true), "call"),
-            "Watchers learn of a new name" => quantiles(&self.name_delays(), "event"),
-            "Watchers learn that a lease ran out" => quantiles(&self.expiry_delays(), "lease"),
-            "Stalls of the machine" => {
+            "Latency, no fault" => quantiles(&self.latency(false), "request"),
+            "Latency, during faults" => quantiles(&self.latency(true), "request"),
+            "Watch delay, new name" => quantiles(&self.name_delays(), "event"),
+            "Watch delay, lease expiry" => quantiles(&self.expiry_delays(), "lease"),
+            "Stalls of the test machine" => {
                 let stalls = self.of_kind("stall");
                 let longest = stalls
                     .iter()
@@ -401,7 +405,7 @@ impl History {
                     .max()?;
                 Some((stalls.len().to_string(), format!("for up to {}", time(longest as f64 / MS))))
             }
-            _ => panic!("the figure “{title}” is not counted again: add it to this match"),
+            _ => panic!("the figure “{title}” is not recomputed: add it to this match"),
         }
     }
 }
@@ -422,12 +426,12 @@ fn is_write(call: &Call) -> bool {
 
 fn outcomes(calls: Vec<&Call>) -> Option<(String, String)> {
     let count = |end: &str| calls.iter().filter(|call| call.end == end).count();
-    let failures = ["refused", "unknown", "got no answer"].into_iter().filter(|end| count(end) > 0);
+    let failures = ["rejected", "unknown", "no response"].into_iter().filter(|end| count(end) > 0);
     let note = failures.map(|end| format!("{} {end}", count(end))).collect::<Vec<_>>().join(", ");
     (!calls.is_empty()).then(|| (format!("{} of {}", count("answered"), calls.len()), note))
 }
 
-/// Returns the least time that this share of the times does not exceed.
+/// Returns the nearest-rank percentile of the times.
 fn percentile(times: &[u64], percent: usize) -> String {
     let is_enough = |time: &&u64| {
         times.iter().filter(|other| other <= time).count() * 100 >= times.len() * percent
@@ -460,7 +464,7 @@ fn page_and_histories() -> (Value, Vec<History>) {
 }
 
 #[test]
-fn every_figure_of_the_page_and_the_terminal_is_that_of_the_history() {
+fn every_figure_of_the_page_and_the_terminal_matches_the_history() {
     let (page, histories) = page_and_histories();
     let terminal = terminal_table(judged(), 250);
     let cells: Vec<Vec<&str>> =
@@ -492,7 +496,7 @@ fn every_figure_of_the_page_and_the_terminal_is_that_of_the_history() {
 }
 
 #[test]
-fn the_opening_is_true_of_the_history() {
+fn the_summary_matches_the_history() {
     let (_, report) = page_and_json(judged());
     let [cp, ap] = &list(&report["systems"]).iter().map(History::read).collect::<Vec<_>>()[..]
     else {
@@ -503,22 +507,22 @@ fn the_opening_is_true_of_the_history() {
         assert_eq!((kinds, list(&history.report["nodes"]).len()), (vec![true, false, true], 3));
     }
     assert!(
-        cp.calls_of("small side").iter().all(|call| call.end != "answered")
+        cp.calls_of("minority").iter().all(|call| call.end != "answered")
             && cp.two_owners().is_none()
     );
     assert!(ap.calls.iter().all(|call| call.end == "answered" || ap.period(call) == "not counted"));
     for Fault { times, .. } in cp.faults.iter().filter(|fault| fault.killed.is_empty()) {
-        let mut writes = cp.calls_of("large side").into_iter().filter(|call| is_write(call));
+        let mut writes = cp.calls_of("majority").into_iter().filter(|call| is_write(call));
         assert!(
             writes.any(|call| call.end == "answered" && (times[1]..times[2]).contains(&call.to))
         );
     }
     let (names, longest) = ap.two_owners().expect("both sides granted names");
     let opening = format!(
-        "Three servers, cut in two twice, and a minority killed. cp kept working where it had a \
-         majority, served no call on the small side, and no name had two owners. ap answered every \
-         call to servers that were up, {names} names had two owners for up to {}, and servers \
-         disagreed about group members for up to {}.",
+        "Three servers, split in two twice, and a minority killed. cp kept working where it had a \
+         majority, served no request on the minority side, and no name had two owners. ap served \
+         every request to servers that were up, {names} names had two owners for up to {}, and \
+         servers disagreed about group members for up to {}.",
         time(longest),
         time(ap.longest_disagreement().expect("both sides took members"))
     );
@@ -533,7 +537,7 @@ fn the_opening_is_true_of_the_history() {
 }
 
 #[test]
-fn the_calls_of_all_periods_and_of_all_seconds_add_up() {
+fn the_operations_of_all_periods_and_of_all_seconds_add_up() {
     let (page, histories) = page_and_histories();
     for (system, history) in list(&page["systems"]).iter().zip(&histories) {
         assert_eq!(history.report["operations"], history.calls.len());
@@ -543,7 +547,7 @@ fn the_calls_of_all_periods_and_of_all_seconds_add_up() {
                 .flat_map(|second| second[side].as_object().unwrap().values());
             counts.map(number).sum()
         };
-        let small = history.calls_of("small side").len();
+        let small = history.calls_of("minority").len();
         let not_counted = history.calls_of("not counted").len();
         assert_eq!(
             [drawn("small_side"), drawn("others")],

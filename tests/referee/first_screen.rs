@@ -1,6 +1,6 @@
 //! First screen of a comparison's page, and the timeline that other pages use too.
 //!
-//! These commands make the finished page in `docs/` again, and the README's picture of it:
+//! These commands regenerate the sample page in `docs/` and its screenshot:
 //! ```sh
 //! cargo run --release -- compare --seed 1 --out target/comparison
 //! cp target/comparison/index.html docs/comparison.html
@@ -53,7 +53,7 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     let summary = summary.as_str().expect("a text").replace('\u{a0}', " ");
     assert_eq!(json!(summary), files.json["summary"]);
     assert_first_screen_fits(&browser).await;
-    // One name and the same cut, but two answers.
+    // The same name and the same partition lead to different results in the two modes.
     let text = async |system: &str| {
         let text =
             format!("document.querySelector('#owners [data-system=\"{system}\"]').innerText");
@@ -61,12 +61,12 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     };
     let cp = text("cp").await;
     let ap = text("ap").await;
-    assert!(cp.contains("refuses without a majority") && cp.contains("no connection"), "{cp}");
+    assert!(cp.contains("needs a majority") && cp.contains("no connection"), "{cp}");
     assert!(!cp.contains("two owners,") && ap.contains("two owners,"), "{cp}\n{ap}");
     assert!(cp.contains("no client got a stale list"), "{cp}");
     let advice = browser.eval("document.getElementById('advice').innerText").await.to_string();
     assert!(advice.contains("Use cp for ") && advice.contains("Use ap where "), "{advice}");
-    // Both hold different lists of members, but only clients of `ap` get them.
+    // Servers disagree about members in both modes, but only clients of `ap` see that.
     let lists = async |system: &str| {
         let bars =
             format!("[...document.querySelectorAll('#owners [data-system=\"{system}\"] .differ')]");
@@ -76,7 +76,8 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     let ap = lists("ap").await;
     assert_eq!(cp, "[]");
     assert!(ap.contains("lists differ for ") && !ap.contains(';'), "{ap}");
-    // Over the whole run, rows have sides only if these are the same in every cut.
+    // In the view of the whole run, rows are labelled with sides only if all partitions have the
+    // same sides.
     browser
         .eval("report.systems[0].faults.findLast((fault) => fault.cut.length).small_side = [3]")
         .await;
@@ -90,7 +91,7 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     browser.click("#all-time").await;
     let cp = text("cp").await;
     let ap = text("ap").await;
-    assert!(!cp.contains("large side") && ap.contains("large side"), "{cp}\n{ap}");
+    assert!(!cp.contains("\nmajority") && ap.contains("\nmajority"), "{cp}\n{ap}");
     browser.close().await;
 }
 
@@ -104,13 +105,13 @@ async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
     let summary = files.json["summary"].as_str().expect("a text");
     assert!(
         summary.contains(" cp and etcd kept working ")
-            && summary.contains(" ap answered every call "),
+            && summary.contains(" ap served every request "),
         "{summary}"
     );
 }
 
-/// Returns a run of a teaching model in which no side of a cut can register `scheduler`. If it
-/// splits, two servers show another name at the end, and three do not.
+/// Returns a run of a teaching model in which neither side of a partition can register `scheduler`.
+/// With `splits`, two servers end up with another name that the other three lack.
 fn blocked_run(system: &str, splits: bool) -> FinishedRun {
     let mut log = Log::default();
     log.cut(1_000.0, 4_000.0);
@@ -137,14 +138,14 @@ fn blocked_run(system: &str, splits: bool) -> FinishedRun {
 }
 
 #[tokio::test]
-async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_gets_the_name() {
+async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_gets_the_name() {
     let mut set = comparison();
     set.runs = vec![blocked_run("2pc", false), blocked_run("3pc", true)];
     let judged = judge(set);
     let files = report_files(&judged);
     assert_eq!(
         files.json["summary"],
-        "3pc returned data that no accepted request can have written. Five servers, cut in two. \
+        "3pc returned data that no accepted request can have written. Five servers, split in two. \
          2pc blocked new writes on both sides, and no name had two owners. 3pc blocked new writes \
          on both sides, and 1 name or group still differed between servers at the end."
     );
@@ -163,7 +164,7 @@ async fn models_that_refuse_every_write_are_distinguished_and_show_that_nobody_g
 }
 
 #[test]
-fn a_side_that_acknowledged_nothing_in_one_of_two_cuts_is_named() {
+fn a_side_that_acknowledged_nothing_in_one_of_two_partitions_is_named() {
     let mut log = Log::default();
     log.cut(1_000.0, 2_000.0);
     log.call(
@@ -178,15 +179,16 @@ fn a_side_that_acknowledged_nothing_in_one_of_two_cuts_is_named() {
     log.ok(4, 4, Majority, 3_500.0, 3_501.0, register("scheduler", "bob", "1"));
     let terminal =
         terminal_table(&judge(RunSet { runs: vec![log.run("database", CP)], ..comparison() }), 120);
-    for words in
-        ["acknowledged no write on the large side in 1 of 2 cuts", "none in 1 of 2 cuts; 1 refused"]
-    {
+    for words in [
+        "acknowledged no write on the majority side in 1 of 2 partitions",
+        "none in 1 of 2 partitions; 1 rejected",
+    ] {
         assert!(terminal.replace('\n', " ").contains(words), "{terminal}");
     }
 }
 
 #[tokio::test]
-async fn the_page_opens_on_two_owners_even_if_they_came_long_after_the_cut() {
+async fn the_page_opens_on_two_owners_even_if_they_came_long_after_the_partition() {
     let mut log = Log::default();
     log.cut(1_000.0, 2_000.0);
     log.call(

@@ -21,7 +21,8 @@ pub const RIGHT: [u64; 3] = [3, 4, 5];
 
 #[derive(Default)]
 pub struct Log {
-    /// With the position of the invocation, so that completions find it after sorting.
+    /// Each completion stores the position of its invocation, so that they can be paired after
+    /// sorting.
     events: Vec<(u64, HistoryEvent, Option<usize>)>,
     faults: u64,
 }
@@ -50,7 +51,7 @@ impl Log {
         self.events.len() - 1
     }
 
-    /// Adds a client's call to a node. `end` is when and how it ended.
+    /// Adds a client operation at a node. `end` is the time and type of its completion.
     pub fn call(
         &mut self,
         process: u64,
@@ -81,7 +82,7 @@ impl Log {
         }
     }
 
-    /// Sets the error of the call that was added last.
+    /// Sets the error of the operation that was added last.
     pub fn set_error(&mut self, error: &str) {
         self.events.last_mut().unwrap().1.error = Some(error.to_owned());
     }
@@ -102,7 +103,7 @@ impl Log {
         self.push(micros(at), EventKind::Info, Process::Nemesis, operation, None);
     }
 
-    /// Returns every link between the two sides, in both directions.
+    /// Adds a partition between the two sides.
     pub fn cut(&mut self, from: f64, to: f64) {
         self.fault("halves", from, to, between(&LEFT, &RIGHT), Vec::new(), FaultState::Installed);
     }

@@ -1,4 +1,4 @@
-//! Writes the histories of toys in the formats that the checker reads.
+//! Writes the histories of toy systems in the formats that the checker reads.
 
 use std::fmt::Write;
 

@@ -92,15 +92,21 @@ fn an_interrupted_comparison_stops_and_removes_everything() {
 }
 
 #[test]
-fn an_impossible_comparison_is_refused_in_one_line_before_anything_starts() {
+fn an_impossible_comparison_is_rejected_in_one_line_before_anything_starts() {
     let dir = temporary();
     let taken = dir.path().join("taken");
     std::fs::create_dir(&taken).unwrap();
     std::fs::write(taken.join("report.json"), "{}").unwrap();
     let taken = taken.to_str().unwrap();
     let cases: &[(&[&str], &str)] = &[
-        (&["--faults", "flip"], "\"flip\" is no fault; there are halves, isolate-leader, ring"),
-        (&["--systems", "zab"], "unknown system \"zab\"; known are cp, ap, cp-stale"),
+        (
+            &["--faults", "flip"],
+            "\"flip\" is not a known fault; choose from halves, isolate-leader, ring",
+        ),
+        (
+            &["--systems", "zab"],
+            "unknown system \"zab\"; the built-in systems are cp, ap, cp-stale",
+        ),
         (&["--systems", "cp,cp"], "cp is given twice"),
         (&["--net", "tun"], "unknown --net \"tun\": use loopback or netns"),
         (&["--nodes", "2"], "faults need at least 3 nodes"),
@@ -123,7 +129,7 @@ fn an_impossible_comparison_is_refused_in_one_line_before_anything_starts() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_directory_in_memory_is_refused() {
+fn a_directory_in_memory_is_rejected() {
     if !Path::new("/dev/shm").is_dir() {
         skipped("there is no /dev/shm");
         return;
@@ -143,7 +149,7 @@ fn a_comparison_prints_a_table_and_the_pages_path_and_saves_its_schedule() {
     let shown = String::from_utf8_lossy(&done.stdout);
     let error = String::from_utf8_lossy(&done.stderr);
     assert_eq!(done.status.code(), Some(0), "{shown}{error}");
-    assert!(shown.starts_with("Five servers, cut in two twice. cp "), "{shown}");
+    assert!(shown.starts_with("Five servers, split in two twice. cp "), "{shown}");
     let page = std::path::absolute(dir.path().join("run/index.html")).unwrap();
     assert_eq!(shown.lines().last(), page.to_str(), "{shown}");
     let report = std::fs::read_to_string(dir.path().join("run/report.json")).unwrap();

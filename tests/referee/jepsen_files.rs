@@ -1,4 +1,4 @@
-//! `quorate check` on the files that Jepsen's users have: it reads all of a file, or says unknown.
+//! `quorate check` on Jepsen's file formats. It either reads a whole file, or reports unknown.
 
 use std::path::Path;
 use std::process::Command;
@@ -107,7 +107,7 @@ fn the_advice_for_values_that_may_name_keys_works() {
 #[test]
 fn advice_names_a_model_or_a_file_only_if_it_fits() {
     let (_, printed) = command(calls("add 1; read nil => #{1}"), &[]);
-    assert!(printed.contains("No model has") && !printed.contains("--model"), "{printed}");
+    assert!(printed.contains("No model supports") && !printed.contains("--model"), "{printed}");
     let (_, printed) = command(calls("cas [nil 1]"), &["--model", "register"]);
     assert!(printed.contains("Pass --model cas-register"), "{printed}");
 
@@ -171,14 +171,14 @@ fn the_requested_model_must_fit_the_file() {
 }
 
 #[test]
-fn a_file_that_is_no_history_is_an_error_with_advice() {
+fn a_file_that_is_not_a_history_is_an_error_with_advice() {
     let cases: [(&[u8], &str); 6] = [
-        (b"hello\nworld\n", "line 1: this is no history"),
-        (b"; results\n{:valid? true}\n", "line 2: this is no history"),
+        (b"hello\nworld\n", "line 1: this is not a history"),
+        (b"; results\n{:valid? true}\n", "line 2: this is not a history"),
         (b"{\"format\":1}\n", "line 1: "),
         (b"\x1f\x8b\x08\x00", "Unpack it"),
-        (b"\xc0\xed\xca\xf7\xcd\xde", "give the history.edn"),
-        (b"JEPSEN\x00\x00\x00\x01", "give the history.edn"),
+        (b"\xc0\xed\xca\xf7\xcd\xde", "pass the history.edn"),
+        (b"JEPSEN\x00\x00\x00\x01", "pass the history.edn"),
     ];
     for (bytes, advice) in cases {
         let (code, printed) = command(bytes, &[]);
@@ -190,7 +190,7 @@ fn a_file_that_is_no_history_is_an_error_with_advice() {
 }
 
 #[test]
-fn no_nesting_or_size_ends_the_process() {
+fn no_nesting_or_size_crashes_the_process() {
     for part in ["#_", "#_[", "[", "#a ", "#a #_", "{", "#<", "#{"] {
         let deep = part.repeat(300_000);
         assert_eq!(command(&deep, &[]).0, Some(3), "{part}");

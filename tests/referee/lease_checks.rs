@@ -1,5 +1,5 @@
-//! Leases in small histories, with exact times. The promises about leases have their tables of
-//! mutations, too.
+//! Lease checks on small histories with exact times. These complement the mutation tests of the
+//! lease guarantees.
 
 use quorate_referee::Side::Whole;
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
@@ -10,8 +10,8 @@ use crate::history_builder::{
     Log, alive, claim, create_lease, join, keep_alive, members, register, taken, whereis,
 };
 
-/// Lets `a` hold `x` under a lease of 1,000 ms. Its last keep-alive is at 500 ms, so it can run out
-/// at 1,500 ms.
+/// Lets `a` hold `x` under a lease with a TTL of 1,000 ms. The last keep-alive is at 500 ms, so the
+/// lease may expire at 1,500 ms.
 fn held() -> Log {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 1_000));
@@ -29,7 +29,7 @@ fn followed(at: f64) -> Log {
 }
 
 #[test]
-fn a_name_granted_to_another_before_the_lease_was_due_ended_too_early() {
+fn a_name_granted_to_another_before_the_lease_was_due_expired_too_early() {
     let found = cp(followed(1_600.0));
     assert_eq!(verdict(&found, "no-early-expiry"), Holds);
     assert_eq!(verdict(&found, "linearizable-names"), Holds);
@@ -38,7 +38,7 @@ fn a_name_granted_to_another_before_the_lease_was_due_ended_too_early() {
     assert_eq!(
         verdict(&found, "linearizable-names"),
         Violated,
-        "no machine ends a lease before its time"
+        "a lease cannot expire before it is due"
     );
     assert_eq!(verdict(&found, "one-certain-owner"), Violated);
     assert_eq!(verdict(&found, "one-owner"), Violated);
@@ -100,13 +100,13 @@ fn a_lease_whose_reply_was_lost_has_no_known_deadline() {
         let at = f64::from(n) * 100.0;
         log.ok(2, 3, Whole, at, at + 5.0, register(&format!("other-{n}"), "c", "9"));
     }
-    // The creation has waited for its node to wake up.
+    // The creation was delayed until its node resumed.
     log.ok(1, 2, Whole, 7_500.0, 7_505.0, alive("a"));
     assert_ne!(verdict(&cp(log), "no-late-expiry"), Violated);
 }
 
 #[test]
-fn entries_of_a_revoked_lease_are_gone_once_the_revoke_is_answered() {
+fn entries_of_a_revoked_lease_are_gone_once_the_revocation_is_acknowledged() {
     let history = |seen: Option<(&str, &str)>| {
         let mut log = held();
         let revoke = Operation::Revoke { lease: "a".to_owned(), result: Some(EndResult::Now) };
@@ -122,7 +122,7 @@ fn entries_of_a_revoked_lease_are_gone_once_the_revoke_is_answered() {
 }
 
 #[test]
-fn members_end_with_their_lease_and_not_before() {
+fn members_expire_with_their_lease_and_not_before() {
     let history = |at, seen: &[&str]| {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 1_000));
@@ -152,7 +152,7 @@ fn members_end_with_their_lease_and_not_before() {
     assert_eq!(verdict(&cp(history(1_500.0, &[])), "linearizable-groups"), Holds);
 }
 
-/// Like `held`, and the lease's only server is killed or cut off from 1 s to 20 s.
+/// Like `held`, but the lease's only server is killed or partitioned from 1 s to 20 s.
 fn silenced(is_killed: bool) -> Log {
     let mut log = held();
     match is_killed {
@@ -177,7 +177,7 @@ fn a_keep_alive_must_not_revive_a_lease_whose_server_has_been_silent_for_too_lon
 }
 
 #[test]
-fn an_entry_ends_with_the_silence_of_its_server_and_does_not_wait_for_its_return() {
+fn an_entry_expires_while_its_server_is_unreachable() {
     for is_killed in [true, false] {
         let history = |at: f64, shown: &[(&str, &str, &str)]| {
             let mut log = silenced(is_killed);
@@ -193,10 +193,13 @@ fn an_entry_ends_with_the_silence_of_its_server_and_does_not_wait_for_its_return
 }
 
 #[test]
-fn a_client_is_certain_only_while_its_lease_surely_lives() {
+fn a_client_is_certain_only_while_its_lease_is_known_to_be_alive() {
     let mut log = followed(1_600.0);
     // The owner cannot be certain from 1,500 ms on. At 2,000 ms it learns that the lease lives.
     log.ok(0, 1, Whole, 1_990.0, 2_000.0, alive("a"));
     let evidence = cp(log).promise("one-certain-owner").unwrap().evidence();
-    assert_eq!(evidence, ["x: a and b were both sure to own it from 2.000 s to 2.990 s"]);
+    assert_eq!(
+        evidence,
+        ["x: a and b were both sure that they owned the name from 2.000 s to 2.990 s"]
+    );
 }

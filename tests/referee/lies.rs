@@ -1,6 +1,7 @@
-//! Real nodes behind a proxy that tells lies (`lying_node.py`). Each lie has to be convicted by the
-//! right promise, with a key that the proxy lied about. Honest nodes must not be convicted. The
-//! long tests run with `.ci/long controls`; `QUORATE_LIES_OUT=DIR` keeps their runs.
+//! Real nodes behind a proxy that falsifies responses (`lying_node.py`). Each lie has to be
+//! detected by the right guarantee, on a key that the proxy lied about. Honest nodes must not be
+//! reported. The long tests run in `.ci/long controls`, and `QUORATE_LIES_OUT=DIR` keeps their
+//! runs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,11 +19,11 @@ use tokio::sync::watch;
 
 use crate::comparison::{Run, TURN, shown};
 
-/// A class of `lying_node.py`, a pattern of the keys that it lies about, and the promise that must
-/// convict it.
+/// A class in `lying_node.py`, a pattern for the keys that it lies about, and the guarantee that
+/// must detect it.
 struct Lie(&'static str, &'static str, &'static str);
 
-const CP_ANSWERS: &[Lie] = &[
+const CP_RESPONSES: &[Lie] = &[
     Lie("EndNotCarriedOut", "job-1", "linearizable-names"),
     Lie("TakenNameGranted", "job-2", "linearizable-names"),
     Lie("AppliedButRefused", "job-3", "linearizable-names"),
@@ -36,7 +37,7 @@ const CP_ANSWERS: &[Lie] = &[
     Lie("MemberTwice", "room-3", "no-member-twice"),
 ];
 
-const AP_ANSWERS: &[Lie] = &[
+const AP_RESPONSES: &[Lie] = &[
     Lie("EndNotCarriedOut", "job-1", "nothing-resurrected"),
     Lie("TakenNameGranted", "job-2", "nothing-lost"),
     Lie("AppliedButRefused", "job-3", "nothing-invented"),
@@ -57,7 +58,7 @@ const KEEP_ALIVES: &[Lie] = &[
     Lie("WrongDigest", "holder-11-.*", "digests-match"),
 ];
 
-/// The verdicts on a run, and what its proxies say that they did.
+/// The verdicts on a run, and the lies that its proxies logged.
 struct LyingRun {
     found: Findings,
     /// The logs of all nodes.
@@ -78,7 +79,7 @@ impl LyingRun {
         if lies.iter().all(|lie| !short.lied_and_named(lie).0.is_empty()) {
             return short;
         }
-        // On a busy machine there may be so few calls that some lie has no occasion.
+        // On a busy machine there may be so few operations that some lie is never triggered.
         Self::of(
             &format!("{name}-longer"),
             Run { systems, nodes: 3, seconds: 3 * seconds, faults, seed: 26 },
@@ -101,7 +102,8 @@ impl LyingRun {
         Self { found, logs: (1..=3).map(log).collect() }
     }
 
-    /// Returns the keys that this lie was about, and those of them that its promise names.
+    /// Returns the keys that the proxy lied about, and the subset for which the guarantee reports a
+    /// violation.
     fn lied_and_named(&self, Lie(name, _, id): &Lie) -> (BTreeSet<&str>, BTreeSet<&str>) {
         let prefix = format!("lied: {name} ");
         let lied = self
@@ -116,7 +118,7 @@ impl LyingRun {
         (lied, named)
     }
 
-    fn assert_convicted(&self, lies: &[Lie]) {
+    fn assert_detected(&self, lies: &[Lie]) {
         let passed = lies.iter().filter_map(|lie| {
             let (lied, named) = self.lied_and_named(lie);
             named
@@ -159,76 +161,82 @@ fn write_starter(dir: &Path, lies: &[Lie]) -> PathBuf {
     path
 }
 
-async fn convicts(
+async fn assert_detects(
     name: &str,
     systems: &'static [&'static str],
     faults: &'static str,
     lies: &[Lie],
 ) {
-    LyingRun::record(name, systems, faults, lies).await.assert_convicted(lies);
+    LyingRun::record(name, systems, faults, lies).await.assert_detected(lies);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn false_answers_of_cp_are_convicted() {
-    convicts("answers", &["cp"], "none", CP_ANSWERS).await;
+async fn false_responses_of_cp_are_detected() {
+    assert_detects("answers", &["cp"], "none", CP_RESPONSES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn false_answers_of_ap_are_convicted() {
-    convicts("answers", &["ap"], "none", AP_ANSWERS).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: a run of 8 s"]
-async fn false_keep_alives_of_cp_are_convicted() {
-    convicts("keep-alives", &["cp"], "none", KEEP_ALIVES).await;
+async fn false_responses_of_ap_are_detected() {
+    assert_detects("answers", &["ap"], "none", AP_RESPONSES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
-async fn false_keep_alives_of_ap_are_convicted() {
-    convicts("keep-alives", &["ap"], "none", KEEP_ALIVES).await;
+async fn false_keep_alives_of_cp_are_detected() {
+    assert_detects("keep-alives", &["cp"], "none", KEEP_ALIVES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 8 s"]
+async fn false_keep_alives_of_ap_are_detected() {
+    assert_detects("keep-alives", &["ap"], "none", KEEP_ALIVES).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: two runs of 8 s"]
-async fn a_keep_alive_that_revives_an_ended_lease_is_convicted() {
+async fn a_keep_alive_that_revives_an_expired_or_revoked_lease_is_detected() {
     let lies = [Lie("EndedLeaseAlive", "holder-.*", "no-lease-revives")];
     let cp = LyingRun::record("revivals", &["cp"], "none", &lies).await;
     let ap = LyingRun::record("revivals", &["ap"], "none", &lies).await;
-    cp.assert_convicted(&lies);
-    ap.assert_convicted(&lies);
+    cp.assert_detected(&lies);
+    ap.assert_detected(&lies);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
-async fn cp_that_reports_no_end_to_watchers_is_convicted() {
-    convicts("no-ends", &["cp"], "none", &[Lie("WatchWithoutEnds", ".*", "watch-exact")]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: a run of 8 s"]
-async fn ap_that_reports_no_name_to_watchers_is_convicted() {
-    convicts("no-names", &["ap"], "none", &[Lie("WatchSilent", "(job|lock)-[0-9]+", "watch-view")])
+async fn cp_that_reports_no_removal_to_watchers_is_detected() {
+    assert_detects("no-ends", &["cp"], "none", &[Lie("WatchWithoutEnds", ".*", "watch-exact")])
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
-async fn false_events_about_single_names_of_cp_are_convicted() {
+async fn ap_that_reports_no_name_to_watchers_is_detected() {
+    assert_detects(
+        "no-names",
+        &["ap"],
+        "none",
+        &[Lie("WatchSilent", "(job|lock)-[0-9]+", "watch-view")],
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a run of 8 s"]
+async fn false_events_about_single_names_of_cp_are_detected() {
     let lies = [
         Lie("WatchSilent", "job-1", "watch-exact"),
         Lie("WatchWithFalseEnds", "job-2", "watch-exact"),
         Lie("WatchWithFalseOwners", "job-3", "watch-exact"),
     ];
-    convicts("events", &["cp"], "none", &lies).await;
+    assert_detects("events", &["cp"], "none", &lies).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 8 s"]
-async fn false_events_about_single_names_of_ap_are_convicted() {
+async fn false_events_about_single_names_of_ap_are_detected() {
     let id = "watch-view";
-    convicts(
+    assert_detects(
         "events",
         &["ap"],
         "none",
@@ -252,8 +260,8 @@ async fn nearly_all_names_that_ap_deletes_silently_are_found() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a run of 12 s"]
-async fn ap_that_hides_a_conflict_record_is_convicted() {
-    convicts(
+async fn ap_that_hides_a_conflict_record_is_detected() {
+    assert_detects(
         "conflicts",
         &["ap"],
         "halves",
@@ -264,17 +272,17 @@ async fn ap_that_hides_a_conflict_record_is_convicted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: two runs of 12 s"]
-async fn a_proxy_that_tells_no_lie_is_not_convicted() {
+async fn a_proxy_that_tells_no_lie_causes_no_violation() {
     for systems in [&["cp"], &["ap"]] {
         let run = LyingRun::record("honest", systems, "halves", &[]).await;
-        // On a busy machine the run may be too thin to decide.
+        // On a busy machine the run may have too few operations for a definite verdict.
         assert_ne!(run.found.verdict, Verdict::Violated, "{}", shown(&run.found));
     }
 }
 
 #[test]
 #[ignore = "long: two runs of 12 s"]
-fn honest_nodes_on_a_machine_that_stalls_are_not_convicted() {
+fn honest_nodes_on_a_machine_that_stalls_cause_no_violation() {
     const STALL: Duration = Duration::from_millis(1_600);
     let _turn = TURN.blocking_lock();
     let dir = temporary();
@@ -301,7 +309,8 @@ fn honest_nodes_on_a_machine_that_stalls_are_not_convicted() {
     let mut stalls = 0;
     for line in BufReader::new(referee.stderr.take().unwrap()).lines().map(Result::unwrap) {
         if line.ends_with(": calm") {
-            // The sleeps are the fault: the referee and its nodes run, stand still, and run again.
+            // These sleeps are the injected fault: the referee and its nodes are repeatedly stopped
+            // and resumed.
             for signal in [Signal::STOP, Signal::CONT, Signal::STOP, Signal::CONT] {
                 std::thread::sleep(if signal == Signal::STOP { 3 * STALL / 2 } else { STALL });
                 kill_process_group(Pid::from_child(&referee), signal).unwrap();
@@ -313,6 +322,6 @@ fn honest_nodes_on_a_machine_that_stalls_are_not_convicted() {
     referee.stdout.take().unwrap().read_to_string(&mut printed).unwrap();
     let code = referee.wait().unwrap().code();
     assert_eq!(stalls, 4, "{printed}");
-    // A stall may leave too little to decide.
+    // After a stall, there may be too few operations for a definite verdict.
     assert!(matches!(code, Some(0 | 2)), "{code:?}: {printed}");
 }

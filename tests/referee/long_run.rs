@@ -1,4 +1,4 @@
-//! Makes a long history out of a short one, such as the same system could have had.
+//! Builds a long, realistic history by repeating a short one.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use quorate_referee::{
 };
 use serde_json::Value;
 
-/// Beginnings of the workload's names, groups and leases.
+/// Prefixes of the workload's names, groups and leases.
 const KEYS: [&str; 10] = [
     "job-",
     "lock-",
@@ -21,7 +21,7 @@ const KEYS: [&str; 10] = [
     "cleaner",
     "indexer",
 ];
-/// More tokens and revisions than one round has.
+/// An upper bound on the fencing tokens and revisions in one round.
 const REVISIONS: u64 = 10_000;
 
 /// Repeats a run, each time with new keys, leases, tokens, faults and watchers. Each round shows
@@ -126,7 +126,7 @@ fn rename_all(json: Value, round: u64) -> Value {
         Value::String(text) => rename(text, round).into(),
         Value::Array(items) => items.into_iter().map(|item| rename_all(item, round)).collect(),
         Value::Object(fields) => {
-            // A digest is of the old tokens.
+            // Drop digests, because they were computed from the old fencing tokens.
             let kept = fields.into_iter().filter(|(field, _)| field != "digest");
             kept.map(|(field, value)| match value.as_u64().filter(|_| field == "revision") {
                 Some(revision) => (field, Value::from(revision + round * REVISIONS)),

@@ -51,8 +51,8 @@ fn a_member_that_never_left_and_is_gone_is_lost() {
 
 #[test]
 fn a_write_that_only_a_killed_node_had_counts_as_at_risk_not_as_lost() {
-    // Node 3 accepts a grant at 1,000 ms and is killed so many milliseconds later. The grant does
-    // not come back.
+    // Node 3 accepts a grant at 1,000 ms, and is killed `killed_after` ms later. The grant never
+    // reappears.
     let history = |killed_after: f64| {
         let mut log = Log::default();
         log.ok(0, 3, Whole, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
@@ -64,11 +64,11 @@ fn a_write_that_only_a_killed_node_had_counts_as_at_risk_not_as_lost() {
     let lost = |found: Findings| violations(&found, "nothing-lost").len();
     assert_eq!(lost(ap(history(50.0))), 0);
     assert_eq!(lost(ap(history(1_500.0))), 1, "a peer had confirmed it by then");
-    assert_eq!(lost(cp(history(50.0))), 1, "acknowledged by cp is on disk at a majority");
+    assert_eq!(lost(cp(history(50.0))), 1, "a write that cp acknowledged is durable on a majority");
 }
 
 #[test]
-fn a_node_that_was_cut_off_until_it_died_replicated_nothing() {
+fn a_node_that_was_partitioned_until_it_died_replicated_nothing() {
     let mut log = Log::default();
     log.fault("isolate", 500.0, 8_000.0, between(&[3], &[1, 2, 4, 5]), Vec::new(), Installed);
     log.ok(0, 3, Minority, 990.0, 1_000.0, register("x", "a", "1.3.0.1"));
@@ -78,7 +78,7 @@ fn a_node_that_was_cut_off_until_it_died_replicated_nothing() {
 }
 
 #[test]
-fn a_name_that_was_ended_and_is_there_at_the_end_has_come_back() {
+fn a_name_that_was_deleted_but_exists_at_the_end_is_resurrected() {
     let history = |last: &[(&str, &str, &str)]| {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1.1.0.1"));
@@ -96,7 +96,7 @@ fn a_name_that_was_ended_and_is_there_at_the_end_has_come_back() {
 }
 
 #[test]
-fn a_member_that_left_and_is_there_at_the_end_has_come_back_unless_it_joined_again() {
+fn a_member_that_left_and_is_there_at_the_end_is_resurrected_unless_it_joined_again() {
     let history = |again: bool| {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, join("g", "a", "1.1.0.1"));
@@ -114,9 +114,9 @@ fn a_member_that_left_and_is_there_at_the_end_has_come_back_unless_it_joined_aga
 }
 
 #[test]
-fn a_leave_with_an_unknown_token_does_not_end_the_members_other_grant() {
-    // Nodes 3 and 1, on two sides of a cut, each let m join. Then node 3 is asked to end node 1's
-    // grant, which it does not know.
+fn a_leave_with_an_unknown_token_does_not_delete_the_members_other_grant() {
+    // m joins at nodes 3 and 1, on different sides of a partition. Node 3 is then asked to delete
+    // node 1's grant, which it does not know.
     let mut log = Log::default();
     log.cut(1_000.0, 5_000.0);
     log.ok(0, 3, Majority, 2_000.0, 2_001.0, join("g", "m", "1.3.0.1"));
@@ -129,9 +129,9 @@ fn a_leave_with_an_unknown_token_does_not_end_the_members_other_grant() {
 }
 
 #[test]
-fn the_token_of_an_ended_grant_does_not_end_a_later_grant() {
-    // Seen in a real run: m leaves without a token, joins again, and a last call leaves with the
-    // first token.
+fn the_token_of_a_deleted_grant_does_not_delete_a_later_grant() {
+    // From a real run: m leaves unconditionally, joins again, and then leaves with its first
+    // fencing token.
     let history = |late: bool| {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, join("g", "m", "1.1.0.1"));
@@ -156,21 +156,21 @@ fn the_token_of_an_ended_grant_does_not_end_a_later_grant() {
         assert_eq!(
             verdict(&judge(history(false)), "nothing-resurrected"),
             Violated,
-            "it ended all that stood"
+            "the leave removed every existing grant"
         );
     }
 }
 
 const X: &[(&str, &str, &str)] = &[("x", "a", "1.1.0.1")];
 
-/// Judges a system like Erlang's `global`, in which a node forgets the names of nodes out of reach.
+/// Checks a system like Erlang's `global`, in which a node drops the names of unreachable nodes.
 fn erlang(log: Log) -> Findings {
     let run = log.run("erlang-global", Promises { converges: true, ..Promises::NONE });
     analyse(&FinishedRun { abilities: Abilities { ephemeral: true, ..Abilities::NAMES }, ..run })
 }
 
 #[test]
-fn a_name_that_its_own_server_showed_without_a_break_has_not_come_back() {
+fn a_name_that_its_own_server_showed_without_a_break_is_not_resurrected() {
     for result in [EndResult::Before, EndResult::Never] {
         let mut log = Log::default();
         log.cut(1_000.0, 3_000.0);
@@ -197,14 +197,15 @@ fn a_name_that_its_own_server_showed_without_a_break_has_not_come_back() {
 }
 
 #[test]
-fn a_name_that_a_server_ended_in_a_cut_and_has_again_after_it_has_come_back() {
+fn a_name_that_a_server_deleted_in_a_partition_and_has_again_after_it_is_resurrected() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1.1.0.1"));
     log.cut(1_000.0, 3_000.0);
     log.ok(1, 3, Majority, 1_100.0, 1_101.0, unregister("x", "1.1.0.1"));
     all_show(&mut log, 4_000.0, X);
-    let text = "x: the grant of a (token 1.1.0.1) had ended: server 3 answered “unregister x with \
-        token 1.1.0.1: ended” at 1.101 s, yet server 3 showed a (token 1.1.0.1) at 4.004 s";
+    let text = "x: the grant of a (token 1.1.0.1) had been deleted: server 3 responded “unregister \
+        x with token 1.1.0.1: deleted” at 1.101 s, yet server 3 showed a (token 1.1.0.1) at 4.004 \
+        s";
     assert_eq!(violations(&erlang(log), "nothing-resurrected"), [text]);
 }
 
@@ -224,7 +225,7 @@ fn a_name_without_a_lease_stays_however_long_its_server_is_away() {
 }
 
 #[test]
-fn only_the_other_side_of_a_cut_may_hide_a_name_whose_lease_is_kept_alive() {
+fn only_the_other_side_of_a_partition_may_hide_a_name_whose_lease_is_kept_alive() {
     for (node, expected) in [(1, Violated), (3, Holds)] {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 1_000));
@@ -240,7 +241,7 @@ fn only_the_other_side_of_a_cut_may_hide_a_name_whose_lease_is_kept_alive() {
 }
 
 #[test]
-fn a_loss_is_reported_in_one_sentence_with_its_calls() {
+fn a_loss_is_reported_in_one_sentence_with_its_operations() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1.1.0.1"));
     log.ok(1, 1, Whole, 10.0, 15.0, whereis("x", None));
@@ -250,9 +251,9 @@ fn a_loss_is_reported_in_one_sentence_with_its_calls() {
     let [violation] = &found.promise("nothing-lost").unwrap().violations[..] else {
         panic!("{:?}", found.promises)
     };
-    let text = "server 1 answered “register x for a: granted, token 1.1.0.1” at 0.005 s, yet \
-        server 1 answered “whereis x: nobody” at 0.015 s, when nothing can have ended the grant of \
-        a (token 1.1.0.1)";
+    let text = "server 1 responded “register x for a: granted, token 1.1.0.1” at 0.005 s, yet \
+        server 1 responded “whereis x: nobody” at 0.015 s, although nothing can have deleted the \
+        grant of a (token 1.1.0.1)";
     assert_eq!(
         (violation.text.as_str(), &violation.calls[..], violation.culprit),
         (text, &[0, 1][..], Some(1))
@@ -260,7 +261,7 @@ fn a_loss_is_reported_in_one_sentence_with_its_calls() {
 }
 
 #[test]
-fn an_end_can_pass_two_cuts_that_overlap_by_waiting_at_a_third_node() {
+fn a_deletion_can_cross_two_partitions_that_overlap_by_waiting_at_a_third_node() {
     for (second_cut_from, expected) in [(2_000.0, Holds), (1_200.0, Violated)] {
         let mut log = Log::default();
         log.ok(0, 2, Whole, 0.0, 5.0, register("x", "a", "1"));
@@ -281,12 +282,12 @@ fn an_end_can_pass_two_cuts_that_overlap_by_waiting_at_a_third_node() {
 }
 
 #[test]
-fn a_member_that_may_have_joined_again_is_no_stale_read() {
+fn a_member_that_may_have_joined_again_is_not_a_stale_read() {
     for (again, expected) in
         [(None, Violated), (Some(EventKind::Ok), Holds), (Some(EventKind::Info), Holds)]
     {
         let mut log = Log::default();
-        // Without tokens, two memberships look alike.
+        // Without fencing tokens, two memberships are indistinguishable.
         log.ok(0, 1, Whole, 0.0, 5.0, join("g", "a", ""));
         let group = "g".to_owned();
         let member = "a".to_owned();

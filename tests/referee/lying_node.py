@@ -23,7 +23,7 @@ import time
 import urllib.parse
 from dataclasses import dataclass
 
-# Seconds after its end in which a name is shown again.
+# The interval, in seconds after its deletion, in which a name is shown again.
 RETURNS_FROM, RETURNS_UNTIL = 0.5, 2.5
 
 
@@ -57,9 +57,9 @@ class Response:
 
 
 class Lie:
-    """One lie about the keys that match a pattern. Subclasses change answers or events."""
+    """One lie about the keys that match a pattern. Subclasses change responses or events."""
 
-    # The calls whose key decides whether `call` gets them.
+    # The routes that `call` handles if the request's key matches the pattern.
     routes = ()
 
     def __init__(self, pattern):
@@ -73,7 +73,7 @@ class Lie:
         os.write(2, f"lied: {type(self).__name__} {key}\n".encode())
 
     def call(self, request):
-        """Returns the answer to a call about one of the lie's keys."""
+        """Returns the response to a request for one of the lie's keys."""
         honest = ask(request)
         false = self.instead_of(honest, request)
         if false:
@@ -81,10 +81,10 @@ class Lie:
         return false or honest
 
     def instead_of(self, honest, request):
-        """Returns a false answer, or None where the honest one leaves no room for the lie."""
+        """Returns a falsified response, or None if the lie does not apply to the honest response."""
 
     def edit(self, request, response):
-        """Changes any answer in place, such as a list that has one of the lie's keys."""
+        """Changes any response in place, such as a list that has one of the lie's keys."""
 
     def report(self, change):
         """Returns the changes that a watcher gets in place of one about the lie's keys."""
@@ -117,7 +117,7 @@ class TakenNameGranted(Lie):
 
     def instead_of(self, honest, request):
         if honest.status == 409:
-            # The token is a real and new one, of a name that nobody ever sees again.
+            # Get a real, new fencing token by registering a spare name that clients never see.
             spare = f"{request.path}-spare-{time.monotonic_ns()}"
             granted = ask(Request("PUT", spare, request.headers, request.body))
             ask(Request("DELETE", spare, {}))
@@ -177,7 +177,7 @@ class StaleRead(Lie):
 
 
 class EndedNameReturns(Lie):
-    """Shows the first grant that ended here again, and stops long before the run ends."""
+    """Briefly resurrects the first grant that was deleted at this node."""
 
     routes = ("DELETE names/*",)
 
@@ -246,7 +246,7 @@ class WrongDigest(KeepAliveLie):
 
 
 class AliveAfterEnd(KeepAliveLie):
-    """Passes no keep-alive on, and answers as if the lease lived and held what it held last."""
+    """Drops every keep-alive, but responds as if the lease were alive with its last known entries."""
 
     def call(self, request):
         lease = ask(Request("GET", request.path.removesuffix("/keepalive"), {}))
@@ -313,18 +313,18 @@ def send(request):
     return connection.getresponse()
 
 
-def headers_of(answer):
+def headers_of(upstream):
     own = ("content-length", "transfer-encoding", "connection")
-    return {name: value for name, value in answer.getheaders() if name.lower() not in own}
+    return {name: value for name, value in upstream.getheaders() if name.lower() not in own}
 
 
 def ask(request):
-    with send(request) as answer:
-        return Response(answer.status, headers_of(answer), json.loads(answer.read()))
+    with send(request) as upstream:
+        return Response(upstream.status, headers_of(upstream), json.loads(upstream.read()))
 
 
 def reported(event):
-    """Returns a server-sent event as the lies leave it. Nothing is left of one without changes."""
+    """Returns a server-sent event with the lies applied. An event without remaining changes is dropped."""
     head, marker, data = event.partition(b"data: ")
     if b"event: change\n" not in head:
         return event
@@ -344,14 +344,14 @@ class Proxy(http.server.BaseHTTPRequestHandler):
         headers = {name: value for name, value in self.headers.items() if name.lower() != "host"}
         request = Request(self.command, self.path, headers, body)
         try:
-            self.stream(request) if request.route == "GET watch" else self.answer(request)
+            self.stream(request) if request.route == "GET watch" else self.respond(request)
         except (OSError, http.client.HTTPException):
-            # The node does not serve yet, or one of the two sides has gone.
+            # The node is not ready yet, or the node or the client has disconnected.
             self.close_connection = True
 
     do_GET = do_PUT = do_POST = do_DELETE = serve
 
-    def answer(self, request):
+    def respond(self, request):
         liars = [lie.call for lie in LIES if request.route in lie.routes and lie.is_about(request.key)]
         response = (liars + [ask])[0](request)
         for lie in LIES:
@@ -361,10 +361,10 @@ class Proxy(http.server.BaseHTTPRequestHandler):
 
     def stream(self, request):
         self.close_connection = True
-        with send(request) as answer:
-            self.wfile.write(head_of(answer.status, {**headers_of(answer), "connection": "close"}))
+        with send(request) as upstream:
+            self.wfile.write(head_of(upstream.status, {**headers_of(upstream), "connection": "close"}))
             event = b""
-            for line in answer:
+            for line in upstream:
                 event += line
                 if line == b"\n":
                     self.wfile.write(reported(event))
@@ -397,7 +397,7 @@ at = arguments.index("--http") + 1
 host, port = arguments[at].split(":")
 arguments[at] = f"127.0.0.1:{NODE_PORT}"
 threading.Thread(target=Server((host, int(port)), Proxy).serve_forever, daemon=True).start()
-# The node inherits the standard input, and ends when the referee closes it.
+# The node inherits standard input, and exits when the referee closes it.
 node = subprocess.Popen([program, *arguments])
 signal.signal(signal.SIGTERM, lambda *_: node.terminate())
 sys.exit(node.wait())

@@ -1,4 +1,4 @@
-//! Links that the kernel cuts: what passes, what does not, and that nothing is left afterwards.
+//! Partitions with network namespaces: which packets pass, and that nothing is left behind.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,7 +22,7 @@ fn possible() -> bool {
 }
 
 /// Runs the same test again in a network namespace of its own.
-fn again_inside(test: &str) {
+fn rerun_in_namespace(test: &str) {
     let this = std::env::current_exe().unwrap();
     let mut inside = Command::new("unshare");
     inside.arg("--net").arg(this).args(["--exact", test, "--nocapture"]).env(INSIDE, "1");
@@ -33,12 +33,10 @@ fn again_inside(test: &str) {
 }
 
 #[test]
-fn a_link_passes_nothing_in_the_one_direction_in_which_it_is_cut() {
+fn a_link_passes_nothing_in_its_blocked_direction() {
     if std::env::var_os(INSIDE).is_none() {
         if possible() {
-            again_inside(
-                "namespaces::a_link_passes_nothing_in_the_one_direction_in_which_it_is_cut",
-            );
+            rerun_in_namespace("namespaces::a_link_passes_nothing_in_its_blocked_direction");
         }
         return;
     }
@@ -82,7 +80,7 @@ fn compare(out: &Path, systems: &str) -> Command {
 
 #[test]
 #[ignore = "long: a whole comparison"]
-fn both_modes_keep_their_promises_when_the_kernel_cuts_their_links() {
+fn both_modes_keep_their_guarantees_when_the_kernel_partitions_them() {
     if !possible() {
         return;
     }
@@ -98,11 +96,11 @@ fn both_modes_keep_their_promises_when_the_kernel_cuts_their_links() {
     let report: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(out.join("report.json")).unwrap()).unwrap();
     assert!(report["command"].as_str().unwrap().contains("--net netns"), "{}", report["command"]);
-    // No fault was set in the nodes. Only the kernel cut them off.
+    // The nodes injected no fault themselves, so the kernel caused the partition.
     let history = std::fs::read_to_string(out.join("cp/history.ndjson")).unwrap();
     assert!(history.contains("\"side\":\"minority\"") && history.contains("\"as_intended\":true"));
     // Blocked connections must not wait for TCP's next retransmission, which can take as long as
-    // the cut lasted.
+    // the partition lasted.
     let agreed = numbers(&report, "agreed_after_ms");
     assert!(agreed.len() >= 2 && agreed.iter().all(|ms| *ms < 2_000.0), "{agreed:?}");
 }
@@ -122,7 +120,7 @@ fn numbers(value: &serde_json::Value, key: &str) -> Vec<f64> {
 }
 
 #[test]
-fn without_root_namespaces_are_refused_with_advice() {
+fn without_root_namespaces_are_rejected_with_advice() {
     use std::os::unix::process::CommandExt;
     if !possible() {
         return;
@@ -131,9 +129,9 @@ fn without_root_namespaces_are_refused_with_advice() {
     let mut as_nobody = compare(&dir.path().join("run"), "cp");
     let done = match as_nobody.uid(65_534).gid(65_534).output() {
         Ok(done) => done,
-        Err(why) => return skipped(&format!("nobody may not run the program here: {why}")),
+        Err(why) => return skipped(&format!("the user nobody cannot run the program here: {why}")),
     };
     let error = String::from_utf8_lossy(&done.stderr);
     assert_eq!(done.status.code(), Some(64), "{error}");
-    assert!(error.contains("take root: run it by sudo, or choose --net loopback"), "{error}");
+    assert!(error.contains("need root: use sudo, or choose --net loopback"), "{error}");
 }

@@ -1,4 +1,4 @@
-//! Faults that overlap, never end, or only drop answers, on a correct registry.
+//! Overlapping faults, permanent faults and dropped responses, on a correct registry.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ async fn judged(fake: FakeSystem, faults: &str, seconds: u64) -> quorate_referee
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_core_that_keeps_serving_passes_and_one_that_stalls_is_convicted() {
+async fn a_majority_that_keeps_serving_passes_and_one_that_stalls_is_detected() {
     let (good, dead) = tokio::join!(
         judged(FakeSystem::default(), "core-only", 12),
         judged(FakeSystem { unknown_every: 1, ..FakeSystem::default() }, "core-only", 12)
@@ -36,7 +36,7 @@ async fn a_core_that_keeps_serving_passes_and_one_that_stalls_is_convicted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_answers_leave_calls_open_and_are_not_violations() {
+async fn lost_responses_leave_operations_open_and_are_not_violations() {
     let recorded = run_on(&FakeSystem::default(), "drop-response", 8, 3).await.unwrap();
     let lost =
         recorded.events.iter().filter(|event| event.error.as_deref() == Some(ANSWER_DROPPED));

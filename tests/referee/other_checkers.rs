@@ -1,5 +1,5 @@
-//! Names as registers, and the verdicts of other checkers on them: porcupine and Knossos, if their
-//! sources and compilers are here.
+//! Exports names as registers, and compares our verdicts with those of porcupine and Knossos, if
+//! their sources and compilers are available.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,8 @@ fn verdict_on(text: &str) -> CheckResult {
 struct ExportedHistory {
     edn: String,
     log: String,
-    /// Our results for the name, for the register, and for the register without failed calls (EDN).
+    /// Our results for the name, for the register, and for the register without failed operations
+    /// (EDN).
     name: ResultKind,
     register: ResultKind,
     register_in_edn: ResultKind,
@@ -168,7 +169,7 @@ fn porcupine_gives_the_same_verdicts() {
         "porcupine searched for {:?}",
         judged.iter().map(|judged| judged.took).sum::<std::time::Duration>()
     );
-    both_verdicts_are_there(
+    assert_both_verdicts_occur(
         &judged.iter().map(|judged| judged.verdict.as_str()).collect::<Vec<_>>(),
     );
 }
@@ -224,11 +225,11 @@ fn knossos_gives_the_same_verdicts() {
             history.edn
         );
     }
-    both_verdicts_are_there(&verdicts);
+    assert_both_verdicts_occur(&verdicts);
 }
 
 /// Checks that both verdicts occur. Otherwise the comparison proves nothing.
-fn both_verdicts_are_there(verdicts: &[&str]) {
+fn assert_both_verdicts_occur(verdicts: &[&str]) {
     for wanted in ["linearizable", "not-linearizable"] {
         let count = verdicts.iter().filter(|verdict| **verdict == wanted).count();
         assert!(count >= 10, "{wanted}: {count} of {}", verdicts.len());

@@ -7,7 +7,7 @@ use quorate_referee::network;
 use serde_json::Value;
 use test_support::{skipped, temporary};
 
-use super::comparison::by_program;
+use super::comparison::compare_in_child;
 
 /// Runs a comparison in a child process. Returns none, and prints why, if it was skipped.
 fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
@@ -19,7 +19,7 @@ fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
     }
     let dir = temporary();
     let arguments = [&["--systems", systems][..], arguments].concat();
-    let (code, report, printed) = by_program(&dir.path().join("run"), &arguments);
+    let (code, report, printed) = compare_in_child(&dir.path().join("run"), &arguments);
     if let Some(skipped) = report["skipped"].as_array().unwrap().first() {
         test_support::skipped(skipped["why"].as_str().unwrap());
         return None;
@@ -61,7 +61,8 @@ fn fact<'a>(found: &'a Value, what: &str) -> &'a str {
 #[test]
 #[ignore = "long: other people's systems"]
 fn etcd_is_linearizable_and_its_serializable_reads_are_stale() {
-    // Long enough for both cuts to outlast an election. Before that, no read is stale.
+    // Both partitions must outlast an election, because no read is stale until there is a new
+    // leader.
     let Some(report) = through_halves("etcd,etcd-stale", "16") else { return };
     let etcd = of(&report, "etcd");
     let stale = of(&report, "etcd-stale");
@@ -119,12 +120,12 @@ fn consul_and_cp_behind_our_agent_are_linearizable_through_one_adapter() {
 #[test]
 #[ignore = "long: other people's systems"]
 fn global_gives_one_name_to_both_sides_of_a_partition() {
-    // Long enough for calls that were under way at a cut to end before the heal. Otherwise they
-    // would reconnect the nodes.
+    // Requests in flight when a partition begins must finish before it heals. Otherwise they would
+    // reconnect the nodes.
     let Some(report) = through_halves("erlang-global", "24") else { return };
     let found = of(&report, "erlang-global");
     assert_ne!(found["duplicates"]["names"], 0, "{}", found["promises"]);
-    // The links are healed, and the nodes stay apart.
+    // The nodes stay disconnected although the partition has healed.
     assert_eq!(verdict(found, "agreement"), "violated", "{}", found["promises"]);
 }
 
@@ -221,7 +222,7 @@ fn etcd_and_postgresql_survive_disk_faults_and_only_postgresql_can_be_skewed() {
 
 #[test]
 #[ignore = "long: other people's systems"]
-fn on_loopback_the_links_of_others_are_not_cut_and_the_report_says_so() {
+fn on_loopback_other_systems_are_not_partitioned_and_the_report_says_so() {
     let Some(report) =
         report("etcd", &["--nodes", "3", "--seconds-per-system", "8", "--faults", "halves"])
     else {

@@ -1,4 +1,4 @@
-//! Systems of the user's: nodes for Maelstrom, and servers that a file describes.
+//! User-supplied systems: Maelstrom nodes, and servers that a TOML file describes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -10,15 +10,15 @@ use serde_json::Value;
 use tempfile::TempDir;
 use test_support::{skipped, temporary};
 
-use super::comparison::{TURN, by_program};
+use super::comparison::{TURN, compare_in_child};
 use super::other_systems::verdict;
 
 const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-/// A copy of a directory of `examples`, which a test can change. Its path has a blank.
+/// A copy of a directory in `examples`, which a test can change. Its path contains a space.
 ///
-/// Its comparisons make few calls and mostly wait, so they take no [`TURN`].
+/// Its comparisons send few requests and mostly wait, so they do not lock [`TURN`].
 struct Example(TempDir);
 
 impl Example {
@@ -111,7 +111,7 @@ impl Example {
 }
 
 #[test]
-fn a_right_raft_holds_and_one_whose_leader_reads_alone_is_convicted() {
+fn a_correct_raft_passes_and_one_with_local_reads_is_detected() {
     let Some(example) = Example::of("maelstrom") else { return };
     let flags = "--faults isolate-leader --seconds-per-system 14 --rate 100";
     let (printed, found) = example.compare("maelstrom:./raft.py", flags, 0);
@@ -233,12 +233,12 @@ fn a_node_that_crashes_is_silent_or_prints_no_message_gets_an_error_with_its_own
         ("echo out of luck >&2; exit 7", &["it has crashed (exit status: 7)", "out of luck"][..]),
         (
             "echo pondering >&2; sleep 100",
-            &["did not answer \"init\"", "flush standard output", "pondering"],
+            &["did not respond to \"init\"", "flush standard output", "pondering"],
         ),
-        ("echo; echo Hello; sleep 100", &["line 2 of its output is no message", "Hello"]),
+        ("echo; echo Hello; sleep 100", &["line 2 of its output is not a valid message", "Hello"]),
         ("cat /dev/zero", &["line 1 of its output is longer than"]),
         ("./node.py", &["chmod +x"]),
-        ("./gossip.py", &["goes after maelstrom-broadcast:"]),
+        ("./gossip.py", &["For a broadcast node, use maelstrom-broadcast:"]),
     ] {
         example.assert_error(&format!("mine=maelstrom:{command}"), "", parts);
     }
@@ -260,9 +260,9 @@ fn the_user_is_not_asked_to_fix_a_built_in_adapter_that_is_slow() {
 }
 
 #[test]
-fn a_node_hears_no_peer_before_it_has_answered_init() {
+fn a_node_gets_no_peer_message_before_it_has_responded_to_init() {
     let Some(example) = Example::of("maelstrom") else { return };
-    // n2 takes longer for it than the others wait before an election.
+    // n2 takes longer to initialise than the election timeout of the others.
     let slow = "def on_init(self, *args, **fields):
         threading.Timer(3 * (fields['node_id'] == 'n2'), self.init, args, fields).start()
 
@@ -288,10 +288,10 @@ fn a_single_server_holds_through_a_kill_unless_its_data_is_in_memory() {
 }
 
 #[test]
-fn a_wrong_file_or_answer_is_an_error_with_its_line_and_never_a_verdict() {
+fn an_invalid_file_or_response_is_an_error_with_its_line_and_never_a_verdict() {
     let Some(example) = Example::of("my-system") else { return };
     let (printed, _) = example.compare("my-system.toml", "", 64);
-    assert!(printed.contains("cannot get the fault halves (needs --net netns"), "{printed}");
+    assert!(printed.contains("does not support the fault halves (needs --net netns"), "{printed}");
     let (printed, _) =
         example.edit("my-system.toml", "{data}", "{date}").compare("my-system.toml", "", 64);
     assert!(printed.contains("my-system.toml: line 4: unknown placeholder {date}"), "{printed}");
@@ -299,11 +299,11 @@ fn a_wrong_file_or_answer_is_an_error_with_its_line_and_never_a_verdict() {
         (
             "bool(rows)",
             "len(rows)",
-            &["is a wrong answer to", "removed: invalid type", "\"removed\": 0"][..],
+            &["is an invalid response to", "removed: invalid type", "\"removed\": 0"][..],
         ),
         ("{\"owner\": rows", "{\"value\": rows", &["missing field `owner`"]),
-        ("\"in_reply_to\"", "\"reply_to\"", &["line 1 of its output answers no request"]),
-        // Only in the middle of the run.
+        ("\"in_reply_to\"", "\"reply_to\"", &["line 1 of its output does not match any request"]),
+        // This bug passes the trial requests, and appears only during the run.
         (
             "[key for key,",
             "[key.replace('room', '') for key,",
@@ -328,7 +328,7 @@ fn an_adapter_that_falls_silent_gets_no_verdict() {
     example.assert_error(
         "my-system.toml",
         "--faults none --seconds-per-system 8",
-        &["does not answer \"echo\""],
+        &["does not respond to \"echo\""],
     );
 }
 
@@ -410,7 +410,7 @@ fn maelstroms_own_nodes_get_their_known_verdicts() {
     for (command, node, broken) in [
         ("maelstrom:ruby", "ruby/raft.rb", None),
         ("maelstrom:ruby", "ruby/lin_kv_proxy.rb", None),
-        // One follower's answer counts for others, so the small side commits.
+        // One follower's response is counted for other followers, so the minority commits.
         ("maelstrom:python3 -B", "python/raft.py", Some("linearizable-registers")),
         ("maelstrom-broadcast:python3 -B", "python/broadcast.py", None),
         ("maelstrom-broadcast:ruby", "ruby/broadcast.rb", Some("nothing-lost")),
@@ -418,8 +418,10 @@ fn maelstroms_own_nodes_get_their_known_verdicts() {
         let dir = temporary();
         let system = format!("{command} {checkout}/demo/{node}");
         // Under `stress`, raft.rb sometimes loses a write: a delayed append truncates a log.
-        let (code, report, printed) =
-            by_program(&dir.path().join("run"), &["--systems", &system, "--faults", "halves"]);
+        let (code, report, printed) = compare_in_child(
+            &dir.path().join("run"),
+            &["--systems", &system, "--faults", "halves"],
+        );
         assert_eq!(code, Some(broken.is_some().into()), "{printed}");
         assert!(
             broken.is_none_or(|promise| verdict(&report["systems"][0], promise) == "violated"),

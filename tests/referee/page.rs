@@ -1,4 +1,4 @@
-//! The page as a reader sees it: in Chromium, with nothing but the file.
+//! Tests of the report page in Chromium, which loads only the HTML file.
 
 use std::path::PathBuf;
 
@@ -25,7 +25,7 @@ pub struct ReportFiles {
 pub fn report_files(judged: &JudgedRuns) -> ReportFiles {
     let dir = temporary();
     let index = write_report(judged, dir.path()).expect("it is written");
-    let json = std::fs::read_to_string(dir.path().join("report.json")).expect("it is there");
+    let json = std::fs::read_to_string(dir.path().join("report.json")).expect("it exists");
     ReportFiles { _dir: dir, index, json: serde_json::from_str(&json).expect("it is JSON") }
 }
 
@@ -44,7 +44,7 @@ pub fn default_report() -> ReportFiles {
     report_files(judged())
 }
 
-/// Replaces the beginning of names.
+/// Replaces a prefix of names.
 fn rename(run: &mut FinishedRun, from: &str, to: &str) {
     let from = json!(from).to_string();
     let to = json!(to).to_string();
@@ -80,7 +80,7 @@ async fn the_page_loads_without_errors_and_makes_no_requests() {
 #[tokio::test]
 async fn the_verdicts_shown_are_those_of_the_report() {
     let mut set = comparison();
-    // A system that breaks a promise, so that the verdicts differ.
+    // Make one system violate a guarantee, so that the verdicts differ.
     let ap = set.runs.iter_mut().find(|run| run.header.system == "ap").expect("it ran");
     ap.promises.one_order = true;
     let judged = judge(set);
@@ -127,7 +127,7 @@ async fn the_verdicts_shown_are_those_of_the_report() {
 }
 
 #[tokio::test]
-async fn an_anomaly_opens_to_the_calls_that_show_it() {
+async fn an_anomaly_opens_to_the_operations_that_show_it() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
@@ -140,7 +140,7 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
     let text = text.as_str().expect("a text");
     let key = browser.eval(&format!("document.querySelector(\"{row}\").dataset.key")).await;
     let key = key.as_str().expect("a name");
-    assert!(text.contains("The promise: ") && text.contains("▸ "), "{text}");
+    assert!(text.contains("Guarantee: ") && text.contains("▸ "), "{text}");
     assert!(
         text.contains(&format!("quorate check --explain --key={key} ap/history.ndjson")),
         "{text}"
@@ -153,7 +153,7 @@ async fn an_anomaly_opens_to_the_calls_that_show_it() {
         assert!(matches!(read, Ok(Some(_))), "{line}");
     }
     assert!(edn.contains(":type :invoke") && edn.contains(":type :ok"), "{edn}");
-    // Two owners have the same number as in the timeline.
+    // A name with two owners has the same number in the list as in the timeline.
     browser.eval(&format!("(filterAnomalies('ap', '{}'), true)", title("one-owner"))).await;
     let shown = "[...document.querySelectorAll('tr.case')].find((row) => report.names.some(([n]) \
         => n === row.dataset.key))";
@@ -184,7 +184,7 @@ async fn choosing_a_name_moves_the_timeline() {
     let drawn = "document.querySelector('#owners [data-system=\"ap\"] .timeline').innerHTML";
     let before = browser.eval(drawn).await;
     let select = browser.client.find(Locator::Id("name")).await.expect("the choice");
-    select.select_by_value(other.as_str().expect("a name")).await.expect("it is there");
+    select.select_by_value(other.as_str().expect("a name")).await.expect("it exists");
     browser.wait_until(&format!("{drawn} !== {before}")).await;
     let label = browser
         .eval("document.querySelector('#owners [data-system=\"ap\"] .timeline').ariaLabel")
@@ -323,7 +323,7 @@ async fn names_that_are_scripts_are_shown_and_not_run() {
     browser.close().await;
 }
 
-/// A script that returns by how many pixels the table of promises overflows its box.
+/// A script that returns by how many pixels the table of guarantees overflows its box.
 const CUT_OFF: &str = "(() => { const t = document.getElementById('promises'); return Math.max(0, \
     t.scrollWidth - t.parentElement.clientWidth); })()";
 /// A script that lists what is beyond the right edge, except scrolling lists and charts, which
@@ -333,7 +333,7 @@ const BEYOND: &str = "[...document.querySelectorAll('header *, main *')].filter(
     1).map((e) => e.outerHTML.slice(0, 80))";
 
 #[tokio::test]
-async fn nothing_of_a_comparison_is_cut_off_on_any_screen() {
+async fn nothing_of_a_comparison_is_clipped_on_any_screen() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
@@ -352,13 +352,13 @@ async fn nothing_of_a_comparison_is_cut_off_on_any_screen() {
     browser.close().await;
 }
 
-/// A script that returns the height of the promises with their heading, legend and details.
+/// A script that returns the height of the guarantees with their heading, legend and details.
 const PROMISES_HEIGHT: &str = "\
     document.getElementById('promise-screen').getBoundingClientRect().bottom - \
     document.querySelector('#d-promises > summary').getBoundingClientRect().top";
 
 #[tokio::test]
-async fn the_promises_fit_on_one_screen_with_their_legend_and_evidence() {
+async fn the_guarantees_fit_on_one_screen_with_their_legend_and_evidence() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     browser.set_viewport(1_280, 720).await;
@@ -369,7 +369,7 @@ async fn the_promises_fit_on_one_screen_with_their_legend_and_evidence() {
     let unexplained = "[...document.querySelectorAll('#promises .mark')].filter((m) => \
         !document.querySelector(`#legend [class='${m.className}']`)).length";
     assert_eq!(browser.eval(unexplained).await, json!(0));
-    // A count is that of the run, not that of the sample on the page.
+    // The count covers the whole run, not just the sample on the page.
     let stale = judged().findings[1].promise("fresh-reads").expect("it is judged");
     let text = async |id: &str| {
         browser.eval(&format!("document.getElementById('{id}').textContent")).await.to_string()
@@ -387,7 +387,7 @@ async fn the_promises_fit_on_one_screen_with_their_legend_and_evidence() {
 }
 
 #[tokio::test]
-async fn the_page_says_server_and_small_side() {
+async fn the_page_uses_the_terms_server_minority_and_majority() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
@@ -395,7 +395,7 @@ async fn the_page_says_server_and_small_side() {
     let text = "[...document.querySelectorAll('main > :not(#d-run, #d-anomalies)')].map((part) => \
         part.textContent).join(' ')";
     let others =
-        format!("{text}.match(/.{{0,30}}\\b(nodes?|minority|majority side)\\b.{{0,30}}/gi)");
+        format!("{text}.match(/.{{0,30}}\\b(nodes?|small side|large side)\\b.{{0,30}}/gi)");
     assert_eq!(browser.eval(&others).await, Value::Null);
     browser.close().await;
 }
@@ -437,7 +437,7 @@ async fn eleven_systems_fit_side_by_side() {
     browser.click("#promises td[data-system='ap'][data-promise='one-owner'] button").await;
     browser.wait_until("!document.getElementById('detail').hidden").await;
     let detail = browser.eval("document.getElementById('detail').textContent").await;
-    assert!(detail.as_str().unwrap().contains("not promised, and did not hold"), "{detail}");
+    assert!(detail.as_str().unwrap().contains("not claimed, and did not hold"), "{detail}");
     // Charts of a system can be hidden.
     let rows = "[...document.querySelectorAll('#p-latency .row')].filter((r) => !r.hidden).length";
     assert_eq!(browser.eval(rows).await, json!(11));
@@ -471,7 +471,7 @@ async fn the_timeline_marks_when_a_lease_expires() {
 }
 
 #[tokio::test]
-async fn the_printed_page_has_its_sections_open_and_cuts_nothing_off() {
+async fn the_printed_page_has_its_sections_open_and_clips_nothing() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     let shown = |css: &str| format!("document.querySelector('{css}').checkVisibility()");
@@ -494,7 +494,7 @@ async fn the_printed_page_has_its_sections_open_and_cuts_nothing_off() {
 
 #[tokio::test]
 #[ignore = "long: judges a hundred thousand calls"]
-async fn a_hundred_thousand_calls_make_a_page_of_less_than_5_mb() {
+async fn a_hundred_thousand_operations_make_a_page_of_less_than_5_mb() {
     let mut set = comparison();
     let once = judge(set.clone()).findings.iter().map(|found| found.operations).sum::<usize>();
     set.runs.iter_mut().for_each(|run| repeat(run, (100_000 / once + 1) as u64));
@@ -507,7 +507,7 @@ async fn a_hundred_thousand_calls_make_a_page_of_less_than_5_mb() {
     let calls: usize = judged.findings.iter().map(|found| found.operations).sum();
     assert!(calls >= 100_000, "{calls} calls");
     let files = report_files(&judged);
-    let size = std::fs::metadata(&files.index).expect("it is there").len();
+    let size = std::fs::metadata(&files.index).expect("it exists").len();
     assert!(size < 5 * 1024 * 1024, "{size} bytes");
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;

@@ -16,7 +16,7 @@ use crate::history_builder::{
 // --- sides of a partition
 
 #[test]
-fn an_acknowledged_write_in_the_middle_of_a_minority_is_convicted() {
+fn an_acknowledged_write_in_the_middle_of_a_minority_is_detected() {
     let history = |kind: EventKind| {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);
@@ -30,7 +30,7 @@ fn an_acknowledged_write_in_the_middle_of_a_minority_is_convicted() {
 }
 
 #[test]
-fn a_write_answered_after_the_heal_is_not_blamed_on_the_minority() {
+fn a_write_acknowledged_after_the_heal_is_not_blamed_on_the_minority() {
     let mut log = Log::default();
     log.cut(1_000.0, 3_000.0);
     log.call(0, 1, Minority, 1_500.0, register("w", "a", "3"), Some((1_600.0, EventKind::Fail)));
@@ -39,7 +39,7 @@ fn a_write_answered_after_the_heal_is_not_blamed_on_the_minority() {
 }
 
 #[test]
-fn a_majority_that_stalls_after_the_election_is_convicted() {
+fn a_majority_that_stalls_after_the_election_is_detected() {
     let history = |late: EventKind| {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);
@@ -59,7 +59,7 @@ fn a_majority_that_stalls_after_the_election_is_convicted() {
 }
 
 #[test]
-fn a_majoritys_progress_is_judged_by_its_nodes_not_by_the_number_of_refusals() {
+fn a_majoritys_progress_is_judged_by_its_nodes_not_by_the_number_of_rejections() {
     let history = |going_on: u64| {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);
@@ -86,7 +86,7 @@ fn a_majoritys_progress_is_judged_by_its_nodes_not_by_the_number_of_refusals() {
 }
 
 #[test]
-fn a_node_that_is_up_and_does_not_answer_breaks_availability_a_stopped_one_does_not() {
+fn a_node_that_is_up_and_does_not_respond_breaks_availability_a_stopped_one_does_not() {
     let history = |side, at: f64| {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);
@@ -105,17 +105,17 @@ fn a_node_that_is_up_and_does_not_answer_breaks_availability_a_stopped_one_does_
     };
     assert_eq!(verdict(&ap(history(Stopped, 10_500.0)), "all-answer"), Holds);
     let caught = ap(history(Majority, 9_900.0));
-    assert_eq!(verdict(&caught, "all-answer"), Holds, "it was paused before it could answer");
+    assert_eq!(verdict(&caught, "all-answer"), Holds, "it was paused before it could respond");
     let silent = ap(history(Minority, 4_000.0));
     assert_eq!(verdict(&silent, "all-answer"), Violated);
     let small = silent.availability.of(Period::SmallSide).calls;
-    assert_eq!((small.answered, small.unknown), (2, 1), "“taken” is an answer");
+    assert_eq!((small.answered, small.unknown), (2, 1), "“taken” is a definite result");
 }
 
 #[test]
-fn a_side_has_only_the_calls_that_lay_wholly_within_the_cut() {
+fn a_side_has_only_the_operations_that_lie_entirely_within_the_partition() {
     let mut log = Log::default();
-    // The cut is being installed from 1,000 to 1,001 ms.
+    // The partition is being installed from 1,000 to 1,001 ms.
     log.cut(1_000.0, 5_000.0);
     log.ok(0, 1, Minority, 1_000.2, 1_000.6, register("early", "a", "1"));
     log.call(0, 1, Minority, 2_000.0, register("x", "a", "2"), Some((2_001.0, EventKind::Fail)));
@@ -127,7 +127,7 @@ fn a_side_has_only_the_calls_that_lay_wholly_within_the_cut() {
 }
 
 #[test]
-fn a_fault_that_leaves_every_node_a_majority_has_no_large_side() {
+fn a_fault_that_leaves_every_node_a_majority_has_no_majority_side() {
     let mut log = Log::default();
     log.fault("bridge", 1_000.0, 5_000.0, between(&[1, 2], &[4, 5]), Vec::new(), Installed);
     log.ok(0, 1, Majority, 2_000.0, 2_001.0, register("x", "a", "1"));
@@ -135,7 +135,7 @@ fn a_fault_that_leaves_every_node_a_majority_has_no_large_side() {
 }
 
 #[test]
-fn a_call_that_timed_out_is_not_refused_and_a_read_is_never_unknown() {
+fn an_operation_that_timed_out_is_not_rejected_and_a_read_is_never_unknown() {
     let mut log = Log::default();
     log.cut(1_000.0, 5_000.0);
     for (process, (operation, kind, error)) in (0..).zip([
@@ -157,8 +157,8 @@ fn servers_disagree_about_members_only_while_their_views_keep_differing() {
     let mut log = Log::default();
     for round in 0..10 {
         let at = f64::from(round) * 250.0;
-        // Node 2 is one view behind once, which may be a write between the two views. Later it
-        // lacks a member for four views, while its list is as long as the other.
+        // Node 2 lags by one view once, which a write between the two views can explain. Later it
+        // lacks a member for four views, although both lists have the same length.
         let behind: &[&str] = match round {
             1 => &["a"],
             4..8 => &["a", "c"],
@@ -187,7 +187,7 @@ fn the_pause_of_writes_around_a_fault_is_measured() {
 }
 
 #[test]
-fn the_latency_without_faults_is_of_all_calls_that_met_none() {
+fn the_latency_without_faults_covers_all_operations_outside_faults() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 600.0, register("x", "a", "1"));
     log.cut(1_000.0, 2_000.0);
@@ -251,20 +251,20 @@ fn a_required_fault_that_was_skipped_or_doubtful_makes_the_verdict_unknown() {
 }
 
 #[test]
-fn a_cut_that_the_probe_does_not_confirm_makes_the_verdict_unknown() {
+fn a_partition_that_the_probe_does_not_confirm_makes_the_verdict_unknown() {
     let mut log = small_clean_run();
     log.probe(1_100.0, false);
     assert_eq!(
         cp(log).doubts,
-        ["the probe at 1.100 s found links that were not as the schedule wants them"]
+        ["the probe at 1.100 s found links whose state did not match the fault schedule"]
     );
 }
 
 #[test]
-fn a_kind_of_call_never_answered_in_a_fault_makes_the_verdict_unknown() {
+fn a_kind_of_operation_that_never_succeeds_in_a_fault_makes_the_verdict_unknown() {
     let mut log = small_clean_run();
     log.ok(0, 3, Whole, 8_000.0, 8_001.0, members("g", &["m", "n"], None));
-    assert_eq!(cp(log).doubts, ["no call of the kind members was answered during a fault"]);
+    assert_eq!(cp(log).doubts, ["no members request was served during a fault"]);
 }
 
 #[test]

@@ -137,7 +137,7 @@ async fn the_counterexample_of_a_maelstrom_node_without_names_is_marked_on_the_f
         ..log.run("db", CP)
     }]);
     let loss = &judged.findings[0].promise("nothing-lost").unwrap().violations[0].text;
-    assert!(loss.starts_with("n3 answered ") && loss.contains("yet n0 answered "), "{loss}");
+    assert!(loss.starts_with("n3 responded ") && loss.contains("yet n0 responded "), "{loss}");
 
     let files = report_files(&judged);
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };

@@ -1,8 +1,8 @@
-//! The system `reference`: a registry in this process, behind one lock, that is never wrong. It
-//! tests the referee.
+//! The system `reference`: a trivially correct in-process registry behind one lock, for testing the
+//! referee.
 //!
-//! All its nodes share the same data. A node that cannot reach a majority refuses all calls, and a
-//! stopped node does not answer.
+//! All its nodes share the same data. A node that cannot reach a majority rejects all operations,
+//! and a stopped node serves none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -21,8 +21,8 @@ use tokio::time::Instant;
 /// How often a stream polls for new changes.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
-/// The time in which a call reaches its node. Without it, a call and its effect would have the same
-/// simulated instant, and the referee takes only what came earlier for a cause.
+/// The time that a request takes to reach its node. Without it, an invocation and its effect would
+/// have the same simulated time, but the referee requires a cause to be strictly earlier.
 const LATENCY: Duration = Duration::from_millis(1);
 
 /// Locks a mutex whose data is consistent even after a panic.
@@ -199,7 +199,7 @@ struct ChangeStream {
     state: Arc<Mutex<State>>,
     node: NodeId,
     prefix: String,
-    /// The state or the position that the stream begins with, until it was returned.
+    /// The initial state or position, until the stream has returned it.
     first: Option<WatcherEvent>,
     /// The revision of the last change that was returned.
     after: u64,
@@ -271,7 +271,7 @@ struct Grant {
 
 struct Lease {
     ttl: Duration,
-    /// None: the lease has ended.
+    /// `None` once the lease has expired or been revoked.
     expires_at: Option<Instant>,
 }
 
@@ -301,7 +301,7 @@ impl Table {
         View { node, names: names.collect(), groups: groups.collect(), leader: None }
     }
 
-    /// Ends the leases that have expired. Comes before every call and view.
+    /// Expires the leases that are due. This runs before every operation and view.
     fn expire_leases(&mut self, now: Instant) {
         let expired =
             self.leases.iter().filter(|(_, lease)| lease.expires_at.is_some_and(|at| at <= now));
@@ -310,7 +310,8 @@ impl Table {
         }
     }
 
-    /// Carries out a call, and returns it with its result. None: clients do not make this call.
+    /// Applies an operation, and returns it with its result, or `None` if it is not a client
+    /// operation.
     fn call(&mut self, operation: &Operation, now: Instant) -> Option<Operation> {
         let mut operation = operation.clone();
         match &mut operation {
@@ -469,7 +470,7 @@ impl Table {
         result
     }
 
-    /// Returns the result of ending a grant. `Now`: the grant has to be ended.
+    /// Returns the result of deleting a grant. If it is `Now`, the caller has to delete the grant.
     fn check_end(&self, current: Option<&Grant>, token: Option<&str>) -> EndResult {
         match (token, current.map(|grant| grant.token.to_string())) {
             (None, None) => EndResult::Absent,
@@ -510,7 +511,7 @@ impl Table {
         }
     }
 
-    /// Ends a lease and all its grants in one revision.
+    /// Removes a lease and all its grants in one revision.
     fn end_lease(&mut self, id: &str, expired: bool) {
         let Some(lease) = self.leases.get_mut(id) else { return };
         lease.expires_at = None;

@@ -1,5 +1,5 @@
-//! The report of the real comparison in `tests/runs`: one file that needs nothing else, and the
-//! same findings in three forms.
+//! The report of the real comparison in `tests/runs`. The page is self-contained, and has the same
+//! findings as the JSON and the terminal output.
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -33,9 +33,9 @@ pub fn page_and_json(judged: &JudgedRuns) -> (String, Value) {
     let out = temporary.path();
     let index = write_report(judged, out).expect("it is written");
     assert_eq!(index, out.join("index.html"));
-    let json = std::fs::read_to_string(out.join("report.json")).expect("it is there");
+    let json = std::fs::read_to_string(out.join("report.json")).expect("it exists");
     (
-        std::fs::read_to_string(index).expect("it is there"),
+        std::fs::read_to_string(index).expect("it exists"),
         serde_json::from_str(&json).expect("it is JSON"),
     )
 }
@@ -80,7 +80,7 @@ fn the_data_in_the_page_parses_and_cannot_end_its_element() {
     set.command = "quorate compare --out '</script><!--'".to_owned();
     let temporary = temporary();
     let index = write_report(&judge(set), temporary.path()).expect("it is written");
-    let page = std::fs::read_to_string(index).expect("it is there");
+    let page = std::fs::read_to_string(index).expect("it exists");
     let data = data_in(&page);
     assert_eq!(data["command"], "quorate compare --out '</script><!--'");
     assert_eq!(data["systems"].as_array().map(Vec::len), Some(2));
@@ -114,7 +114,7 @@ fn report_json_has_the_findings_of_each_system() {
 
 #[test]
 fn the_terminal_output_has_the_summary_and_fits_its_width() {
-    // A system that breaks a promise has lines of evidence.
+    // Make one system violate a guarantee, so that the output includes evidence.
     let mut set = comparison();
     set.runs[1].promises.one_order = true;
     let judged = judge(set);
@@ -122,7 +122,7 @@ fn the_terminal_output_has_the_summary_and_fits_its_width() {
         let text = terminal_table(&judged, width);
         let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(flat.starts_with("✗ ap "), "{text}");
-        let summary = "Three servers, cut in two twice, and a minority killed. cp kept working ";
+        let summary = "Three servers, split in two twice, and a minority killed. cp kept working ";
         for words in ["Shortest counterexample to ", summary, "etcd: skipped"] {
             assert!(flat.contains(words), "{words} is not in\n{text}");
         }
@@ -157,14 +157,18 @@ fn the_group_chart_has_what_every_node_showed() {
 }
 
 #[test]
-fn a_system_that_met_fewer_faults_is_not_said_to_have_met_all() {
+fn a_system_that_skipped_faults_is_not_reported_as_having_had_all() {
     for (state, spared, words) in [
-        (FaultState::Skipped, &["halves", "kill"][..], " ap met none of these faults, answered "),
-        (FaultState::Skipped, &["halves"], " ap met only 1 of these 3 faults, answered "),
+        (
+            FaultState::Skipped,
+            &["halves", "kill"][..],
+            " ap experienced none of these faults, served ",
+        ),
+        (FaultState::Skipped, &["halves"], " ap experienced only 1 of these 3 faults, served "),
         (
             FaultState::Indeterminate,
             &["halves"],
-            " ap met only 1 of these 3 faults for certain, answered ",
+            " ap is known to have experienced only 1 of these 3 faults, served ",
         ),
     ] {
         let mut set = comparison();
@@ -177,7 +181,7 @@ fn a_system_that_met_fewer_faults_is_not_said_to_have_met_all() {
         }
         let judged = judge(set);
         let text = terminal_words(&judged);
-        assert!(text.contains(words) && text.contains("run in doubt"), "{text}");
+        assert!(text.contains(words) && text.contains("run inconclusive"), "{text}");
         assert_ne!(judged.findings[1].verdict, Verdict::Holds);
         let (page, _) = page_and_json(&judged);
         assert_eq!(
@@ -189,20 +193,20 @@ fn a_system_that_met_fewer_faults_is_not_said_to_have_met_all() {
 }
 
 #[test]
-fn promises_that_were_not_tested_are_counted_beside_those_that_were_kept() {
+fn guarantees_that_were_not_tested_are_counted_beside_those_that_were_kept() {
     let mut judged = judge(RunSet { runs: comparison().runs[..1].to_vec(), ..comparison() });
     judged.findings[0]
         .promises
         .retain(|promise| promise.counts() && promise.verdict == Verdict::Holds);
     judged.findings[0].verdict = Verdict::Holds;
     let all = judged.findings[0].promises.len();
-    assert!(terminal_words(&judged).contains(&format!("✓ all {all} kept")));
+    assert!(terminal_words(&judged).contains(&format!("✓ all {all} held")));
     judged.findings[0].promises[0].tested = false;
-    assert!(terminal_words(&judged).contains(&format!("✓ {} kept, 1 not tested", all - 1)));
+    assert!(terminal_words(&judged).contains(&format!("✓ {} held, 1 not tested", all - 1)));
     let (page, _) = page_and_json(&judged);
     assert_eq!(
         data_in(&page)["systems"][0]["headline"],
-        "kept every promise that was tested (1 not tested)"
+        "all tested guarantees held (1 not tested)"
     );
 }
 
@@ -216,8 +220,8 @@ fn a_system_without_a_leader_is_not_said_to_have_lost_it() {
     }
     assert!(
         terminal_words(&judge(set.clone()))
-            .starts_with("Three servers, one of them cut off twice, ")
+            .starts_with("Three servers, one of them isolated twice, ")
     );
     set.runs.truncate(1);
-    assert!(terminal_words(&judge(set)).starts_with("Three servers, the leader cut off twice, "));
+    assert!(terminal_words(&judge(set)).starts_with("Three servers, the leader isolated twice, "));
 }

@@ -38,7 +38,7 @@ fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
         assert!(kept.join(file).exists(), "{file}");
     }
 
-    // The same cuts on the system without the flaw.
+    // Replay the same partitions on the system without the bug.
     let schedule = kept.join("schedule.json");
     let schedule = schedule.to_str().unwrap();
     let replayed = quorate(
@@ -51,7 +51,7 @@ fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
 }
 
 #[test]
-fn an_invalid_schedule_is_refused_before_anything_starts() {
+fn an_invalid_schedule_is_rejected_before_anything_starts() {
     let dir = temporary();
     std::fs::write(
         dir.path().join("old.json"),
@@ -76,7 +76,7 @@ fn a_killed_run_leaves_only_data_and_clean_removes_it() {
     use std::io::{BufRead, BufReader};
 
     let dir = temporary();
-    // With every feature that this machine offers: namespaces, disks.
+    // Use namespaces and disks if this machine supports them.
     let (net, faults) = match quorate_referee::network::missing() {
         Some(why) => {
             skipped(&why);
@@ -114,7 +114,7 @@ fn a_killed_run_leaves_only_data_and_clean_removes_it() {
     assert!(lines.by_ref().map_while(Result::ok).any(|line| line == format!("cp: {faults}")));
     let under_way = quorate(&["clean", "run"], dir.path());
     assert_eq!(under_way.status.code(), Some(1), "{}", printed(&under_way));
-    assert!(printed(&under_way).contains("is still under way"), "{}", printed(&under_way));
+    assert!(printed(&under_way).contains("is still in progress"), "{}", printed(&under_way));
     killed.kill().unwrap();
     killed.wait().unwrap();
 

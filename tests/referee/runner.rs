@@ -1,7 +1,7 @@
 //! The runner, on a correct registry and on clusters that do not obey the nemesis.
 //!
-//! These systems are in memory, so time is simulated. Real threads remain where the order between
-//! them matters: in a history, and at an interruption.
+//! These systems are in memory, so time is simulated. Tests use real threads only where thread
+//! interleaving matters: for the order of a history, and for interruptions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -24,17 +24,17 @@ use crate::reference::Reference;
 
 /// Registry that works like the reference, except for what a test changes.
 pub struct FakeSystem {
-    /// Result of cutting links.
+    /// The result of injecting a partition.
     pub cut: fn(cuts_so_far: usize) -> anyhow::Result<()>,
-    /// Number of probes in which a node claims to reach all others even when it is cut off.
+    /// Number of probes in which a partitioned node still claims to reach all others.
     pub leaks: usize,
-    /// Every n-th write gets no answer.
+    /// Every n-th write gets no response.
     pub unknown_every: usize,
     /// True if the response to every write takes until the deadline.
     pub has_slow_writes: bool,
     pub stopped: std::sync::Arc<Mutex<bool>>,
     pub missing: Option<&'static str>,
-    /// Why links cannot be cut at all.
+    /// The reason why partitions are not supported, if they are not.
     pub uncuttable: Option<&'static str>,
     /// The node that the cluster names as its leader.
     pub leader: Option<NodeId>,
@@ -240,7 +240,7 @@ fn assert_well_formed(recorded: &RunRecord) {
                 assert_eq!(
                     open.insert(event.process, event),
                     None,
-                    "{event:?} while another call is under way"
+                    "{event:?} while another operation is in flight"
                 );
             }
             EventKind::Ok | EventKind::Fail | EventKind::Info => {
@@ -252,7 +252,7 @@ fn assert_well_formed(recorded: &RunRecord) {
             }
         }
     }
-    assert!(open.is_empty(), "calls without an end: {open:?}");
+    assert!(open.is_empty(), "operations without a completion: {open:?}");
 }
 
 fn faults(recorded: &RunRecord) -> Vec<(u64, bool, FaultState)> {
@@ -267,8 +267,7 @@ fn faults(recorded: &RunRecord) -> Vec<(u64, bool, FaultState)> {
 async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
     let recorded = run_on(&FakeSystem::default(), "halves", 8, 1).await.unwrap();
     assert_well_formed(&recorded);
-    let unsettled =
-        recorded.warnings.iter().find(|warning| warning.contains("did not show the same"));
+    let unsettled = recorded.warnings.iter().find(|warning| warning.contains("did not converge"));
     assert_eq!(unsettled, None);
     let by_client = |event: &&HistoryEvent| matches!(event.process, Process::Client(_));
     let calls = recorded
@@ -329,7 +328,7 @@ async fn each_partition_has_names_that_both_sides_registered() {
             }
             _ => false,
         });
-        // Refused registrations are repeated as long as the fault lasts.
+        // Rejected registrations are retried for as long as the fault lasts.
         let first_second = in_force.unwrap().time..in_force.unwrap().time + 1_000_000_000;
         for role in ["scheduler", "mailer", "cleaner", "indexer"] {
             let name = format!("{role}{suffix}");
@@ -370,7 +369,7 @@ async fn the_minority_reads_every_contested_name_although_its_writes_block() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_without_an_answer_continues_under_a_new_process_number() {
+async fn a_client_without_a_response_continues_under_a_new_process_number() {
     let fake = FakeSystem { unknown_every: 7, ..FakeSystem::default() };
     let recorded = run_on(&fake, "none", 8, 3).await.unwrap();
     assert_well_formed(&recorded);
@@ -388,7 +387,7 @@ async fn a_client_without_an_answer_continues_under_a_new_process_number() {
     let next = retired
         .iter()
         .filter(|id| seen.contains(&Process::Client(*id + recorded.header.concurrency)));
-    // The last call of each of the 15 clients may have no successor.
+    // The last operation of each of the 15 clients may have no successor.
     assert!(next.count() + 15 >= retired.len());
 }
 
@@ -433,7 +432,7 @@ async fn a_repeated_schedule_hits_each_systems_own_leader_and_otherwise_the_same
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_that_cannot_be_made_is_the_referees_failure() {
+async fn a_partition_that_cannot_be_injected_is_the_referees_failure() {
     let fake = FakeSystem { cut: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
     let why = run_on(&fake, "halves", 8, 6).await.unwrap_err();
     assert!(matches!(why, RunnerError::Nemesis { .. }));
@@ -451,7 +450,7 @@ async fn a_heal_that_fails_at_first_is_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_that_leaks_is_indeterminate() {
+async fn a_partition_that_leaks_is_indeterminate() {
     let fake = FakeSystem { leaks: usize::MAX, ..FakeSystem::default() };
     let recorded = run_on(&fake, "halves", 8, 8).await.unwrap();
     for id in [1, 2] {
@@ -470,7 +469,7 @@ async fn a_cut_that_leaks_is_indeterminate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cut_that_leaks_at_first_is_in_force_only_from_the_probe_that_confirms_it() {
+async fn a_partition_that_leaks_at_first_is_active_only_from_the_probe_that_confirms_it() {
     let recorded =
         run_on(&FakeSystem { leaks: 5, ..FakeSystem::default() }, "halves", 8, 8).await.unwrap();
     let probe =
@@ -485,14 +484,14 @@ async fn a_cut_that_leaks_at_first_is_in_force_only_from_the_probe_that_confirms
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interruption_ends_the_run_at_once_and_stops_the_system() {
+async fn an_interruption_ends_the_run_immediately_and_stops_the_system() {
     let fake = FakeSystem::default();
     let plan = FaultPlan::new(&"halves".parse().unwrap(), 20, 5, 9).unwrap();
     let (interrupt, stop) = watch::channel(false);
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let _ = interrupt.send(true);
-        // Kept, as on the command line.
+        // Keep the sender alive, as the command line does.
         std::future::pending::<()>().await;
     });
     let began = Instant::now();
@@ -528,7 +527,7 @@ pub fn comparison(out: &std::path::Path, faults: &str) -> Comparison {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_comparison_of_a_system_without_flaw_passes_and_leaves_schedule_history_and_page() {
+async fn a_comparison_of_a_system_without_bugs_passes_and_leaves_schedule_history_and_page() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let set = compare(comparison(out.path(), "halves"), stop, &|_, _| {}).await.unwrap();
@@ -585,7 +584,7 @@ async fn a_system_that_cannot_run_is_skipped_with_advice_and_does_not_affect_the
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fault_that_a_system_cannot_have_is_skipped_and_says_why() {
+async fn a_fault_that_a_system_does_not_support_is_skipped_and_says_why() {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let fake = FakeSystem { uncuttable: Some("needs --net netns"), ..FakeSystem::default() };

@@ -1,4 +1,4 @@
-//! A run is a file: `quorate check RUN` judges every promise from the histories alone.
+//! `quorate check RUN` checks every guarantee from the saved histories alone.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use test_support::temporary;
 
-use crate::comparison::by_program;
+use crate::comparison::compare_in_child;
 
 /// Returns the exit code and all output of `quorate check`.
 fn check(args: &[&Path]) -> (Option<i32>, String) {
@@ -49,7 +49,7 @@ fn the_histories_alone_make_the_same_page_and_report_as_the_comparison() {
     let again = temporary();
     let args =
         ["--systems", "ap,caspaxos", "--nodes", "3", "--seconds-per-system", "8", "--rate", "50"];
-    let (code, _, printed) = by_program(out.path(), &args);
+    let (code, _, printed) = compare_in_child(out.path(), &args);
     for system in ["ap", "caspaxos"] {
         fs::create_dir(again.path().join(system)).unwrap();
         let file = Path::new(system).join("history.ndjson");
@@ -88,7 +88,7 @@ fn lines_that_are_removed_by_hand_leave_the_others_readable() {
 }
 
 #[test]
-fn a_history_that_was_cut_short_is_no_pass() {
+fn a_truncated_history_does_not_pass() {
     let run = temporary();
     let (code, printed) =
         check(&[&copy(run.path(), "cp", |lines| lines.truncate(lines.len() - 1))]);
@@ -109,7 +109,7 @@ fn a_run_that_cannot_be_read_gets_the_line_and_no_verdict() {
     let cases: [(Change, &str); 5] = [
         (|lines| lines[0]["promises"] = Value::Null, "line 1: this is not the first line of a run"),
         (|lines| lines[0]["format"] = json!(7), "line 1: this is format 7"),
-        (|lines| lines[9]["f"] = json!("dance"), "line 10: this is no event"),
+        (|lines| lines[9]["f"] = json!("dance"), "line 10: this is not an event"),
         (|lines| lines[99]["time"] = json!(0), "line 100: its time is before"),
         (
             |lines| lines[99]["time"] = json!(u64::MAX),
@@ -126,10 +126,10 @@ fn a_run_that_cannot_be_read_gets_the_line_and_no_verdict() {
     }
     copy(run.path(), "cp", |_| {});
     copy(run.path(), "ap", |lines| lines[0]["comparison"]["started_at"] = json!("yesterday"));
-    assert!(check(&[run.path()]).1.contains("are of different comparisons"));
+    assert!(check(&[run.path()]).1.contains("belong to different comparisons"));
 }
 
-/// Replaces one value somewhere inside `value` by an odd one of its type.
+/// Replaces one random value inside `value` with an unusual value of the same type.
 fn spoil(value: &mut Value, chance: &mut StdRng) {
     match value {
         Value::Object(fields) => {
@@ -155,15 +155,15 @@ fn spoil(value: &mut Value, chance: &mut StdRng) {
 }
 
 #[test]
-fn no_history_however_odd_makes_the_judge_panic() {
+fn no_history_however_odd_makes_the_analysis_panic() {
     let seeds = std::env::var("QUORATE_MUTATIONS").map_or(4, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let run = temporary();
         let mut chance = StdRng::seed_from_u64(seed);
         let dir = copy(run.path(), ["cp", "ap"][seed as usize % 2], |lines| {
             for line in lines.iter_mut().skip(1) {
-                // A change that makes the file unreadable is undone, since the judge would never
-                // see the others.
+                // Undo a change that makes the file unreadable, because the analysis would never
+                // see the other changes.
                 let before = line.clone();
                 let is_call = line["process"].is_u64();
                 if chance.random_ratio(1, 8) {

@@ -1,4 +1,4 @@
-//! The teaching models as systems: where a cut interrupts a registration, and what follows.
+//! The teaching models as systems: where a partition interrupts a registration, and what follows.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use quorate_referee::{
 use test_support::temporary;
 use tokio::time::Instant;
 
-use crate::comparison::{Run, by_program, shown, verdict_on};
+use crate::comparison::{Run, compare_in_child, shown, verdict_on};
 
 async fn call(running: &dyn Running, node: u64, operation: Operation) -> Completion {
     running.client(node).call(&operation, Instant::now() + Duration::from_secs(1)).await
@@ -49,9 +49,9 @@ async fn whereis(running: &dyn Running, node: u64, name: &str) -> &'static str {
     }
 }
 
-/// Registers four names at node 1 as it is cut off from nodes 2 and 3. The first registration gets
-/// one message through, the second two, and so on.
-async fn cut_half_way(
+/// Registers four names at node 1 while it is being partitioned from nodes 2 and 3. The first
+/// registration gets one message through, the second two, and so on.
+async fn interrupt_registrations(
     system: &str,
     answers: [&str; 4],
     on_the_other_side: [&str; 4],
@@ -102,22 +102,27 @@ async fn cut_half_way(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn caspaxos_finishes_what_a_cut_left_half_way_or_overwrites_it() {
+async fn caspaxos_finishes_what_a_partition_interrupted_or_overwrites_it() {
     let seen = ["free", "free", "held", "held"];
-    cut_half_way("caspaxos", ["failed", "unknown", "unknown", "ok"], seen, seen).await;
+    interrupt_registrations("caspaxos", ["failed", "unknown", "unknown", "ok"], seen, seen).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_phase_commit_keeps_names_locked_until_the_heal() {
     let during = ["locked", "locked", "held", "held"];
-    cut_half_way("2pc", ["failed", "ok", "ok", "ok"], during, ["free", "held", "held", "held"])
-        .await;
+    interrupt_registrations(
+        "2pc",
+        ["failed", "ok", "ok", "ok"],
+        during,
+        ["free", "held", "held", "held"],
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_phase_commit_commits_on_one_side_and_aborts_on_the_other() {
     let seen = ["free", "free", "held", "held"];
-    cut_half_way("3pc", ["failed", "ok", "ok", "ok"], seen, seen).await;
+    interrupt_registrations("3pc", ["failed", "ok", "ok", "ok"], seen, seen).await;
 }
 
 #[test]
@@ -126,7 +131,7 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     let dir = temporary();
     let out = dir.path().join("run");
     let args = ["--systems", "cp,ap,caspaxos,2pc,3pc", "--seconds-per-system", "12", "--seed", "1"];
-    let (code, report, printed) = by_program(&out, &args);
+    let (code, report, printed) = compare_in_child(&out, &args);
     assert_eq!(code, Some(0), "{printed}");
     let verdicts = report["systems"]
         .as_array()
@@ -141,20 +146,21 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     // In the terminal, lines can break between any two words.
     let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     for wanted in [
-        " caspaxos kept working where it had a majority, served no call on the small side, and no \
-         name had two owners.",
-        " ap answered every call, ",
+        " caspaxos kept working where it had a majority, served no request on the minority side, \
+         and no name had two owners.",
+        " ap served every request, ",
         " 2pc blocked new writes on both sides, and no name had two owners.",
         " 3pc blocked new writes on both sides, ",
         " still differed between servers at the end.",
-        " 2pc: A cut left the registration of ",
+        " 2pc: A partition left the registration of ",
         "✗ 3pc had a split brain: ",
         " after message 2, so message 3 (pre-commit) did not cross it.",
-        " 3pc: A cut split the registration of ",
+        " 3pc: A partition split the registration of ",
     ] {
         assert!(words.contains(wanted), "{wanted} is not in\n{printed}");
     }
-    // While the network is cut, each side registers `scheduler`. After the heal anybody may get it.
+    // Each side registers `scheduler` during the partition. Afterwards, any client may get the
+    // name.
     let owners = |system: &str| {
         let history = std::fs::read_to_string(out.join(system).join("history.ndjson")).unwrap();
         let events =
@@ -191,7 +197,7 @@ async fn judged(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: whole comparisons"]
-async fn caspaxos_keeps_its_promises_through_every_fault_that_it_can_have() {
+async fn caspaxos_keeps_its_guarantees_through_every_fault_that_it_supports() {
     for (faults, seconds) in [
         ("halves,isolate-leader,ring,bridge,oneway", 40),
         ("flap,drop-response", 24),
@@ -204,7 +210,7 @@ async fn caspaxos_keeps_its_promises_through_every_fault_that_it_can_have() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: whole comparisons"]
-async fn without_a_cut_every_model_keeps_the_promises_of_cp() {
+async fn without_a_partition_every_model_keeps_the_guarantees_of_cp() {
     for system in [&["caspaxos"], &["2pc"], &["3pc"]] {
         let found = judged(system, "none", 8, 4).await;
         assert_eq!(found.verdict, Holds, "{}", shown(&found));
@@ -220,7 +226,7 @@ async fn without_a_cut_every_model_keeps_the_promises_of_cp() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: whole comparisons"]
-async fn three_phase_commit_is_convicted_by_every_partition() {
+async fn three_phase_commit_has_a_violation_in_every_partition() {
     for seed in 3..6 {
         let found = judged(&["3pc"], "halves", 8, seed).await;
         assert_eq!(

@@ -19,12 +19,12 @@ fn ending(to: u32, tail: u32) -> Value {
         "rows": [
             {
                 "name": "server 1",
-                "side": "small side",
+                "side": "minority",
                 "bars": bars(json!({ "from": healed, "to": to, "owner": "carol" })),
             },
             {
                 "name": "server 2",
-                "side": "large side",
+                "side": "majority",
                 "bars": bars(
                     json!({ "from": healed, "to": to, "kind": "silent", "text": "no leader yet" }),
                 ),
@@ -58,7 +58,7 @@ async fn the_last_labels_are_whole_at_any_width_and_after_any_time() {
     for width in WIDTHS {
         browser.set_width(width).await;
         assert_eq!(browser.broken_labels().await, Vec::<String>::new(), "at {width} pixels");
-        // A hidden label is not cut off either.
+        // A hidden label would not count as clipped, so check that the labels are visible.
         let shown = browser.eval("document.body.innerText").await;
         for label in [
             "alice keeps it",
@@ -66,7 +66,7 @@ async fn the_last_labels_are_whole_at_any_width_and_after_any_time() {
             "carol",
             "no leader yet",
             "no connection",
-            "small side",
+            "minority",
         ] {
             assert_eq!(
                 shown.as_str().unwrap().matches(label).count(),
@@ -82,7 +82,7 @@ async fn the_last_labels_are_whole_at_any_width_and_after_any_time() {
 }
 
 #[tokio::test]
-async fn no_label_of_the_first_screen_is_cut_off() {
+async fn no_label_of_the_first_screen_is_clipped() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     for range in ["around the cut", "the whole run"] {

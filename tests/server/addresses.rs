@@ -1,4 +1,4 @@
-//! Names with several addresses, of which some do not work. A resolver of the test's own is loaded
+//! DNS names with several addresses, some of which do not work. The tests preload a fake resolver
 //! into the program.
 #![cfg(target_os = "linux")]
 
@@ -16,7 +16,7 @@ use super::cli::stdout;
 use super::nodes::{Nodes, QUORATE, free_port, http, stderr};
 use super::security::SingleNode;
 
-/// Gives the name `registry` the addresses in the file named by ADDRESSES, or hangs.
+/// Resolves the name `registry` to the addresses in the file named by ADDRESSES, or hangs.
 const RESOLVER: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -57,7 +57,7 @@ impl Resolver {
             "-ldl",
         ]);
         let Ok(built) = compiler.output() else {
-            skipped("no C compiler is here");
+            skipped("no C compiler is installed");
             return None;
         };
         assert!(built.status.success(), "{}", stderr(&built));
@@ -93,7 +93,8 @@ impl Resolver {
     }
 }
 
-/// Returns a listener whose queue is full, so that packets to it vanish, and what fills the queue.
+/// Returns a listener that drops packets because its backlog is full, and the connections that fill
+/// the backlog.
 fn black_hole(ip: &str, port: u16) -> (TcpListener, Vec<TcpStream>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
     let _inside = runtime.enter();
@@ -108,13 +109,13 @@ fn black_hole(ip: &str, port: u16) -> (TcpListener, Vec<TcpStream>) {
 }
 
 #[test]
-fn a_call_goes_on_to_the_next_address_of_a_name_whatever_is_wrong_with_the_first() {
+fn a_request_tries_the_next_address_of_a_dns_name_after_any_failure_of_the_first() {
     let Some(resolver) = Resolver::build() else { return };
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let _silent = black_hole("127.0.0.2", port);
     let _frozen = TcpListener::bind(("127.0.0.3", port)).unwrap();
-    // This node waits for a peer, and answers 503. It ends with its standard input.
+    // This node waits for a peer, so it responds with 503. It exits when its standard input closes.
     let at = format!("127.0.0.4:{port}");
     let peer = format!("127.0.0.1:{}", free_port());
     let seeds = format!("{peer},127.0.0.1:{}", free_port());
@@ -152,7 +153,7 @@ fn a_call_goes_on_to_the_next_address_of_a_name_whatever_is_wrong_with_the_first
         "{failed}"
     );
 
-    // A health check has no failover, and still finds the address that accepts.
+    // A health check has no failover logic, but must still find the working address.
     resolver.set("127.0.0.2 127.0.0.1");
     let member = format!("until {QUORATE} members web | grep m:1; do sleep 0.1; done");
     let run =
@@ -186,13 +187,13 @@ fn a_watch_follows_a_name_to_its_new_address() {
 }
 
 #[test]
-fn a_lookup_that_hangs_ends_with_the_deadline() {
+fn a_hanging_dns_lookup_fails_at_the_deadline() {
     let Some(resolver) = Resolver::build() else { return };
     resolver.set("hang");
     let began = Instant::now();
     let failed = resolver.run("http://registry:1", &["whereis", "a", "--timeout-ms", "300"]);
     assert!(began.elapsed() < Duration::from_secs(30), "the program waited for the resolver");
-    assert!(stderr(&failed).contains("the lookup of the name timed out"), "{}", stderr(&failed));
+    assert!(stderr(&failed).contains("the host name lookup timed out"), "{}", stderr(&failed));
 }
 
 #[test]

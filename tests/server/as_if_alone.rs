@@ -1,5 +1,5 @@
-//! A command under `lock` or `run` meets signals, the terminal and its descriptors as it would
-//! alone.
+//! Signals, the terminal and file descriptors behave the same for a command under `lock` or `run`
+//! as for a command that is run directly.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -16,7 +16,7 @@ use super::nodes::{Nodes, QUORATE};
 const WRAPPERS: [&str; 2] =
     ["quorate lock job --", "quorate run --group web --member a:1 --drain 0s --"];
 
-/// Prints the number of each signal that it gets, however soon that follows another one.
+/// Prints the number of each signal that it receives, even for signals in quick succession.
 const COUNTER: &str = "
 import os, signal
 signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
@@ -25,7 +25,7 @@ while True:
     print(int(signal.sigwait(signal.valid_signals())), flush=True)
 ";
 
-/// Returns a program that finds `quorate` and the node.
+/// Returns a command with `quorate` on its path and the node as its endpoint.
 fn program(name: &str, nodes: &Nodes) -> Command {
     let path = format!(
         "{}:{}",
@@ -87,7 +87,7 @@ fn each_signal_arrives_once_whether_it_goes_to_the_process_or_to_its_group() {
             libc::SIGRTMIN() + 3,
         ]);
         for number in numbers {
-            // The last signal is passed on after the first, so a double would be seen by then.
+            // Signals are forwarded in order, so a duplicate would arrive before the last signal.
             let last = libc::SIGRTMAX();
             for (number, to) in
                 [(number, format!("-{pid}")), (last, pid.to_string()), (number, pid.to_string())]
@@ -124,7 +124,7 @@ fn a_command_inherits_signal_settings_and_descriptors_but_no_secrets() {
             "{wrapper}"
         );
 
-        // The reader of a pipe sees its end as soon as the command closes it.
+        // The reader of a pipe sees EOF as soon as the command closes the pipe.
         let script = format!("exec {wrapper} sh -c 'echo ready >&3; exec sleep 30 >&- 3>&-' 3>&1");
         let mut job = Job::start(shell(&nodes, &script).stdout(Stdio::piped()));
         let mut text = String::new();
@@ -136,7 +136,7 @@ fn a_command_inherits_signal_settings_and_descriptors_but_no_secrets() {
 }
 
 #[test]
-fn a_waiting_lock_ends_by_a_signal_unless_that_was_ignored() {
+fn a_signal_terminates_a_waiting_lock_unless_the_signal_is_ignored() {
     let nodes = Nodes::start(1, &[]);
     assert!(shell(&nodes, "quorate register job --owner me").output().unwrap().status.success());
     let errors = LogPipe::open();
@@ -153,7 +153,7 @@ fn a_waiting_lock_ends_by_a_signal_unless_that_was_ignored() {
 struct Terminal {
     job: Job,
     screen: LogPipe,
-    /// The length of the text that was expected so far.
+    /// The length of the output that has been matched so far.
     seen: usize,
 }
 
@@ -199,7 +199,7 @@ fn the_terminal_and_job_control_work_as_without_quorate() {
     let dir = temporary();
     for wrapper in WRAPPERS {
         let mut terminal = Terminal::open(&nodes, dir.path());
-        // A script can read after the command, also if that took the terminal and was killed.
+        // A script can read the terminal afterwards, even if the command took it and was killed.
         terminal.expect(&format!("sh -c '{wrapper} true; . ./echo'\n"), "listening");
         terminal.expect("one\n", "got one");
         terminal.expect("\x04", "prompt> ");

@@ -40,13 +40,13 @@ fn token(port: u16, name: &str, owner: &str) -> u64 {
 }
 
 #[test]
-fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() {
+fn a_restored_cluster_has_the_backups_content_and_fencing_tokens_never_decrease() {
     let mut nodes = Nodes::start(3, &[]);
     let last =
         (0..20).map(|at| token(nodes.http_port(at % 3), &format!("n{at}"), "a")).max().unwrap();
     let dir = temporary();
     let file = dir.path().join("backup");
-    // Any node serves a backup, which is at least as new as the call.
+    // Any node can serve a backup, which includes all writes from before the request.
     take(&nodes, 2, &file);
     let before = names(nodes.http_port(0));
     let after_backup = token(nodes.http_port(0), "later", "b");
@@ -63,12 +63,12 @@ fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() 
     anew.restart(0);
     anew.wait_ready(0);
     let port = anew.http_port(0);
-    assert_eq!(names(port), before, "by content, with all tokens and metas");
+    assert_eq!(names(port), before, "all fencing tokens and metadata should match");
     assert_ne!(http(port, "GET", "/v1/cluster", "").unwrap().json()["cluster"], old);
     assert!(token(port, "fresh", "c") >= last + (1 << 40));
     assert!(token(port, "fresher", "c") > after_backup);
 
-    // Each refuses the other, over the links of both modes.
+    // The two clusters reject each other on the links of both modes.
     let begun = Instant::now();
     let refused = |port: u16, id: u64| {
         let status = http(port, "GET", "/v1/cluster", "").unwrap().json();
@@ -98,7 +98,7 @@ fn a_new_cluster_begins_with_the_backups_content_and_its_tokens_never_go_back() 
     assert_eq!(names(anew.http_port(joined)).as_array().unwrap().len(), 22);
 }
 
-/// Waits until the old cluster sees the node as down, whatever listens at its address.
+/// Waits until the old cluster sees the node as down, although another node has its address.
 fn until_down(state: impl Fn() -> Option<String>) {
     let begun = Instant::now();
     while state().as_deref() != Some("down") {
@@ -108,7 +108,7 @@ fn until_down(state: impl Fn() -> Option<String>) {
 }
 
 #[test]
-fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
+fn restore_rejects_a_damaged_backup_or_a_used_directory_and_leaves_no_files() {
     let nodes = Nodes::start(1, &[]);
     token(nodes.http_port(0), "n", "a");
     let dir = temporary();
@@ -129,11 +129,11 @@ fn restore_refuses_a_damaged_backup_or_a_used_directory_and_leaves_nothing() {
         let verified = quorate(&["backup", "--verify", file.to_str().unwrap()]);
         assert_eq!((verified.status.code(), stderr(&verified)), (Some(1), stderr(&done)), "{what}");
     };
-    refused("cut short", &whole[..whole.len() - 1], "is damaged (its end is missing)");
+    refused("cut short", &whole[..whole.len() - 1], "is damaged (it is truncated)");
     let mut flipped = whole.clone();
     *flipped.last_mut().unwrap() ^= 1;
     refused("one bit", &flipped, "is damaged (it does not match its checksum)");
-    refused("longer", &[&whole[..], b"x"].concat(), "is damaged (something was added to it)");
+    refused("longer", &[&whole[..], b"x"].concat(), "is damaged (it has extra bytes at the end)");
     refused(
         "something else",
         b"#!/bin/sh",
@@ -203,7 +203,7 @@ fn restore_names_the_leases_to_wait_for_and_the_risk_of_not_waiting() {
     let printed = String::from_utf8(restore(&file, &dir.path().join("data"), &[]).stdout).unwrap();
     for expected in [
         "(86400 s in this table)",
-        "may grant a name while its old holder still works",
+        "may grant a name while its old holder is still working",
         "5 of 7",
         "  lease daily: ttl 86400 s, name report owned by host-7\n  lease short-0: ttl 600 s\n",
     ] {
@@ -212,7 +212,7 @@ fn restore_names_the_leases_to_wait_for_and_the_risk_of_not_waiting() {
 }
 
 #[test]
-fn c11_tokens_rise_across_restores_of_one_backup_and_of_a_restored_cluster() {
+fn c11_fencing_tokens_increase_across_restores_of_one_backup_and_of_a_restored_cluster() {
     let dir = temporary();
     let first = dir.path().join("first");
     let later = dir.path().join("later");
@@ -319,9 +319,9 @@ fn a_truncated_backup_is_detected_and_leaves_no_file() {
     *flipped.last_mut().unwrap() ^= 1;
     for (what, answer, wanted) in [
         ("broken off", [head(whole.len()), half.to_vec()].concat(), "no backup: connection lost"),
-        ("cut by a proxy", [head(half.len()), half.to_vec()].concat(), "its end is missing"),
-        ("cut without a length", [&unsized_head[..], half].concat(), "its end is missing"),
-        ("longer", [&unsized_head[..], &whole, b"x"].concat(), "something was added to it"),
+        ("cut by a proxy", [head(half.len()), half.to_vec()].concat(), "it is truncated"),
+        ("cut without a length", [&unsized_head[..], half].concat(), "it is truncated"),
+        ("longer", [&unsized_head[..], &whole, b"x"].concat(), "it has extra bytes at the end"),
         ("one bit", [&unsized_head[..], &flipped].concat(), "it does not match its checksum"),
         ("a page", [&unsized_head[..], b"<html>"].concat(), "it is not a backup"),
         ("nothing", unsized_head.clone(), "it is not a backup"),
@@ -350,7 +350,7 @@ fn a_truncated_backup_is_detected_and_leaves_no_file() {
 #[test]
 fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
     if !cfg!(target_os = "linux") {
-        return skipped("how much memory a process may have is limited by Linux alone");
+        return skipped("only Linux enforces the memory limit");
     }
     let nodes = Nodes::start(1, &[]);
     let meta = format!("{{\"x\":\"{}\"}}", "x".repeat(16_000));

@@ -1,4 +1,4 @@
-//! Things that go wrong around a process: a cut network, and output that nobody reads.
+//! Simulates problems around a process: a network partition, and output that is not being read.
 
 use std::fs::File;
 use std::io::{self, PipeWriter, Read, Write};
@@ -36,7 +36,8 @@ impl Valve {
     }
 }
 
-/// The way from one client to the servers. During a cut nothing arrives; afterwards it all does.
+/// The network between one client and the servers. During a partition it holds back all traffic,
+/// and delivers that traffic afterwards.
 pub struct Network {
     /// The ports at which the client reaches the servers.
     pub ports: Vec<u16>,
@@ -114,11 +115,11 @@ impl LogPipe {
     /// Stops reading, and fills the pipe to its last byte.
     pub fn block(&self) {
         self.valve.set_closed(true);
-        // Opened anew, because the flag would otherwise apply to the process under test, too.
+        // Reopen the pipe, because `O_NONBLOCK` would otherwise also affect the process under test.
         let path = format!("/proc/self/fd/{}", self.writer.as_raw_fd());
         let mut filler =
             File::options().write(true).custom_flags(libc::O_NONBLOCK).open(path).unwrap();
-        // The reader takes one more piece before it waits.
+        // The reader consumes one more chunk before it blocks.
         for _ in 0..3 {
             while filler.write(&[0; 4_096]).is_ok() || filler.write(&[0]).is_ok() {}
             thread::sleep(std::time::Duration::from_millis(30));
@@ -129,7 +130,7 @@ impl LogPipe {
         self.valve.set_closed(false);
     }
 
-    /// Returns what has arrived, without the filling.
+    /// Returns the output received so far, without the filler bytes.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.received.lock().unwrap()).replace('\0', "")
     }
@@ -141,7 +142,7 @@ impl Drop for LogPipe {
     }
 }
 
-/// A process with a group of its own, as a shell starts it. The group is killed with the test.
+/// A process in its own process group, like a shell job. Dropping it kills the group.
 pub struct Job(pub Child);
 
 impl Job {

@@ -1,4 +1,4 @@
-//! `GET changed` says "unchanged" only if the server knows that (protocol G3).
+//! `GET changed` reports "unchanged" only if the server is certain (protocol G3).
 
 use quorate_api::{ChangedBody, Mode, Revision};
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ fn read(port: u16, mode: Mode) -> Revision {
 }
 
 #[test]
-fn only_a_complete_history_without_a_selected_name_confirms_a_read() {
+fn a_read_is_confirmed_only_if_the_history_is_complete_and_has_no_matching_change() {
     let clusters = [(); 2].map(|()| Nodes::start(1, &["--memory", "192MiB"]));
     let [port, other] = clusters.each_ref().map(|nodes| nodes.http_port(0));
     for mode in Mode::ALL {

@@ -39,13 +39,18 @@ fn commands_on_names_and_groups_have_reliable_exit_codes() {
     let two = nodes.http_port(1);
     for mode in ["cp", "ap"] {
         let at = |args: &[&'static str]| [args, &["--mode", mode]].concat();
-        expect(one, &at(&["register", "billing", "--owner", "a"]), 0, "billing is a's, token ");
+        expect(
+            one,
+            &at(&["register", "billing", "--owner", "a"]),
+            0,
+            "billing is owned by a, fencing token ",
+        );
         expect(one, &at(&["register", "billing", "--owner", "a"]), 0, "already");
         expect(
             one,
             &at(&["register", "billing", "--owner", "b"]),
             1,
-            "refused, name_taken: billing is a's",
+            "rejected, name_taken: billing is owned by a",
         );
         expect(one, &at(&["lease", "create", "--ttl", "60s", "--id", "shift"]), 0, "lease shift");
         let leased = at(&["register", "billing", "--owner", "a", "--lease", "shift"]);
@@ -77,7 +82,7 @@ fn commands_on_names_and_groups_have_reliable_exit_codes() {
         let ended = run(one, &["unregister", "billing", "--token", &token, "--mode", mode]);
         assert_eq!(ended.status.code(), Some(0));
         let again = run(one, &["unregister", "billing", "--token", &token, "--mode", mode]);
-        assert!(stdout(&again).contains("before"), "{}", stdout(&again));
+        assert!(stdout(&again).contains("already ended"), "{}", stdout(&again));
         // A name may have any characters.
         let strange = "a/b %+?#\u{1F600}";
         assert_eq!(
@@ -97,7 +102,7 @@ fn commands_on_names_and_groups_have_reliable_exit_codes() {
         1,
         "not found: conflict record no-such-record",
     );
-    // Users of other tools type these.
+    // These aliases are familiar from other tools.
     expect(one, &["get", "a/b %+?#\u{1F600}"], 0, "x");
     for list in ["ls", "list"] {
         expect(one, &[list], 0, "NAME");
@@ -112,7 +117,7 @@ fn an_unreachable_server_is_exit_3_and_the_next_endpoint_is_asked() {
     expect(nowhere, &["register", "x", "--owner", "y"], 3, "not applied");
     let nodes = Nodes::start(1, &[]);
     let both = format!("http://127.0.0.1:{nowhere},http://127.0.0.1:{}", nodes.http_port(0));
-    expect(0, &["register", "x", "--owner", "y", "--endpoints", &both], 0, "x is y's");
+    expect(0, &["register", "x", "--owner", "y", "--endpoints", &both], 0, "x is owned by y");
 }
 
 #[test]
@@ -127,7 +132,7 @@ fn an_error_has_a_line_for_each_server_and_the_most_important_comes_first() {
     assert_eq!(output.status.code(), Some(3));
     let printed = stderr(&output);
     let lines = printed.lines().collect::<Vec<_>>();
-    assert!(lines[0].starts_with(&format!("quorate: no answer: {alive}: ")), "{printed}");
+    assert!(lines[0].starts_with(&format!("quorate: no response: {alive}: ")), "{printed}");
     assert!(lines[0].contains("majority") || lines[0].contains("leader"), "{printed}");
     assert!(lines[0].contains("--consistency stale"), "{printed}");
     for (line, dead) in lines[1..].iter().zip([&two, &three]) {
@@ -135,7 +140,7 @@ fn an_error_has_a_line_for_each_server_and_the_most_important_comes_first() {
     }
     assert_eq!(lines.len(), 3, "{printed}");
 
-    // `quorate cluster` says so, too.
+    // `quorate cluster` also reports the lost majority.
     let cluster = run(nodes.http_port(0), &["cluster"]);
     assert_eq!(cluster.status.code(), Some(3));
     assert!(
@@ -168,7 +173,7 @@ fn errors_say_what_the_user_can_do() {
             3,
             "does not speak TLS: use http://",
         ),
-        (&["whereis", "x", "--mode", "pc"], 64, "a mode is ap or cp"),
+        (&["whereis", "x", "--mode", "pc"], 64, "the mode must be ap or cp"),
         (&["compare", "--seconds-per-system", "6"], 64, "expected a whole number from 8 to 600"),
     ] {
         expect(http, args, code, text);
@@ -180,7 +185,7 @@ fn a_batch_may_be_a_bare_list() {
     let nodes = Nodes::start(1, &[]);
     let file = nodes.dir.path().join("batch.json");
     for (batch, code, printed) in [
-        (r#"[{"register":{"name":"a","owner":"b"}}]"#, 0, "a is b's"),
+        (r#"[{"register":{"name":"a","owner":"b"}}]"#, 0, "a is owned by b"),
         (r#"[{"register":{}}]"#, 64, "command 1: missing field `name`"),
         ("{}", 64, r#"expected {"commands":[…]}"#),
     ] {
@@ -222,7 +227,7 @@ fn an_entry_with_a_ttl_lasts_until_its_command_ends() {
         expect(port, &["lease", "list"], 0, "none");
         expect(port, &["whereis", "x"], 1, "not found");
     }
-    expect(port, &["register", "x", "--owner", "a"], 0, "x is a's");
+    expect(port, &["register", "x", "--owner", "a"], 0, "x is owned by a");
     expect(port, &["register", "x", "--owner", "a", "--ttl", "10s"], 1, "no lease");
     expect(
         port,
@@ -276,7 +281,12 @@ fn without_a_majority_a_command_fails_in_time() {
     let code = output.status.code().unwrap();
     assert!(code == 2 || code == 3, "{code}: {}", stderr(&output));
     // `ap` and stale reads still work.
-    expect(nodes.http_port(0), &["register", "x", "--owner", "y", "--mode", "ap"], 0, "x is y's");
+    expect(
+        nodes.http_port(0),
+        &["register", "x", "--owner", "y", "--mode", "ap"],
+        0,
+        "x is owned by y",
+    );
     expect(nodes.http_port(0), &["whereis", "x", "--consistency", "stale"], 1, "not found");
     nodes.restart(1);
     nodes.wait_ready(1);

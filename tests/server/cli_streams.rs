@@ -24,9 +24,13 @@ fn leases_batches_and_watches_in_both_modes() {
             let args = with(args);
             expect(one, &args.iter().map(String::as_str).collect::<Vec<_>>(), code, text)
         };
-        expect_with(&["register", "leased", "--owner", "a", "--lease", id], 0, "leased is a's");
+        expect_with(
+            &["register", "leased", "--owner", "a", "--lease", id],
+            0,
+            "leased is owned by a",
+        );
         expect_with(&["join", "group", "a", "--lease", id], 0, "a is in group");
-        expect_with(&["lease", "keepalive", id], 0, "lives");
+        expect_with(&["lease", "keepalive", id], 0, "is valid");
         expect_with(&["lease", "list"], 0, id);
         let shown = expect_with(&["lease", "get", id], 0, "leased");
         assert!(shown.contains("group"), "{shown}");
@@ -41,7 +45,7 @@ fn leases_batches_and_watches_in_both_modes() {
         );
         std::fs::write(&file, commands).unwrap();
         let file = file.display().to_string();
-        let done = expect_with(&["batch", &file], 1, "b1 is a's");
+        let done = expect_with(&["batch", &file], 1, "b1 is owned by a");
         assert!(done.contains("m is in g"), "{done}");
 
         // A watch at another node prints the state and then the changes.
@@ -94,7 +98,7 @@ fn a_watch_continues_at_another_node_and_misses_nothing() {
         }
         let name = format!("w{at}");
         let register = ["register", &name, "--owner", "a", "--timeout-ms", "20000"];
-        expect(two, &register, 0, "is a's");
+        expect(two, &register, 0, "is owned by a");
     }
     for at in 0..6 {
         let change = next("change");
@@ -124,7 +128,7 @@ fn a_held_lease_ends_with_the_command_that_holds_it() {
     BufReader::new(hold.stdout.take().unwrap()).read_line(&mut line).unwrap();
     let made = serde_json::from_str::<serde_json::Value>(&line).unwrap();
     let id = made["lease"].as_str().unwrap();
-    expect(port, &["register", "x", "--owner", "a", "--lease", id], 0, "x is a's");
+    expect(port, &["register", "x", "--owner", "a", "--lease", id], 0, "x is owned by a");
     let pid = rustix::process::Pid::from_child(&hold);
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     assert_eq!(hold.wait().unwrap().code(), Some(0));

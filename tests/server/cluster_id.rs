@@ -80,7 +80,7 @@ async fn every_response_names_the_cluster_and_a_request_for_another_cluster_is_n
 }
 
 #[test]
-fn a_server_that_waits_for_its_cluster_names_none() {
+fn a_server_that_is_waiting_to_join_reports_no_cluster_id() {
     let mut nodes =
         Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &["--cluster-id", "blue"]);
     nodes.restart(0);
@@ -114,7 +114,7 @@ async fn a_client_with_a_cluster_id_fails_over_from_a_server_of_another_cluster(
         client(mode).call(Call::keep_alive(mode, &lease.id(), &[], &[])).await.unwrap().unwrap();
         lease.close().await.unwrap();
     }
-    // Any other rejection ends a request that changes the cluster.
+    // A cluster change fails over after this rejection, although any other rejection is final.
     client(Mode::Cp).call(Call::upgrade()).await.unwrap();
 
     // The outage is the main cause, so that candidates keep waiting for their own cluster.

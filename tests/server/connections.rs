@@ -1,4 +1,4 @@
-//! Callers that are no library: every complete request is answered, under any name and any load.
+//! Raw HTTP clients: every complete request gets a response, regardless of host name and load.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -11,7 +11,7 @@ use super::nodes::{Nodes, free_port, http, quorate, stderr};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Sends all bytes before it reads anything, and closes its side, as `nc -N` does.
+/// Sends all bytes before reading, and then half-closes the connection, like `nc -N`.
 fn send(port: u16, request: &str) -> TcpStream {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
     socket.set_read_timeout(Some(SOON)).unwrap();
@@ -37,7 +37,7 @@ fn request(call: &str, body: &str) -> String {
 }
 
 #[test]
-fn every_complete_request_is_answered() {
+fn every_complete_request_gets_a_response() {
     let nodes = Nodes::start(1, &[]);
     let register = request("PUT /v1/cp/names/a", r#"{"owner":"o"}"#);
     let long = "x".repeat(12 << 20);
@@ -62,14 +62,14 @@ fn every_complete_request_is_answered() {
     for (sent, expected) in cases {
         assert_eq!(statuses(&exchange(nodes.http_port(0), &sent)), expected, "{sent:.60}");
     }
-    // A pool must not use a connection again whose body was not read.
+    // A pool must not reuse a connection on which the server did not read the request body.
     assert!(
         exchange(nodes.http_port(0), &request("PUT /nowhere", &long)).contains("connection: close")
     );
 }
 
 #[test]
-fn a_stream_goes_on_for_a_reader_that_has_closed_its_side_and_ends_when_the_reader_is_gone() {
+fn a_stream_survives_a_half_close_and_ends_when_the_client_disconnects() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let mut lines =
@@ -87,7 +87,7 @@ fn a_stream_goes_on_for_a_reader_that_has_closed_its_side_and_ends_when_the_read
 }
 
 #[test]
-fn probes_are_answered_under_any_host_name_and_other_calls_only_under_allowed_ones() {
+fn probes_accept_any_host_name_and_other_requests_only_allowed_ones() {
     let nodes = Nodes::start(1, &["--allow-host", "registry.example,*.svc.cluster.local"]);
     let get = |host: &str, path| {
         exchange(nodes.http_port(0), &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n"))
@@ -110,7 +110,7 @@ fn probes_are_answered_under_any_host_name_and_other_calls_only_under_allowed_on
             );
         }
     }
-    // An allowed host is no allowed origin.
+    // Allowing a host does not allow it as an origin.
     let page = "GET /v1/cp/names HTTP/1.1\r\nHost: x\r\nOrigin: http://registry.example\r\n\r\n";
     assert!(exchange(nodes.http_port(0), page).contains("foreign_origin"));
     assert!(
@@ -120,7 +120,7 @@ fn probes_are_answered_under_any_host_name_and_other_calls_only_under_allowed_on
 }
 
 #[test]
-fn a_node_with_1024_descriptors_lives_and_writes_beside_1100_idle_connections() {
+fn a_node_with_1024_descriptors_accepts_writes_despite_1100_idle_connections() {
     let mut own = getrlimit(Resource::Nofile);
     own.current = own.maximum;
     let _ = setrlimit(Resource::Nofile, own);
@@ -133,7 +133,7 @@ fn a_node_with_1024_descriptors_lives_and_writes_beside_1100_idle_connections() 
         .arg(serve.get_program())
         .args(serve.get_args());
     let piped = std::process::Stdio::piped;
-    // The node ends with its standard input, also if this test fails.
+    // The node exits when its standard input closes, even if this test fails.
     let mut node = limited.stdin(piped()).stdout(piped()).stderr(piped()).spawn().unwrap();
     nodes.wait_ready(0);
     let mut early = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -165,7 +165,7 @@ fn a_node_with_1024_descriptors_lives_and_writes_beside_1100_idle_connections() 
 }
 
 #[test]
-fn a_draining_leader_hands_over_at_once_and_closes_connections_after_their_answer() {
+fn a_draining_leader_hands_over_immediately_and_closes_connections_after_responding() {
     let nodes = Nodes::start(3, &["--drain-ms", "600000"]);
     let leader_at =
         |at| http(nodes.http_port(at), "GET", "/v1/cluster", "").unwrap().json()["leader"].as_u64();
@@ -179,7 +179,7 @@ fn a_draining_leader_hands_over_at_once_and_closes_connections_after_their_answe
     assert!(!closes());
     let pid = rustix::process::Pid::from_raw(nodes.pid(at) as i32).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-    until("answers close their connection", closes);
+    until("responses close their connection", closes);
     until("another node leads", || leader_at(at).is_some_and(|next| next != leader));
     assert_eq!(
         http(nodes.http_port(at), "PUT", "/v1/cp/names/a?timeout_ms=9000", r#"{"owner":"o"}"#)

@@ -9,7 +9,7 @@ use super::doc_examples::lacks;
 use super::lock_recipes::{block, machine};
 use super::nodes::{Nodes, http};
 
-/// Holds a terminal before its revocation, until the test creates the file `NAME.go`.
+/// Pauses a terminal before it revokes its lease, until the test creates the file `NAME.go`.
 const PRELUDE: &str = r#"exec > $MACHINE 2>&1
 sleep() { command sleep 0.02; }
 curl() {

@@ -46,7 +46,7 @@ fn check_unit(file: &str, command: &str) {
         .replace("EnvironmentFile=", "EnvironmentFile=-");
     fs::write(&unit, text).unwrap();
     let Some(verified) = run(Command::new("systemd-analyze").arg("verify").arg(&unit)) else {
-        return skipped("systemd-analyze is not here");
+        return skipped("systemd-analyze is not installed");
     };
     assert!(verified.status.success() && stderr(&verified).is_empty(), "{}", stderr(&verified));
     let judged = run(Command::new("systemd-analyze")
@@ -54,7 +54,7 @@ fn check_unit(file: &str, command: &str) {
         .arg(&unit));
     let judged = judged.unwrap();
     if stderr(&judged).contains("nrecognized option") {
-        return skipped("this systemd-analyze judges no unit that is not loaded");
+        return skipped("this systemd-analyze cannot analyse a unit offline");
     }
     assert!(judged.status.success(), "{}", String::from_utf8_lossy(&judged.stdout));
 }
@@ -92,7 +92,7 @@ struct Project {
 
 impl Project {
     fn docker(&self, args: &[&str]) -> Output {
-        run(Command::new("docker").args(args)).expect("docker is here")
+        run(Command::new("docker").args(args)).expect("docker is installed")
     }
 
     fn expect(&self, args: &[&str]) -> String {
@@ -114,7 +114,7 @@ impl Project {
             // Any free port.
             command.env(format!("QUORATE_PORT_{node}"), "0");
         }
-        run(&mut command).expect("compose is here")
+        run(&mut command).expect("compose is installed")
     }
 
     /// Finds a node's container by its labels, because its name depends on compose's version.
@@ -193,7 +193,7 @@ fn answers(program: &str, args: &[&str]) -> bool {
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 fn the_static_program_makes_the_syncs_of_sled_real() {
     if !answers("docker", &["version"]) {
-        return skipped("no Docker engine is here, which deploy/release needs");
+        return skipped("deploy/release needs a Docker engine");
     }
     let program = static_program();
     assert!(is_static(&fs::read(&program).unwrap()));
@@ -210,7 +210,7 @@ fn five_containers_survive_a_partition_made_by_the_engine() {
     let (true, true, Some(compose)) =
         (cfg!(target_os = "linux"), answers("docker", &["version"]), compose)
     else {
-        return skipped("no Docker engine with compose is here");
+        return skipped("needs a Docker engine with Compose");
     };
     let program = static_program();
     let project =
@@ -248,7 +248,7 @@ fn five_containers_survive_a_partition_made_by_the_engine() {
     for node in [1, 2] {
         let (code, said) =
             project.at(node, &["register", "minority", "--owner", "n", "--timeout-ms", "3000"]);
-        assert!(code == 2 || code == 3, "node {node} has not refused: {code}, {said}");
+        assert!(code == 2 || code == 3, "node {node} did not reject the write: {code}, {said}");
         surely_not &= code == 3;
         project.until(node, &["whereis", "before", "--consistency", "stale"], "o");
         project.until(
@@ -275,7 +275,7 @@ fn five_containers_survive_a_partition_made_by_the_engine() {
         }
     }
     if surely_not {
-        assert_eq!(project.at(3, &["whereis", "minority"]).0, 1, "what was refused has been done");
+        assert_eq!(project.at(3, &["whereis", "minority"]).0, 1, "a rejected write was applied");
     }
     assert!(!project.leftovers().is_empty());
     project.remove();

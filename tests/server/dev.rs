@@ -1,4 +1,4 @@
-//! `quorate dev`: its nodes are killed, removed, added and cut off.
+//! Tests `quorate dev` by killing, removing, adding and partitioning its nodes.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -48,14 +48,14 @@ impl Dev {
         self.said.lock().unwrap().clone()
     }
 
-    /// Waits until it has printed this.
+    /// Waits until `quorate dev` has printed this text.
     pub fn says(&self, what: &str) {
         until(what, || self.said().contains(what));
     }
 
-    /// Returns the process of a node, which `quorate dev` prints when all nodes serve.
+    /// Returns a node's process id, which `quorate dev` prints once all nodes are serving.
     fn process(&self, node: u16) -> Pid {
-        self.says("Ctrl-C ends the cluster");
+        self.says("Ctrl-C stops the cluster");
         let said = self.said();
         let line =
             said.lines().find(|line| line.starts_with(&format!("node {node} serves"))).unwrap();
@@ -78,7 +78,7 @@ impl Drop for Dev {
 /// Clusters of other tests in this process may not have opened their ports yet.
 static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// Returns the first port for a small cluster. The ports are outside the system's range, because
+/// Returns the first port for a small cluster. The ports are outside the ephemeral range, because
 /// they must stay free until the last node starts.
 pub fn free_ports() -> u16 {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
@@ -92,7 +92,7 @@ pub fn free_ports() -> u16 {
         .unwrap()
 }
 
-/// Returns whether the process runs. A process that has ended may still be in the list.
+/// Returns whether the process is running. `ps` also lists zombies, which do not count.
 fn runs(process: Pid) -> bool {
     let status = Command::new("ps")
         .args(["-o", "stat=", "-p", &process.as_raw_nonzero().to_string()])
@@ -102,19 +102,19 @@ fn runs(process: Pid) -> bool {
 }
 
 #[test]
-fn a_killed_node_is_started_again_and_all_nodes_end_with_dev() {
+fn a_killed_node_is_restarted_and_all_nodes_exit_with_dev() {
     let dir = temporary();
     let port = free_ports();
     let dev = Dev::start(&dir, port, &["--nodes", "3"]);
     let nodes = [1, 2, 3].map(|node| dev.process(node));
-    expect(port, &["register", "x", "--owner", "y"], 0, "x is y's");
+    expect(port, &["register", "x", "--owner", "y"], 0, "x is owned by y");
     kill_process(nodes[1], Signal::KILL).unwrap();
-    dev.says("node 2 has ended (signal: 9 (SIGKILL)) and is started again");
+    dev.says("node 2 has exited (signal: 9 (SIGKILL)) and is being restarted");
     until("node 2 serves again", || run(port + 1, &["whereis", "x"]).status.code() == Some(0));
     assert_eq!(dev.end(), Some(0));
     until("its nodes have ended", || !runs(nodes[0]) && !runs(nodes[2]));
     until("the new node 2 has ended", || run(port + 1, &["whereis", "x"]).status.code() == Some(3));
-    // The nodes also end if `quorate dev` is killed.
+    // The nodes also exit if `quorate dev` is killed.
     let dev = Dev::start(&dir, port, &["--nodes", "3"]);
     let nodes = [1, 2, 3].map(|node| dev.process(node));
     drop(dev);
@@ -125,17 +125,17 @@ fn a_killed_node_is_started_again_and_all_nodes_end_with_dev() {
 fn dev_starts_without_a_removed_node_and_can_add_another() {
     let dir = temporary();
     let dev = Dev::start(&dir, free_ports(), &["--nodes", "3"]);
-    dev.says("Ctrl-C ends the cluster");
-    expect(dev.port, &["register", "x", "--owner", "y"], 0, "x is y's");
+    dev.says("Ctrl-C stops the cluster");
+    expect(dev.port, &["register", "x", "--owner", "y"], 0, "x is owned by y");
     expect(dev.port, &["cluster", "remove", "3"], 0, "node 3 is removed");
-    dev.says("the others go on without node 3");
+    dev.says("the others continue without node 3");
     let port = dev.port;
     assert_eq!(dev.end(), Some(0));
 
     let dev = Dev::start(&dir, port, &["--nodes", "3"]);
-    dev.says("node 3 was removed from this cluster for good");
+    dev.says("node 3 was removed from this cluster permanently");
     dev.says("to add a new node: quorate dev --nodes 4");
-    dev.says("Ctrl-C ends the cluster");
+    dev.says("Ctrl-C stops the cluster");
     expect(port + 1, &["whereis", "x"], 0, "y");
     assert_eq!(dev.end(), Some(0));
 
@@ -152,11 +152,11 @@ fn dev_starts_without_a_removed_node_and_can_add_another() {
 }
 
 #[test]
-fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
+fn a_local_cluster_is_partitioned_healed_killed_paused_and_restarted_by_command() {
     let dir = temporary();
     let port = free_ports();
     let dev = Dev::start(&dir, port, &["--nodes", "3"]);
-    dev.says("Ctrl-C ends the cluster");
+    dev.says("Ctrl-C stops the cluster");
     let first = port.to_string();
     let local =
         |args: &[&str], code| expect(port, &[args, &["--http-port", &first]].concat(), code, "");
@@ -169,7 +169,7 @@ fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
     local(&["heal"], 0);
     until("node 1 has one again", || register(1, "x", "cp") == Some(0));
 
-    // A killed node stays down, a paused node does not answer, and both can come back.
+    // A killed node stays down, a paused node does not respond, and both can be brought back.
     local(&["kill", "2"], 0);
     sleep(Duration::from_millis(1_500));
     assert_eq!(run(port + 1, &["whereis", "x"]).status.code(), Some(3));
@@ -177,7 +177,7 @@ fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
     until("node 2 serves again", || run(port + 1, &["whereis", "x"]).status.code() == Some(0));
     local(&["pause", "2"], 0);
     assert_eq!(run(port + 1, &["whereis", "x", "--timeout-ms", "300"]).status.code(), Some(3));
-    // A paused node cannot take a change of its links.
+    // The links of a paused node cannot be changed.
     expect(port, &["heal", "--http-port", &first], 3, "node 2 is paused; resume it first");
     local(&["resume", "2"], 0);
     until("node 2 goes on", || run(port + 1, &["whereis", "x"]).status.code() == Some(0));
@@ -194,7 +194,7 @@ fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
         "node 1 is running again\nnode 3 is running again\n"
     );
     expect(port, &["kill", "first", "--http-port", &first], 64, "or `leader`, or `all`");
-    // The variable that moves the cluster also moves the commands that ask it.
+    // `QUORATE_DEV_PORT` also changes the default endpoints of client commands.
     for command in ["status", "names", "health"] {
         let mut asking = Command::new(QUORATE);
         asking.arg(command).env("QUORATE_DEV_PORT", &first).env_remove("QUORATE_ENDPOINTS");
@@ -219,7 +219,7 @@ fn a_local_cluster_is_cut_healed_killed_paused_and_restarted_by_command() {
     assert_eq!(local(&["heal"], 3), "");
 }
 
-/// A script may run `quorate cut` as soon as a node answers, or as soon as that command is printed.
+/// A script may run `quorate cut` as soon as a node responds, or as soon as `dev` suggests it.
 #[test]
 fn the_control_port_is_open_before_any_node_is() {
     let dir = temporary();
@@ -227,7 +227,7 @@ fn the_control_port_is_open_before_any_node_is() {
     let is_open = |port: u16| TcpStream::connect(("127.0.0.1", port)).is_ok();
     until("node 1 listens", || is_open(dev.port));
     assert!(is_open(dev.port - 1));
-    // However long the start takes, the command waits for it, and says so.
+    // The command waits for a slow startup, and reports that it is waiting.
     let starting = Pid::from_child(&dev.child);
     kill_process(starting, Signal::STOP).unwrap();
     let mut kill = Command::new(QUORATE);
@@ -265,7 +265,7 @@ fn without_endpoints(port: u16, args: &str) -> Command {
 fn commands_without_endpoints_work_while_the_first_server_is_down() {
     let dir = temporary();
     let dev = Dev::start(&dir, free_ports(), &["--nodes", "3"]);
-    dev.says("Ctrl-C ends the cluster");
+    dev.says("Ctrl-C stops the cluster");
     let succeeds =
         |args: &str| without_endpoints(dev.port, args).output().unwrap().status.success();
     for fault in ["pause 1", "kill 1"] {
@@ -317,7 +317,7 @@ fn another_program_on_the_control_port_cannot_divert_access_tokens() {
     until("the list is well-formed", || is_diverted(&mut names));
     assert!(!is_diverted(names.env("QUORATE_CREDENTIAL", &credential.token)));
 
-    // An agent may have no access token of its own, and still forwards those of its callers.
+    // An agent without its own access token still forwards the access tokens of its clients.
     let mut command = agent::command(&[], &["--timeout-ms", "300"]);
     let agent = Agent::spawn(
         command.env("QUORATE_DEV_PORT", port.to_string()).env_remove("QUORATE_ENDPOINTS"),

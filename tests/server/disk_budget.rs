@@ -19,7 +19,7 @@ const MIB: u64 = 1 << 20;
 const DISK_MIB: u64 = 100;
 const OWNER: &str = r#"{"owner":"o"}"#;
 
-/// Nodes whose data directories are disks of their own.
+/// Nodes that each have a separate file system for their data directory.
 struct NodesOnDisks(Nodes);
 
 impl NodesOnDisks {
@@ -162,7 +162,7 @@ fn s5_a_full_disk_stops_only_cp_and_only_until_there_is_room() {
     assert_survives_a_full_disk(Path::new(QUORATE));
 }
 
-/// The greatest lengths of a node's files, and the least free space, in bytes.
+/// The largest file sizes and the least free space observed, in bytes.
 #[derive(Clone, Copy, Debug)]
 struct Extremes {
     log_file: u64,
@@ -170,8 +170,8 @@ struct Extremes {
     free: u64,
 }
 
-/// Writes a table again and again at full speed. Returns the extremes of all nodes, and whether a
-/// write was rejected for lack of room.
+/// Overwrites a table repeatedly at full speed. Returns the extremes across all nodes, and whether
+/// any write was rejected for lack of space.
 fn overwrite(nodes: &Nodes, table: TableShape, time: Duration) -> (Extremes, bool) {
     const WRITERS: usize = 4;
     let until = Instant::now() + time;
@@ -207,7 +207,7 @@ fn overwrite(nodes: &Nodes, table: TableShape, time: Duration) -> (Extremes, boo
     })
 }
 
-/// The bounds are those on which the budget and the simulation's model of sled rely.
+/// The disk budget and the simulation's model of sled both rely on these bounds.
 #[test]
 #[ignore = "long: gigabytes of writes"]
 fn s4_writes_at_full_speed_never_fill_a_small_disk_and_sled_keeps_within_its_bounds() {

@@ -1,4 +1,4 @@
-//! Nothing acknowledged in `cp` is lost: real processes, a real disk, kill -9.
+//! Acknowledged `cp` writes survive `kill -9`, with real processes and a real disk.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,18 +34,18 @@ fn write(port: u16, writer: usize, round: usize, stop: &AtomicBool, acknowledged
 
 #[test]
 fn kill_9_of_all_nodes_loses_no_acknowledged_registration() {
-    kill_all_again_and_again(3);
+    kill_all_repeatedly(3);
 }
 
 #[test]
 #[ignore = "long: 20 restarts of all nodes"]
 fn kill_9_of_all_nodes_in_a_loop_of_20_loses_no_acknowledged_registration() {
-    kill_all_again_and_again(20);
+    kill_all_repeatedly(20);
 }
 
 /// Kills all nodes at once while clients write, restarts them, and looks for every acknowledged
 /// name.
-fn kill_all_again_and_again(rounds: usize) {
+fn kill_all_repeatedly(rounds: usize) {
     let mut nodes = Nodes::start(3, &[]);
     let acknowledged = Acknowledged::default();
     for round in 0..rounds {
@@ -121,8 +121,8 @@ fn strace_shows_fdatasync_between_append_and_acknowledgement() {
         || std::fs::read_to_string(&trace).unwrap_or_default().matches("201 Created").count();
     let begun = Instant::now();
     let mut number = 0;
-    // strace attaches to one thread at a time and does not report when it is done. Write until it
-    // has seen several answers.
+    // strace attaches to one thread at a time and does not report when it is done, so keep writing
+    // until it has traced several responses.
     while answers() < 3 && begun.elapsed() < Duration::from_secs(10) {
         number += 1;
         let body = "{\"owner\":\"traced\"}";

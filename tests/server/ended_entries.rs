@@ -1,4 +1,4 @@
-//! Commands that hold an entry find out when it ends, although their lease lives.
+//! Commands that hold an entry notice when it is deleted, even though their lease is still alive.
 
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
@@ -73,7 +73,7 @@ fn succeeds(port: u16, mode: &str, args: &[&str]) -> bool {
 }
 
 #[test]
-fn lock_and_register_stop_when_their_name_is_ended_by_force() {
+fn lock_and_register_stop_when_their_name_is_released_by_force() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let mut all = Vec::new();
@@ -125,7 +125,7 @@ fn join_and_run_join_again_when_their_member_has_vanished() {
 }
 
 #[test]
-fn a_keep_alive_with_a_token_says_no_once_the_name_has_ended() {
+fn a_keep_alive_with_a_fencing_token_fails_once_the_name_is_released() {
     let nodes = Nodes::start(1, &[]);
     let succeeds = |args: &[&str]| succeeds(nodes.http_port(0), "cp", args);
     assert!(succeeds(&["lease", "create", "--id", "l"]));
@@ -137,7 +137,7 @@ fn a_keep_alive_with_a_token_says_no_once_the_name_has_ended() {
 }
 
 #[test]
-fn join_comes_back_with_a_new_lease() {
+fn the_join_command_rejoins_with_a_new_lease() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let _join = Holding::start(port, "cp", &["join", "web", "a:1", "--ttl", "4s"]);
@@ -152,7 +152,7 @@ fn join_comes_back_with_a_new_lease() {
 }
 
 #[test]
-fn register_ends_after_a_loss_although_nobody_reads_its_output() {
+fn register_exits_after_losing_its_name_even_if_its_output_is_blocked() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let full = LogPipe::stuck();

@@ -33,7 +33,7 @@ fn urls(nodes: &Nodes) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_workers_only_one_acts_whatever_the_network_does() {
+async fn only_one_of_two_workers_acts_despite_network_faults() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let record = singleton::play(&urls(&nodes)).await.unwrap();
     let resource = record.resource.lock().unwrap();
@@ -43,7 +43,7 @@ async fn of_two_workers_only_one_acts_whatever_the_network_does() {
     let first_bob = workers.iter().position(|worker| *worker == "bob").unwrap();
     assert!(workers[..first_bob].iter().all(|worker| *worker == "alice"));
     assert!(workers[first_bob..].iter().all(|worker| *worker == "bob"));
-    // By one clock, two workers never acted at the same time.
+    // Measured on a single clock, two workers never acted at the same time.
     let mut shifts = record.shifts.lock().unwrap().clone();
     shifts.sort_by_key(|(_, _, begun, _)| *begun);
     for pair in shifts.windows(2) {

@@ -1,4 +1,4 @@
-//! No client keeps others from connections and streams, or exceeds the memory (protocol M5).
+//! A client cannot starve others of connections or streams, or exhaust the memory (protocol M5).
 
 use std::fs;
 use std::io::{Read, Write};
@@ -98,7 +98,7 @@ fn m5_one_credential_may_use_all_streams_or_connections_until_another_needs_its_
 
                 let second = [(); 3].map(|()| open(nodes, &honest, path));
                 assert_eq!(second.each_ref().map(|(status, _)| *status), [200, 200, 429]);
-                until("the oldest two have given way", || {
+                until("the oldest two are evicted", || {
                     first[..2].iter().all(|(_, stream)| is_closed(stream))
                 });
                 assert_eq!(open(nodes, &greedy, path).0, 429);
@@ -126,7 +126,7 @@ fn m5_the_only_credential_gets_all_requests() {
 }
 
 #[test]
-fn m5_unfinished_requests_are_evicted_and_keep_nobody_at_their_address_out() {
+fn m5_unfinished_requests_are_evicted_and_do_not_block_clients_at_the_same_address() {
     with_tenants(["honest"], &[], |nodes, [token]| {
         let (_, watch) = open(nodes, &token, "/v1/cp/watch");
         let before = mebibytes(nodes.pid(0), "VmHWM:");
@@ -171,7 +171,7 @@ fn m5_unread_watches_stay_within_the_budget() {
 }
 
 #[test]
-fn m5_an_old_table_and_waiting_messages_count_for_the_stream_that_keeps_them() {
+fn m5_a_pinned_table_and_queued_messages_are_charged_to_their_stream() {
     let nodes = small_node(&[]);
     let charged = || metric(&nodes, "quorate_http_connection_bytes");
     write_names(&nodes, "cp", 0);

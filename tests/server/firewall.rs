@@ -21,7 +21,7 @@ fn enter_namespace() -> bool {
         .args(["sh", "-c", "ip link && nft list ruleset"])
         .output();
     if !check.is_ok_and(|check| check.status.success()) {
-        skipped("this takes network namespaces, and the programs ip and nft");
+        skipped("needs network namespaces, and the programs ip and nft");
         return false;
     }
     let mut inside = Command::new("unshare");
@@ -40,7 +40,7 @@ fn run(program: &str, args: &[&str]) {
     assert!(done.status.success(), "{program}: {}", stderr(&done));
 }
 
-/// Replaces the rule for all packets that arrive.
+/// Replaces the filter rule for incoming packets.
 fn filter(rule: &str) {
     let chain = format!("chain input {{ type filter hook input priority 0; {rule}; }}");
     run("nft", &[&format!("flush ruleset; table inet test {{ {chain}; }}")]);
@@ -59,7 +59,7 @@ fn are_all(nodes: &Nodes, state: &str) -> bool {
 }
 
 #[test]
-fn ap_is_one_registry_although_only_tcp_passes() {
+fn ap_replicates_through_a_firewall_that_allows_only_tcp() {
     if !enter_namespace() {
         return;
     }

@@ -1,4 +1,5 @@
-//! Real processes with empty disks: what they say, and that their advice works.
+//! Starts real processes with empty disks, and checks their messages and the recovery steps that
+//! those messages suggest.
 
 use std::fs;
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ fn owner(nodes: &Nodes, at: usize, name: &str, level: &str) -> u16 {
         .status
 }
 
-/// Waits until a node says that it does not serve, and why.
+/// Waits until a node reports that it is not ready for this reason.
 fn waits(nodes: &Nodes, at: usize, why: &str) {
     until(&format!("node {} does not say {why:?}; its log:\n{}", at + 1, nodes.log(at)), || {
         http(nodes.http_port(at), "GET", "/readyz", "").is_ok_and(|answer| {
@@ -39,7 +40,7 @@ fn lose_disk(nodes: &mut Nodes, at: usize) {
 }
 
 #[test]
-fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost() {
+fn a_rolling_replacement_of_disks_halts_at_the_first_node_and_loses_nothing() {
     let mut nodes = Nodes::start(3, &[]);
     register(&nodes, 0, "kept");
     lose_disk(&mut nodes, 2);
@@ -66,7 +67,7 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
     });
     assert_eq!(owner(&nodes, 1, "kept", "linearizable"), 200);
 
-    // The advice works.
+    // Follow the suggested recovery steps.
     let endpoint = format!("http://127.0.0.1:{}", nodes.http_port(0));
     let removed = quorate(&["cluster", "remove", "node-3", "--yes", "--endpoints", &endpoint]);
     assert_eq!(removed.status.code(), Some(0), "{}", stderr(&removed));
@@ -77,7 +78,7 @@ fn machines_that_are_replaced_one_by_one_stop_at_the_first_and_nothing_is_lost()
 }
 
 #[tokio::test]
-async fn the_metrics_of_a_waiting_node_need_a_token_too() {
+async fn the_metrics_of_a_waiting_node_also_need_an_access_token() {
     let dir = test_support::temporary();
     let file = dir.path().join("credentials");
     let made = String::from_utf8(quorate(&["credential", "new", "prometheus"]).stdout).unwrap();
@@ -87,7 +88,7 @@ async fn the_metrics_of_a_waiting_node_need_a_token_too() {
     let mut nodes =
         Nodes::unstarted("127.0.0.1", ports, &["--credentials", file.to_str().unwrap()]);
     nodes.restart(0);
-    waits(&nodes, 0, &format!("no answer from 127.0.0.1:{} of --seeds", nodes.ports[1].1));
+    waits(&nodes, 0, &format!("no response from 127.0.0.1:{} of --seeds", nodes.ports[1].1));
     assert_eq!(http(nodes.http_port(0), "GET", "/metrics", "").unwrap().status, 401);
     for (token, status) in [("wrong", 401), (token, 200)] {
         let addr = ([127, 0, 0, 1], nodes.http_port(0)).into();
@@ -100,7 +101,7 @@ async fn the_metrics_of_a_waiting_node_need_a_token_too() {
 }
 
 #[test]
-fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() {
+fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
     let mut nodes = Nodes::start(3, &[]);
     for at in 0..20 {
         register(&nodes, at % 3, &format!("kept-{at}"));
@@ -163,7 +164,7 @@ fn one_survivors_directory_revives_the_cluster_with_all_that_was_acknowledged() 
     assert_eq!(done.status.code(), Some(3));
     assert!(stderr(&done).contains("is in use: stop its node first"), "{}", stderr(&done));
 
-    // The advice for a damaged survivor does not lead back to the same command.
+    // The error for a damaged survivor must not suggest the command that has just failed.
     for (at, file) in [(0, "identity.json"), (2, "cp.owner")] {
         fs::write(nodes.data(at).join(file), "damaged").unwrap();
         let from = nodes.data(at);

@@ -21,7 +21,7 @@ use test_support::temporary;
 
 use crate::clusters::test_world;
 
-/// Runs this test in a process with mounts of its own. Returns true in that process.
+/// Runs this test in a process with its own mount namespace. Returns true in that process.
 fn in_own_mounts(test: &str) -> bool {
     if let Some(why) = disk::missing() {
         eprintln!("skipped: {why}");
@@ -50,7 +50,7 @@ fn entry(index: u64) -> LogEntry {
     )
 }
 
-/// The copy would leave no space for the rest of the start, each time again.
+/// Otherwise the copy would use up the space that the rest of the startup needs, on every start.
 #[tokio::test]
 async fn a_log_is_not_copied_into_the_last_space_of_its_disk() {
     if !in_own_mounts("full_disk::a_log_is_not_copied_into_the_last_space_of_its_disk") {

@@ -1,4 +1,4 @@
-//! `quorate health`: asks a node with the node's own configuration, including TLS and credentials.
+//! `quorate health` probes a node using that node's configuration, including TLS and credentials.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -29,7 +29,7 @@ fn health(args: &[&str], configuration: &[(&str, &str)]) -> (i32, String) {
 }
 
 #[test]
-fn another_server_at_the_port_is_not_taken_for_a_node() {
+fn another_program_on_the_port_is_not_mistaken_for_a_node() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = listener.local_addr().unwrap().to_string();
     let server = std::thread::spawn(move || {
@@ -38,14 +38,14 @@ fn another_server_at_the_port_is_not_taken_for_a_node() {
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").unwrap();
     });
     let (code, printed) = health(&[], &[("QUORATE_HTTP", &at)]);
-    assert!(code == 1 && printed.contains("no Quorate node"), "{printed}");
+    assert!(code == 1 && printed.contains("not a Quorate node"), "{printed}");
     server.join().unwrap();
 }
 
 #[test]
-fn a_node_with_tls_and_credentials_can_be_asked() {
+fn a_node_with_tls_and_credentials_can_be_probed() {
     let dir = temporary();
-    // The certificate is for another name than the address, and clients have another authority.
+    // The certificate does not match the address, and client certificates have a different CA.
     let authority = Authority::new();
     let clients = Authority::new();
     let files = authority.issue(dir.path(), "http", "registry.example");
@@ -73,8 +73,8 @@ fn a_node_with_tls_and_credentials_can_be_asked() {
         ];
         configuration.extend(ca.map(|ca| ("QUORATE_TLS_CLIENT_CA", ca.as_str())));
         let (code, printed) = health(&["--wait", "20"], &configuration);
-        assert!(code == 0 && printed.contains("lives"), "{printed}");
-        // Only clients with a certificate of their authority learn whether the node serves.
+        assert!(code == 0 && printed.contains("is alive"), "{printed}");
+        // Only a client with a certificate from the client CA can check readiness.
         let (code, printed) =
             health(&["--ready", "--wait", if ready == 0 { "20" } else { "0" }], &configuration);
         assert_eq!(code, ready, "{printed}");
@@ -93,20 +93,20 @@ fn a_node_without_a_majority_is_live_and_serves_only_ap() {
         assert!(begun.elapsed() < Duration::from_secs(20));
     }
     let (code, printed) = asked(&["--ready", "--mode", "cp"]);
-    assert!(code == 1 && printed.contains("does not serve"), "{printed}");
-    assert_eq!(asked(&["--ready", "--mode", "ap"]), (0, "node 1 serves\n".to_owned()));
-    assert_eq!(asked(&[]), (0, "node 1 lives\n".to_owned()));
-    // The same after a restart in which it reaches nobody.
+    assert!(code == 1 && printed.contains("is not ready"), "{printed}");
+    assert_eq!(asked(&["--ready", "--mode", "ap"]), (0, "node 1 is ready\n".to_owned()));
+    assert_eq!(asked(&[]), (0, "node 1 is alive\n".to_owned()));
+    // The result is the same after the node restarts without reaching any peer.
     nodes.kill(0);
     nodes.restart(0);
     assert_eq!(asked(&["--ready", "--mode", "ap", "--wait", "20"]).0, 0);
     assert_eq!(asked(&["--ready"]).0, 1);
     let (code, printed) = health(&["--http", &format!("127.0.0.1:{}", free_port())], &[]);
-    assert!(code == 1 && printed.contains("does not answer"), "{printed}");
+    assert!(code == 1 && printed.contains("does not respond"), "{printed}");
 }
 
 #[test]
-fn a_stopping_node_says_so_while_it_still_serves() {
+fn a_draining_node_reports_not_ready_while_it_still_serves() {
     let mut nodes = Nodes::start(1, &["--drain-ms", "1500"]);
     let port = nodes.http_port(0);
     assert_eq!(http(port, "GET", "/readyz", "").unwrap().status, 200);

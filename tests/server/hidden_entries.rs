@@ -1,4 +1,4 @@
-//! How callers see hidden entries of `ap`, whose lease is out of reach, and reads of a revision
+//! Tests how clients see hidden `ap` entries, whose lease is unreachable, and reads at a revision
 //! that was never issued.
 
 use serde_json::json;
@@ -10,8 +10,8 @@ use super::nodes::{Nodes, http};
 const LEASE: &str = r#"{"ttl_ms":5000,"lease":"l"}"#;
 const BOUND: &str = r#"{"owner":"o","lease":"l"}"#;
 
-/// Starts three nodes, and cuts the first one off until the second one hides the name `x`. The
-/// first one has registered `x` with a lease, and `fixed` without one.
+/// Starts three nodes, and registers `x` with a lease and `fixed` without one on the first node.
+/// Then isolates that node until the second node hides `x`.
 fn with_hidden_name() -> Nodes {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let first = nodes.http_port(0);

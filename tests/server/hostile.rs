@@ -1,11 +1,11 @@
-//! Seeded hostile input from three sources at once: a caller who may write one prefix, an outsider
-//! at the peer port, and a member that sends well-formed frames with false contents.
+//! Seeded hostile input from three concurrent sources: a client that may write one prefix, an
+//! outsider at the peer port, and a member that sends well-formed frames with false contents.
 //!
-//! A false leader with well-formed entries is not tested, because Raft cannot survive one (see
-//! SECURITY.md).
+//! A Byzantine leader that sends well-formed entries is not tested, because Raft cannot tolerate
+//! one (see SECURITY.md).
 //!
 //! - [`cgroups`]: the memory limit under which the nodes run
-//! - [`tenants`]: clients that take all they can get, beside an honest one
+//! - [`tenants`]: greedy clients that compete with an honest one
 
 mod cgroups;
 #[cfg(target_os = "linux")]
@@ -94,17 +94,17 @@ fn call(port: u16, token: &str, method: &str, path: &str, body: &str) -> Option<
     Some((head.get(9..12)?.parse().ok()?, body.to_owned()))
 }
 
-/// The caller who may write below `search/`.
+/// The hostile client, which may write the prefix `search/`.
 struct Caller {
     rng: StdRng,
     token: String,
     ports: Vec<u16>,
-    /// Tokens, revisions and lease ids from earlier answers.
+    /// Fencing tokens, revisions and lease ids from earlier responses.
     seen: Vec<String>,
 }
 
 impl Caller {
-    /// Returns a token or id in the servers' format, perhaps with one character changed.
+    /// Returns a fencing token or id in the servers' format, possibly with one character changed.
     fn token(&mut self) -> String {
         let mut token =
             self.seen.choose(&mut self.rng).cloned().unwrap_or_else(|| "1".to_owned()).into_bytes();
@@ -311,7 +311,7 @@ fn mutated(payload: &[u8], rng: &mut StdRng) -> Vec<u8> {
     bytes
 }
 
-/// Returns whether the payload decodes as a message, and is not that of a false leader.
+/// Returns whether the payload is a valid message in which the liar does not claim leadership.
 fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
     let leads = |vote: &Vote| vote.is_committed() && vote.leader_id().voted_for == LIAR;
     match purpose {
@@ -336,7 +336,7 @@ fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
     }
 }
 
-/// Records a node's messages, and answers Raft's requests, mostly with lies.
+/// Records a node's messages, and responds to its Raft requests, mostly with false contents.
 async fn answer(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: StdRng) {
     while let Ok(payload) = link.reader.recv().await {
         {
@@ -424,7 +424,7 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
             }
         };
         let done = timeout(Duration::from_millis(100), link.writer.send(&payload)).await;
-        // Answers are not read. A blocked answer must not affect other connections.
+        // Responses are never read. A blocked response must not affect other connections.
         if !matches!(done, Ok(Ok(()))) || rng.random_bool(0.01) {
             open.remove(&(purpose, to));
         }
@@ -477,7 +477,7 @@ fn unfinished_frames_of_outsiders_take_little_memory() {
 
 #[test]
 #[ignore = "long: a minute of hostile input"]
-fn no_hostile_caller_outsider_or_member_crashes_or_stalls_a_node() {
+fn no_hostile_client_outsider_or_member_crashes_or_stalls_a_node() {
     let seed = setting("QUORATE_HOSTILE_SEED", 1);
     let seconds = setting("QUORATE_HOSTILE_SECONDS", 60);
     println!("seed {seed}, {seconds} s");

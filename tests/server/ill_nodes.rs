@@ -1,5 +1,5 @@
-//! A healthy majority is enough: real processes with a leader whose disk hangs (protocol C15), and
-//! with large answers.
+//! A healthy majority keeps the cluster available. The tests use real processes, with a leader
+//! whose disk hangs (protocol C15) and with large responses.
 
 use std::thread::scope;
 use std::time::{Duration, Instant};
@@ -73,7 +73,7 @@ fn c15_a_leader_whose_disk_hangs_resigns_and_still_forwards_writes_and_keep_aliv
     let ill = leader(&nodes, 0, None);
     let well = (ill + 1) % 3;
     hang_disk(&nodes, ill);
-    // The first write finds the fault. Its outcome may be unknown, but it does not wait for long.
+    // The first write triggers the fault. Its outcome may be unknown, but it must return quickly.
     let began = Instant::now();
     assert!(matches!(register(&nodes, well, "first", 9_000).status, 201 | 504));
     for at in [well, ill] {
@@ -113,7 +113,7 @@ fn c15_a_leader_whose_disk_hangs_resigns_and_still_forwards_writes_and_keep_aliv
 #[test]
 fn a_leader_whose_disk_hangs_hands_over_on_request_and_is_removed_and_stopped() {
     for command in ["transfer", "remove"] {
-        // So long that the leader does not resign by itself.
+        // The election timeout is so long that the leader does not resign automatically.
         let mut nodes = Nodes::start(3, &["--enable-faults", "--election-timeout-ms", "20000"]);
         let ill = leader(&nodes, 0, None);
         let well = (ill + 1) % 3;
@@ -134,12 +134,12 @@ fn a_leader_whose_disk_hangs_hands_over_on_request_and_is_removed_and_stopped() 
 }
 
 #[test]
-fn refused_batches_with_long_metas_do_not_make_other_writes_unknown() {
+fn rejected_batches_with_large_metadata_do_not_make_other_writes_unknown() {
     let nodes = Nodes::start(3, &["--election-timeout-ms", "3000"]);
     let through = (leader(&nodes, 0, None) + 1) % 3;
     let long = json!({"owner": "a", "meta": {"fill": "x".repeat(16_000)}}).to_string();
     assert_eq!(call(&nodes, through, "PUT", "/v1/cp/names/t?timeout_ms=9000", &long).status, 201);
-    // Many short batches fit into one request to the leader, and few long ones.
+    // One forwarded request can hold many short batches, or a few long ones.
     for (batches, len) in [(8, 1_000), (48, 64)] {
         let batch =
             json!({"commands": vec![json!({"register": {"name": "t", "owner": "b"}}); len]})

@@ -12,7 +12,7 @@ fn run(port: u16, mode: &str, command: &str, code: i32) -> Value {
 }
 
 #[test]
-fn the_same_owner_or_member_keeps_its_meta_unless_another_is_given() {
+fn the_same_owner_or_member_keeps_its_metadata_unless_new_metadata_is_given() {
     let nodes = Nodes::start(1, &[]);
     for mode in ["cp", "ap"] {
         let run = |command: &str, code| run(nodes.http_port(0), mode, command, code);
@@ -47,7 +47,7 @@ fn the_same_owner_or_member_keeps_its_meta_unless_another_is_given() {
 }
 
 #[test]
-fn concurrent_updates_of_the_meta_are_not_lost() {
+fn concurrent_metadata_updates_are_not_lost() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     for (command, path, mut body) in [

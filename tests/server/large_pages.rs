@@ -1,11 +1,11 @@
-//! Lists of entries with large metas, from a real node in both modes.
+//! Lists entries with large metadata from a real node, in both modes.
 
 use quorate_api::path::quote;
 
 use super::nodes::{Nodes, http};
 
 #[test]
-fn a_page_ends_after_a_mebibyte_of_metas_and_has_a_cursor() {
+fn a_page_ends_after_a_mebibyte_of_metadata_and_has_a_cursor() {
     let nodes = Nodes::start(1, &[]);
     let call = |method: &str, path: &str, body: &str| {
         let answer = http(nodes.http_port(0), method, path, body).unwrap();

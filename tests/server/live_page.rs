@@ -1,6 +1,6 @@
 //! The live page at `/`, in a real browser with real nodes.
 //!
-//! This makes the README's picture again:
+//! To regenerate the tutorial's picture, run:
 //! `QUORATE_PICTURE=docs/live.png cargo test --test server the_page_says_only`
 
 use std::fs;
@@ -21,7 +21,7 @@ const HOSTILE: &str = "<img src=x onerror=window.ran=1>`${window.ran=2}`";
 
 /// Opens the page of a local cluster, and waits until it shows all five servers.
 async fn open(dev: &Dev) -> Option<Browser> {
-    dev.says("Ctrl-C ends the cluster");
+    dev.says("Ctrl-C stops the cluster");
     let browser = Browser::visit(&format!("http://127.0.0.1:{}/", dev.port), &[]).await?;
     browser
         .wait_until("serverIds().length === 5 && serverIds().every((id) => isUp(servers.get(id)))")
@@ -51,7 +51,7 @@ async fn wait_for_text(browser: &Browser, id: &str, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
+async fn a_name_gets_two_owners_during_a_partition_and_the_loser_is_notified() {
     let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
@@ -71,11 +71,11 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     wait_for_text(&browser, "status", "In cp, scheduler has one owner: bob").await;
     let refusal = text(&browser, "cp-answers").await;
     assert!(refusal.contains(&format!("alice asked server {alone}: ")), "{refusal}");
-    assert!(refusal.contains("refused, not applied") || refusal.contains("unknown"), "{refusal}");
+    assert!(refusal.contains("rejected, not applied") || refusal.contains("unknown"), "{refusal}");
     assert!(refusal.contains("granted"), "{refusal}");
 
-    // The red band grows while the name has two owners. Its share of the axis depends on how long
-    // the cuts took, so no width is certain.
+    // The red band grows while the name has two owners. Its width depends on how long the
+    // partitions lasted, so the test cannot expect an exact value.
     let width = "document.querySelector('#ap-owners .two-owners')?.clientWidth";
     browser.wait_until(&format!("{width} > 0")).await;
     browser.wait_until(&format!("{width} > {}", browser.eval(width).await)).await;
@@ -88,8 +88,8 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
         .await;
     assert!(band.as_f64() < Some(700.0), "{band}");
     browser.click("#heal").await;
-    wait_for_text(&browser, "ap-answers", "bob has lost it to alice").await;
-    wait_for_text(&browser, "ap-answers", "lost in its next keep-alive").await;
+    wait_for_text(&browser, "ap-answers", "bob lost the name to alice").await;
+    wait_for_text(&browser, "ap-answers", "the conflict was recorded").await;
     wait_for_text(&browser, "status", "In ap, alice has won scheduler").await;
     wait_for_text(&browser, "ap-owners", "alice keeps it").await;
     for width in [320, 390, 880, 1_280] {
@@ -105,7 +105,7 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     let record = http(dev.port, "GET", "/v1/ap/conflicts", "").unwrap().json();
     assert_eq!(record["conflicts"][0]["loser"]["owner"], "bob");
 
-    // The page calls only the nodes and the control port.
+    // The page sends requests only to the nodes and the control port.
     let own = (dev.port - 1..dev.port + 5)
         .map(|port| format!("http://127.0.0.1:{port}/"))
         .collect::<Vec<_>>();
@@ -117,7 +117,7 @@ async fn a_name_gets_two_owners_behind_a_cut_and_the_loser_is_notified() {
     assert_eq!(foreign.collect::<Vec<_>>(), Vec::<&String>::new());
     let console = browser.console().await.join("\n");
     assert!(!console.contains("Security Policy") && !console.contains("Uncaught"), "{console}");
-    // Control: the policy blocks any other request.
+    // Control: the Content Security Policy blocks any other request.
     browser.eval("fetch('https://example.com/').catch(() => {}), true").await;
     browser.wait_until("isPageStale").await;
     browser.close().await;
@@ -142,7 +142,7 @@ async fn a_dragged_line_splits_the_cluster_and_servers_are_killed_and_started() 
     browser.wait_until("JSON.stringify(findSides()) === '[[3,4],[1,2,5]]'").await;
     let faults = http(dev.port + 2, "GET", "/v1/faults", "").unwrap().json();
     assert_eq!(faults["peers"].as_object().unwrap().keys().collect::<Vec<_>>(), ["1", "2", "5"]);
-    // The button also heals a cut that was made by dragging.
+    // The button also heals a partition that was created by dragging.
     browser.click("#heal").await;
     browser.wait_until("findSides().length === 1").await;
 
@@ -166,7 +166,7 @@ async fn a_dragged_line_splits_the_cluster_and_servers_are_killed_and_started() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_small_side_is_marked_as_unsure_and_each_side_lists_its_own_members() {
+async fn the_minority_is_marked_as_unsure_and_each_side_lists_its_own_members() {
     let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
@@ -209,7 +209,7 @@ async fn the_small_side_is_marked_as_unsure_and_each_side_lists_its_own_members(
     browser.close().await;
 }
 
-/// Kills, pauses, resumes or restarts a server, as `quorate kill` does: without the page.
+/// Kills, pauses, resumes or restarts a server through the control port, bypassing the page.
 fn control(dev: &Dev, action: &str, id: u16) {
     assert_eq!(
         http(dev.port - 1, "POST", &format!("/nodes/{id}/{action}"), "").unwrap().status,
@@ -228,7 +228,7 @@ async fn wait_for_bars(browser: &Browser, id: u16, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_or_paused_server_shows_no_owner_also_without_a_cut() {
+async fn a_killed_or_paused_server_shows_no_owner_even_without_a_partition() {
     let _turn = BROWSERS.read().await;
     let dir = temporary();
     let dev = start_dev(&dir);
@@ -279,7 +279,7 @@ async fn the_page_says_only_what_the_servers_show_when_a_round_goes_another_way(
     let [small, large]: [Vec<u16>; 2] =
         serde_json::from_value(browser.eval("findSides()").await).unwrap();
 
-    // The large side has a majority, and the name is free there.
+    // Release the name on the majority side.
     let token = browser.eval("contenders[1].cp.body.token").await;
     let path = format!("/v1/cp/names/scheduler?token={}", token.as_str().unwrap());
     until("bob gives the name up", || {
@@ -287,14 +287,14 @@ async fn the_page_says_only_what_the_servers_show_when_a_round_goes_another_way(
     });
     wait_for_text(&browser, "status", "In cp, scheduler has no owner").await;
 
-    // One owner is left, but it has won no conflict.
+    // Only one owner remains, but not because it won a conflict.
     for id in &small {
         control(&dev, "kill", *id);
     }
     wait_for_text(&browser, "status", "has one owner: bob").await;
     assert!(!text(&browser, "ap-owners").await.contains("keeps it"));
 
-    // No link between two killed servers is cut, and still they do not join the sides.
+    // The link between two killed servers is not cut, but it must not connect the two sides.
     control(&dev, "kill", large[0]);
     wait_for_text(&browser, "status", "In cp, no server reaches a majority").await;
     assert_eq!(browser.eval("findSides()").await, json!([small, large]));
@@ -335,7 +335,7 @@ async fn the_demonstration_needs_no_mouse() {
     wait_for_text(&browser, "status", "In ap, it has two owners").await;
     tab_to(&browser, "#heal").await;
     browser.press(&[Key::Enter]).await;
-    wait_for_text(&browser, "ap-answers", "has lost it").await;
+    wait_for_text(&browser, "ap-answers", "lost the name").await;
     tab_to(&browser, "[data-link='2-4']").await;
     browser.press(&[Key::Enter]).await;
     browser.wait_until("isCut(2, 4)").await;
@@ -392,15 +392,15 @@ async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
         .await;
     // The demonstration does not take `scheduler` from another owner.
     browser.click("#register").await;
-    wait_for_text(&browser, "cp-answers", &format!("{HOSTILE} had it")).await;
-    wait_for_text(&browser, "ap-answers", &format!("{HOSTILE} had it")).await;
+    wait_for_text(&browser, "cp-answers", &format!("{HOSTILE} already owned it")).await;
+    wait_for_text(&browser, "ap-answers", &format!("{HOSTILE} already owned it")).await;
     assert_eq!(browser.eval(fits).await, json!(true));
     assert_eq!(browser.eval("window.ran ?? document.images.length").await, json!(0));
     browser.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard() {
+async fn the_page_shows_the_dashboard_only_with_an_access_token() {
     let _turn = BROWSERS.read().await;
     let rights = Rights { name: "ops".parse().unwrap(), read: vec![], write: vec![], admin: true };
     let credential = create_credential(&rights);
@@ -418,9 +418,9 @@ async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard
         browser.press(&[Key::Enter]).await;
     };
     enter("quorate_wrong").await;
-    wait_for_text(&browser, "token-error", "does not know that token").await;
+    wait_for_text(&browser, "token-error", "does not know that access token").await;
     enter(&credential.token).await;
-    // The other nodes name their own addresses, so they get no request until the user agrees.
+    // The other nodes' addresses are self-reported, so the page needs consent to contact them.
     wait_for_text(&browser, "consent", &format!("http://127.0.0.1:{}", nodes.http_port(2))).await;
     wait_for_text(&browser, "status", "3 servers, and all of them are alive").await;
     let requests = browser.requests().await;
@@ -432,9 +432,10 @@ async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard
     browser
         .wait_until("byId('consent').hidden && serverIds().every((id) => isUp(servers.get(id)))")
         .await;
-    wait_for_text(&browser, "status", "3 servers, and all of them answer").await;
+    wait_for_text(&browser, "status", "3 servers, and all of them respond").await;
 
-    // Nothing can be cut here, so there is no demonstration. Lists have pages, and can be searched.
+    // Fault injection is disabled, so the demonstration is hidden. Lists are paginated and
+    // searchable.
     assert_eq!(browser.eval("byId('register').checkVisibility()").await, json!(false));
     let register = "Promise.all(Array.from({ length: 45 }, (_, n) => call(location.origin, 'PUT', \
         `/v1/cp/names/n${n}`, { owner: 'o' })))";
@@ -445,7 +446,7 @@ async fn without_a_token_the_page_shows_nothing_and_with_one_it_is_the_dashboard
     browser.client.find(Locator::Css("#prefix")).await.unwrap().send_keys("n44").await.unwrap();
     browser.wait_until("byId('entries').rows.length === 1").await;
 
-    // The token is only in memory.
+    // The access token is kept only in memory.
     assert_eq!(
         browser.eval("localStorage.length + sessionStorage.length + document.cookie.length").await,
         json!(0)
@@ -467,9 +468,9 @@ async fn through_one_published_port_the_page_tells_unreachable_servers_from_dead
     };
     wait_for_text(&browser, "status", "3 servers, and all of them are alive").await;
     wait_for_text(&browser, "hint", "Your browser cannot reach servers 2 and 3").await;
-    assert!(!text(&browser, "warnings").await.contains("does not answer"));
+    assert!(!text(&browser, "warnings").await.contains("does not respond"));
     nodes.kill(2);
     wait_for_text(&browser, "status", "1 of 3 servers cannot be reached").await;
-    wait_for_text(&browser, "warnings", "Server 3 does not answer").await;
+    wait_for_text(&browser, "warnings", "Server 3 does not respond").await;
     browser.close().await;
 }

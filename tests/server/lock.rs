@@ -90,7 +90,7 @@ fn a_command_is_stopped_before_another_one_gets_its_name() {
     );
     let len = fs::metadata(&beats).unwrap().len();
     sleep(Duration::from_millis(100));
-    assert_eq!(fs::metadata(&beats).unwrap().len(), len, "something goes on");
+    assert_eq!(fs::metadata(&beats).unwrap().len(), len, "a worker is still running");
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     };
     assert_eq!(code(&[port], &["x"], "exit 7").0, 7);
     assert_eq!(lock(&[port], &["x"], "kill -9 $$").status().unwrap().signal(), Some(9));
-    // The command gets the token of its grant, and the owner has the host and process id.
+    // The command gets its fencing token, and the owner contains the host name and process id.
     let script = format!("echo $QUORATE_FENCING_TOKEN; {QUORATE} whereis x --json");
     let (ok, _, printed) = code(&[port], &["x", "--meta", "{\"why\":\"backup\"}"], &script);
     assert_eq!(ok, 0);
@@ -158,13 +158,13 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     until("it has begun", || has(&begun));
     let (taken, why, _) = code(&[port], &["x", "--no-wait"], "exit 0");
     assert_eq!(taken, 1);
-    assert!(why.contains("x is me's"), "{why}");
-    // Without --no-wait the command says for whom it waits.
+    assert!(why.contains("x is owned by me"), "{why}");
+    // Without --no-wait, the command reports which holder it is waiting for.
     let mut waiting = lock(&[port], &["x"], "exit 0").spawn().unwrap();
     let mut line = String::new();
     BufReader::new(waiting.stderr.take().unwrap()).read_line(&mut line).unwrap();
     assert_eq!(line, "waiting for x, held by me\n");
-    // The command gets the signal, and the name is free at once.
+    // The command gets the signal, and the name is released immediately.
     kill_process(Pid::from_child(&holder), Signal::TERM).unwrap();
     assert_eq!(ended(holder).status.code(), Some(9));
     assert_eq!(ended(waiting).status.code(), Some(0));
@@ -182,7 +182,7 @@ fn a_lock_says_once_that_it_reaches_no_server_and_then_who_has_the_name() {
     let mut command = lock(&[port], &["x", "--timeout-ms", "300"], "exit 0");
     let waiting = command.stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
     until("it says why it waits", || has(&log));
-    // Time for more attempts.
+    // Allow time for more attempts.
     sleep(Duration::from_secs(1));
     nodes.restart(0);
     let said = || fs::read_to_string(&log).unwrap();

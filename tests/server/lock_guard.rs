@@ -1,4 +1,4 @@
-//! The guard of `quorate lock`: no descendant of a command works beside the next holder.
+//! The guard of `quorate lock` stops all descendants of a command before the next holder starts.
 
 use std::fs;
 use std::path::Path;
@@ -12,8 +12,8 @@ use super::doc_examples::lacks;
 use super::lock::lock;
 use super::nodes::{Nodes, QUORATE, stderr};
 
-/// Starts workers that get away in different ways. Each appends its name to `beats`, ignores
-/// SIGTERM, and ends with the test's directory.
+/// Starts workers that try to escape the guard in different ways. Each appends its name to `beats`,
+/// ignores SIGTERM, and exits when the test's directory is deleted.
 const WORKERS: &str = r#"
 trap '' TERM HUP
 echo $PPID > guard
@@ -33,7 +33,7 @@ fn pid(dir: &Path, file: &str) -> Pid {
     Pid::from_raw(read(dir, file).trim().parse().unwrap()).unwrap()
 }
 
-/// A holder whose workers all work.
+/// A lock holder whose workers are all running.
 struct Holder {
     job: Job,
     network: Network,
@@ -60,7 +60,7 @@ impl Holder {
         pid(self.dir.path(), "guard")
     }
 
-    /// Lets the next holder work, and continues the first one meanwhile.
+    /// Runs the next holder, and sends SIGCONT to the first holder in the meantime.
     fn assert_nothing_overlaps(&self) {
         let script = format!(
             "echo next >> beats; kill -CONT -{} $(cat stopped); sleep 0.5",
@@ -73,7 +73,7 @@ impl Holder {
         assert_eq!(
             beats.split_once("next\n").unwrap().1,
             "",
-            "{}: these worked beside the next holder",
+            "{}: these workers overlapped with the next holder",
             self.name
         );
     }
@@ -135,7 +135,7 @@ fn all_descendants_end_in_time_when_lock_is_cut_off_and_cannot_write() {
 }
 
 #[test]
-fn a_killed_guard_takes_the_command_along_but_not_what_was_started_before_lock() {
+fn killing_the_guard_kills_the_command_but_not_processes_started_before_lock() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
     let bystander =
@@ -152,7 +152,7 @@ fn a_killed_guard_takes_the_command_along_but_not_what_was_started_before_lock()
 }
 
 #[test]
-fn what_a_command_leaves_behind_ends_before_the_name_is_given_up() {
+fn leftover_processes_are_stopped_before_the_name_is_released() {
     let nodes = Nodes::start(1, &[]);
     let rest = "until [ -e done ]; do sleep 0.05; done; exit 7";
     let mut holder = Holder::start(nodes.http_port(0), "job", rest, Stdio::null);
@@ -178,7 +178,7 @@ fn a_process_that_changes_its_id_all_the_time_is_killed() {
 }
 
 #[test]
-fn a_descendant_gets_sigterm_and_time_to_end_well() {
+fn a_descendant_gets_sigterm_and_time_to_exit_cleanly() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
     let network = Network::to(&[nodes.http_port(0)]);
@@ -210,14 +210,14 @@ fn process_1_reaps_orphans_and_gets_signals() {
     {
         return test_support::skipped("needs namespaces");
     }
-    // An orphan that has ended takes signals until it is reaped.
+    // `kill -0` succeeds for an exited orphan until it is reaped.
     let script = "for n in 1 2 3; do (true & echo $! >> orphans); done
         for pid in $(cat orphans); do while kill -0 $pid 2> /dev/null; do sleep 0.02; done; done
         setsid sh -c 'trap \"echo clean > ended; exit\" TERM; kill -TERM 1; while :; do sleep 0.05 \
             & wait; done'; true";
     let lock = ["lock", "job"].as_slice();
     let run = ["run", "--group", "web", "--member", "a:1", "--drain", "0s"].as_slice();
-    // Without a /proc of its own, the ids there are those of the outer namespace.
+    // Unless /proc is remounted, it shows the process ids of the outer namespace.
     let cases = [("--mount-proc", lock), ("--mount-proc", run), ("--mount", lock)];
     each(&cases, |port, flag, args| {
         let dir = temporary();

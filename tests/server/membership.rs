@@ -17,7 +17,7 @@ fn roles(nodes: &Nodes, at: usize) -> Vec<(u64, String, String)> {
         .collect()
 }
 
-/// Waits until every one of these nodes sees exactly these as voters, and all of them alive.
+/// Waits until every node in `at` sees exactly these voters, and sees all of them as alive.
 fn agree_on(nodes: &Nodes, at: &[usize], voters: &[u64]) {
     for observer in at {
         until(&format!("node {} does not see {voters:?}", observer + 1), || {
@@ -42,7 +42,7 @@ fn remove(nodes: &Nodes, through: usize, id: u64) {
 }
 
 #[test]
-fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
+fn a_node_joins_both_registries_and_its_removal_is_permanent() {
     let mut nodes = Nodes::start(3, &[]);
     for mode in ["cp", "ap"] {
         let path = format!("/v1/{mode}/names/before");
@@ -76,7 +76,7 @@ fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
     let ended = nodes.wait_ended(four);
     assert_eq!(ended.code(), Some(4), "{}", nodes.log(four));
     assert!(
-        nodes.log(four).contains("node 4 was removed from this cluster, which is final"),
+        nodes.log(four).contains("node 4 was removed from this cluster permanently"),
         "{}",
         nodes.log(four)
     );
@@ -86,7 +86,7 @@ fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
         assert!(!nodes.log(at).contains("ERROR"), "all went well: {}", nodes.log(at));
     }
 
-    // Nor does it start again. With an empty disk it is a new node, with the same name.
+    // The removed node cannot restart. With an empty disk, it joins as a new node of the same name.
     nodes.restart(four);
     assert_eq!(nodes.wait_ended(four).code(), Some(4));
     assert!(nodes.log(four).contains("node 4 was removed from its cluster"), "{}", nodes.log(four));
@@ -97,14 +97,14 @@ fn a_node_joins_both_registries_is_removed_for_good_and_never_returns() {
 }
 
 #[test]
-fn a_node_that_was_away_when_it_was_removed_is_refused_by_every_node_with_one_line_on_both_sides() {
+fn a_node_removed_while_down_is_rejected_by_every_node_and_both_sides_log_it() {
     let mut nodes = Nodes::start(3, &[]);
     nodes.kill(2);
     remove(&nodes, 0, 3);
     agree_on(&nodes, &[0, 1], &[1, 2]);
     nodes.restart(2);
     assert_eq!(nodes.wait_ended(2).code(), Some(4), "{}", nodes.log(2));
-    let line = "node 3 was removed from this cluster, which is final";
+    let line = "node 3 was removed from this cluster permanently";
     assert!(nodes.log(2).contains(line), "{}", nodes.log(2));
     assert!(
         nodes.log(0).contains(line) || nodes.log(1).contains(line),
@@ -113,7 +113,7 @@ fn a_node_that_was_away_when_it_was_removed_is_refused_by_every_node_with_one_li
         nodes.log(1)
     );
     assert_eq!(
-        nodes.log(0).matches("handshake refused").count().max(1),
+        nodes.log(0).matches("handshake rejected").count().max(1),
         1,
         "said once: {}",
         nodes.log(0)
@@ -177,7 +177,7 @@ fn a_node_that_listens_on_all_addresses_advertises_the_host_that_its_peers_dial(
 }
 
 #[test]
-fn a_stopped_or_killed_leader_is_replaced_at_once_and_names_are_resolved_at_each_dial() {
+fn a_stopped_or_killed_leader_is_replaced_immediately_and_each_dial_resolves_names() {
     // The nodes use host names, which are resolved again at each dial.
     let mut nodes = Nodes::named("localhost", 3, &["--election-timeout-ms", "5000"]);
     for at in 0..3 {
@@ -211,7 +211,7 @@ fn a_stopped_or_killed_leader_is_replaced_at_once_and_names_are_resolved_at_each
 }
 
 #[test]
-fn a_running_node_that_is_removed_passes_on_all_that_it_has_acknowledged() {
+fn a_removed_node_replicates_all_its_acknowledged_writes_before_it_exits() {
     let mut nodes = Nodes::start(3, &[]);
     agree_on(&nodes, &[0, 1, 2], &[1, 2, 3]);
     let port = nodes.http_port(2);

@@ -15,13 +15,13 @@ pub fn mebibytes(pid: u32, field: &str) -> u64 {
 #[test]
 fn an_idle_node_is_small() {
     let nodes = Nodes::start(1, &[]);
-    // Without the pages of the program, which is several times larger in a test build.
+    // Exclude the executable's own pages, because a test build is several times larger.
     let used = mebibytes(nodes.pid(0), "RssAnon:");
     assert!(used < 22, "{used} MiB");
 }
 
 #[test]
-fn a_budget_that_is_too_small_or_no_size_is_refused_with_an_example() {
+fn a_too_small_or_malformed_budget_is_rejected_with_an_example() {
     for size in ["64MiB", "512", "much"] {
         let said = stderr(&quorate(&["serve", "--memory", size]));
         assert!(

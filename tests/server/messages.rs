@@ -154,8 +154,8 @@ fn exit_codes_say_why_a_message_was_not_sent() {
         (&["publish", "", "1"], "a group is empty"),
         (&["inbox", ""], "an owner is empty"),
         (&["inbox", "a", "--count", "0"], "--count"),
-        (&["cluster", "remove", "0"], "or its id from 1 up"),
-        (&["cluster", "promote", "x y"], "expected a node's name"),
+        (&["cluster", "remove", "0"], "or a node id of 1 or more"),
+        (&["cluster", "promote", "x y"], "expected a node name"),
     ] {
         expect(nowhere, args, 64, text);
     }
@@ -198,13 +198,13 @@ fn the_cluster_is_changed_from_the_command_line() {
     let port = nodes.http_port(0);
     let slow = ["--timeout-ms", "20000"];
     let change = |args: &[&'static str]| [&["cluster"], args, &slow].concat();
-    // Each call takes a new snapshot, however recent the last one is.
+    // Each request takes a new snapshot, even if the last one is recent.
     for name in ["x", "y"] {
         expect(port, &["register", name, "--owner", "a"], 0, "");
         let snapshot = ["cluster", "snapshot", "--timeout-ms", "6000"];
         expect(port, &snapshot, 0, "node 1 has written its table to disk, up to log entry ");
     }
-    expect(port, &change(&["promote", "2"]), 1, "refused, node_unknown: there is no node 2");
+    expect(port, &change(&["promote", "2"]), 1, "rejected, node_unknown: there is no node 2");
 
     let problem = expect(port, &change(&["promote", "node-2", "--json"]), 1, "");
     let problem = serde_json::from_str::<serde_json::Value>(&problem).unwrap();
@@ -215,7 +215,7 @@ fn the_cluster_is_changed_from_the_command_line() {
     );
     let two = nodes.join(0, &["--learner"]);
     until_roles(port, &[(1, "leader"), (2, "learner")]);
-    // The server refuses until the learner has caught up.
+    // The server rejects the promotion until the learner has caught up.
     until("node 2 is not promoted", || {
         let output = run(port, &change(&["promote", "2"]));
         output.status.code() == Some(0) && stdout(&output).ends_with("is a voter\n")
@@ -228,8 +228,8 @@ fn the_cluster_is_changed_from_the_command_line() {
     assert_eq!(led, "{\"leader\":2}\n");
     until_roles(port, &[(1, "voter"), (2, "leader"), (3, "voter")]);
     expect(port, &change(&["remove", "3"]), 0, "node 3 is removed; its id cannot be used again");
-    expect(port, &change(&["remove", "3"]), 0, "node 3 was removed before; nothing was done");
-    expect(port, &change(&["promote", "3"]), 1, "refused, node_removed");
+    expect(port, &change(&["remove", "3"]), 0, "node 3 was already removed; nothing was done");
+    expect(port, &change(&["promote", "3"]), 1, "rejected, node_removed");
     nodes.wait_ended(three);
     // Without the other voter nothing can be changed.
     nodes.kill(two);

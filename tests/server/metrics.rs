@@ -156,13 +156,13 @@ fn each_event_changes_its_metric() {
     let before = Metrics::of(&nodes, 0).sum("quorate_cp_leader_changes_total", &[]);
     let next = (old + 1) % 3;
     let to_next = format!(r#"{{"to":{}}}"#, next + 1);
-    test_support::until("the lead is not handed over", || {
+    test_support::until("leadership is transferred", || {
         post(0, "/v1/cluster/transfer-leader", &to_next) == 200
     });
     until(&nodes, 0, "quorate_cp_leader_changes_total", &[], |count| count > before);
     until(&nodes, next, "quorate_cp_is_leader", &[], |leads| leads == 1.0);
 
-    // Both sides of a cut grant one name.
+    // Both sides of a partition grant the same name.
     assert_eq!(put(0, "/v1/faults", CUT), 200);
     assert_eq!(put(2, "/v1/faults", CUT), 200);
     until(&nodes, 0, "quorate_peer_state", &["peer=\"2\"", "state=\"down\""], |down| down == 1.0);
@@ -229,7 +229,7 @@ int fdatasync(int file) {
 "#;
 
 #[test]
-fn a_slow_disk_under_the_leader_is_found_from_metrics_and_from_the_log() {
+fn a_slow_disk_on_the_leader_shows_in_the_metrics_and_the_log() {
     let tools = temporary();
     let source = tools.path().join("slow.c");
     let library = tools.path().join("slow.so");
@@ -262,7 +262,7 @@ fn a_slow_disk_under_the_leader_is_found_from_metrics_and_from_the_log() {
             "the log does not say why writes are slow:\n{}",
             nodes.log(leader)
         );
-        // A slow call does not count as a failed one.
+        // A slow request does not count as a failure.
         let _ = http(
             nodes.http_port(leader),
             "PUT",
@@ -325,12 +325,12 @@ fn the_log_has_one_line_for_each_event_and_none_while_all_is_well() {
 
     nodes.kill(1);
     nodes.kill(2);
-    wait(&nodes, "node 2 does not answer", 1);
-    wait(&nodes, "node 3 does not answer", 1);
+    wait(&nodes, "node 2 does not respond", 1);
+    wait(&nodes, "node 3 does not respond", 1);
     wait(&nodes, "cannot reach a majority", 1);
     nodes.restart(1);
     nodes.restart(2);
-    wait(&nodes, "node 2 answers again", 1);
+    wait(&nodes, "node 2 responds again", 1);
     wait(&nodes, "reaches a majority of the cluster again", 1);
     nodes.wait_ready(0);
     assert_eq!(http(nodes.http_port(0), "POST", "/v1/cluster/snapshot", "").unwrap().status, 200);

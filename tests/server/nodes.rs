@@ -38,7 +38,7 @@ pub fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// An HTTP answer.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Answer {
     pub status: u16,
@@ -58,10 +58,10 @@ impl Answer {
     }
 }
 
-/// Sends one request over a new connection. An error means that no answer came.
+/// Sends one request over a new connection. An error means that no response arrived.
 pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<Answer> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    // The node has the time that the call gives it, and ten seconds more.
+    // Wait for the request's own timeout plus ten seconds.
     let given =
         path.split_once("timeout_ms=").and_then(|(_, rest)| rest.split('&').next()?.parse().ok());
     stream.set_read_timeout(Some(Duration::from_millis(10_000 + given.unwrap_or(0))))?;
@@ -94,8 +94,8 @@ pub struct Nodes {
     pub http_host: &'static str,
     /// The host name by which nodes reach each other.
     host: &'static str,
-    /// The number of founding nodes. Later nodes joined through another node, perhaps with extra
-    /// flags.
+    /// The number of nodes that bootstrap the cluster. Later nodes join through another node,
+    /// possibly with extra flags.
     founders: usize,
     joiners: Vec<(usize, Vec<String>)>,
 }
@@ -171,7 +171,7 @@ impl Nodes {
             .stdin(Stdio::piped())
             .stdout(Stdio::null());
         if !self.extra.iter().any(|flag| flag == "--found-after-ms") {
-            // No cluster can know it.
+            // This node cannot belong to an existing cluster, so it need not wait to bootstrap.
             command.args(["--found-after-ms", "0"]);
         }
         match at.checked_sub(self.founders).map(|at| &self.joiners[at]) {
@@ -214,7 +214,7 @@ impl Nodes {
         self.wait_ended(at)
     }
 
-    /// Waits until a node has ended.
+    /// Waits until a node has exited.
     pub fn wait_ended(&mut self, at: usize) -> ExitStatus {
         let begun = Instant::now();
         loop {
@@ -282,7 +282,7 @@ impl Nodes {
     }
 
     /// Changes the membership through any node, following the redirect to the leader. An error
-    /// means that no answer came.
+    /// means that no response arrived.
     pub fn change(
         &self,
         through: usize,
@@ -333,12 +333,12 @@ impl Nodes {
         (0..self.ports.len()).for_each(|at| self.wait_sure(at));
     }
 
-    /// Cuts a node off from all others. Needs `--enable-faults`.
+    /// Isolates a node from all others. Needs `--enable-faults`.
     pub fn cut_off(&self, at: usize) {
         self.cut_from(at, (0..self.ports.len()).filter(|peer| *peer != at));
     }
 
-    /// Cuts a node off from these others.
+    /// Partitions a node from these peers.
     pub fn cut_from(&self, at: usize, peers: impl Iterator<Item = usize>) {
         let cut = json!({ "incoming": { "drop": true }, "outgoing": { "drop": true } });
         let others = peers.map(|peer| ((peer + 1).to_string(), cut.clone()));
@@ -349,7 +349,7 @@ impl Nodes {
         );
     }
 
-    /// Ends the faults that were set at a node.
+    /// Clears the faults that were injected at a node.
     pub fn heal(&self, at: usize) {
         assert_eq!(
             http(self.http_port(at), "PUT", "/v1/faults", r#"{"peers":{}}"#).unwrap().status,

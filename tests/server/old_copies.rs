@@ -11,7 +11,7 @@ use super::nodes::{Nodes, free_port, http, quorate, stderr};
 
 const OLDER_COPY: &str = "runs on an older copy of its data directory";
 
-/// Copies a node's directory as it is at one moment, as a snapshot of its volume does.
+/// Takes a point-in-time copy of a node's directory, like a volume snapshot.
 fn copy(nodes: &mut Nodes, at: usize) -> PathBuf {
     let to = nodes.dir.path().join("copy");
     let pid = (!nodes.has_ended(at)).then(|| nodes.pid(at).to_string());
@@ -47,7 +47,7 @@ fn identity(nodes: &Nodes, at: usize) -> Value {
     serde_json::from_slice(&fs::read(nodes.data(at).join("identity.json")).unwrap()).unwrap()
 }
 
-/// Waits until a peer has stored the present start of a node.
+/// Waits until a peer has stored the id of a node's current start.
 fn wait_heard(nodes: &Nodes, by: usize, of: usize) {
     let starts = fs::read(nodes.data(of).join("starts")).unwrap();
     let start = u64::from_le_bytes(*starts.last_chunk().unwrap());
@@ -66,7 +66,7 @@ fn wait_registered(nodes: &Nodes, at: usize, name: &str, owner: &str) {
     until("it is registered", || matches!(register(nodes, at, name, owner), 200 | 201));
 }
 
-/// Waits until two nodes show and log that they refuse each other.
+/// Waits until two nodes report and log that they reject each other.
 fn wait_refused(nodes: &Nodes, one: usize, other: usize, why: &str) {
     for (at, peer) in [(one, other), (other, one)] {
         until(&format!("node {} says {why:?} of node {}", at + 1, peer + 1), || {
@@ -85,7 +85,7 @@ fn wait_unready(nodes: &Nodes, at: usize, why: &str) {
     });
 }
 
-/// Starts a node and kills it, as often as a supervisor does in a crash loop.
+/// Starts and kills a node repeatedly, as in a crash loop.
 fn crash_loop(nodes: &mut Nodes, at: usize, starts: u64) {
     let len = |nodes: &Nodes| fs::metadata(nodes.data(at).join("starts")).unwrap().len();
     for _ in 0..starts {
@@ -109,7 +109,7 @@ fn t9_a_copy_from_before_the_last_start_elects_no_leader_and_the_advice_works() 
     wait_registered(&nodes, a, "lock", "alice");
     nodes.kill_all();
     put_back(&mut nodes, b, &old);
-    // More starts than the true directory has ever had.
+    // Start the copy more often than the original directory was ever started.
     crash_loop(&mut nodes, b, 10);
     nodes.restart(b);
     nodes.restart(c);
@@ -143,12 +143,12 @@ fn t9_a_node_does_not_follow_a_leader_that_lacks_committed_writes() {
     nodes.kill(b);
     nodes.end(a);
     put_back(&mut nodes, b, &old);
-    // Neither can know: the copy has the last start that the other one has heard.
+    // Neither node can detect the copy, because it contains the last start that its peer saw.
     nodes.restart(b);
     nodes.restart(c);
     wait_registered(&nodes, b, "lock", "bob");
     nodes.restart(a);
-    let why = format!("was elected without writes that node {} has as acknowledged", a + 1);
+    let why = format!("was elected without writes that node {} knows to be committed", a + 1);
     wait_unready(&nodes, a, &why);
     assert!(nodes.log(a).contains(&why), "{}", nodes.log(a));
     until("the leader says so too", || [b, c].iter().any(|at| nodes.log(*at).contains(&why)));
@@ -158,7 +158,7 @@ fn t9_a_node_does_not_follow_a_leader_that_lacks_committed_writes() {
         5
     );
 
-    // The advice works.
+    // Follow the suggested recovery steps.
     nodes.kill_all();
     let mut revived = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
     let from = nodes.data(a);
@@ -182,7 +182,7 @@ fn t9_a_node_does_not_follow_a_leader_that_lacks_committed_writes() {
 }
 
 #[test]
-fn t9_neither_a_crash_loop_nor_a_second_process_gets_an_honest_node_refused() {
+fn t9_neither_a_crash_loop_nor_a_second_process_gets_an_honest_node_rejected() {
     let mut nodes = Nodes::start(3, &[]);
     nodes.kill(2);
     nodes.kill(1);
@@ -191,7 +191,11 @@ fn t9_neither_a_crash_loop_nor_a_second_process_gets_an_honest_node_refused() {
     nodes.restart(1);
     nodes.restart(2);
     (0..3).for_each(|at| nodes.wait_ready(at));
-    assert!((0..3).all(|at| !nodes.log(at).contains("refused")), "{}", nodes.log(0));
+    assert!(
+        (0..3).all(|at| !nodes.log(at).contains("rejected") && !nodes.log(at).contains("refused")),
+        "{}",
+        nodes.log(0)
+    );
     wait_heard(&nodes, 0, 1);
     wait_heard(&nodes, 2, 1);
 
@@ -209,7 +213,7 @@ fn t9_neither_a_crash_loop_nor_a_second_process_gets_an_honest_node_refused() {
     until("the refusal is over", || {
         [0, 2].iter().all(|at| status(&nodes, *at)["nodes"][1]["refused"].is_null())
     });
-    // Node 3 shakes hands anew, and then needs node 2.
+    // Node 3 repeats its handshake, and then needs node 2 for a quorum.
     nodes.kill(0);
     nodes.kill(2);
     nodes.restart(2);

@@ -1,4 +1,4 @@
-//! The real nginx and Prometheus, with the configurations that `docs/operations.md` prints.
+//! Runs real nginx and Prometheus with the configurations in `docs/operations.md`.
 
 use std::fs;
 use std::net::TcpStream;
@@ -152,7 +152,7 @@ impl Prometheus {
 fn prometheus_keeps_its_targets_while_its_server_is_cut_off() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let dir = temporary();
-    // The second job is the control: it takes whatever the server has.
+    // The second job is the control: it accepts the list of an unsure server.
     let url = format!("http://127.0.0.1:{}/v1/ap/groups/web/http_sd", nodes.http_port(0));
     let jobs = [("careful", ""), ("trusting", "?allow_unsure=true")].map(|(job, query)| {
         json!({
@@ -193,7 +193,7 @@ fn prometheus_keeps_its_targets_while_its_server_is_cut_off() {
 }
 
 #[test]
-fn with_the_printed_recipe_no_member_changes_its_scrape_or_spoils_the_list() {
+fn with_the_documented_config_no_member_can_alter_its_scrape_or_break_the_list() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
     let port = nodes.http_port(0);

@@ -1,5 +1,5 @@
-//! The data directory and the backup that each release has left in `tests/golden/`. Every later
-//! program has to read them. `tests/golden/record` makes them.
+//! `tests/golden/` has a data directory and a backup from each release, which every later release
+//! must be able to read. `tests/golden/record` creates them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ fn releases() -> Vec<PathBuf> {
     found
 }
 
-/// Starts a node on what `fill` puts into its directory, and checks that it has what was recorded.
+/// Starts a node on a directory populated by `fill`, and checks that it has the recorded data.
 fn check(release: &Path, fill: impl Fn(&Path)) {
     let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
     fill(&nodes.data(0));

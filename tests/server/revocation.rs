@@ -1,4 +1,4 @@
-//! Tokens that are revoked or changed while they are in use.
+//! Access tokens that are revoked or changed while they are in use.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -14,7 +14,7 @@ use test_support::{raw, temporary, until};
 
 use super::nodes::Nodes;
 
-/// A token as the value of an `Authorization` header, and its line for the file.
+/// An access token as an `Authorization` header value, and its line for the credentials file.
 struct Credential {
     bearer: String,
     line: String,
@@ -28,7 +28,7 @@ fn credential(name: &str, read: &[&str], admin: bool) -> Credential {
     Credential { bearer: format!("Bearer {}", created.token), line: created.line }
 }
 
-/// A node that requires tokens.
+/// A node that requires access tokens.
 struct Guarded {
     addr: SocketAddr,
     file: PathBuf,
@@ -84,8 +84,8 @@ fn is_reset(socket: &TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn a_revoked_or_changed_token_loses_its_streams_and_an_unchanged_one_keeps_them() {
-    // Two tokens of one name, as during a rotation.
+async fn only_a_revoked_or_changed_access_token_loses_its_streams() {
+    // Two access tokens for one credential, as during a rotation.
     let boss = credential("boss", &[], true);
     let stolen = credential("boss", &[], true);
     let narrowed = credential("team", &["old"], false);
@@ -99,7 +99,7 @@ async fn a_revoked_or_changed_token_loses_its_streams_and_an_unchanged_one_keeps
     doomed.extend(
         ["/v1/cp/watch", "/v1/ap/watch", "/v1/ap/inbox/o"].map(|path| node.unread(&narrowed, path)),
     );
-    // These two have more to send than their sockets take.
+    // These two streams have more data than their socket buffers can hold.
     doomed.push(node.unread(&stolen, "/v1/cp/watch"));
     for batch in 0..8 {
         let meta = json!({ "m": "x".repeat(16_000) });
@@ -134,7 +134,7 @@ async fn a_revoked_or_changed_token_loses_its_streams_and_an_unchanged_one_keeps
     }
     node.call(&boss, "POST", "/v1/cp/names/n/messages", r#"{"message":1}"#).await;
     for (stream, wanted) in kept.iter_mut().zip(["change", "change", "message"]) {
-        while stream.next().await.expect("the stream goes on").event != wanted {}
+        while stream.next().await.expect("the stream should stay open").event != wanted {}
     }
 }
 
@@ -156,7 +156,7 @@ async fn a_bad_line_shows_in_a_metric_and_does_not_cancel_a_revocation() {
 }
 
 #[tokio::test]
-async fn an_inbox_that_may_not_have_a_message_is_not_counted_as_a_receiver() {
+async fn an_inbox_without_permission_for_a_message_is_not_counted_as_a_receiver() {
     let boss = credential("boss", &[], true);
     let nobody = credential("nobody", &[], false);
     let node = Guarded::start(&[&boss.line, &nobody.line]);

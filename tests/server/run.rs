@@ -1,5 +1,5 @@
-//! `quorate run`: a program is in its group while it runs and is healthy, and goes on without a
-//! registry.
+//! `quorate run` keeps a program in its group while it is running and healthy. The program keeps
+//! running if the registry is down.
 
 use std::fs;
 use std::io::Read;
@@ -42,7 +42,7 @@ impl Run {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
     }
 
-    /// Waits for its end. Returns its code as a shell has it, and what it and the program printed.
+    /// Waits for the process to exit. Returns its exit code as a shell reports it, and all output.
     fn ended(mut self) -> (i32, String) {
         let status = self.0.wait().unwrap();
         let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap());
@@ -177,10 +177,10 @@ fn a_drain_is_skipped_after_a_second_signal_or_for_a_program_that_never_joined()
 }
 
 #[test]
-fn a_program_leaves_its_group_before_it_is_asked_to_end() {
+fn a_program_leaves_its_group_before_it_gets_sigterm() {
     let nodes = Nodes::start(3, &[]);
     let port = nodes.http_port(0);
-    // When it is asked to end, the program lists its group at another node.
+    // On SIGTERM, the program lists its group at another node.
     let script = format!(
         "trap '{QUORATE} members web --endpoints http://127.0.0.1:{}; exit 5' TERM; trap 'echo \
          reloaded' HUP; while :; do sleep 0.02; done",
@@ -191,7 +191,7 @@ fn a_program_leaves_its_group_before_it_is_asked_to_end() {
     assert!(cli::stdout(&cli::run(port, &["members", "web"])).contains("b2"));
     run.signal(Signal::HUP);
     std::thread::sleep(Duration::from_millis(200));
-    assert!(is_member(port), "a signal that ends nothing has made it leave");
+    assert!(is_member(port), "a non-terminating signal made it leave");
     let signalled_at = Instant::now();
     run.signal(Signal::TERM);
     let (code, printed) = run.ended();
@@ -203,7 +203,7 @@ fn a_program_leaves_its_group_before_it_is_asked_to_end() {
     assert!(printed.contains("reloaded") && printed.contains("none"), "{printed}");
     assert!(!printed.contains("b2"), "it was still a member: {printed}");
 
-    // A program that ends by itself leaves, too.
+    // A program that exits on its own also leaves the group.
     let run = Run::start(port, &[], "sleep 0.5; exit 7");
     assert_eq!(run.ended().0, 7);
     assert!(!is_member(port));
@@ -252,7 +252,7 @@ fn a_program_outlives_the_registry_and_joins_again() {
 }
 
 #[test]
-fn a_second_copy_that_ends_does_not_take_the_first_one_out_for_good() {
+fn a_member_rejoins_after_a_second_process_with_its_id_exits() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let _first = Run::start(port, &["--ttl", "1s"], "exec sleep 1000");
@@ -276,7 +276,7 @@ fn a_killed_run_leaves_neither_a_member_nor_a_program() {
     until("it has joined", || is_member(port));
     let program = Pid::from_raw(fs::read_to_string(pid).unwrap().trim().parse().unwrap()).unwrap();
     drop(run);
-    until("it is no member any more", || !is_member(port));
+    until("it is no longer a member", || !is_member(port));
     if cfg!(target_os = "linux") {
         until("the program has ended", || test_kill_process(program).is_err());
     }

@@ -117,7 +117,7 @@ fn url(node: &SecuredNode) -> String {
 }
 
 #[test]
-fn a_node_joins_by_its_certificate_and_a_backup_takes_an_admins_token() {
+fn a_node_joins_with_its_certificate_and_a_backup_needs_an_admins_access_token() {
     let secured = SecuredCluster::new();
     let one = secured.node(1, &[]);
     let at = url(&one);
@@ -125,7 +125,7 @@ fn a_node_joins_by_its_certificate_and_a_backup_takes_an_admins_token() {
         secured.by("boss", &at, &["register", "x", "--owner", "a"]).status.code() == Some(0)
     });
 
-    // Through the first of two servers that is up.
+    // The first endpoint and the first seed are down, so the second of each must be used.
     let urls = format!("https://localhost:{},{at}", free_port());
     let seeds = ["--seeds", &format!("127.0.0.1:{},{}", free_port(), one.peer)];
     let two = secured.node(2, &seeds);
@@ -142,7 +142,7 @@ fn a_node_joins_by_its_certificate_and_a_backup_takes_an_admins_token() {
 
     assert!(secured.log(1).contains(r#"audit: add node="node-2""#), "{}", secured.log(1));
 
-    // Not with the certificate of another authority.
+    // A node with a certificate from another CA cannot join.
     Authority::new().issue(secured.dir.path(), "node-3", "node-3.quorate");
     let _three = secured.node(3, &seeds);
     until("it says why", || secured.log(3).contains("do not trust each other's certificates"));
@@ -152,7 +152,7 @@ fn a_node_joins_by_its_certificate_and_a_backup_takes_an_admins_token() {
     let locked = secured.by("boss", &at, &["whereis", "x"]);
     assert_eq!(locked.status.code(), Some(0), "{}", stderr(&locked));
     let message = stderr(&secured.by("boss", &clear, &["whereis", "x", "--timeout-ms", "500"]));
-    assert!(message.contains("this server speaks TLS: use https://"), "{message}");
+    assert!(message.contains("this server requires TLS: use https://"), "{message}");
 
     let file = secured.file("backup");
     let done = secured.by("boss", &urls, &["backup", &file]);
@@ -170,7 +170,7 @@ fn a_node_joins_by_its_certificate_and_a_backup_takes_an_admins_token() {
 }
 
 #[test]
-fn the_log_says_who_has_ended_an_entry_or_changed_the_cluster_and_who_was_refused() {
+fn the_audit_log_records_forced_changes_cluster_changes_and_rejected_requests() {
     let secured = SecuredCluster::new();
     let one = secured.node(1, &["--found-after-ms", "0"]);
     let at = url(&one);
@@ -178,7 +178,7 @@ fn the_log_says_who_has_ended_an_entry_or_changed_the_cluster_and_who_was_refuse
         secured.by(who, &at, &command.split(' ').collect::<Vec<_>>()).status.success()
     };
     until("the node serves", || run("clerk", "register x --owner a"));
-    // A line that repeats is not held back.
+    // Repeated audit lines are not suppressed.
     for command in
         ["register x --owner b --takeover", "register x --owner b --takeover", "unregister x"]
     {
@@ -192,7 +192,7 @@ fn the_log_says_who_has_ended_an_entry_or_changed_the_cluster_and_who_was_refuse
     );
     fs::write(secured.file("nobody"), "quorate_00").unwrap();
     assert!((0..5).all(|_| !run("nobody", "names")) && !run("clerk", "cluster snapshot"));
-    // A node that stops logs what it has held back.
+    // On shutdown, a node logs the counts that it has not reported yet.
     let mut one = one;
     one.child.wait().unwrap();
     let log = secured.log(1);
@@ -205,10 +205,10 @@ fn the_log_says_who_has_ended_an_entry_or_changed_the_cluster_and_who_was_refuse
         r#"unregister credential="clerk" address=127.0.0.1 on="cp name x" result="done""#,
         r#"backup credential="boss" address=127.0.0.1 on="cp" result="begun""#,
         r#"remove credential="boss" address=127.0.0.1 on="node 9" result="refused""#,
-        "refused calls without a valid token address=127.0.0.1 calls=1",
-        "refused calls without a valid token address=127.0.0.1 calls=4",
+        "rejected requests without a valid access token address=127.0.0.1 calls=1",
+        "rejected requests without a valid access token address=127.0.0.1 calls=4",
         concat!(
-            r#"refused calls that the credential does not allow credential="clerk" "#,
+            r#"rejected requests that the credential does not allow credential="clerk" "#,
             r#"address=127.0.0.1 calls=1"#,
         ),
     ];

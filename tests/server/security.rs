@@ -38,7 +38,7 @@ impl SingleNode {
             .arg("--data")
             .arg(dir.path().join("data"))
             .args(flags)
-            // Everything is logged, so that a search for secrets in the log means something.
+            // Log at the most verbose level, so that the search for secrets covers all lines.
             .env("RUST_LOG", "trace")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -60,7 +60,7 @@ impl Drop for SingleNode {
     }
 }
 
-/// Returns a connector that trusts this authority and shows this certificate.
+/// Returns a connector that trusts this CA and presents this certificate.
 fn tls(ca: &Path, own: Option<&Files>) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
@@ -81,7 +81,7 @@ fn tls(ca: &Path, own: Option<&Files>) -> TlsConnector {
     TlsConnector::from(Arc::new(config))
 }
 
-/// Returns the status of `GET /livez` by TLS, and the server's certificate.
+/// Returns the status of `GET /livez` over TLS, and the server's certificate.
 async fn livez(port: u16, connector: &TlsConnector) -> io::Result<(u16, CertificateDer<'static>)> {
     let stream = TcpStream::connect(("127.0.0.1", port)).await?;
     let mut stream = connector.connect(ServerName::try_from("localhost").unwrap(), stream).await?;
@@ -126,14 +126,14 @@ async fn certificates_are_renewed_while_a_node_runs() {
             .filter(|shown| *shown != first)
     };
     let second = until(changed).await;
-    // An unreadable file changes nothing. After SIGHUP the node reads its files at once, and lives
-    // on.
+    // An invalid file is ignored. On SIGHUP the node reloads immediately, and keeps running.
     fs::write(&files.cert, "no certificate").unwrap();
     let pid = rustix::process::Pid::from_child(&node.child);
     rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
-    until(async || node.log().contains("stays in force").then_some(())).await;
+    until(async || node.log().contains("stays in effect").then_some(())).await;
     assert_eq!(livez(node.port, &connector).await.unwrap().1, second);
-    // A client that trusts another authority fails, and plain HTTP gets an answer that says why.
+    // A client that trusts another CA fails, and plain HTTP gets a response that explains the
+    // error.
     let distrustful = tls(&Authority::new().file(node.dir.path(), "other"), None);
     assert!(livez(node.port, &distrustful).await.is_err());
     let mut plain = TcpStream::connect(("127.0.0.1", node.port)).await.unwrap();
@@ -145,7 +145,7 @@ async fn certificates_are_renewed_while_a_node_runs() {
 }
 
 #[tokio::test]
-async fn with_a_client_authority_only_its_clients_are_accepted() {
+async fn with_a_client_ca_only_clients_with_its_certificates_are_accepted() {
     let dir = temporary();
     let authority = Authority::new();
     let clients = Authority::new();
@@ -169,7 +169,7 @@ async fn with_a_client_authority_only_its_clients_are_accepted() {
     assert!(livez(node.port, &tls(&ca, Some(&foreign))).await.is_err());
 }
 
-/// Returns the token of a new credential, and its line for the file.
+/// Returns the access token of a new credential, and its line for the credentials file.
 pub fn new_credential(args: &[&str]) -> (String, String) {
     let output = quorate(&[&["credential", "new"], args].concat());
     assert!(output.status.success(), "{}", stderr(&output));
@@ -178,7 +178,7 @@ pub fn new_credential(args: &[&str]) -> (String, String) {
     (lines.next().unwrap(), lines.next().unwrap())
 }
 
-/// Returns the status of one request with this token.
+/// Returns the status of one request with this access token.
 async fn request(
     port: u16,
     token: Option<&str>,
@@ -202,7 +202,7 @@ async fn request(
 }
 
 #[tokio::test]
-async fn a_credential_counts_until_it_leaves_the_file_and_no_secret_is_logged() {
+async fn a_credential_is_valid_until_it_is_removed_and_no_secret_is_logged() {
     let dir = temporary();
     let file = dir.path().join("credentials");
     let (team, team_line) = new_credential(&["team", "--write", "team/", "--read", "shared/"]);
@@ -236,7 +236,7 @@ async fn a_credential_counts_until_it_leaves_the_file_and_no_secret_is_logged() 
     .await;
     assert_eq!(request(port, Some(&boss), "GET", "/v1/cluster", "").await.unwrap(), 200);
     let log = node.log();
-    assert!(log.contains("read again"), "the log is empty: {log}");
+    assert!(log.contains("reloaded"), "the log is empty: {log}");
     let hash = |line: &str| {
         serde_json::from_str::<serde_json::Value>(line).unwrap()["sha256"]
             .as_str()
@@ -251,8 +251,7 @@ async fn a_credential_counts_until_it_leaves_the_file_and_no_secret_is_logged() 
     }
 }
 
-/// Starts a node, and stops it once it has greeted. Stopped earlier, it might not have read all
-/// its files yet.
+/// Starts a node, and stops it after its startup line, by which time it has read all its files.
 fn start_and_stop(flags: &[&str]) -> Output {
     let dir = temporary();
     let mut serve = Command::new(QUORATE);
@@ -266,7 +265,7 @@ fn start_and_stop(flags: &[&str]) -> Output {
 }
 
 #[test]
-fn an_unprotected_address_is_warned_of_unless_it_is_loopback() {
+fn an_unprotected_address_causes_a_warning_unless_it_is_loopback() {
     let http = free_port();
     let peer = free_port();
     let flags = |host: &str| [format!("{host}:{http}"), format!("{host}:{peer}")];
@@ -285,8 +284,7 @@ fn an_unprotected_address_is_warned_of_unless_it_is_loopback() {
     let [http, peer] = flags("127.0.0.1");
     let printed = stderr(&start_and_stop(&["--http", &http, "--peer", &peer]));
     assert_eq!(printed, "");
-    // Credentials keep the other users of this machine out, but an unprotected peer address does
-    // not.
+    // Other local users could bypass the credentials through an unprotected peer port.
     let dir = temporary();
     let file = dir.path().join("credentials");
     fs::write(&file, new_credential(&["boss", "--admin"]).1).unwrap();
@@ -307,7 +305,7 @@ fn an_unprotected_address_is_warned_of_unless_it_is_loopback() {
 }
 
 #[test]
-fn flags_that_do_not_fit_together_are_refused_with_a_line_that_says_what_to_do() {
+fn incompatible_security_flags_are_rejected_with_advice() {
     let dir = temporary();
     let authority = Authority::new();
     let one = authority.issue(dir.path(), "one", "localhost");
@@ -352,7 +350,7 @@ fn flags_that_do_not_fit_together_are_refused_with_a_line_that_says_what_to_do()
         ),
         (&whole(&one.cert, empty), 3, "node-1.quorate"),
         (&whole(&own.cert, empty), 3, "--cluster-key-file"),
-        (&["--credentials", empty], 3, "nobody could come in"),
+        (&["--credentials", empty], 3, "no client could authenticate"),
         (&["--credentials", "/nowhere"], 3, "/nowhere"),
     ] {
         let output = start_and_stop(
@@ -393,7 +391,7 @@ fn peer_flags(dir: &Path, authority: &Authority, nodes: u64) -> Vec<String> {
 }
 
 #[test]
-fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
+fn a_protected_cluster_serves_both_modes_and_rejects_a_foreign_node() {
     let dir = temporary();
     let authority = Authority::new();
     let flags = peer_flags(dir.path(), &authority, 3);
@@ -427,7 +425,7 @@ fn a_protected_cluster_serves_both_modes_and_refuses_a_foreign_node() {
         let ends = metrics.lines().find_map(|line| line.strip_prefix(&name)).expect(file);
         assert!(ends.parse::<f64>().unwrap() > 1.8e9, "{file}: {ends}");
     }
-    // A node comes back with a certificate of another authority.
+    // A node restarts with a certificate from another CA.
     nodes.kill(2);
     Authority::new().issue(dir.path(), "node-3", "node-3.quorate");
     nodes.restart(2);
@@ -464,6 +462,6 @@ fn no_other_cryptography_is_linked() {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.lock")).unwrap();
     assert!(lock.contains("name = \"ring\"") && lock.contains("name = \"rustls\""));
     for foreign in ["openssl-sys", "aws-lc-sys", "aws-lc-rs", "native-tls", "openssl"] {
-        assert!(!lock.contains(&format!("name = \"{foreign}\"\n")), "{foreign} has come in");
+        assert!(!lock.contains(&format!("name = \"{foreign}\"\n")), "{foreign} is a dependency");
     }
 }

@@ -1,4 +1,4 @@
-//! Reasons for which a node does not start: one clear line, an exit code, and nothing changed.
+//! A node that cannot start prints one clear error, exits with the right code, and changes nothing.
 
 use std::fs;
 use std::io::Read;
@@ -8,7 +8,7 @@ use test_support::temporary;
 
 use super::nodes::{Nodes, QUORATE, free_port, http, listing, quorate, stderr};
 
-/// Runs `serve` with these flags until the node gives up, and returns its exit code and its line.
+/// Runs `serve` with these flags until it fails, and returns its exit code and error message.
 fn refused(args: &[&str]) -> (i32, String) {
     let ports =
         [free_port().to_string(), free_port().to_string()].map(|port| format!("127.0.0.1:{port}"));
@@ -78,7 +78,7 @@ fn still_there(mut nodes: Nodes, port: u16) {
 }
 
 #[test]
-fn a_directory_of_another_node_cluster_or_layout_is_refused_and_left_alone() {
+fn a_directory_of_another_node_cluster_or_layout_is_rejected_and_left_unchanged() {
     let (nodes, port) = used();
     let data = nodes.data(0).display().to_string();
     let before = listing(&nodes.data(0));
@@ -111,7 +111,7 @@ fn a_directory_of_another_node_cluster_or_layout_is_refused_and_left_alone() {
 }
 
 #[test]
-fn a_torn_sled_snapshot_of_a_kill_is_cleaned_away_and_nothing_is_lost() {
+fn a_sled_snapshot_torn_by_a_kill_is_removed_and_nothing_is_lost() {
     let (nodes, port) = used();
     let raft = listing(&nodes.data(0))
         .into_iter()
@@ -122,7 +122,7 @@ fn a_torn_sled_snapshot_of_a_kill_is_cleaned_away_and_nothing_is_lost() {
 }
 
 #[test]
-fn a_damaged_log_stops_the_node_with_a_line_and_nothing_is_wiped() {
+fn a_damaged_log_stops_the_node_with_an_error_and_nothing_is_wiped() {
     let (nodes, _) = used();
     let db = listing(&nodes.data(0))
         .into_iter()

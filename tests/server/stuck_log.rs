@@ -1,4 +1,4 @@
-//! A node works, and ends, although nobody reads its output.
+//! A node keeps working, and can exit, even if its output is not being read.
 
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::until;
@@ -17,7 +17,7 @@ fn is_written(nodes: &Nodes, at: usize, name: &str) -> bool {
 }
 
 #[test]
-fn nodes_whose_output_is_full_start_elect_a_leader_and_end() {
+fn nodes_with_blocked_output_start_elect_a_leader_and_exit() {
     let mut nodes = unstarted(3);
     let full = LogPipe::stuck();
     (0..3).for_each(|at| nodes.restart_with_output(at, &|| full.stdio()));
@@ -27,7 +27,7 @@ fn nodes_whose_output_is_full_start_elect_a_leader_and_end() {
     kill_process(Pid::from_raw(nodes.pid(leader) as i32).unwrap(), Signal::STOP).unwrap();
     let follower = (leader + 1) % 3;
     until("the others write", || is_written(&nodes, follower, "x"));
-    // A second node on the same ports cannot start, and cannot say so.
+    // A second node on the same ports must exit, although it cannot print its error.
     let mut second = Job::start(nodes.command(follower).stderr(full.stdio()));
     assert_eq!(second.ended().code(), Some(3));
     assert_eq!(nodes.end(follower).code(), Some(0));
@@ -41,7 +41,7 @@ fn dropped_lines_are_counted_and_reported_when_the_log_is_read_again() {
         vec![("RUST_LOG", "trace".to_owned()), ("QUORATE_LOG_FORMAT", "json".to_owned())];
     nodes.restart_with_output(0, &|| full.stdio());
     nodes.wait_ready(0);
-    // Each refused handshake is a line.
+    // Each rejected handshake logs a line.
     until("lines are dropped", || {
         for _ in 0..200 {
             let _ = http(nodes.ports[0].1, "GET", "/", "");
@@ -57,7 +57,7 @@ fn dropped_lines_are_counted_and_reported_when_the_log_is_read_again() {
 }
 
 #[test]
-fn sighup_ends_no_node_neither_one_that_waits_nor_one_without_files() {
+fn a_node_survives_sighup_while_waiting_and_without_files_to_reload() {
     let mut nodes = unstarted(2);
     let hang_up = |nodes: &Nodes| {
         kill_process(Pid::from_raw(nodes.pid(0) as i32).unwrap(), Signal::HUP).unwrap()

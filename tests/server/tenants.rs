@@ -1,5 +1,5 @@
-//! A tenant leaks until both registries reject it. Another tenant goes on, and the operator finds
-//! the leak and removes it with the commands of the docs.
+//! A tenant leaks entries until both registries reject its writes. Another tenant keeps working,
+//! and the operator finds and removes the leak with the documented commands.
 
 use std::fs;
 use std::process::Command;
@@ -146,7 +146,7 @@ async fn m2_a_tenant_that_leaks_leaves_room_for_others_and_the_operator_finds_it
         };
         until("the log names the prefix", || nodes.log(0).lines().any(names_the_leak));
 
-        // A lease that is created with a name belongs to the caller, and counts towards its share.
+        // A lease that is created together with a name counts towards the client's share.
         assert_eq!(ci.acquire(mode, "ci%2Fjob").await.status, 507);
         assert_eq!(ci.acquire(mode, "shop%2Fjob").await.status, 403);
         let leases = ci.send("GET", &format!("/v1/{mode}/leases"), json!({})).await.json();

@@ -1,4 +1,4 @@
-//! A node of `ap` says that it is unsure: to callers, to watchers and to its operator.
+//! An `ap` node reports that it is unsure to clients, to watchers and to its operator.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -17,7 +17,7 @@ const TARGETS: &str = "/v1/ap/groups/web/http_sd";
 async fn next_event(stream: &mut Stream) -> String {
     let next = async {
         loop {
-            let event = stream.next().await.expect("the stream goes on").event;
+            let event = stream.next().await.expect("the stream should stay open").event;
             if event != "progress" {
                 return event;
             }
@@ -27,7 +27,7 @@ async fn next_event(stream: &mut Stream) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_cut_off_answers_and_says_everywhere_that_it_is_unsure() {
+async fn an_isolated_node_responds_and_reports_everywhere_that_it_is_unsure() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let get = |at: usize, path: &str| http(nodes.http_port(at), "GET", path, "").unwrap();
     assert_eq!(
@@ -70,19 +70,21 @@ async fn a_node_that_is_cut_off_answers_and_says_everywhere_that_it_is_unsure() 
         output.status.code() == Some(code) && String::from_utf8_lossy(&output.stdout).contains(text)
     };
     until("it says why", || {
-        cluster_says(0, 3, "ap: node 1 is unsure, with only 1 of 3 servers in reach")
+        cluster_says(0, 3, "ap: node 1 is unsure, with only 1 of 3 servers reachable")
     });
-    until("the others answer", || get(1, TARGETS).status == 200);
+    until("the others respond", || get(1, TARGETS).status == 200);
 
-    // The others see that it is still unsure, and that is no failure.
+    // The peers see that the node is still unsure, which is not an error.
     nodes.heal(0);
-    until("a peer says so", || cluster_says(1, 0, "ap: node 1 is unsure, as is normal for 10 s"));
+    until("a peer says so", || {
+        cluster_says(1, 0, "ap: node 1 is unsure, which is normal for 10 s")
+    });
     nodes.wait_sure(0);
     assert_eq!(next_event(&mut watch).await, "sure");
     assert_eq!(get(0, TARGETS).status, 200);
     until("the log says so", || nodes.log(0).contains("this node is sure in ap again"));
 
-    // The same line again within a minute. The log must not end with "sure".
+    // This line repeats within a minute, but must be logged, or the log would end with "sure".
     nodes.cut_off(0);
     let is_logged =
         |line: &&str| line.contains("this node is unsure in ap") && !line.contains("repeated");

@@ -1,4 +1,4 @@
-//! The commands that last, in `ap`, while their server is cut off or dies, or all servers restart.
+//! Long-running commands in `ap`, while their server is isolated or dies, or all servers restart.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -23,12 +23,12 @@ fn shown(port: u16, paths: &[&str]) -> usize {
 }
 
 #[test]
-fn commands_leave_a_server_that_is_cut_off_or_dead_and_nothing_vanishes() {
+fn commands_fail_over_from_an_isolated_or_dead_server_and_lose_no_entry() {
     let mut nodes = Nodes::start(5, &["--enable-faults"]);
     nodes.wait_all_sure();
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let servers = (0..5).map(|at| nodes.http_port(at)).collect::<Vec<_>>();
-    // Only one of the endpoints is sure after the cut, so that the test knows where all have gone.
+    // Only one endpoint is sure after the partition, so all commands must fail over to that one.
     let ports = [servers[0], hanging.local_addr().unwrap().port(), servers[1]];
     let mut holders = [
         Holding::start_at(&ports, "ap", &[&RUN[..], &SLEEP].concat()),
@@ -51,7 +51,7 @@ fn commands_leave_a_server_that_is_cut_off_or_dead_and_nothing_vanishes() {
             assert_eq!(shown(*port, &paths), paths.len(), "at port {port}");
         }
     };
-    until("the leases have run out at the server that is cut off", || {
+    until("the leases have expired on the isolated server", || {
         majority_shows_all(1);
         shown(servers[0], &paths) == 0
     });
@@ -67,7 +67,7 @@ fn commands_leave_a_server_that_is_cut_off_or_dead_and_nothing_vanishes() {
 
     nodes.kill(2);
     assert_eq!(http(servers[0], "DELETE", "/v1/faults", "").unwrap().status / 100, 2);
-    watches[1].prints("note: the watch has a node that is sure now");
+    watches[1].prints("note: the watch is now connected to a sure server");
     majority_shows_all(3);
     cli::expect(servers[1], &["join", "web", "last:1", "--mode", "ap"], 0, "last:1 is in web");
     for watch in &watches {
@@ -100,7 +100,7 @@ fn after_a_restart_of_all_servers_commands_are_back_long_before_their_ttl_but_lo
         Holding::start_at(&[port], "ap", &[&["lock", "lock", "--ttl", "5m"][..], &SLEEP].concat());
     let paths = ["groups/web/members/run:1", "names/name", "names/lock"];
     until("all are shown", || shown(port, &paths) == paths.len());
-    // A change that the watch prints shows that it has the member, too.
+    // Once the watch prints a change, it must also have received the earlier member.
     until("the watch has begun", || {
         cli::expect(port, &["join", "web", "dead:1", "--mode", "ap"], 0, "");
         cli::expect(port, &["leave", "web", "dead:1", "--mode", "ap"], 0, "");
@@ -113,9 +113,9 @@ fn after_a_restart_of_all_servers_commands_are_back_long_before_their_ttl_but_lo
     nodes.kill(0);
     nodes.restart(0);
     nodes.wait_ready(0);
-    run.prints("quorate: the server does not know the lease; making a new lease");
+    run.prints("quorate: the server does not know the lease; creating a new lease");
     run.prints("quorate: run:1 has joined web again");
-    register.prints("quorate: name is a's again");
+    register.prints("quorate: name is owned by a again");
     lock.prints("quorate: the server does not know the lease; the command was stopped");
     lock.ends_with(2);
     assert_eq!((shown(port, &paths[..2]), shown(port, &paths[2..])), (2, 0));
@@ -127,7 +127,7 @@ fn after_a_restart_of_all_servers_commands_are_back_long_before_their_ttl_but_lo
 }
 
 #[test]
-fn commands_that_stop_just_after_a_cut_leave_nothing_on_either_side() {
+fn commands_that_stop_just_after_a_partition_leave_nothing_on_either_side() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let servers = [nodes.http_port(0), nodes.http_port(1)];
@@ -183,7 +183,7 @@ fn lock_and_lease_hold_revoke_a_lease_that_they_have_lost() {
         .unwrap()
         .to_owned();
     let leases = [of_lock, held_lease(&hold)];
-    // The server keeps the leases that the commands give up.
+    // Keep the leases alive on the server, so that only a revocation can remove them.
     let kept_alive = || {
         let keep = |lease: &&String| {
             http(port, "POST", &format!("/v1/ap/leases/{lease}/keepalive"), "").unwrap()
@@ -211,7 +211,7 @@ fn commands_with_one_endpoint_warn_once_each_time_that_it_loses_its_majority() {
     let join = Holding::start_at(&[port], "ap", &["join", "web", "join:1", "--ttl", "3s"]);
     let watch = Holding::start_at(&[port], "ap", &["watch", "--initial"]);
     watch.prints("web  join:1");
-    let warning = format!("quorate: warning: http://127.0.0.1:{port} reaches no majority");
+    let warning = format!("quorate: warning: http://127.0.0.1:{port} cannot reach a majority");
     let warnings = || [&join, &watch].map(|command| command.printed().matches(&warning).count());
     nodes.cut_off(0);
     until("both have warned", || warnings() == [1, 1]);
@@ -236,7 +236,7 @@ fn a_watch_leaves_a_paused_server_long_before_its_stream_times_out() {
     let paused = Instant::now();
     watch.prints(&format!("quorate: moved to http://127.0.0.1:{}, because", ports[1]));
     println!("the watch has moved after {:?}", paused.elapsed());
-    // Silence alone ends a stream 15 to 20 s after the pause.
+    // The idle timeout alone would close the stream 15 to 20 s after the pause.
     assert!(paused.elapsed() < Duration::from_secs(14));
     cli::expect(ports[1], &["join", "web", "second:1", "--mode", "ap"], 0, "");
     watch.prints("joined  web  second:1");

@@ -1,5 +1,6 @@
-//! Programs that hold a name through the real Rust client, on machines that pause, drift and are
-//! cut off. They are judged by what they believe (design: one job, one holder).
+//! Candidates that compete for one name through the real Rust client, on machines that are paused,
+//! partitioned and subject to clock drift. The checks use each candidate's own belief that it holds
+//! the name (design: one job, one holder).
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -18,10 +19,11 @@ use crate::machines::{LinkState, Machine, Random, lock};
 
 const COUNT: usize = 3;
 pub const TTL: Duration = Duration::from_secs(3);
-/// With that of the servers, this is within the tenth that a client allows for.
+/// Maximum clock drift of a candidate. Added to the servers' drift, it stays within the client's
+/// safety margin of 10%.
 pub const DRIFT_PPM_MAX: i64 = 40_000;
-/// After the last fault, one candidate has the name within this time. In `ap` that includes the ten
-/// unsure seconds of the servers, and the ten that candidates leave to a former holder.
+/// Exactly one candidate must hold the name within this time after the last fault. In `ap`, this
+/// includes 10 s in which the servers are unsure, and a former holder's grace period of 10 s.
 const ONE_HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Holdings = Arc<Mutex<BTreeMap<usize, Arc<HeldEntry>>>>;
@@ -34,8 +36,8 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Starts the candidates. In `cp` it is checked from now on that at most one of them believes
-    /// that it holds the name, and that each new holder has a greater token.
+    /// Starts the candidates. In `cp`, also checks after every step that at most one candidate
+    /// believes that it holds the name, and that each new holder has a greater fencing token.
     pub fn start(cluster: &Arc<Cluster>, mode: Mode) -> Self {
         let simulation = &cluster.simulation;
         let holdings = Holdings::default();
@@ -58,7 +60,7 @@ impl Candidates {
         if mode == Mode::Cp {
             let holdings = holdings.clone();
             let mut last = None;
-            simulation.always(move || match believers(&holdings)[..] {
+            simulation.always(move || match apparent_holders(&holdings)[..] {
                 [] => Ok(()),
                 [(number, token)] => match last.replace(token) {
                     Some(last) if last > token => {
@@ -74,7 +76,7 @@ impl Candidates {
         Self { machines, holdings, faults }
     }
 
-    /// Ends the faults of the candidates, and waits until exactly one of them has the name.
+    /// Stops injecting faults into the candidates, and waits until exactly one holds the name.
     pub async fn check_one_holder(mut self, cluster: &Cluster) -> anyhow::Result<()> {
         self.faults.shutdown().await;
         for machine in &self.machines {
@@ -83,7 +85,7 @@ impl Candidates {
         }
         let deadline = Instant::now() + ONE_HOLDER_TIMEOUT;
         loop {
-            let holders = believers(&self.holdings);
+            let holders = apparent_holders(&self.holdings);
             if holders.len() == 1 {
                 return Ok(());
             }
@@ -96,8 +98,8 @@ impl Candidates {
     }
 }
 
-/// Returns the candidates that would act now if they were asked, also those that are paused.
-fn believers(holdings: &Holdings) -> Vec<(usize, Token)> {
+/// Returns the candidates that would act as the holder if they ran now, including paused ones.
+fn apparent_holders(holdings: &Holdings) -> Vec<(usize, Token)> {
     lock(holdings)
         .iter()
         .filter(|(_, held)| held.is_held())
@@ -105,7 +107,7 @@ fn believers(holdings: &Holdings) -> Vec<(usize, Token)> {
         .collect()
 }
 
-/// Holds the name again and again, each time for a few seconds.
+/// Repeatedly acquires the name and holds it for a few seconds.
 async fn hold(
     client: Client,
     number: usize,
@@ -115,7 +117,7 @@ async fn hold(
 ) -> String {
     let election = Election::new(&client, "the-job", format!("client-{number}")).unwrap().ttl(TTL);
     loop {
-        let held = Arc::new(election.campaign().await.expect("waiting always helps here"));
+        let held = Arc::new(election.campaign().await.expect("all errors here are transient"));
         machine.note(&format!("holds the name with token {}", held.token()));
         lock(&holdings).insert(number, held.clone());
         tokio::select! {
@@ -123,13 +125,13 @@ async fn hold(
             () = sleep(TTL.mul_f64(random.random_range(0.1..5.0))) => machine.note("resigns"),
         }
         lock(&holdings).remove(&number);
-        // If this fails, the name ends with its lease.
+        // If this fails, the name expires with its lease.
         let _ = Arc::into_inner(held).expect("no check runs during a turn").resign().await;
     }
 }
 
-/// Pauses a candidate or cuts it off, now and then, for about its ttl. Often its responses are slow
-/// before that, so that it matters from when the candidate counts its ttl.
+/// Occasionally pauses or partitions a candidate for about its TTL. Often delays the responses
+/// first, to expose a client that measures its TTL from the response instead of the request.
 pub async fn disturb(cluster: impl Deref<Target = Cluster>, machine: Machine, mut random: Random) {
     loop {
         sleep(TTL.mul_f64(random.random_range(0.5..3.0))).await;

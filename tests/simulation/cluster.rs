@@ -25,19 +25,19 @@ type Configure = Arc<dyn Fn(&mut Config) + Send + Sync>;
 
 /// A cluster whose nodes have the numbers 1, 2, … Raft's safety is checked after every step.
 ///
-/// Calls that wait for the cluster have no timeout: a simulation has its own.
+/// Methods that wait for the cluster need no timeout, because the simulation has a time limit.
 pub struct Cluster {
     pub simulation: Simulation,
     pub nodes: BTreeMap<NodeId, Node>,
-    /// A client of the first nodes, on the test's machine, which no fault cuts off.
+    /// A client of the initial nodes. It runs on the test's machine, which is never partitioned.
     pub client: Client,
     configure: Configure,
-    /// The nodes up to this one are the seeds.
+    /// The number of initial nodes, which are also the seed nodes.
     founders: NodeId,
     safety: Arc<Mutex<RaftSafety>>,
 }
 
-/// A place in the cluster. Its machine stays when another member takes the place of the first.
+/// A slot in the cluster. It keeps its machine when its member is replaced.
 pub struct Node {
     pub machine: Machine,
     pub caller: Arc<Caller>,
@@ -79,7 +79,7 @@ impl Node {
         node
     }
 
-    /// Returns the id that the cluster knows the present member by.
+    /// Returns the node id of the member that currently occupies this slot.
     pub fn member(&self) -> NodeId {
         lock(&self.state).member
     }
@@ -88,12 +88,12 @@ impl Node {
         SocketAddr::new(self.machine.ip(), 7501)
     }
 
-    /// Looks into the process, also while it is paused.
+    /// Returns the internal Raft state of the process, even while it is paused.
     pub fn insight(&self) -> Option<RaftInsight> {
         insight(&self.machine, &self.state)
     }
 
-    /// Lowers the share of both tables in the present process, if there is one.
+    /// Lowers the memory limit of both tables in the current process, if there is one.
     pub fn limit_tables(&self, bytes: usize) {
         if let Some(node) = lock(&self.state).running.upgrade() {
             node.budget().limit_tables(bytes);
@@ -107,18 +107,18 @@ impl Node {
             .is_ok_and(|answer| answer.ready)
     }
 
-    /// Waits until the node serves this mode, or both. Fails if its process ends.
+    /// Waits until the node serves `mode`, or both modes for `None`. Fails if its process exits.
     pub async fn wait_until_ready(&self, mode: Option<Mode>) -> anyhow::Result<()> {
         while !self.is_ready(mode).await {
             if !self.machine.is_alive() {
-                bail!("it has ended: {}", self.machine.last_words());
+                bail!("the process has exited: {}", self.machine.exit_message());
             }
             sleep(POLL_PERIOD).await;
         }
         Ok(())
     }
 
-    /// Stops the node in good order, as SIGTERM does, and waits for its end.
+    /// Shuts the node down gracefully, as SIGTERM does, and waits until it has exited.
     pub async fn terminate(&self) {
         lock(&self.state).terminate.notify_one();
         while self.machine.is_alive() {
@@ -136,7 +136,7 @@ fn insight(machine: &Machine, state: &Mutex<NodeState>) -> Option<RaftInsight> {
 }
 
 impl Cluster {
-    /// Adds the machines of a cluster, and starts nothing. `configure` is called before each start.
+    /// Adds a cluster's machines without starting them. `configure` is called before each start.
     pub fn new(
         simulation: &Simulation,
         test: &Process,
@@ -195,7 +195,7 @@ impl Cluster {
         self.nodes.values().map(|node| node.caller.url().to_owned()).collect()
     }
 
-    /// Starts a node. All have the same flags, but for their names and addresses.
+    /// Starts a node. All nodes have the same flags, except for their names and addresses.
     pub fn start(&self, id: NodeId) {
         self.start_with(id, |_| {});
     }
@@ -233,7 +233,7 @@ impl Cluster {
         running.filter_map(|(id, node)| Some((node.insight()?.leads?, *id))).max().map(|(_, id)| id)
     }
 
-    /// Returns the node at which a member runs.
+    /// Returns the slot in which a member runs.
     pub fn node_of(&self, member: NodeId) -> Option<NodeId> {
         self.nodes.iter().find(|(_, node)| node.member() == member).map(|(id, _)| *id)
     }
@@ -286,12 +286,12 @@ impl Cluster {
     }
 }
 
-/// Returns a client of `cp` within a process.
+/// Returns a `cp` client that runs in a simulated process.
 pub fn client_of(urls: &[String], process: &Process) -> Client {
     Client::builder().endpoints(urls).world(process.client_world()).build().unwrap()
 }
 
-/// Runs a node as `quorate serve` does. Returns the line with which it ends.
+/// Runs a node as `quorate serve` does, and returns its exit message.
 async fn serve(
     config: Config,
     process: &Process,

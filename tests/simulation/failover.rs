@@ -1,7 +1,8 @@
-//! Progress: when the leader fails and a healthy majority is left, calls succeed within a bound.
+//! A liveness check: if the leader fails and a healthy majority remains, requests must succeed
+//! within a time limit.
 //!
-//! The referee's calls have short timeouts. So it can neither judge very slow disks, nor see a call
-//! that waits for a leader that is long replaced.
+//! The referee cannot check this, because its requests have short timeouts. It can neither test
+//! very slow disks, nor notice a request that keeps waiting for a deposed leader.
 
 use std::time::Duration;
 
@@ -18,9 +19,9 @@ use crate::machines::Random;
 
 /// The time that a failover may take with fast disks.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(6);
-/// The number of syncs of the slowest disk that a failover may take besides.
+/// Additional time allowed for a failover, as a number of syncs on the slowest disk.
 const SYNCS_MAX: u64 = 20;
-/// Longer than any failover may take, so that no call is ended by its own timeout.
+/// Longer than any permitted failover, so that a stuck request is not rescued by its timeout.
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 const TTL_MS: u64 = 60_000;
 
@@ -31,11 +32,11 @@ pub enum LeaderFault {
     HangDisk,
 }
 
-/// The failure of the leader in a cluster without other faults than slow disks.
+/// A leader failure in a cluster whose only other faults are slow disks.
 #[derive(Clone, Copy, Debug)]
 pub struct Failover {
     pub fault: LeaderFault,
-    /// The time that each follower's syncs take from then on, in the order of the nodes.
+    /// The sync latency of each follower during the failover, in node order.
     pub sync_delays_ms: [u64; 4],
 }
 
@@ -47,8 +48,8 @@ impl Failover {
         Self { fault, sync_delays_ms: std::array::from_fn(|_| random.random_range(delays.clone())) }
     }
 
-    /// Lets the leader fail for good, and checks that every other node serves again in time.
-    /// Returns the number of terms that this took.
+    /// Fails the leader permanently, and checks that every other node serves again in time. Returns
+    /// the number of terms that the election took.
     pub async fn check(&self, cluster: &Cluster) -> anyhow::Result<u64> {
         let lease: LeaseId = "before-failover".parse()?;
         let prepare = async {

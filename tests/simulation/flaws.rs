@@ -1,5 +1,6 @@
-//! Planted flaws: the simulation has to find each value of `--flaw`, and the same run without the
-//! flaw has to pass. Only `range-syncs` needs real sled, and is left to `tests/server/power/`.
+//! Injected bugs. The simulation must detect each value of `--flaw`, and the same run must pass
+//! without the bug. The exception is `range-syncs`, which needs real sled and is tested in
+//! `tests/server/power/`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,28 +19,28 @@ use crate::run::Run;
 use crate::scenario::{Scenario, plan};
 use crate::system::SimulatedSystem;
 
-/// The most seeds in which a flaw has to be found.
+/// An injected bug must be detected within this many seeds.
 const SEEDS_MAX: u64 = 5;
-/// The same for flaws that need a certain pair of faults, or a bulk writer, which few seeds have.
+/// The limit for bugs that need a specific pair of faults or a bulk writer, which few seeds have.
 const SEEDS_MAX_FOR_OUTAGES: u64 = 60;
-/// The same for flaws of the bootstrap.
+/// The limit for bugs in the bootstrap.
 const SEEDS_MAX_FOR_LIFECYCLES: u64 = 200;
 
-/// The runs in which a flaw is looked for.
+/// The kind of run that is expected to detect an injected bug.
 #[derive(Clone, Copy)]
 enum Trial {
     /// Whole runs with these kinds of fault.
     Referee(Mode, &'static str),
-    /// The failover with which seeds end, alone, and with this time for each sync.
+    /// Only the final failover of a seed, with this sync latency in milliseconds.
     Failing(LeaderFault, u64),
-    /// The outages of ordinary seeds, alone.
+    /// Only the outage phase of ordinary seeds.
     Outages,
     /// The random starts and replacements of [`crate::lifecycle`].
     Lifecycle,
     Script(ScriptName),
 }
 
-/// A course of events that random faults seldom have.
+/// A scripted sequence of events that random faults rarely produce.
 #[derive(Clone, Copy)]
 enum ScriptName {
     ElectionWithUnevenDisks,
@@ -47,16 +48,16 @@ enum ScriptName {
     PowerFailureAfterOneWrite,
 }
 
-/// Makes a test of each line: the flaw, its trial, and words of the failure that convicts it.
+/// Generates a test for each entry: the injected bug, its trial, and part of the expected failure.
 macro_rules! flaws {
     ($(
         $(#[$attribute:meta])*
-        $test:ident: $flaw:literal, $trial:expr, $conviction:literal;
+        $test:ident: $flaw:literal, $trial:expr, $expected_failure:literal;
     )*) => {$(
         #[test]
         $(#[$attribute])*
         fn $test() {
-            assert_found($flaw, $trial, $conviction);
+            assert_found($flaw, $trial, $expected_failure);
         }
     )*};
 }
@@ -68,7 +69,7 @@ flaws! {
         "fixed-election-time", Failing(LeaderFault::Kill, 450), "no write";
     a_keep_alive_that_waits_for_a_frozen_leader_is_found:
         "wait-for-old-leader", Failing(LeaderFault::Pause, 0), "no keep-alive";
-    a_voter_that_stands_against_its_candidate_is_found:
+    a_voter_that_campaigns_against_its_candidate_is_found:
         "forget-unsaved-vote", Script(ScriptName::ElectionWithUnevenDisks), "terms";
     two_owners_after_a_heal_are_found:
         "doubt-absent-home", Script(ScriptName::HealWithoutHome), "both owners";
@@ -87,12 +88,12 @@ flaws! {
         "wall-clock-leases", Referee(Mode::Cp, "skew"), "no-early-expiry";
     keep_alives_without_a_majority_are_found:
         "keep-alive-without-round", Referee(Mode::Cp, "isolate-leader"), "no-early-expiry";
-    one_token_for_all_is_found: "no-fencing", Referee(Mode::Cp, "none"), "tokens-rise";
+    reused_fencing_tokens_are_found: "no-fencing", Referee(Mode::Cp, "none"), "tokens-rise";
     a_member_that_is_listed_twice_is_found:
         "duplicate-member", Referee(Mode::Cp, "none"), "no-member-twice";
     a_gap_in_a_watch_of_cp_is_found: "drop-on-resume", Referee(Mode::Cp, "none"), "watch-exact";
     a_gap_in_a_watch_of_ap_is_found: "drop-on-resume", Referee(Mode::Ap, "none"), "watch-view";
-    conflicts_that_stay_are_found: "never-resolve", Referee(Mode::Ap, "halves"), "agreement";
+    unresolved_conflicts_are_found: "never-resolve", Referee(Mode::Ap, "halves"), "agreement";
     forgotten_removals_are_found:
         "forget-context", Referee(Mode::Ap, "halves"), "nothing-resurrected";
     remote_owners_that_always_win_are_found:
@@ -118,7 +119,7 @@ flaws! {
         "collect-at-once", Outages, "a live lease of ap";
 }
 
-fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
+fn assert_found(flaw: &'static str, trial: Trial, expected_failure: &str) {
     let began = Instant::now();
     let seeds = match trial {
         Outages => SEEDS_MAX_FOR_OUTAGES,
@@ -127,7 +128,7 @@ fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
     };
     for seed in 1..=seeds {
         let failures = trial.failures(seed, vec![flaw]);
-        if let Some(failure) = failures.iter().find(|failure| failure.contains(conviction)) {
+        if let Some(failure) = failures.iter().find(|failure| failure.contains(expected_failure)) {
             println!(
                 "{flaw}: seed {seed}, after {:.1} s: {failure}",
                 began.elapsed().as_secs_f64()
@@ -135,7 +136,7 @@ fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
             return assert_eq!(
                 trial.failures(seed, Vec::new()),
                 [""; 0],
-                "seed {seed} fails without the flaw too"
+                "seed {seed} also fails without the injected bug"
             );
         }
         println!("{flaw}: seed {seed} finds only {failures:?}");
@@ -144,7 +145,7 @@ fn assert_found(flaw: &'static str, trial: Trial, conviction: &str) {
 }
 
 impl Trial {
-    /// Returns all that goes wrong in the run of one seed.
+    /// Runs one seed, and returns all its failures.
     fn failures(self, seed: u64, flaws: Vec<&'static str>) -> Vec<String> {
         let (mode, faults) =
             if let Referee(mode, faults) = self { (mode, faults) } else { (Mode::Cp, "none") };
@@ -163,7 +164,7 @@ impl Trial {
             latency_ms_max: 2,
             sync_ms_max: 2,
             watch_history: 100_000,
-            // Under drift the referee does not judge leases.
+            // The referee does not check leases under clock drift.
             drift_ppm_max: 0,
             has_resets: false,
             outages: None,
@@ -204,7 +205,7 @@ fn all_failures(run: Run) -> Vec<String> {
     broken.map(|promise| promise.id.to_string()).collect()
 }
 
-/// Plays a script on the cluster of a scenario, without the referee. Returns its failure.
+/// Runs a script on the cluster of a scenario, without the referee. Returns its failure, if any.
 fn play(
     scenario: &Scenario,
     script: impl AsyncFnOnce(&Arc<Cluster>) -> anyhow::Result<()>,
@@ -215,7 +216,8 @@ fn play(
     Vec::from_iter(ending.result.and_then(|result| result.map_err(|why| format!("{why:#}"))).err())
 }
 
-/// The first candidate has a fast disk. The turns of the others come while they write their votes.
+/// The first candidate has a fast disk. The other nodes' turns to campaign come while they are
+/// still persisting their votes.
 async fn election_with_uneven_disks(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
     let terms = Failover { fault: LeaderFault::Kill, sync_delays_ms: [0, 200, 600, 600] }
         .check(cluster)
@@ -224,8 +226,8 @@ async fn election_with_uneven_disks(cluster: &Arc<Cluster>) -> anyhow::Result<()
     Ok(())
 }
 
-/// All nodes lose power one write after their kernels have written everything back. A node that
-/// loses more than that almost always notices the damage itself, and does not start.
+/// Flushes all page caches, makes one more write, and then fails the power of all nodes. A node
+/// that loses more than one write almost always detects the corruption itself, and does not start.
 async fn power_failure_after_one_write(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
     cluster.nodes.values().for_each(|node| node.machine.write_back_disk());
     let register = Action::register("the-job".parse()?, "first".parse()?, Meta::empty(), None);
@@ -240,8 +242,9 @@ async fn power_failure_after_one_write(cluster: &Arc<Cluster>) -> anyhow::Result
     Ok(())
 }
 
-/// The node that has granted a name dies, and the owner goes on at the second node. The third is
-/// cut off, and grants the name again. After the heal one owner has to learn that it has lost.
+/// The node that granted a name crashes, and the owner fails over to the second node. The third
+/// node is partitioned, and grants the name again. When the partition heals, one owner must learn
+/// that it has lost.
 async fn heal_without_home(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
     let mut first = Claimant::new(cluster, "first", 1)?;
     let mut second = Claimant::new(cluster, "second", 3)?;
@@ -269,7 +272,7 @@ async fn heal_without_home(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
 
 const KEEP_ALIVE_PERIOD: Duration = Duration::from_millis(500);
 
-/// A program that wants one name of `ap` under a lease, and calls one node.
+/// A client of one node that tries to hold an `ap` name under a lease.
 struct Claimant<'a> {
     cluster: &'a Cluster,
     node: NodeId,
@@ -282,7 +285,7 @@ impl<'a> Claimant<'a> {
         Ok(Self { cluster, node, lease: lease.parse()?, token: None })
     }
 
-    /// Asks for the name once.
+    /// Makes one attempt to register the name.
     async fn claim(&mut self) -> anyhow::Result<()> {
         let caller = &self.cluster.nodes[&self.node].caller;
         let options = CallOptions::with_timeout(CALL_TIMEOUT);
@@ -307,7 +310,7 @@ impl<'a> Claimant<'a> {
         Ok(())
     }
 
-    /// Sends the next keep-alive. Returns whether its answer leaves no doubt about the name.
+    /// Sends the next keep-alive. Returns whether the response confirms that the name is held.
     async fn holds(&self) -> anyhow::Result<bool> {
         sleep(KEEP_ALIVE_PERIOD).await;
         let keep_alive = Call::keep_alive(Mode::Ap, &self.lease, self.token.as_slice(), &[]);

@@ -14,17 +14,17 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of concurrent writers. Together their requests are larger than a small reserve.
 const WRITERS: usize = 8;
 const META_LEN: usize = 16_000;
-/// The instances of a service. They need more than the small part that any credential always gets.
+/// The number of service instances. Together they exceed the minimum quota of a credential.
 const INSTANCES: usize = 3;
 const INSTANCE_META_LEN: usize = 8_000;
 
-/// Lowers the share of the tables to so many bytes, fills them, and then hands a lock over and
-/// deploys a service. The tables stay full.
+/// Limits each table to `table_bytes` and fills it. Then hands over a lock and deploys a service.
+/// The tables are left full.
 pub async fn check(cluster: &Cluster, table_bytes: usize) -> anyhow::Result<()> {
     cluster.simulation.note("THE REGISTRIES ARE FILLED");
     cluster.nodes.values().for_each(|node| node.limit_tables(table_bytes));
     let checking = async {
-        // Other nodes may be cut off permanently.
+        // Use the leader, because other nodes may be permanently partitioned.
         let caller = loop {
             match cluster.leader() {
                 Some(leader) => break &cluster.nodes[&leader].caller,
@@ -47,7 +47,7 @@ fn meta(len: usize) -> Meta {
     format!(r#"{{"x":"{}"}}"#, "x".repeat(len)).parse().unwrap()
 }
 
-/// Repeats a command until it is decided. Returns none if the registry has no room for it.
+/// Retries a command until its outcome is known. Returns `None` if the registry is full.
 async fn execute(caller: &Caller, mode: Mode, action: &Action) -> Option<Outcome> {
     loop {
         match caller

@@ -20,7 +20,7 @@ use crate::scenarios::nodes::{Nodes, until};
 use crate::seeds::{seeds, setting};
 
 const EXPECTED: usize = 3;
-/// Machines for five first nodes, and for the successors and copies of all replacements.
+/// Enough machines for five initial nodes, and for the successors and copies of all replacements.
 const MACHINES: usize = 5 + 2 * REPLACEMENTS;
 const REPLACEMENTS: usize = 3;
 
@@ -159,7 +159,7 @@ impl Operator {
         });
     }
 
-    /// Returns so many of the servers, in random order.
+    /// Returns `count` random servers, in random order.
     fn draw_servers(&mut self, count: usize) -> Vec<NodeId> {
         let mut servers = self.servers.clone();
         servers.shuffle(&mut self.random);
@@ -183,7 +183,7 @@ impl Operator {
         strays
     }
 
-    /// Starts machines in any order, among partial DNS results, partitions and power failures.
+    /// Starts machines in random order, with partial DNS results, partitions and power failures.
     async fn start_in_disorder(&mut self, may_lose_disk: bool) {
         let mut may_lose_disk = may_lose_disk && self.servers.len() + 1 < 2 * EXPECTED;
         // The machines begin with two resolvers, whose results may overlap.
@@ -224,7 +224,8 @@ impl Operator {
         }
     }
 
-    /// Returns whether a running node is in no cluster. It may have committed to a proposal.
+    /// Returns whether a running node has no cluster yet. It may have accepted a bootstrap
+    /// proposal.
     async fn is_empty(&self, id: NodeId) -> bool {
         let machine = self.nodes.machine(id);
         machine.is_alive()
@@ -255,7 +256,7 @@ impl Operator {
         }
     }
 
-    /// Ends the faults, does what waiting nodes ask for, and waits until all servers are ready.
+    /// Stops the faults, follows the advice of waiting nodes, and waits until all are ready.
     async fn finish_start(&mut self, strays: &[NodeId]) {
         self.nodes.heal();
         self.nodes.set_dns(self.servers.clone());
@@ -266,11 +267,11 @@ impl Operator {
             self.nodes.wipe(*id);
             self.start(*id);
         }
-        if self.nodes.says_unready(1, "more than the expected").await {
+        if self.nodes.reports_unready(1, "more than the expected").await {
             self.servers[EXPECTED..].iter().for_each(|id| self.nodes.kill(*id));
             sleep(Duration::from_secs(3)).await;
             for id in &self.servers[..EXPECTED] {
-                if self.nodes.says_unready(*id, "restart this node with an empty --data").await {
+                if self.nodes.reports_unready(*id, "restart this node with an empty --data").await {
                     self.nodes.wipe(*id);
                     self.start(*id);
                 }
@@ -340,8 +341,11 @@ impl Operator {
     async fn check_grants(&self) {
         let paths = lock(&self.observations).grants.values().cloned().collect::<Vec<_>>();
         assert!(!paths.is_empty(), "no machine has served");
-        let listed =
-            self.nodes.surely(self.servers[0], "GET", "/v1/cp/names?limit=1000", "").await.body;
+        let listed = self
+            .nodes
+            .retry_until_known(self.servers[0], "GET", "/v1/cp/names?limit=1000", "")
+            .await
+            .body;
         for path in paths {
             let name = path.rsplit('/').next().unwrap();
             assert!(listed.contains(&format!("\"{name}\"")), "the acknowledged {path} is lost");

@@ -1,4 +1,4 @@
-//! A program that changes metas through all faults. The referee's own calls change none.
+//! A client that updates metadata during all faults, because the referee's workload does not.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, client_of};
 use crate::machines::Process;
 
 const GROUP: &str = "metas";
-/// Few, so that no later change covers up one that a node has missed.
+/// This is small, so that later updates do not mask an update that a node has missed.
 const CHANGES_PER_MEMBER: u64 = 4;
 const PERIOD: Duration = Duration::from_millis(400);
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ impl MetaWriter {
         Self { clients, task }
     }
 
-    /// Stops writing, and waits until all nodes show the same entries. No fault may be in force.
+    /// Stops writing, and waits until all nodes list the same entries. No fault may be active.
     pub async fn check_agreement(mut self) -> anyhow::Result<()> {
         self.task.shutdown().await;
         let deadline = Instant::now() + AGREEMENT_TIMEOUT;
@@ -67,7 +67,7 @@ impl MetaWriter {
                 .map(|list| list.as_ref().map(|all| Vec::from_iter(all.iter().map(|it| &it.meta))));
             ensure!(
                 Instant::now() < deadline,
-                "the nodes do not agree on metas: {:?}",
+                "the nodes disagree on metadata: {:?}",
                 metas.collect::<Vec<_>>()
             );
             sleep(PERIOD).await;

@@ -24,7 +24,7 @@ const WORKERS: usize = 4;
 const SHARDS: usize = 6;
 const FAULTS_DURATION: Duration = Duration::from_secs(30);
 
-/// A mistake of the workers, which one of the checks has to detect.
+/// A bug in the workers, which one of the checks must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum InjectedBug {
     NeverChecksPermit,
@@ -38,7 +38,7 @@ struct UpdateLog {
     updates: Vec<usize>,
 }
 
-/// The state of all workers. A weak reference dies with the task that works under it.
+/// The state of all workers. Each weak reference expires with the task that holds the resource.
 #[derive(Default)]
 struct Observed {
     bug: Option<InjectedBug>,
@@ -53,7 +53,7 @@ struct Observed {
 type Shared = Arc<Mutex<Observed>>;
 
 impl Observed {
-    /// Judges every worker that would act now if it were scheduled, including paused workers.
+    /// Checks every worker that would act now if it were scheduled, including paused workers.
     fn check(&mut self, limit: usize) -> Result<(), String> {
         self.permits.retain(|permit| permit.strong_count() > 0);
         self.shards.retain(|(_, shard)| shard.strong_count() > 0);
@@ -146,7 +146,7 @@ async fn update_config(client: Client, observed: Shared) {
     }
 }
 
-/// Kills a worker or a server, or partitions a server, again and again.
+/// Repeatedly kills a worker, kills a server or partitions a server.
 async fn kill_and_partition(
     nodes: &Nodes,
     workers: &[Machine],
@@ -171,7 +171,7 @@ async fn kill_and_partition(
     }
 }
 
-async fn conduct(simulation: Simulation, test: Process, bug: Option<InjectedBug>) {
+async fn run_workload(simulation: Simulation, test: Process, bug: Option<InjectedBug>) {
     let nodes = Nodes::new(&simulation, &test, 3).await;
     let mut random = simulation.fork();
     let limit = random.random_range(1..=3);
@@ -237,7 +237,7 @@ async fn conduct(simulation: Simulation, test: Process, bug: Option<InjectedBug>
 }
 
 fn run(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
-    simulate(seed, async |simulation, test| conduct(simulation, test, bug).await).result
+    simulate(seed, async |simulation, test| run_workload(simulation, test, bug).await).result
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! One scenario from its start to its verdict, and the report of one that fails.
+//! Runs and checks one scenario, and shrinks and reports it if it fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,16 +20,16 @@ use crate::safety::Coverage;
 use crate::scenario::Scenario;
 use crate::system::SimulatedSystem;
 
-/// The lines from the end of a trace that a report prints.
+/// The number of trailing trace lines that a report prints.
 const LINES_SHOWN: usize = 30;
-/// The most runs that are made to shrink a scenario.
+/// Maximum number of runs used to shrink a scenario.
 const SHRINK_RUNS_MAX: usize = 40;
 
-/// A run that has ended.
+/// A finished run.
 pub struct Run {
     /// The first thing that went wrong.
     pub failure: Option<String>,
-    /// None if the run has not reached its end.
+    /// The referee's verdicts, or `None` if the run was aborted.
     pub judged: Option<JudgedRuns>,
     pub coverage: Coverage,
     pub simulated: Duration,
@@ -44,7 +44,7 @@ impl Run {
         let files = tempfile::tempdir().unwrap();
         let Ending { result, simulated, trace, digest } =
             simulate(scenario.seed, async |simulation, test| {
-                conduct(scenario, &simulation, &test, files.path()).await
+                run_workload(scenario, &simulation, &test, files.path()).await
             });
         let (failure, judged, coverage) =
             match result.and_then(|result| result.map_err(|why| format!("{why:#}"))) {
@@ -57,7 +57,7 @@ impl Run {
         Self { failure, judged, coverage, simulated, trace, digest, files }
     }
 
-    /// Returns the first thing that the referee could not judge, as for lack of cases.
+    /// Returns the first check that the referee could not decide, for example for lack of cases.
     pub fn doubt(&self) -> Option<String> {
         let findings = self
             .judged
@@ -102,7 +102,7 @@ pub fn command(seed: u64) -> String {
     )
 }
 
-async fn conduct(
+async fn run_workload(
     scenario: &Scenario,
     simulation: &Simulation,
     test: &Process,
@@ -110,7 +110,7 @@ async fn conduct(
 ) -> anyhow::Result<(RunSet, Coverage)> {
     let system = SimulatedSystem::new(simulation, test, scenario).await?;
     let cluster = system.cluster.clone();
-    // The referee takes any entry of its mode that it has not written for an invention.
+    // Use the other mode, because the referee reports entries that it did not write as anomalies.
     let other_mode = if scenario.mode == Mode::Cp { Mode::Ap } else { Mode::Cp };
     let candidates = Candidates::start(&cluster, other_mode);
     let heals = scenario.plan.faults.iter().all(|fault| fault.until_ms.is_some());
@@ -130,7 +130,7 @@ async fn conduct(
         started_at: "2030-01-01T00:00:00Z".to_owned(),
         facts: Vec::new(),
     };
-    simulation.note("THE REFEREE'S TIME BEGINS");
+    simulation.note("THE REFEREE'S PHASE BEGINS");
     let (_stop, stopped) = watch::channel(false);
     let set = tokio::select! {
         biased;
@@ -140,7 +140,7 @@ async fn conduct(
     if let Some(outages) = &scenario.outages {
         outages.check(&cluster, scenario.memory).await?;
     }
-    // In `ap` each side of a cut that stays has its own holder.
+    // In `ap`, each side of a permanent partition has its own holder.
     if other_mode == Mode::Cp || heals {
         candidates.check_one_holder(&cluster).await?;
     }
@@ -150,7 +150,7 @@ async fn conduct(
     if let Some(table_bytes) = scenario.last_table_bytes {
         full_registry::check(&cluster, table_bytes).await?;
     }
-    // Before the failover, which has an election in any case.
+    // Measure coverage before the failover, which always causes an election.
     let coverage = cluster.coverage();
     if let Some(failover) = &scenario.failover {
         failover.check(&cluster).await?;
@@ -178,7 +178,7 @@ fn violation(judged: &JudgedRuns) -> Option<String> {
     ))
 }
 
-/// Shrinks a scenario that has failed, and returns the text for whoever has to mend it.
+/// Shrinks a failed scenario, and returns a report that explains how to reproduce it.
 pub fn report(scenario: &Scenario, run: &Run) -> String {
     let kind = |run: &Run| {
         run.failure.as_ref().map(|why| why.split(':').next().unwrap().replace(char::is_numeric, ""))

@@ -6,18 +6,18 @@ use std::collections::btree_map::Entry;
 use quorate_api::NodeId;
 use quorate_server::internals::raft::{LogId, RaftInsight, Table};
 
-/// All that nodes have shown so far.
+/// The Raft state that has been observed on all nodes so far.
 #[derive(Default)]
 pub struct RaftSafety {
     /// Turns the checks off, for tests in which an id does not identify one node.
     pub is_disabled: bool,
     /// The leader of each term.
     leaders: BTreeMap<u64, NodeId>,
-    /// For each index at which a node was seen: the entry, the table, and the node.
+    /// For each observed applied index: the log entry, the resulting table, and the observed node.
     applied: BTreeMap<u64, (LogId, Table, NodeId)>,
     /// The last entry that each member has applied, in any of its processes.
     last_applied: BTreeMap<NodeId, LogId>,
-    /// The state of each member's present process when it was last seen.
+    /// The last observed state of each member's current process.
     seen: BTreeMap<NodeId, (Option<LogId>, u64)>,
     snapshots_sent: u64,
 }
@@ -25,10 +25,10 @@ pub struct RaftSafety {
 /// The rarer paths that a run has reached.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Coverage {
-    /// Leaders after the first.
+    /// The number of leaders after the first.
     pub elections: u64,
     pub snapshots_sent: u64,
-    /// Members that have applied something, founders included.
+    /// The number of members that have applied an entry, including the initial members.
     pub members: u64,
 }
 
@@ -71,7 +71,7 @@ impl RaftSafety {
         }
     }
 
-    /// Lets a member begin again with less than it had, because its disk was replaced.
+    /// Allows a member to restart with a shorter log, because its disk was replaced.
     pub fn forget(&mut self, member: NodeId) {
         self.last_applied.remove(&member);
     }
@@ -89,7 +89,7 @@ impl RaftSafety {
             }
             Entry::Vacant(new) => new.insert(member),
         };
-        // A leader that learns of its victory late may lack what a later one has committed.
+        // A node that learns late that it has won may lack entries that a later leader committed.
         let committed = self.applied.values().next_back().map(|(id, ..)| *id);
         let is_latest = self.leaders.last_key_value().is_some_and(|(latest, _)| *latest == term);
         if is_latest && last.map(|last| last.index()) < committed.map(|committed| committed.index())

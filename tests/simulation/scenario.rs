@@ -1,7 +1,8 @@
-//! Everything that a seed decides before its run begins.
+//! The settings and faults that are derived from a seed before its run begins.
 //!
-//! Each seed has only a few kinds of fault (swarm testing, Groce et al. 2012): with all kinds at
-//! once, one keeps the cluster from the states in which another does harm.
+//! Each seed enables only a few kinds of fault (swarm testing, Groce et al. 2012). If all kinds
+//! were enabled, some faults would keep the cluster from reaching the states in which others expose
+//! bugs.
 
 use std::fmt;
 
@@ -20,26 +21,27 @@ use crate::system::HANDSHAKE_TIME;
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub seed: u64,
-    /// The mode that the referee calls and judges. The candidates use the other one.
+    /// The mode that the referee tests. The candidates use the other mode.
     pub mode: Mode,
     pub plan: FaultPlan,
-    /// The referee's calls a second.
+    /// The referee's operations per second.
     pub rate: u32,
     pub latency_ms_max: u64,
     pub sync_ms_max: u64,
     pub thresholds: Option<Thresholds>,
     pub watch_history: usize,
-    /// The clocks of the nodes run slow by up to so many millionths. None runs fast, since the
-    /// referee allows for no drift when it measures leases. The candidates do, and drift both ways.
+    /// The nodes' clocks run slow by up to this many parts per million. They never run fast,
+    /// because the referee's lease checks do not allow for drift. The candidates do allow for it,
+    /// and their clocks drift in both directions.
     pub drift_ppm_max: i64,
-    /// Connections between nodes are reset now and then.
+    /// Whether connections between nodes are occasionally reset.
     pub has_resets: bool,
     /// The memory budget of each node in bytes, and the size of each disk if it is small.
     pub memory: usize,
     pub disk_size: Option<u64>,
-    /// The overlapping faults after the referee's time.
+    /// The overlapping faults that follow the referee's phase.
     pub outages: Option<Outages>,
-    /// The share of each table at the end of the run, when a client fills it.
+    /// The memory limit of each table at the end of the run, when a client fills it.
     pub last_table_bytes: Option<usize>,
     /// The failure of the leader at the very end.
     pub failover: Option<Failover>,
@@ -64,8 +66,9 @@ impl Scenario {
             log_bytes: pick(random, &[2_000, 20_000, 1 << 20]),
             cache_bytes: pick(random, &[200, 5_000, 1 << 20]),
             journal_bytes: pick(random, &[512, 4_096, 65_536]),
-            // More than are made in one round trip. Otherwise a peer would need a whole state in a
-            // calm network, and that takes longer than the referee allows for a write to arrive.
+            // Keep more operations than occur in one round trip. Otherwise a peer would need a full
+            // state transfer even in a healthy network, which exceeds the referee's time limit for
+            // replicating a write.
             kept_operations: pick(random, &[20, 50, 10_000]),
             page_bytes: pick(random, &[300, 3_000, 100_000]),
         };
@@ -96,7 +99,7 @@ impl Scenario {
         scenario
     }
 
-    /// Returns the scenarios that lack one of this one's faults or oddities.
+    /// Returns the scenarios that result from removing one fault or unusual setting.
     pub fn simpler(&self) -> Vec<Self> {
         let mut simpler = Vec::new();
         let mut add = |is_possible: bool, change: &dyn Fn(&mut Self)| {
@@ -126,7 +129,7 @@ pub fn pick<T: Copy>(random: &mut Random, values: &[T]) -> T {
     *values.choose(random).unwrap()
 }
 
-/// Returns whether a fault of this kind may take a node away for good.
+/// Returns whether a fault of this kind may take a node down permanently.
 fn is_final(kind: &FaultKind) -> bool {
     kind.outlasts_run()
         || kind.actions().iter().any(|action| action.effect() == NodeEffect::Removes)
@@ -135,8 +138,9 @@ fn is_final(kind: &FaultKind) -> bool {
 /// Returns the referee's shortest plan for these faults. With a `speed` above 1, the faults of a
 /// longer plan come that much faster, so that each hits a cluster that has not recovered.
 pub fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> FaultPlan {
-    // Two final faults at once could take the majority away for good. And the referee counts a node
-    // with a full disk as stopped, though it may still help the others to a majority.
+    // Two overlapping permanent faults could destroy the majority. A full disk must not overlap
+    // either, because the referee counts that node as stopped, although it may still be part of a
+    // majority.
     let must_not_overlap = |kind: &FaultKind| is_final(kind) || *kind == FaultKind::DiskFull;
     let speed = if kinds.iter().any(must_not_overlap) { 1 } else { speed };
     let kinds = FaultKinds(kinds);
@@ -153,8 +157,9 @@ pub fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> Fault
     plan
 }
 
-/// A simulated corruption waits twice for handshakes, which the referee's plan does not allow for.
-/// The next fault would begin before the node is replaced, and could take the majority for good.
+/// Extends corruption faults, because a simulated corruption waits for two handshakes that the
+/// referee's plan does not allow for. Otherwise the next fault would begin before the node is
+/// replaced, and could permanently destroy the majority.
 fn lengthen_corruptions(plan: &mut FaultPlan) {
     let extra_ms = 2 * HANDSHAKE_TIME.as_millis() as u64;
     let corruptions = plan.faults.iter().filter(|fault| fault.kind == FaultKind::Corrupt);
@@ -180,7 +185,7 @@ impl fmt::Display for Scenario {
             drift_ppm_max,
             ..
         } = self;
-        write!(f, "{mode} on {} nodes, {rate} calls a second, ", plan.nodes)?;
+        write!(f, "{mode} on {} nodes, {rate} operations per second, ", plan.nodes)?;
         write!(
             f,
             "latency up to {latency_ms_max} ms, syncs up to {sync_ms_max} ms, drift up to \

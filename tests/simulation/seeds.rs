@@ -8,9 +8,9 @@ use quorate_referee::FaultKind;
 use crate::run::{Run, report};
 use crate::scenario::Scenario;
 
-/// The seeds of `cargo test`.
+/// The number of seeds that `cargo test` runs.
 const DEFAULT_SEEDS: u64 = 6;
-/// A seed that takes longer than this by the clock is reported, because it uses up a long run.
+/// A seed that takes longer than this in real time is reported, because it slows down long runs.
 const SLOW_SEED: Duration = Duration::from_secs(10);
 
 pub fn setting(name: &str) -> Option<u64> {
@@ -31,7 +31,7 @@ pub fn seeds() -> Range<u64> {
 struct Totals {
     runs: u64,
     simulated: Duration,
-    /// Runs in which the referee had the cases to judge every promise.
+    /// The number of runs in which the referee had enough cases to decide every guarantee.
     decided: u64,
     with_election: u64,
     with_snapshot_transfer: u64,
@@ -39,10 +39,11 @@ struct Totals {
     with_outages: u64,
 }
 
-/// Without `QUORATE_SEEDS`, each seed also runs twice. `QUORATE_SECONDS` ends a long run early.
-/// `QUORATE_FLAW` injects a bug, to measure how many ordinary seeds find it, and shrinks nothing.
+/// Without `QUORATE_SEEDS`, each seed runs twice to check determinism. `QUORATE_SECONDS` limits the
+/// duration. `QUORATE_FLAW` injects a bug to measure how many ordinary seeds detect it, and
+/// disables shrinking.
 #[test]
-fn seeds_keep_every_promise() {
+fn seeds_keep_every_guarantee() {
     let began = Instant::now();
     let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
     let mut totals = Totals::default();
@@ -90,7 +91,7 @@ fn seeds_keep_every_promise() {
         "no seed has run: check QUORATE_SEEDS, QUORATE_SECONDS and QUORATE_FIRST_SEED"
     );
     let speed = totals.simulated.as_secs_f64() / began.elapsed().as_secs_f64();
-    println!("{totals:?}, {speed:.1} simulated seconds a second");
+    println!("{totals:?}, {speed:.1} simulated seconds per second");
     if let Some((scenario, run)) = failed.first() {
         let seeds = failed.iter().map(|(scenario, _)| scenario.seed).collect::<Vec<_>>();
         assert!(
@@ -114,11 +115,11 @@ fn a_node_with_an_old_disk_is_replaced_before_only_a_core_is_left() {
 /// Runs a scenario again, and asserts that it sends and writes the same bytes at the same times.
 fn assert_repeats(scenario: &Scenario, first: &Run) {
     let second = Run::of(scenario);
-    let parting = first.trace.iter().zip(&second.trace).find(|(one, other)| one != other);
+    let divergence = first.trace.iter().zip(&second.trace).find(|(one, other)| one != other);
     assert!(
-        first.digest == second.digest && parting.is_none(),
-        "seed {} gave two different runs: something has not come from its world. They part before \
-         {parting:#?}",
+        first.digest == second.digest && divergence.is_none(),
+        "seed {} gave two different runs: some input bypasses the simulated world. The runs \
+         diverge before {divergence:#?}",
         scenario.seed
     );
 }

@@ -1,5 +1,5 @@
-//! A simulated cluster as a system for the referee, which brings the workload, the faults and the
-//! promises.
+//! Adapts a simulated cluster to the referee, which provides the workload, the faults and the
+//! checks.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -24,11 +24,11 @@ use crate::machines::{Machine, Process, Random, Simulation, lock};
 use crate::scenario::Scenario;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time that a link has to carry a probe and its echo.
+/// The timeout for the round trip of a link probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// A crash comes just before one of the next so many syncs. A start has about as many.
+/// A crash happens just before one of this many upcoming syncs, which covers a node's startup.
 pub const SYNCS_BEFORE_CRASH_MAX: u32 = 20;
-/// The time in which a peer stores that it has heard a start, or refuses one.
+/// Enough time for a peer to persist or reject a node's new incarnation.
 pub const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
 
 /// The cluster of a scenario. Clones share it.
@@ -62,7 +62,7 @@ impl SimulatedSystem {
                 config.thresholds = thresholds;
                 config.watch_history = watch_history;
                 config.memory = memory;
-                // For the probes of links.
+                // The link probes need the fault API.
                 config.faults_enabled = true;
                 config.flaws =
                     flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect();
@@ -85,8 +85,8 @@ impl SimulatedSystem {
         })
     }
 
-    /// Drops the referee's connections to a node that is down. A machine without power has closed
-    /// none, and the node's next process would be blamed for a call that fails on one of them.
+    /// Drops the referee's connections to a node that is down. A power failure leaves them open,
+    /// and a request that failed on one of them would be blamed on the node's next process.
     fn disconnect(&self, node: NodeId) {
         self.cluster.simulation.disconnect(&self.referee, &self.cluster.nodes[&node].machine);
     }
@@ -160,11 +160,11 @@ impl Running for SimulatedSystem {
         self.cluster.nodes[&node].machine.is_running()
     }
 
-    /// Kills the process, takes the power from its machine, or stops the node in good order.
+    /// Stops a node by a kill, a power failure or a graceful shutdown, chosen at random.
     async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
         let node = &self.cluster.nodes[&node];
         if self.is_likely(4) {
-            // A supervisor waits a while for the end after SIGTERM.
+            // Like a supervisor, allow a grace period after SIGTERM.
             let _ = timeout(HANDSHAKE_TIME, node.terminate()).await;
         }
         if self.is_likely(3) {
@@ -174,7 +174,7 @@ impl Running for SimulatedSystem {
         Ok(())
     }
 
-    /// Starts a node, which may lose its power once more while it reads and repairs its files.
+    /// Starts a node, sometimes with another power failure during its crash recovery.
     async fn restart(&self, id: NodeId) -> anyhow::Result<()> {
         let node = &self.cluster.nodes[&id];
         if self.is_likely(4) {
@@ -235,7 +235,7 @@ impl Running for SimulatedSystem {
         self.cluster.replace(node).await
     }
 
-    /// Fills the disk, or lets its syncs fail.
+    /// Fills the disk, or makes its syncs fail.
     async fn fill_disk(&self, node: NodeId) -> anyhow::Result<()> {
         let is_full = self.is_likely(2);
         let machine = &self.cluster.nodes[&node].machine;
@@ -254,7 +254,7 @@ impl Running for SimulatedSystem {
             disk.taken = 0;
             disk.is_failing = false;
         });
-        Ok(machine.last_words())
+        Ok(machine.exit_message())
     }
 
     async fn set_disk(
@@ -269,8 +269,8 @@ impl Running for SimulatedSystem {
         Ok(())
     }
 
-    /// Starts a node on an empty disk, or on a copy from before a start that its peers have heard.
-    /// They have to refuse it (protocol T4 and T9).
+    /// Starts a node on an empty disk, or on a copy that predates an incarnation that its peers
+    /// have seen. The peers must reject the node (protocol T4 and T9).
     async fn corrupt(&self, id: NodeId, _: u64) -> anyhow::Result<CorruptionOutcome> {
         let node = &self.cluster.nodes[&id];
         let copy = self.is_likely(2).then(|| node.machine.copy_disk());
@@ -285,10 +285,10 @@ impl Running for SimulatedSystem {
         let serves = timeout(HANDSHAKE_TIME, node.wait_until_ready(Some(Mode::Cp))).await;
         anyhow::ensure!(
             !matches!(serves, Ok(Ok(()))),
-            "it serves cp from a disk that has gone back"
+            "it serves cp from a disk that was rolled back"
         );
         node.machine.kill();
-        Ok(CorruptionOutcome::Refused("its peers have refused its disk".to_owned()))
+        Ok(CorruptionOutcome::Refused("its peers have rejected its disk".to_owned()))
     }
 
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {
@@ -317,7 +317,7 @@ impl Running for SimulatedSystem {
         open_watch(&self.cluster.nodes[&node].caller, self.mode, after, prefix, deadline).await
     }
 
-    /// Leaves the nodes running: the candidates are judged afterwards.
+    /// Leaves the nodes running, because the candidates are checked afterwards.
     async fn stop(self: Box<Self>) -> anyhow::Result<()> {
         Ok(())
     }

@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use tokio::sync::{RwLock, RwLockReadGuard};
 use url::{ParseError, Url};
 
-/// A browser keeps a processor busy. So two run at once, and none beside a test that holds a client
-/// to a tenth of a second.
+/// Limits concurrency, because each browser keeps a core busy. At most two browsers run at a time,
+/// and none runs during a test that checks a client's timing to a tenth of a second.
 pub static BROWSERS: RwLock<()> = RwLock::const_with_max_readers((), 2);
 
 /// A browser with one page open. Dropping it ends the browser and its driver.
@@ -81,7 +81,7 @@ impl Browser {
         Some(browser)
     }
 
-    /// Opens a page by its URL. The caller takes a turn at [`BROWSERS`] before it starts servers.
+    /// Opens a page by its URL. The caller must acquire [`BROWSERS`] before it starts servers.
     pub async fn visit(url: &str, arguments: &[&str]) -> Option<Browser> {
         let is_installed = |program: &str| {
             Command::new(program).arg("--version").output().is_ok_and(|out| out.status.success())
@@ -104,7 +104,7 @@ impl Browser {
             "--window-size=1400,1000",
             &profile_dir,
         ]);
-        // The address bar and the start page are web pages too, and would take half of a start.
+        // The address bar and the start page are web pages too, and would double the startup time.
         args.push(
             "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI",
         );

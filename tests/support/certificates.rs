@@ -1,4 +1,4 @@
-//! Certificates for tests: an authority, and what it signs, as PEM files.
+//! A certificate authority (CA) for tests, which issues certificates as PEM files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ impl Authority {
     pub fn issue(&self, dir: &Path, file: &str, name: &str) -> Files {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
-        // With the authority's own name, which is the default, it would look self-signed.
+        // With the default subject, which the CA also has, the certificate would look self-signed.
         params.distinguished_name.push(DnType::CommonName, name);
         let cert = params.signed_by(&key, &self.0).unwrap();
         let at = |ending: &str| dir.join(format!("{file}.{ending}")).display().to_string();

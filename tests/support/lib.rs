@@ -19,12 +19,11 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 pub use test_kit::{allocations, golden, root, text, variants, view};
 
-/// How long [`until`] waits. Tests run several at a time, also on two cores.
+/// The timeout of [`until`]. It is generous because tests run in parallel, even on two cores.
 const SOON: Duration = Duration::from_secs(40);
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// Returns an empty directory in Cargo's target directory. That is on a real disk, and `/tmp` often
-/// is not.
+/// Returns an empty directory in Cargo's target directory, because `/tmp` is often not a real disk.
 pub fn temporary() -> TempDir {
     // A test or benchmark is TARGET/PROFILE/deps/NAME.
     let program = std::env::current_exe().expect("a test knows its own path");
@@ -35,18 +34,18 @@ pub fn temporary() -> TempDir {
         .expect("a temporary directory")
 }
 
-/// Reports that a test cannot run here. It writes to standard error directly, because the harness
-/// hides what a passing test prints. The gates look for this line.
+/// Reports that a test cannot run here. Writes directly to standard error, because the harness
+/// hides the output of passing tests. The CI scripts look for this line.
 pub fn skipped(why: &str) {
     let _ = writeln!(std::io::stderr(), "skipped: {why}");
 }
 
 /// Waits until the condition holds, and panics on timeout.
 #[track_caller]
-pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + SOON;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "waited in vain until {what}");
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(POLL_PERIOD);
     }
 }

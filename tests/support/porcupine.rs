@@ -26,7 +26,7 @@ impl Porcupine {
         let source =
             Path::new(&source).canonicalize().map_err(|why| format!("QUORATE_PORCUPINE: {why}"))?;
         if Command::new("go").arg("version").output().is_err() {
-            return Err("there is no Go: apt-get install golang-go".to_owned());
+            return Err("Go is not installed: apt-get install golang-go".to_owned());
         }
         let dir = tempfile::tempdir().expect("a temporary directory");
         let module = format!(
@@ -37,7 +37,7 @@ impl Porcupine {
         fs::write(dir.path().join("go.mod"), module).expect("a file in it");
         fs::write(dir.path().join("main.go"), include_str!("porcupine.go")).expect("a file in it");
         let program = dir.path().join("judge");
-        // Nothing is downloaded: the only module that it needs is there.
+        // Nothing is downloaded, because the only dependency is the local checkout.
         let built = Command::new("go")
             .args(["build", "-mod=mod", "-o"])
             .arg(&program)

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// A parsed answer. A JSON body has its trailing newline removed.
+/// A parsed response. A JSON body has its trailing newline removed.
 #[derive(Debug)]
 pub struct Answer {
     pub status: u16,
@@ -34,10 +34,10 @@ impl Answer {
     }
 }
 
-/// Sends raw bytes, and reads one answer until the connection closes.
+/// Sends raw bytes, and reads one response until the connection closes.
 pub async fn exchange(addr: SocketAddr, bytes: &[u8]) -> Answer {
     let mut stream = TcpStream::connect(addr).await.unwrap();
-    // The server may answer and close before it has read a body that it does not want.
+    // The server may reject the request and close the connection before reading the body.
     let _ = stream.write_all(bytes).await;
     let mut answer = Vec::new();
     let mut piece = [0; 16 * 1024];

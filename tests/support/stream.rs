@@ -31,7 +31,7 @@ impl Stream {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
-    /// Like `open`, over a connection that exists.
+    /// Like `open`, but over an existing connection.
     pub async fn open_over(
         mut socket: S,
         addr: SocketAddr,
@@ -50,7 +50,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
             }
             assert!(
                 timeout(TIMEOUT, socket.read_buf(&mut pending)).await.unwrap().unwrap() > 0,
-                "closed at once"
+                "the connection closed before the headers"
             );
         };
         let head = String::from_utf8(pending[..end].to_vec()).unwrap().to_ascii_lowercase();

@@ -1,4 +1,4 @@
-//! The gates run every test, and pages name tests, pages and headings that exist.
+//! Checks that CI runs every test, and that the tests, pages and headings cited in the docs exist.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ fn all_code() -> Vec<Source> {
     sources("src").into_iter().chain(sources("tests")).collect()
 }
 
-/// The functions of ignored tests, each with the line that ignores it.
+/// Returns the name and the `ignore` attribute of each ignored test.
 fn ignored(source: &str) -> Vec<(String, String)> {
     let lines = source.lines().map(str::trim).collect::<Vec<_>>();
     let ignores = |line: &str| {
@@ -31,27 +31,27 @@ fn ignored(source: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Says which ignored tests do not say that they are merely long.
-fn not_merely_long(source: &str) -> Vec<String> {
+/// Returns the tests that are ignored for any reason other than their duration.
+fn ignored_for_other_reasons(source: &str) -> Vec<String> {
     let others =
         ignored(source).into_iter().filter(|(_, line)| !line.starts_with("#[ignore = \"long: "));
     others.map(|(function, _)| function).collect()
 }
 
-/// A project that left its partition tests out of the usual run did not notice when they began to
-/// fail. Here `.ci/run` has all tests that are not ignored, and `.ci/long` all that are.
+/// A test that CI does not run can start failing unnoticed. `.ci/run` runs all tests that are not
+/// ignored, and `.ci/long` runs the ignored ones.
 #[test]
-fn every_test_is_in_one_of_the_gates() {
-    // This file speaks of the attribute.
+fn ci_runs_every_test() {
+    // Skip this file, whose strings contain the attribute.
     let others = all_code()
         .into_iter()
         .filter(|source| !source.file.ends_with("tidy/gate.rs"))
         .collect::<Vec<_>>();
-    let found = others.iter().flat_map(|source| not_merely_long(&source.text)).collect::<Vec<_>>();
+    let found = others.iter().flat_map(|source| ignored_for_other_reasons(&source.text)).collect::<Vec<_>>();
     assert_eq!(found, Vec::<String>::new());
     assert!(others.iter().any(|source| !ignored(&source.text).is_empty()));
-    let planted = "#[test]\n#[ignore = \"flaky\"]\nfn both_modes_survive() {\n";
-    assert_eq!(not_merely_long(planted), ["both_modes_survive"]);
+    let invalid = "#[test]\n#[ignore = \"flaky\"]\nfn both_modes_survive() {\n";
+    assert_eq!(ignored_for_other_reasons(invalid), ["both_modes_survive"]);
 
     let readme = read("README.md");
     let commands = readme
@@ -62,7 +62,7 @@ fn every_test_is_in_one_of_the_gates() {
     let gate = read(".ci/run");
     assert!(
         gate.contains("# the tests") && !gate.contains("cargo test"),
-        "the gate has commands of its own"
+        ".ci/run must take its test command from the README"
     );
 
     // `cargo test` runs the default members only.
@@ -80,13 +80,13 @@ fn every_test_is_in_one_of_the_gates() {
         let package = package.to_str().unwrap();
         assert!(
             package.is_empty() || tested.contains(package),
-            "no gate runs {}",
+            "CI does not run {}",
             source.file.display()
         );
     }
 }
 
-/// The tests that a page names, as `file::claim`.
+/// Returns the names of the tests that a page cites as `file::test_name`.
 fn named(page: &str) -> Vec<&str> {
     let quoted = page.split('`').skip(1).step_by(2);
     quoted
@@ -95,9 +95,9 @@ fn named(page: &str) -> Vec<&str> {
         .collect()
 }
 
-/// The page cites a regression test for each bug, which is worthless if the test has been renamed.
+/// The page cites a regression test for each bug, so renaming a test must update the page.
 #[test]
-fn the_tests_that_the_testing_page_names_exist() {
+fn the_tests_cited_on_the_reliability_page_exist() {
     let code = all_code();
     let page = read("docs/reliability.md");
     let names = named(&page);
@@ -110,13 +110,13 @@ fn the_tests_that_the_testing_page_names_exist() {
     }
 }
 
-/// Returns the anchor of a heading, as GitHub makes it.
+/// Returns the anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
     words.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
 }
 
-/// Returns the links of a page, relative to its directory, that lead to no page or heading.
+/// Returns the links to pages or headings that do not exist. Links are relative to `dir`.
 fn dead_links<'a>(dir: &Path, text: &'a str) -> Vec<&'a str> {
     let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     let own = links.filter(|link| !link.contains("://") && link.contains(".md"));
@@ -131,7 +131,7 @@ fn dead_links<'a>(dir: &Path, text: &'a str) -> Vec<&'a str> {
 }
 
 #[test]
-fn links_between_pages_lead_somewhere() {
+fn links_between_pages_are_valid() {
     let docs = std::fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
     let docs = docs.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
     let pages = docs

@@ -1,12 +1,13 @@
-//! `quorate-gossip` has no I/O, clock or runtime, and its CRDT does not know the protocol.
+//! Checks that `quorate-gossip` has no I/O, clock or runtime, and that its CRDT does not depend on
+//! the protocol.
 
 use super::layers::{IO, code, dependencies};
-use super::{Breach, Source, assert_none, read, sources};
+use super::{Violation, Source, assert_none, read, sources};
 
-fn breaches(source: &Source) -> Vec<Breach> {
+fn violations(source: &Source) -> Vec<Violation> {
     let mut forbidden = [IO, &["std::io", "std::thread", "std::env", "async fn"]].concat();
     if source.file.starts_with("src/gossip/crdt") {
-        // The replicated state knows no peers and no time.
+        // The replicated state must not depend on peers or on time.
         forbidden.extend(["crate::", "super::super::"]);
     } else {
         // The protocol picks peers with a seeded generator. Clippy forbids unseeded ones.
@@ -16,7 +17,7 @@ fn breaches(source: &Source) -> Vec<Breach> {
     for (number, line) in code(source) {
         let used = forbidden.iter().filter(|word| line.contains(**word));
         found.extend(
-            used.map(|word| source.breach(number, format!("this file may not use {word}"))),
+            used.map(|word| source.violation(number, format!("this file may not use {word}"))),
         );
     }
     found
@@ -26,14 +27,14 @@ fn breaches(source: &Source) -> Vec<Breach> {
 fn the_gossip_crate_has_no_io_and_no_clock() {
     let files = sources("src/gossip");
     let library = files.iter().filter(|source| !source.file.starts_with("src/gossip/tests"));
-    assert_none(library.flat_map(breaches).collect());
+    assert_none(library.flat_map(violations).collect());
 
     for (file, line) in [
         ("src/gossip/core.rs", "use std::time::Instant;"),
         ("src/gossip/crdt/map.rs", "use crate::contacts::Peer;"),
         ("src/gossip/crdt/map.rs", "use super::super::contacts::Peer;"),
     ] {
-        assert!(!breaches(&Source::new(file, line)).is_empty(), "{file}: {line} was not found");
+        assert!(!violations(&Source::new(file, line)).is_empty(), "{file}: {line} was not found");
     }
 }
 

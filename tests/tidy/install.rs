@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::Path;
 
-use super::{Breach, Source, assert_none, read, root};
+use super::{Violation, Source, assert_none, read, root};
 
-/// What users read or run. `src` is included because of the hints in error messages.
+/// The files that users read or run. `src` is included because of the hints in error messages.
 const PLACES: &[&str] = &[
     "README.md",
     "CONTRIBUTING.md",
@@ -41,7 +41,7 @@ pub fn text_files(path: &Path) -> Vec<Source> {
         .collect()
 }
 
-/// Returns whether a command builds the program with another profile than `dist`. The command may
+/// Returns whether a command builds the program with a profile other than `dist`. The command may
 /// be written for a shell, or as a list of strings.
 fn builds_slow_program(command: &str) -> bool {
     let words = command.split(|c: char| !c.is_alphanumeric() && !"-+.".contains(c));
@@ -51,17 +51,17 @@ fn builds_slow_program(command: &str) -> bool {
     builds && !words.windows(2).any(|pair| pair == ["--profile", "dist"])
 }
 
-fn breaches(source: &Source) -> Vec<Breach> {
+fn violations(source: &Source) -> Vec<Violation> {
     let mut found = Vec::new();
     for (number, line) in source.lines() {
         if line.split(['`', '#', ';', '&', '|']).any(builds_slow_program) {
-            found.push(source.breach(
+            found.push(source.violation(
                 number,
                 "add --profile dist on this line, or use cargo run to try things out",
             ));
         }
         if line.contains("release/quorate") || line.contains("debug/quorate") {
-            found.push(source.breach(number, "users should take target/dist/quorate"));
+            found.push(source.violation(number, "users should install target/dist/quorate"));
         }
     }
     found
@@ -71,7 +71,7 @@ fn breaches(source: &Source) -> Vec<Breach> {
 fn every_documented_installation_uses_the_dist_profile() {
     let files = PLACES.iter().flat_map(|place| text_files(&root().join(place)));
     let checked = files.filter(|source| source.file != Path::new(DEMONSTRATION));
-    assert_none(checked.flat_map(|source| breaches(&source)).collect());
+    assert_none(checked.flat_map(|source| violations(&source)).collect());
 }
 
 /// `dist` inherits the package overrides of `release`, which take precedence over its own level.
@@ -91,7 +91,7 @@ fn the_dist_profile_fully_optimises_every_crate() {
 
 #[test]
 fn slow_installations_are_detected() {
-    let count = |text| breaches(&Source::new("page.md", text)).len();
+    let count = |text| violations(&Source::new("page.md", text)).len();
     let slow = [
         "cargo install --locked --path .   # or with --profile dist",
         "RUN cargo +stable build --release",

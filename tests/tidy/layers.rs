@@ -1,11 +1,12 @@
-//! Imports point downwards. Cargo keeps that between the crates, and these tests inside them.
+//! Checks that a layer imports only lower layers. Cargo enforces this between crates, and these
+//! tests enforce it inside each crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::{Breach, Source, assert_none, product_sources, read};
+use super::{Violation, Source, assert_none, product_sources, read};
 
-/// The layers of the crates, and which layers of its crate each may import.
+/// Each layer, with the layers of the same crate that it may import.
 const LAYERS: &[(&str, &[&str])] = &[
     ("api/connection_table", &[]),
     ("api/model", &[]),
@@ -94,13 +95,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/compare", &["run", "formats", "saved"]),
     ("referee/systems", &["run", "formats", "report"]),
 ];
-/// The crates whose files are one layer.
+/// The crates that are not divided into layers.
 const FLAT: &[&str] = &["gossip", "client", "cli", "main", "patches", "process"];
 
-/// What files may not use, by the beginning of their path below `src`.
+/// A path prefix below `src`, the words that are forbidden in those files, and the reason.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
     ("api/", IO, "it has no I/O"),
-    ("server/raft/table/", IO, "replicas would differ if anything but the log decided"),
+    ("server/raft/table/", IO, "replicas would diverge if their state depended on anything but the log"),
     (
         "server/raft/election/machine.rs",
         &["async", "::now", ".elapsed()", "World"],
@@ -109,11 +110,11 @@ const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
     (
         "server/raft/state_machine.rs",
         CLOCKS,
-        "replicas would differ if anything but the log decided",
+        "replicas would diverge if their state depended on anything but the log",
     ),
-    ("server/http/", UNCHECKED, "a route calls the service, which checks the caller"),
-    ("referee/run/", CLIENT, "only a system knows how it is called"),
-    ("referee/analysis/", CLIENT, "only a system knows how it is called"),
+    ("server/http/", UNCHECKED, "routes must use the service, which checks permissions"),
+    ("referee/run/", CLIENT, "only the code in systems/ may depend on a client"),
+    ("referee/analysis/", CLIENT, "only the code in systems/ may depend on a client"),
     (
         "referee/systems/",
         &["quorate_client::Client"],
@@ -132,7 +133,7 @@ pub const IO: &[&str] = &[
     "std::net",
 ];
 const CLOCKS: &[&str] = &["SystemTime", "wall_ms", "rand::"];
-/// The parts of a node that check no permission, and the ways to make up a caller.
+/// The parts of a node that do not check permissions, and the ways to forge a client's identity.
 const UNCHECKED: &[&str] = &[
     "Registry",
     "Messaging",
@@ -144,14 +145,13 @@ const UNCHECKED: &[&str] = &[
 ];
 const CLIENT: &[&str] = &["quorate_client"];
 
-/// The files that import each other in a cycle, and why no type can simply move to end it.
+/// The permitted import cycles, each with the reason why moving a type would not break it.
 const KNOWN_CYCLES: &[(&[&str], &str)] = &[(
     &["server/net/handshake", "server/net/links"],
-    "the links dial and accept by the handshake, which reads and changes their shared state",
+    "the links run the handshake, which reads and updates their shared state",
 )];
 
-/// Returns the crate's directory and the module that a file is. The program's crate is `src`
-/// itself.
+/// Returns the crate directory and the module path of a file. The binary's crate is `src` itself.
 fn module_of(source: &Source) -> (String, Vec<String>) {
     let file: &Path = source.file.strip_prefix("src").unwrap();
     let parts = file.iter().map(|part| part.to_str().unwrap().trim_end_matches(".rs").to_owned());
@@ -160,7 +160,7 @@ fn module_of(source: &Source) -> (String, Vec<String>) {
     (directory, module)
 }
 
-/// Returns every path that a line names, from the crate's root on.
+/// Returns the `crate::` and `super::` paths in a line, relative to the crate root.
 fn paths(line: &str, module: &[String]) -> Vec<String> {
     let is_path = |c: char| c.is_alphanumeric() || c == '_' || c == ':';
     let pieces = line.split(|c| !is_path(c));
@@ -168,8 +168,8 @@ fn paths(line: &str, module: &[String]) -> Vec<String> {
         if let Some(path) = piece.strip_prefix("crate::") {
             return Some(path.to_owned());
         }
-        // A module inside a file uses one `super` more than the file. Its path then begins further
-        // up, where fewer imports are allowed.
+        // An inline module needs one more `super` than its file. Such a path is resolved one level
+        // too high here, where fewer imports are allowed.
         let rest = piece.strip_prefix("super::")?.trim_start_matches("super::");
         let base = &module[..module.len().saturating_sub(piece.matches("super::").count())];
         Some(base.iter().map(String::as_str).chain([rest]).collect::<Vec<_>>().join("::"))
@@ -177,7 +177,7 @@ fn paths(line: &str, module: &[String]) -> Vec<String> {
     absolute.collect()
 }
 
-/// Returns the lines of a file that are code, up to its tests.
+/// Returns the lines of a file, without comment lines and without its test module.
 pub fn code(source: &Source) -> impl Iterator<Item = (usize, &str)> {
     let lines = source.lines().take_while(|(_, line)| *line != "mod tests {");
     lines
@@ -185,7 +185,7 @@ pub fn code(source: &Source) -> impl Iterator<Item = (usize, &str)> {
         .filter(|(_, line)| !line.starts_with("//"))
 }
 
-fn breaches(source: &Source) -> Vec<Breach> {
+fn violations(source: &Source) -> Vec<Violation> {
     let (directory, module) = module_of(source);
     let Some(layer) = module.first().filter(|_| !FLAT.contains(&directory.as_str())) else {
         return Vec::new();
@@ -193,21 +193,21 @@ fn breaches(source: &Source) -> Vec<Breach> {
     let layer_named =
         |name: &str| LAYERS.iter().find(|(known, _)| *known == format!("{directory}/{name}"));
     let Some((_, allowed)) = layer_named(layer) else {
-        return vec![source.breach(0, format!("{layer} is no layer: see docs/architecture.md"))];
+        return vec![source.violation(0, format!("{layer} is not a layer: see docs/architecture.md"))];
     };
     let file = source.file.strip_prefix("src").unwrap().to_str().unwrap();
     let mut found = Vec::new();
-    let mut breach = |line: usize, what: String| found.push(source.breach(line, what));
+    let mut violation = |line: usize, what: String| found.push(source.violation(line, what));
     for (number, code) in code(source) {
         if code.contains("crate::{") || code.contains("crate::*") {
-            breach(number, "import each layer in a line of its own".to_owned());
+            violation(number, "import each layer on a separate line".to_owned());
         }
         if ["cfg(feature", "cfg(any(feature", "cfg(all(feature"]
             .iter()
             .any(|cfg| code.contains(cfg))
             && !code.contains("\"flaws\"")
         {
-            breach(
+            violation(
                 number,
                 "only lib.rs and the command line depend on features other than flaws".to_owned(),
             );
@@ -215,14 +215,14 @@ fn breaches(source: &Source) -> Vec<Breach> {
         for path in paths(code, &module) {
             let target = path.split("::").next().unwrap_or_default();
             if target != layer && layer_named(target).is_some() && !allowed.contains(&target) {
-                breach(number, format!("{layer} may not import {target}"));
+                violation(number, format!("{layer} may not import {target}"));
             }
         }
         for (prefix, words, why) in
             FORBIDDEN_WORDS.iter().filter(|(prefix, ..)| file.starts_with(prefix))
         {
             for word in words.iter().filter(|word| code.contains(**word)) {
-                breach(number, format!("{prefix} may not use {word}: {why}"));
+                violation(number, format!("{prefix} may not use {word}: {why}"));
             }
         }
     }
@@ -231,7 +231,7 @@ fn breaches(source: &Source) -> Vec<Breach> {
 
 /// Returns the sets of files that import each other in a cycle, by their paths below `src`.
 fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
-    // A directory's `mod.rs` names all of its files.
+    // Skip `mod.rs` and `lib.rs`, which refer to all files of their directory.
     let files = sources
         .iter()
         .filter(|source| !source.file.ends_with("mod.rs") && !source.file.ends_with("lib.rs"));
@@ -267,10 +267,10 @@ fn cycles(sources: &[Source]) -> BTreeSet<Vec<String>> {
 
 #[test]
 fn imports_point_downwards() {
-    assert_none(product_sources("src").iter().flat_map(breaches).collect());
+    assert_none(product_sources("src").iter().flat_map(violations).collect());
 }
 
-/// Returns all packages that a package needs with any feature, by `Cargo.lock`.
+/// Returns the transitive dependencies of a package in `Cargo.lock`, which covers all features.
 pub fn dependencies(lock: &str, package: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut open = vec![package.to_owned()];
@@ -314,8 +314,8 @@ fn the_checker_needs_no_other_crate_of_ours() {
 }
 
 #[test]
-fn a_planted_breach_is_found() {
-    let planted = [
+fn deliberate_violations_are_detected() {
+    let invalid = [
         ("api/model/query.rs", "use crate::wire::body::NamesBody;"),
         ("api/model/query.rs", "use std::time::Instant;"),
         ("server/raft/table/names.rs", "    let x = super::super::super::gossip::map::Map::new();"),
@@ -332,9 +332,9 @@ fn a_planted_breach_is_found() {
         ("referee/run/runner.rs", "use quorate_client::Caller;"),
         ("referee/systems/nodes.rs", "use quorate_client::Client;"),
     ];
-    for (file, line) in planted {
+    for (file, line) in invalid {
         let found =
-            breaches(&Source::new(&format!("src/{file}"), &format!("//! A file.\n{line}\n")));
+            violations(&Source::new(&format!("src/{file}"), &format!("//! A file.\n{line}\n")));
         assert!(!found.is_empty(), "{file}: {line} was not found");
     }
     let allowed = [
@@ -344,7 +344,7 @@ fn a_planted_breach_is_found() {
         ("api/model/query.rs", "use super::ident::Name;"),
     ];
     for (file, line) in allowed {
-        let found = breaches(&Source::new(&format!("src/{file}"), line));
+        let found = violations(&Source::new(&format!("src/{file}"), line));
         assert!(found.is_empty(), "{file}: {line}: {}", found[0].what);
     }
     let files = ["use super::b::B;", "use super::c::C;", "use crate::gossip::b;", ""];

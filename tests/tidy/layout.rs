@@ -2,7 +2,7 @@
 //! and one binding for each `let`.
 
 use super::install::text_files;
-use super::{Breach, Source, assert_none, read, root};
+use super::{Violation, Source, assert_none, read, root};
 
 const COLUMNS_MAX: usize = 100;
 
@@ -64,7 +64,7 @@ fn after_tuple(code: &str) -> Option<&str> {
     None
 }
 
-/// Returns the code after `(a, b) = (x, y)` or `(a, b) = Default::default()`, if `code` starts so.
+/// Strips a leading `(a, b) = (x, y)` or `(a, b) = Default::default()`, and returns the rest.
 fn after_tuple_assignment(code: &str) -> Option<&str> {
     let mut rest = after_tuple(code)?;
     if let Some(types) = rest.strip_prefix(": ") {
@@ -74,12 +74,12 @@ fn after_tuple_assignment(code: &str) -> Option<&str> {
     value.strip_prefix("Default::default()").or_else(|| after_tuple(value))
 }
 
-fn breaches(source: &Source) -> Vec<Breach> {
+fn violations(source: &Source) -> Vec<Violation> {
     let mut found = Vec::new();
     for (number, line) in source.lines() {
         let columns = line.chars().count();
         if columns > COLUMNS_MAX {
-            found.push(source.breach(number, format!("{columns} columns; break the line")));
+            found.push(source.violation(number, format!("{columns} columns; break the line")));
         }
     }
 
@@ -90,7 +90,7 @@ fn breaches(source: &Source) -> Vec<Breach> {
         // `if let` and `let … else` continue after the tuple. They match several values together.
         if !is_type && rest.starts_with([';', ',', '}', ')']) {
             let number = code[..=at].lines().count();
-            found.push(source.breach(number, "bind or assign each value in its own statement"));
+            found.push(source.violation(number, "bind or assign each value in its own statement"));
         }
     }
     found
@@ -102,16 +102,16 @@ fn lines_fit_and_each_statement_binds_one_value() {
     let directories = ["src", "tests", "benches", "examples"].map(|name| root().join(name));
     let files = directories.iter().flat_map(|directory| text_files(directory));
     let rust = files.filter(|source| source.file.extension().is_some_and(|ending| ending == "rs"));
-    assert_none(rust.flat_map(|source| breaches(&source)).collect());
+    assert_none(rust.flat_map(|source| violations(&source)).collect());
 }
 
 #[test]
-fn planted_breaches_are_found() {
+fn deliberate_violations_are_detected() {
     let lines = |text: &str| {
-        let found = breaches(&Source::new("src/new.rs", &format!("//! A file.\n{text}\n")));
-        found.iter().map(|breach| breach.line).collect::<Vec<_>>()
+        let found = violations(&Source::new("src/new.rs", &format!("//! A file.\n{text}\n")));
+        found.iter().map(|violation| violation.line).collect::<Vec<_>>()
     };
-    let planted = [
+    let invalid = [
         &format!("// {}", "w".repeat(COLUMNS_MAX - 2)),
         &format!("let text = \"{}\";", "w".repeat(COLUMNS_MAX)),
         "let (a, mut b) = (f(1, 2), \")\");",
@@ -121,7 +121,7 @@ fn planted_breaches_are_found() {
         "(self.a, self.b) = ('\"', '\\'');",
         "Some(x) => (a, b) = (x, r\"\\\"),",
     ];
-    for text in planted {
+    for text in invalid {
         assert_eq!(lines(text), [2], "{text}");
     }
 

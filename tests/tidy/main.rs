@@ -1,6 +1,6 @@
-//! Holds the source against the rules of this project: imports ([`layers`]), comments and sizes
-//! ([`style`]), line width and bindings ([`layout`]), that the gate runs every test ([`gate`]), and
-//! that users install the fast build ([`install`]).
+//! Checks the source against the project's rules: imports ([`layers`]), comments and sizes
+//! ([`style`]), line width and bindings ([`layout`]), that CI runs every test ([`gate`]), and that
+//! users install the optimised build ([`install`]).
 
 mod gate;
 mod gossip;
@@ -13,16 +13,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// One place where a file breaks a rule.
-pub struct Breach {
+pub struct Violation {
     pub file: PathBuf,
-    /// From 1 on; 0 is the whole file.
+    /// The line number, starting at 1. The value 0 refers to the whole file.
     pub line: usize,
     pub what: String,
 }
 
 /// A file of this repository.
 pub struct Source {
-    /// From the repository's root on.
+    /// The path, relative to the root of the repository.
     pub file: PathBuf,
     pub text: String,
 }
@@ -32,13 +32,13 @@ impl Source {
         Self { file: file.into(), text: text.to_owned() }
     }
 
-    /// Returns its lines, numbered from 1 on.
+    /// Returns the lines with their numbers, starting at 1.
     pub fn lines(&self) -> impl Iterator<Item = (usize, &str)> {
         (1..).zip(self.text.lines())
     }
 
-    pub fn breach(&self, line: usize, what: impl Into<String>) -> Breach {
-        Breach { file: self.file.clone(), line, what: what.into() }
+    pub fn violation(&self, line: usize, what: impl Into<String>) -> Violation {
+        Violation { file: self.file.clone(), line, what: what.into() }
     }
 }
 
@@ -66,7 +66,7 @@ pub fn sources(dir: &str) -> Vec<Source> {
         }
     }
     found.sort_by(|a, b| a.file.cmp(&b.file));
-    assert!(found.len() > 10, "{dir} holds more than {} files", found.len());
+    assert!(found.len() > 10, "found only {} Rust files in {dir}", found.len());
     found
 }
 
@@ -77,11 +77,11 @@ pub fn product_sources(dir: &str) -> Vec<Source> {
     found
 }
 
-/// Fails with one line for each breach.
-pub fn assert_none(breaches: Vec<Breach>) {
-    let lines = breaches
+/// Fails with one line for each violation.
+pub fn assert_none(violations: Vec<Violation>) {
+    let lines = violations
         .iter()
-        .map(|breach| format!("{}:{}: {}", breach.file.display(), breach.line, breach.what));
+        .map(|violation| format!("{}:{}: {}", violation.file.display(), violation.line, violation.what));
     let lines = lines.collect::<Vec<_>>();
     assert!(lines.is_empty(), "\n{}", lines.join("\n"));
 }

@@ -5,12 +5,12 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::layout::code_only;
-use super::{Breach, Source, assert_none, product_sources, read, root, sources};
+use super::{Violation, Source, assert_none, product_sources, read, root, sources};
 
 const FILE_LINES_MAX: usize = 700;
-/// Words that names were made of before this project used those of its trade. Each is paired with
-/// what to say instead; docs/architecture.md has the glossary.
-const GONE_WORDS: &[(&str, &str)] = &[
+/// Non-standard words that are banned from identifiers, each with the term to use instead. The
+/// glossary is in docs/architecture.md.
+const BANNED_WORDS: &[(&str, &str)] = &[
     ("adoption", "handover"),
     ("aim", "target"),
     ("belief", "lease validity"),
@@ -19,7 +19,7 @@ const GONE_WORDS: &[(&str, &str)] = &[
     ("expelled", "removed"),
     ("harm", "fault action"),
     ("hearing", "heartbeats"),
-    ("keeper", "lease holder, or what it is"),
+    ("keeper", "lease holder, or a more specific term"),
     ("lane", "connection"),
     ("lens", "visibility"),
     ("letter", "message"),
@@ -49,23 +49,23 @@ const GONE_WORDS: &[(&str, &str)] = &[
 const COMMON_TYPES: &[&str] = &["Config", "Error"];
 
 /// Returns the rules that a file breaks.
-fn breaches(source: &Source, rules: &BTreeSet<String>) -> Vec<Breach> {
+fn violations(source: &Source, rules: &BTreeSet<String>) -> Vec<Violation> {
     let mut found = Vec::new();
     let count = source.text.lines().count();
     if count > FILE_LINES_MAX {
-        found.push(source.breach(0, format!("{count} lines; split it by subject")));
+        found.push(source.violation(0, format!("{count} lines; split it by subject")));
     }
     for ((number, line), code) in source.lines().zip(code_only(&source.text).lines()) {
         for rule in cited(line).filter(|rule| !rules.contains(*rule)) {
-            found.push(source.breach(number, format!("docs/protocol.md has no rule {rule}")));
+            found.push(source.violation(number, format!("docs/protocol.md has no rule {rule}")));
         }
-        let gone = |word: &String| GONE_WORDS.iter().find(|(gone, _)| word == gone);
-        for (word, instead) in words(code).iter().filter_map(gone) {
-            found.push(source.breach(number, format!("{word} in a name: say {instead}")));
+        let banned = |word: &String| BANNED_WORDS.iter().find(|(banned, _)| word == banned);
+        for (word, instead) in words(code).iter().filter_map(banned) {
+            found.push(source.violation(number, format!("{word} in a name: use {instead}")));
         }
         if comment_words(line).any(|word| word.eq_ignore_ascii_case("told")) {
             found.push(
-                source.breach(number, "told in a comment: say notified, received or reported"),
+                source.violation(number, "told in a comment: use notified, received or reported"),
             );
         }
     }
@@ -106,8 +106,8 @@ fn public_types(source: &Source) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Returns the public types whose names another file has too.
-fn defined_twice(sources: &[Source]) -> Vec<Breach> {
+/// Returns a violation for each public type whose name is also defined in another file.
+fn defined_twice(sources: &[Source]) -> Vec<Violation> {
     let mut places = BTreeMap::<&str, Vec<(&Source, usize)>>::new();
     for source in sources {
         for (number, name) in public_types(source) {
@@ -115,17 +115,17 @@ fn defined_twice(sources: &[Source]) -> Vec<Breach> {
         }
     }
     let twice = places.into_iter().filter(|(_, places)| places.len() > 1);
-    let breach = |name, (source, number): &(&Source, usize)| {
-        source.breach(*number, format!("{name} is defined twice"))
+    let violation = |name, (source, number): &(&Source, usize)| {
+        source.violation(*number, format!("{name} is defined twice"))
     };
     twice
         .flat_map(|(name, places)| {
-            places.iter().map(|place| breach(name, place)).collect::<Vec<_>>()
+            places.iter().map(|place| violation(name, place)).collect::<Vec<_>>()
         })
         .collect()
 }
 
-/// Returns the paths below `src` that a page names.
+/// Returns the paths below `src` that a page mentions.
 fn named_paths(page: &str) -> impl Iterator<Item = &str> {
     page.split('`').skip(1).step_by(2).filter(|word| word.starts_with("src/"))
 }
@@ -143,24 +143,24 @@ fn cited(line: &str) -> impl Iterator<Item = &str> {
         })
 }
 
-/// Returns the rules that the protocol has: each begins a paragraph in bold, with its number.
+/// Returns the numbers of the protocol's rules. Each rule starts with its number in bold.
 fn rules(page: &str) -> BTreeSet<String> {
     let begins = page.lines().filter_map(|line| line.strip_prefix("**"));
     begins.filter_map(|line| line.split_once('.')).map(|(number, _)| number.to_owned()).collect()
 }
 
 #[test]
-fn every_file_keeps_the_rules() {
+fn every_file_follows_the_style_rules() {
     let rules = rules(&read("docs/protocol.md"));
     assert!(rules.len() > 20, "{rules:?}");
     let files = ["src", "tests", "benches"].into_iter().flat_map(sources);
-    // These tests list the words and plant the breaches that they look for.
+    // Skip the tidy tests, which contain the banned words and deliberate violations.
     let checked = files.filter(|source| !source.file.starts_with("tests/tidy"));
-    assert_none(checked.flat_map(|source| breaches(&source, &rules)).collect());
+    assert_none(checked.flat_map(|source| violations(&source, &rules)).collect());
 }
 
 #[test]
-fn public_types_have_names_of_their_own_in_each_crate() {
+fn public_type_names_are_unique_in_each_crate() {
     for directory in
         ["src/api", "src/gossip", "src/client", "src/server", "src/check", "src/referee", "src/cli"]
     {
@@ -168,8 +168,9 @@ fn public_types_have_names_of_their_own_in_each_crate() {
     }
 }
 
-/// Whatever changes the core does so in a step of the core, after which conflicts are resolved and
-/// peers and watchers get what is new. Parts that borrow only what they change do the work.
+/// Every change to the core must happen inside a step, which then resolves conflicts and notifies
+/// peers and watchers. Other files therefore borrow only the state that they change, instead of
+/// adding methods to `Core`.
 #[test]
 fn the_gossip_core_has_one_file() {
     let others =
@@ -183,18 +184,18 @@ fn the_gossip_core_has_one_file() {
 }
 
 #[test]
-fn the_architecture_page_names_every_directory_and_only_files_that_exist() {
+fn the_architecture_page_lists_every_directory_and_only_files_that_exist() {
     let page = read("docs/architecture.md");
     let named = named_paths(&page).collect::<BTreeSet<_>>();
     let gone = named.iter().filter(|path| !root().join(path).exists()).collect::<Vec<_>>();
-    assert_eq!(gone, Vec::<&&str>::new(), "the page names what is gone");
+    assert_eq!(gone, Vec::<&&str>::new(), "the page lists paths that do not exist");
     let parents = ["src", "src/api", "src/server", "src/check", "src/referee"];
     let entries = parents.iter().flat_map(|parent| fs::read_dir(root().join(parent)).unwrap());
     let directories = entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
     let names =
         directories.map(|path| format!("{}/", path.strip_prefix(root()).unwrap().display()));
     let missing = names.filter(|name| !named.contains(name.as_str())).collect::<Vec<_>>();
-    assert_eq!(missing, Vec::<String>::new(), "the page does not name these");
+    assert_eq!(missing, Vec::<String>::new(), "the page omits these directories");
 }
 
 /// The modules of a page share one scope (`src/web/bundle.rs`). A browser rejects a second constant
@@ -220,9 +221,9 @@ fn no_page_defines_a_javascript_function_twice() {
 }
 
 #[test]
-fn planted_breaches_are_found() {
+fn deliberate_violations_are_detected() {
     let rules = rules("**A1. Who counts.** A grant\n\nwords\n**T2. Check.** It");
-    let count = |text: &str| breaches(&Source::new("src/model/new.rs", text), &rules).len();
+    let count = |text: &str| violations(&Source::new("src/model/new.rs", text), &rules).len();
     assert_eq!(count("/// Decides (protocol A1, protocol T2). A protocol A word."), 0);
     assert_eq!(count("// see protocol A9"), 1);
     assert_eq!(count(&"let x = 1;\n".repeat(701)), 1);

@@ -1,4 +1,4 @@
-//! One connection of one caller. Every system gets the same calls, in its fastest protocol.
+//! A client connection. Every system receives the same requests, in its fastest protocol.
 
 use std::fmt::{self, Display};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use super::zookeeper::{JuteRequest, Session};
 
 const OWNER: &str = "10.0.0.5:4000";
 const ZOOKEEPER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most names that one call may register: etcd's default limit for a transaction.
+/// The maximum number of names in one request, which is etcd's default limit for a transaction.
 pub const BATCH_LEN_MAX: u64 = 128;
 
 /// A mode of Quorate. The other systems are treated like `cp`.
@@ -44,7 +44,7 @@ impl Display for Mode {
 pub enum Work {
     /// Create a name that does not exist.
     Register,
-    /// Read a name that exists. Except in `ap`, the answer is at least as new as the call.
+    /// Read a name that exists. Except in `ap`, the read sees all writes that completed before it.
     Lookup,
     /// Remove a name that exists.
     Unregister,
@@ -77,9 +77,9 @@ impl Connection {
         Ok(Self::Http { sender, driver: Box::new(driver) })
     }
 
-    /// Makes one call. An error means that it was refused or that its result is unknown. Other
-    /// systems ignore `mode`.
-    pub async fn call(&mut self, mode: Mode, work: Work, name: &str) -> anyhow::Result<()> {
+    /// Sends one request. An error means that the request was rejected, or that its outcome is
+    /// unknown. Only Quorate uses `mode`.
+    pub async fn send(&mut self, mode: Mode, work: Work, name: &str) -> anyhow::Result<()> {
         match self {
             Self::Http { sender, driver } => driven(driver, http(sender, mode, work, name)).await,
             Self::Grpc { sender, driver } => {
@@ -94,7 +94,7 @@ impl Connection {
         }
     }
 
-    /// Registers up to [`BATCH_LEN_MAX`] new names in one call.
+    /// Registers up to [`BATCH_LEN_MAX`] new names in one request.
     pub async fn register_all(&mut self, mode: Mode, names: &[String]) -> anyhow::Result<()> {
         match self {
             Self::Http { sender, driver } => driven(driver, http_batch(sender, mode, names)).await,
@@ -105,7 +105,7 @@ impl Connection {
             }
             Self::ZooKeeper(session) => {
                 let nodes = names.iter().map(|name| create_node(name)).collect();
-                ask_zookeeper(session, &[JuteRequest::Multi(nodes)]).await
+                send_zookeeper(session, &[JuteRequest::Multi(nodes)]).await
             }
         }
     }
@@ -119,7 +119,7 @@ pub async fn fetch_json(
 ) -> anyhow::Result<serde_json::Value> {
     let (mut sender, driver) =
         http1::handshake(TokioIo::new(TcpStream::connect(node).await?)).await?;
-    let response = driven(driver, ask_http(&mut sender, request, body.to_owned(), 200)).await?;
+    let response = driven(driver, send_http(&mut sender, request, body.to_owned(), 200)).await?;
     Ok(serde_json::from_str(&response)?)
 }
 
@@ -130,19 +130,19 @@ pub async fn watch(node: SocketAddr, name: &str) -> anyhow::Result<TcpStream> {
     stream.write_all(request.as_bytes()).await?;
     let mut status = [0; 12];
     stream.read_exact(&mut status).await?;
-    ensure!(status == *b"HTTP/1.1 200", "no watch: {}", String::from_utf8_lossy(&status));
+    ensure!(status == *b"HTTP/1.1 200", "cannot open the watch: {}", String::from_utf8_lossy(&status));
     Ok(stream)
 }
 
-/// Polls the connection until the answer arrives. A separate task would cost two more wake-ups per
-/// call.
+/// Polls the connection until the response arrives. A separate task would cost two more wake-ups
+/// per request.
 async fn driven<T, E>(
     connection: impl Future<Output = Result<(), E>>,
-    answer: impl Future<Output = anyhow::Result<T>>,
+    response: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     select! {
         biased;
-        answer = answer => answer,
+        response = response => response,
         _ = connection => bail!("the server closed the connection"),
     }
 }
@@ -159,7 +159,7 @@ async fn http(
         Work::Lookup => (Request::get(path), String::new(), 200),
         Work::Unregister => (Request::delete(path), String::new(), 200),
     };
-    ask_http(sender, request, body, expected).await?;
+    send_http(sender, request, body, expected).await?;
     Ok(())
 }
 
@@ -171,30 +171,30 @@ async fn http_batch(
     let command = |name| format!("{{\"register\":{{\"name\":\"{name}\",\"owner\":\"{OWNER}\"}}}}");
     let body =
         format!("{{\"commands\":[{}]}}", names.iter().map(command).collect::<Vec<_>>().join(","));
-    let answer =
-        ask_http(sender, Request::post(format!("/v1/{mode}/batch?timeout_ms=30000")), body, 200)
+    let response =
+        send_http(sender, Request::post(format!("/v1/{mode}/batch?timeout_ms=30000")), body, 200)
             .await?;
-    let registered = answer.matches("\"status\":201").count();
+    let registered = response.matches("\"status\":201").count();
     ensure!(registered == names.len(), "{registered} of {} names were registered", names.len());
     Ok(())
 }
 
-async fn ask_http(
+async fn send_http(
     sender: &mut http1::SendRequest<Full<Bytes>>,
     request: request::Builder,
     body: String,
     expected: u16,
 ) -> anyhow::Result<String> {
     let request = request.header(HOST, "localhost").body(Full::new(Bytes::from(body)))?;
-    let answer = sender.send_request(request).await?;
-    let status = answer.status();
-    let body = String::from_utf8(answer.into_body().collect().await?.to_bytes().into())?;
+    let response = sender.send_request(request).await?;
+    let status = response.status();
+    let body = String::from_utf8(response.into_body().collect().await?.to_bytes().into())?;
     ensure!(status == expected, "{status}: {body}");
     Ok(body)
 }
 
-/// Calls etcd. An answer has a header, followed by the requested field, which starts with the
-/// expected byte.
+/// Sends a request to etcd. It has succeeded if the first byte after the response's header is
+/// `expected`.
 async fn grpc(
     sender: &mut h2::client::SendRequest<Bytes>,
     method: &str,
@@ -204,27 +204,27 @@ async fn grpc(
     let request = Request::post(format!("http://etcd/etcdserverpb.KV/{method}"));
     let request =
         request.header(CONTENT_TYPE, "application/grpc").header(TE, "trailers").body(())?;
-    let (answer, mut body) = sender.send_request(request, false)?;
+    let (response, mut body) = sender.send_request(request, false)?;
     // The gRPC prefix: not compressed, then the length.
     let frame = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), message].concat();
     body.send_data(frame.into(), true)?;
-    let mut answer = answer.await?.into_body();
+    let mut response = response.await?.into_body();
     let mut received = Vec::new();
-    while let Some(piece) = answer.data().await {
+    while let Some(piece) = response.data().await {
         let piece = piece?;
-        answer.flow_control().release_capacity(piece.len())?;
+        response.flow_control().release_capacity(piece.len())?;
         received.extend(piece);
     }
-    let trailers = answer.trailers().await?;
+    let trailers = response.trailers().await?;
     let header_len = received.get(6).copied().unwrap_or_default();
     let found = received
         .get(7 + usize::from(header_len)..)
         .is_some_and(|rest| rest.first() == Some(&expected));
-    ensure!(found, "no success: {trailers:?}");
+    ensure!(found, "the request failed: {trailers:?}");
     Ok(())
 }
 
-/// Protobuf field numbers from etcd's `rpc.proto`, and the first bytes of some answer fields.
+/// Protobuf field numbers from etcd's `rpc.proto`, and the tags of some response fields.
 pub const KEY: u8 = 1;
 const SUCCESS: u8 = 2;
 const SUCCEEDED: u8 = 2 << 3;
@@ -255,13 +255,13 @@ async fn zookeeper(session: &mut Session, work: Work, name: &str) -> anyhow::Res
         Work::Lookup => vec![JuteRequest::Sync { path: path.clone() }, JuteRequest::Get { path }],
         Work::Unregister => vec![JuteRequest::Delete { path }],
     };
-    ask_zookeeper(session, &requests).await
+    send_zookeeper(session, &requests).await
 }
 
 fn create_node(name: &str) -> JuteRequest {
     JuteRequest::Create { path: format!("/{name}"), data: OWNER.to_owned() }
 }
 
-async fn ask_zookeeper(session: &mut Session, requests: &[JuteRequest]) -> anyhow::Result<()> {
-    tokio::time::timeout(ZOOKEEPER_TIMEOUT, session.call_all(requests)).await?
+async fn send_zookeeper(session: &mut Session, requests: &[JuteRequest]) -> anyhow::Result<()> {
+    tokio::time::timeout(ZOOKEEPER_TIMEOUT, session.send_all(requests)).await?
 }

@@ -1,6 +1,5 @@
-//! One watcher of a prefix, on a connection of its own. A thousand watchers share the processors
-//! with the nodes, so a watcher reads a raw socket and parses no event: it only looks for names
-//! and for `resync`.
+//! A prefix watcher with its own connection. A thousand watchers share the CPUs with the nodes, so
+//! a watcher does not parse events. It only searches the raw bytes for names and for `resync`.
 
 use std::net::SocketAddr;
 
@@ -116,7 +115,7 @@ impl EventStream {
                 let head = self.received.split_to(len + 4);
                 ensure!(
                     head.starts_with(b"HTTP/1.1 200"),
-                    "no watch: {}",
+                    "cannot open the watch: {}",
                     String::from_utf8_lossy(&head)
                 );
                 return Ok(());
@@ -201,7 +200,7 @@ fn first_frame(bytes: &[u8]) -> anyhow::Result<Option<(&[u8], usize)>> {
     }
 }
 
-/// Returns all that a watcher ever sends to etcd.
+/// Returns the only bytes that a watcher sends to etcd.
 fn etcd_request() -> Vec<u8> {
     let headers = [
         (":method", "POST"),

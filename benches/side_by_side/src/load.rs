@@ -1,4 +1,5 @@
-//! Closed-loop load: each client sends one call at a time. Measures what that costs the nodes.
+//! Generates closed-loop load, in which each client sends one request at a time, and measures the
+//! resources that the nodes use.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use super::connection::{BATCH_LEN_MAX, Connection, Work};
 use super::report::{Metric, Value};
 use super::systems::{Cluster, Kind};
 
-/// The time between the first call and the measurement.
+/// The time from the first request to the start of the measurement.
 pub const WARM_UP: Duration = Duration::from_millis(500);
 /// The number of connections that fill a cluster.
 const FILLERS: usize = 16;
@@ -21,18 +22,19 @@ const FILLERS: usize = 16;
 /// Clients, each with its own connection.
 #[derive(Clone, Copy)]
 pub struct Load {
-    /// The calls that each client makes, in a cycle.
+    /// The requests that each client cycles through.
     pub works: &'static [Work],
     pub clients: usize,
-    /// The number of names that were filled in. Lookups ask for these.
+    /// The number of prefilled names, which are the targets of lookups.
     pub names: u64,
     pub time: Duration,
 }
 
-/// The calls of one client that ended after the warm-up.
+/// The requests of one client that completed after the warm-up.
 #[derive(Default)]
-struct Calls {
-    /// The latency of every call, including failed ones: the client waited for those too.
+struct Requests {
+    /// The latency of every request. Failed requests count, because the client also waited for
+    /// them.
     took: Vec<Duration>,
     errors: Vec<anyhow::Error>,
 }
@@ -44,7 +46,7 @@ pub fn name(number: u64) -> String {
 
 /// Registers the names with these numbers in batches.
 pub async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> {
-    // The floor answers a lookup of any name.
+    // The bare HTTP server responds to a lookup of any name.
     if cluster.kind == Kind::Floor {
         return Ok(());
     }
@@ -94,12 +96,12 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
     let begin = Instant::now() + WARM_UP;
     let kind = cluster.kind;
     let mode = cluster.mode;
-    let mut calling = JoinSet::new();
+    let mut clients = JoinSet::new();
     for (at, mut own) in connections.into_iter().enumerate() {
         let fresh = cluster.fresh.clone();
         let added = cluster.added.clone();
-        calling.spawn(async move {
-            let mut calls = Calls::default();
+        clients.spawn(async move {
+            let mut requests = Requests::default();
             let mut newest = 0;
             for count in 0.. {
                 let sent = Instant::now();
@@ -116,7 +118,7 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
                 };
                 let name = name(number);
                 let (addr, connection) = &mut own[count % nodes_each];
-                let result = connection.call(mode, work, &name).await;
+                let result = connection.send(mode, work, &name).await;
                 let took = sent.elapsed();
                 if result.is_err() {
                     *connection = Connection::open(kind, *addr).await?;
@@ -126,28 +128,28 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
                     added.fetch_sub(1, Ordering::Relaxed);
                 }
                 if sent + took >= begin {
-                    calls.took.push(took);
-                    calls.errors.extend(result.err());
+                    requests.took.push(took);
+                    requests.errors.extend(result.err());
                 }
             }
-            anyhow::Ok(calls)
+            anyhow::Ok(requests)
         });
     }
     sleep_until(begin.into()).await;
     let cpu = cluster.cpu()?;
-    let written = cluster.counted("io", "write_bytes")?;
-    let calls = calling.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    let written = cluster.sum_counter("io", "write_bytes")?;
+    let requests = clients.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
     let time = begin.elapsed();
     let cpu = cluster.cpu()? - cpu;
-    let written = cluster.counted("io", "write_bytes")? - written;
+    let written = cluster.sum_counter("io", "write_bytes")? - written;
 
-    let mut took = calls.iter().flat_map(|calls| &calls.took).collect::<Vec<_>>();
+    let mut took = requests.iter().flat_map(|requests| &requests.took).collect::<Vec<_>>();
     took.sort_unstable();
-    let errors = calls.iter().flat_map(|calls| &calls.errors).collect::<Vec<_>>();
+    let errors = requests.iter().flat_map(|requests| &requests.errors).collect::<Vec<_>>();
     if let Some(first) = errors.first() {
-        eprintln!("{} of {} calls failed, the first with: {first:#}", errors.len(), took.len());
+        eprintln!("{} of {} requests failed, the first with: {first:#}", errors.len(), took.len());
     }
-    ensure!(took.len() > errors.len(), "no call succeeded");
+    ensure!(took.len() > errors.len(), "no request succeeded");
     let count = (took.len() - errors.len()) as f64;
     let within = |share: f64| took[(took.len() as f64 * share) as usize].as_secs_f64() * 1e3;
     Ok(vec![

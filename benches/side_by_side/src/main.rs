@@ -3,7 +3,7 @@
 //!
 //! - [`workloads`] lists what is measured.
 //! - [`systems`] starts clusters, with one [`process`] for each server. [`floor`] is HTTP alone.
-//! - [`load`] runs clients over [`connection`]s. [`zookeeper`] has a protocol of its own.
+//! - [`load`] runs clients over [`connection`]s. [`zookeeper`] implements ZooKeeper's protocol.
 //! - [`watchers`] runs a writer beside many readers of [`events`].
 //! - [`report`] collects the figures, [`plot`] draws them, and [`page`] writes the page.
 
@@ -128,7 +128,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Rejects builds whose figures would not be those that users get.
+/// Rejects builds that would perform differently from a release.
 fn check_builds(quorate: &Path) -> anyhow::Result<()> {
     const HINT: &str = "use benches/side_by_side/run";
     let is_optimised = env!("OPT_LEVEL") == "3" && !cfg!(debug_assertions);

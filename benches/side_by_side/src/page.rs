@@ -97,7 +97,7 @@ fn bar_group(report: &Report, row @ (workload, metric): Row) -> BarGroup {
     }
 }
 
-/// Says what is measured, when, and on which machine.
+/// Describes the measured versions, the date and the machine.
 fn describe_setup(systems: &[System]) -> anyhow::Result<String> {
     let version = |kind| {
         systems.iter().find(|system| system.kind == kind).context("a system is missing")?.version()

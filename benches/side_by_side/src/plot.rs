@@ -8,7 +8,7 @@ const GROUP: (f64, f64) = (400.0, 142.0);
 const BAR: (f64, f64, f64, f64) = (96.0, 50.0, 230.0, 15.0);
 /// The distance from the top of one bar to the top of the next.
 const BAR_STEP: f64 = 20.0;
-/// The page may be light or dark whatever the reader's system prefers, so the plot has its own
+/// The page may be light or dark regardless of the reader's system setting, so the plot has its own
 /// background. The colours also work for colour-blind readers.
 const STYLE: &str = "
   svg { font: 12px system-ui, sans-serif; --ground: #fff; --text: #1f2328; --pale: #59636e;

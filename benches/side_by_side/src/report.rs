@@ -268,7 +268,7 @@ impl Report {
     }
 }
 
-/// Writes a figure with as many digits as can be trusted.
+/// Formats a figure, with fewer decimal places for larger values.
 pub fn short(figure: f64) -> String {
     match figure {
         _ if figure.fract() == 0.0 => grouped(figure as u64),
@@ -279,7 +279,7 @@ pub fn short(figure: f64) -> String {
     }
 }
 
-/// Writes a number with a comma between thousands.
+/// Formats a number with commas as thousands separators.
 pub fn grouped(number: u64) -> String {
     if number < 1_000 {
         number.to_string()

@@ -23,17 +23,17 @@ use super::process::{Process, first_line, free_addresses};
 use super::zookeeper;
 
 /// The startup timeout. A JVM on a busy machine is slow.
-const START_MAX: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long new nodes get for their election before the first request.
 const STARTUP_PAUSE: Duration = Duration::from_secs(3);
 /// A cluster is idle if it uses at most a fifth of a core during this period.
 const IDLE_PERIOD: Duration = Duration::from_millis(500);
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The most ports that a server of any system needs.
+/// The maximum number of ports that a server of any system needs.
 const PORTS_PER_NODE: usize = 3;
 /// The pause between two retries while no node serves.
-const TRY_PERIOD: Duration = Duration::from_millis(10);
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RETRY_PERIOD: Duration = Duration::from_millis(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of the first name that is registered during a measurement. Prefilled names have
 /// smaller numbers.
 const FRESH_NAMES: u64 = 1 << 40;
@@ -130,7 +130,7 @@ impl System {
                 );
                 let file = data.join("zoo.cfg");
                 fs::write(&file, config)?;
-                // The heap size from its own start script.
+                // The heap size that ZooKeeper's start script uses.
                 let heap = "-Xmx1000m".to_owned();
                 [vec![heap], java(zookeeper::MAIN), vec![file.display().to_string()]].concat()
             }
@@ -142,7 +142,7 @@ impl System {
         Ok(Process::new(self.program.clone(), args, dir.join(format!("{node}.log"))))
     }
 
-    /// Starts this many empty nodes, and waits until each one serves.
+    /// Starts a cluster of empty nodes, and waits until each node serves requests.
     pub async fn start(&self, voters: usize) -> anyhow::Result<Cluster> {
         let cluster = self.create(voters)?;
         cluster.spawn_all()?;
@@ -150,12 +150,12 @@ impl System {
             // Hundreds of retries, each on a new connection, would add to the memory of the nodes.
             sleep(STARTUP_PAUSE).await;
         }
-        cluster.all_served().await?;
+        cluster.wait_until_all_serve().await?;
         Ok(cluster)
     }
 
     fn create(&self, voters: usize) -> anyhow::Result<Cluster> {
-        // In the build directory, because the system's temporary directory may be in RAM.
+        // Use the build directory, because the system's temporary directory may be in RAM.
         let generator = std::env::current_exe()?;
         let data =
             tempfile::tempdir_in(generator.parent().context("the generator has no directory")?)?;
@@ -196,7 +196,7 @@ pub struct Cluster {
     pub kind: Kind,
     pub mode: Mode,
     pub nodes: Vec<Node>,
-    /// The number of the next name that a caller registers.
+    /// The number of the next name that a client registers.
     pub fresh: Arc<AtomicU64>,
     /// The number of names that clients have registered and not deleted.
     pub added: Arc<AtomicU64>,
@@ -204,14 +204,14 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Waits until one of these nodes has completed a call.
-    async fn served(&self, nodes: &[&Node], work: Work) -> anyhow::Result<()> {
-        let mut ticks = interval(TRY_PERIOD);
-        let mut calls = JoinSet::new();
+    /// Waits until a request succeeds on one of the given nodes.
+    async fn wait_until_any_serves(&self, nodes: &[&Node], work: Work) -> anyhow::Result<()> {
+        let mut ticks = interval(RETRY_PERIOD);
+        let mut requests = JoinSet::new();
         let served = async {
             loop {
                 select! {
-                    // A call that came too early may hang, so other calls keep trying.
+                    // A request that is sent too early may hang, so keep sending new ones.
                     _ = ticks.tick() => {
                         for node in nodes {
                             let kind = self.kind;
@@ -222,45 +222,45 @@ impl Cluster {
                                 self.fresh.fetch_add(1, Ordering::Relaxed)
                             };
                             let name = name(number);
-                            calls.spawn(async move {
+                            requests.spawn(async move {
                                 Connection::open(kind, addr)
                                     .await?
-                                    .call(Mode::Cp, work, &name)
+                                    .send(Mode::Cp, work, &name)
                                     .await
                             });
                         }
                     }
-                    Some(done) = calls.join_next() => if matches!(done, Ok(Ok(()))) { return },
+                    Some(done) = requests.join_next() => if matches!(done, Ok(Ok(()))) { return },
                 }
             }
         };
-        if timeout(START_MAX, served).await.is_err() {
+        if timeout(START_TIMEOUT, served).await.is_err() {
             let printed = nodes.iter().map(|node| node.process.last_log_line()).collect::<Vec<_>>();
-            bail!("no answer within {} s; the nodes said: {printed:?}", START_MAX.as_secs());
+            bail!("no response within {} s; last log lines: {printed:?}", START_TIMEOUT.as_secs());
         }
         Ok(())
     }
 
     async fn leader(&self) -> anyhow::Result<&Node> {
         for node in &self.nodes {
-            if self.leads(node).await? {
+            if self.is_leader(node).await? {
                 return Ok(node);
             }
         }
-        bail!("nobody leads")
+        bail!("there is no leader")
     }
 
-    async fn leads(&self, node: &Node) -> anyhow::Result<bool> {
+    async fn is_leader(&self, node: &Node) -> anyhow::Result<bool> {
         let (request, body, own_id) = match self.kind {
             Kind::ZooKeeper => {
                 let printed =
-                    tokio::time::timeout(ANSWER_MAX, zookeeper::status(node.addr)).await??;
+                    tokio::time::timeout(RESPONSE_TIMEOUT, zookeeper::status(node.addr)).await??;
                 return Ok(printed.contains("Mode: leader"));
             }
             Kind::Etcd => (Request::post("/v3/maintenance/status"), "{}", "/header/member_id"),
             Kind::Quorate | Kind::Floor => (Request::get("/v1/cluster"), "", "/node"),
         };
-        let status = timeout(ANSWER_MAX, fetch_json(node.addr, request, body)).await??;
+        let status = timeout(RESPONSE_TIMEOUT, fetch_json(node.addr, request, body)).await??;
         Ok(status.pointer(own_id).is_some_and(|id| *id == status["leader"]))
     }
 
@@ -271,7 +271,7 @@ impl Cluster {
         let others = self.nodes.iter().filter(|node| node.addr != leader.addr).collect::<Vec<_>>();
         let begun = Instant::now();
         leader.process.kill()?;
-        self.served(&others, Work::Register).await?;
+        self.wait_until_any_serves(&others, Work::Register).await?;
         let took = begun.elapsed();
 
         self.start_again(leader, Work::Register).await?;
@@ -279,7 +279,8 @@ impl Cluster {
         Ok(took)
     }
 
-    /// Kills a follower and returns how long it takes from its next start to its first answer.
+    /// Kills and restarts a follower. Returns the time from its start to its first successful
+    /// lookup.
     pub async fn restart(&self) -> anyhow::Result<Duration> {
         let leader = self.leader().await?.addr;
         let node =
@@ -292,7 +293,7 @@ impl Cluster {
     pub async fn restart_all(&self) -> anyhow::Result<()> {
         self.nodes.iter().try_for_each(|node| node.process.kill())?;
         self.spawn_all()?;
-        self.all_served().await
+        self.wait_until_all_serve().await
     }
 
     /// Waits until the nodes have finished their background work, or for [`IDLE_WAIT_MAX`].
@@ -314,9 +315,9 @@ impl Cluster {
         Ok(())
     }
 
-    async fn all_served(&self) -> anyhow::Result<()> {
+    async fn wait_until_all_serve(&self) -> anyhow::Result<()> {
         for node in &self.nodes {
-            self.served(&[node], Work::Register).await?;
+            self.wait_until_any_serves(&[node], Work::Register).await?;
         }
         self.wait_until_idle().await
     }
@@ -324,7 +325,7 @@ impl Cluster {
     async fn start_again(&self, node: &Node, work: Work) -> anyhow::Result<Duration> {
         let begun = Instant::now();
         node.process.start()?;
-        self.served(&[node], work).await?;
+        self.wait_until_any_serves(&[node], work).await?;
         Ok(begun.elapsed())
     }
 
@@ -334,11 +335,11 @@ impl Cluster {
 
     /// Returns the mean resident memory of the nodes, in MB.
     pub fn memory(&self) -> anyhow::Result<f64> {
-        Ok(self.counted("status", "VmRSS")? as f64 / 1e3 / self.nodes.len() as f64)
+        Ok(self.sum_counter("status", "VmRSS")? as f64 / 1e3 / self.nodes.len() as f64)
     }
 
     /// Sums one field of a `/proc/PID` file over all nodes.
-    pub fn counted(&self, file: &str, field: &str) -> anyhow::Result<u64> {
+    pub fn sum_counter(&self, file: &str, field: &str) -> anyhow::Result<u64> {
         self.nodes.iter().map(|node| node.process.counter(file, field)).sum()
     }
 }

@@ -1,4 +1,4 @@
-//! What watchers cost a writer: one writer at full speed beside a thousand watchers of its changes.
+//! Measures how much a thousand watchers slow down one writer that runs at full speed.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -82,7 +82,7 @@ async fn write(cluster: &Cluster, time: Duration) -> anyhow::Result<Writes> {
             let name = format!("{PREFIX}{number:0DIGITS$}");
             starts.push(Instant::now());
             connections[number % cluster.nodes.len()]
-                .call(cluster.mode, Work::Register, &name)
+                .send(cluster.mode, Work::Register, &name)
                 .await?;
         }
         anyhow::Ok(starts.len())
@@ -111,7 +111,8 @@ pub async fn measure(cluster: &Cluster, time: Duration) -> anyhow::Result<Vec<Va
         let _ = opened.send(());
         receive(streams, all_written).await
     };
-    // On a thread of their own, or the writer's answer would queue behind a thousand events.
+    // The watchers run on a separate thread, so that the writer's responses do not queue behind a
+    // thousand events.
     let watching =
         spawn_blocking(|| Builder::new_current_thread().enable_all().build()?.block_on(watch));
     if all_open.await.is_err() {
@@ -156,7 +157,8 @@ async fn receive(
     let deadline = Instant::now() + EVENT_TIMEOUT;
     let lock = |watcher: usize| watchers[watcher].lock().expect("no watcher panics");
     let missing = |watcher| lock(watcher).missing(writes);
-    // Watcher by watcher: to count all events at every poll would delay the last ones.
+    // Check one watcher at a time, because counting all events in every poll would delay the events
+    // that are still arriving.
     for watcher in 0..watchers.len() {
         while missing(watcher) > 0 {
             if let Some(ended) = reading.try_join_next() {

@@ -1,5 +1,5 @@
-//! ZooKeeper's protocol, as far as the benchmark needs it: frames of big-endian numbers and counted
-//! strings. The callers share the processors with the nodes, so they have to be cheap.
+//! A minimal ZooKeeper client. The protocol consists of frames with big-endian numbers and
+//! length-prefixed strings. Clients share the CPUs with the nodes, so they must be cheap.
 
 use std::net::SocketAddr;
 
@@ -8,16 +8,16 @@ use bytes::{Buf, BufMut, Bytes};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-/// The files of Debian's packages: the server, and what it writes its log with.
+/// The server and its logging library, as installed by Debian's packages.
 pub const JARS: [&str; 2] = ["/usr/share/java/zookeeper.jar", "/usr/share/java/slf4j-simple.jar"];
 /// The class that runs a server.
 pub const MAIN: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
-/// The silence after which a server ends a session.
+/// A server expires a session that has been idle for this long.
 const SESSION_TIMEOUT_MS: i32 = 40_000;
-/// The code of a part of a transaction that has failed, and of the end of all parts.
+/// The opcode that marks a failed operation of a transaction, and also the end of the transaction.
 const NO_PART: i32 = -1;
 
-/// Returns what a server says about itself.
+/// Returns the server's response to the `srvr` command.
 pub async fn status(server: SocketAddr) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect(server).await?;
     let mut text = String::new();
@@ -41,7 +41,7 @@ pub enum JuteRequest {
     Sync {
         path: String,
     },
-    /// Carries out all requests in one transaction, or none.
+    /// Executes all requests atomically.
     Multi(Vec<JuteRequest>),
 }
 
@@ -59,27 +59,27 @@ impl JuteRequest {
     fn write(&self, to: &mut Vec<u8>) {
         match self {
             Self::Create { path, data } => {
-                put_counted(to, path);
-                put_counted(to, data);
-                // Access list: one item, all rights for everybody.
+                put_length_prefixed(to, path);
+                put_length_prefixed(to, data);
+                // An ACL with one entry, which gives everyone all permissions.
                 to.put_i32(1);
                 to.put_i32(31);
-                put_counted(to, "world");
-                put_counted(to, "anyone");
+                put_length_prefixed(to, "world");
+                put_length_prefixed(to, "anyone");
                 // Flags: a persistent node with exactly this name.
                 to.put_i32(0);
             }
             Self::Delete { path } => {
-                put_counted(to, path);
+                put_length_prefixed(to, path);
                 // Any version.
                 to.put_i32(-1);
             }
             Self::Get { path } => {
-                put_counted(to, path);
+                put_length_prefixed(to, path);
                 // No watch.
                 to.put_u8(0);
             }
-            Self::Sync { path } => put_counted(to, path),
+            Self::Sync { path } => put_length_prefixed(to, path),
             Self::Multi(parts) => {
                 for part in parts {
                     put_part_header(to, part.code());
@@ -91,7 +91,7 @@ impl JuteRequest {
     }
 }
 
-fn put_counted(to: &mut Vec<u8>, bytes: impl AsRef<[u8]>) {
+fn put_length_prefixed(to: &mut Vec<u8>, bytes: impl AsRef<[u8]>) {
     to.put_u32(bytes.as_ref().len() as u32);
     to.put_slice(bytes.as_ref());
 }
@@ -120,25 +120,25 @@ impl Session {
             &[0; 17],
         ];
         let mut frame = Vec::new();
-        put_counted(&mut frame, handshake.concat());
+        put_length_prefixed(&mut frame, handshake.concat());
         stream.write_all(&frame).await?;
         let mut session = Self { stream: BufReader::new(stream), next_request: 0 };
         let mut reply = session.read_frame().await?;
         let _version = reply.try_get_i32()?;
         let timeout = reply.try_get_i32()?;
-        ensure!(timeout > 0, "the server grants no session");
+        ensure!(timeout > 0, "the server did not create a session");
         Ok(session)
     }
 
-    /// Sends several requests at once. An error: one of them was refused.
-    pub async fn call_all(&mut self, requests: &[JuteRequest]) -> anyhow::Result<()> {
+    /// Pipelines several requests, and fails if any of them is rejected.
+    pub async fn send_all(&mut self, requests: &[JuteRequest]) -> anyhow::Result<()> {
         let numbered = (self.next_request..).zip(requests);
         let mut frames = Vec::new();
         self.next_request += requests.len() as i32;
         for (number, request) in numbered.clone() {
             let mut body = [number.to_be_bytes(), request.code().to_be_bytes()].concat();
             request.write(&mut body);
-            put_counted(&mut frames, body);
+            put_length_prefixed(&mut frames, body);
         }
         self.stream.write_all(&frames).await?;
         for (number, request) in numbered {
@@ -146,11 +146,11 @@ impl Session {
             let reply_to = reply.try_get_i32()?;
             let _zxid = reply.try_get_i64()?;
             let error = reply.try_get_i32()?;
-            ensure!(reply_to == number, "the answer to another request");
-            ensure!(error == 0, "refused with error {error}");
+            ensure!(reply_to == number, "received the response to a different request");
+            ensure!(error == 0, "rejected with error {error}");
             if let JuteRequest::Multi(_) = request {
-                // All parts fail, or none.
-                ensure!(reply.try_get_i32()? != NO_PART, "the transaction was refused");
+                // A transaction is atomic, so checking its first operation is enough.
+                ensure!(reply.try_get_i32()? != NO_PART, "the transaction was rejected");
             }
         }
         Ok(())

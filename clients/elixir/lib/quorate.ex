@@ -1,14 +1,14 @@
 defmodule Quorate do
   @moduledoc """
-  Names and groups for the processes of all BEAM nodes, kept by a Quorate cluster.
+  Cluster-wide names and groups for BEAM processes, stored in a Quorate cluster.
 
       children = [
         {Quorate, endpoints: ["http://10.0.0.1:7401", "http://10.0.0.2:7401"]},
         {Quorate.Singleton, name: "scheduler", child: Scheduler}
       ]
 
-  Start these on every node. One node runs `Scheduler`, and all can call it as
-  `{:via, Quorate, "scheduler"}`. Such a name is used like `{:via, :global, name}`; see `t:key/0`.
+  Start these children on every node. One node runs `Scheduler`, and every node can call it as
+  `{:via, Quorate, "scheduler"}`, which works like `{:via, :global, name}`. See `t:key/0`.
 
   Do not put a process with a `:via` name directly under a supervisor on every node. Its start fails
   on all nodes but one, and their supervisors give up. Use `Quorate.Singleton`, or
@@ -16,48 +16,51 @@ defmodule Quorate do
 
   ## When a name is lost
 
-  A process has its name as long as it lives, except:
+  A process keeps its name until it exits, except in these cases:
 
-  - Somebody unregisters the name or takes it over. The next renewal finds that out, within a
-    quarter of the `:ttl` and 5 s at most. Until then two processes may work.
-  - `cp`: somebody revokes its lease, or this BEAM node reaches no server that can renew the name
-    for eight tenths of the `:ttl`. The registry gives the name to nobody else before the whole
-    `:ttl` has passed.
-  - `ap`: another process has got the name, on the other side of a partition or while the name was
-    missing. A name that is only missing is registered again, and its process goes on: after a
-    revoke, a restart of all servers, or any time without a server.
+  - Another client unregisters the name or takes it over. The next keep-alive detects this within a
+    quarter of the `:ttl` (5 s at most). Until then, both the old and the new owner may run.
+  - In `cp`, another client revokes the lease, or this BEAM node cannot renew it for 80% of the
+    `:ttl`. The registry does not expire the name until the whole `:ttl` has passed.
+  - In `ap`, another process has acquired the name, either on the other side of a partition or while
+    the name was missing. A name goes missing after its lease is revoked, all servers restart, or no
+    server is reachable. If the name is still free, the client registers it again, and the process
+    keeps running.
 
   The process is then stopped with the reason `{:quorate, :name_lost, name, winner}`, which its
-  supervisor sees. `winner` is a `t:owner/0`, or `nil` if none is known. A process that traps exits
-  gets this reason as a message, and is killed a tenth of the `:ttl` later (5 s at most). So are the
-  processes that it has started with a link, and theirs.
+  supervisor sees. `winner` is a `t:owner/0`, or `nil` if it is unknown. A process that traps exits
+  receives this reason as a message. The process and its linked descendants are killed a tenth of
+  the `:ttl` later (5 s at most).
 
-  If the process ends by itself, those get the same time before the name is free. The client
-  looks at the links about once a second, so it can miss a process that was started just before.
+  If the process exits on its own, its linked descendants get the same time to stop before the name
+  is released. The client scans the links about once a second, so it can miss a process that was
+  started just before the exit.
 
   ## Options
 
-  - `:endpoints`: the servers, as URLs or `"host:port"`, which means https if `:ssl` is given. Each
-    address of a host counts as a server. If one cannot answer, the next one is asked.
+  - `:endpoints`: the servers, as URLs or `"host:port"`. The short form uses https if `:ssl` is
+    given. Each address of a host counts as a server, and the client fails over between them.
   - `:cluster_id`: the id that `quorate cluster` shows. Servers of other clusters then reject each
     request, and the client fails over. By default, or with `""`, any cluster is accepted.
   - `:mode`: `:cp` (default) or `:ap`.
   - `:ttl`: how long a name outlives its BEAM node, in ms; 10,000 by default. If only the process
-    dies, its name goes as soon as its linked processes have ended.
-  - `:timeout`: the deadline of each call, in ms; 2,000 by default.
-  - `:queue_timeout`: a client has at most 32 calls in flight, and the `:timeout` of a call begins
-    at its turn. A call waits this long for its turn, 30,000 ms by default, but gives up when no
-    server has responded for the `:timeout`. Renewals never wait.
+    exits, its name is released as soon as its linked descendants have exited.
+  - `:timeout`: the deadline of each request, in ms; 2,000 by default.
+  - `:queue_timeout`: how long a request may wait to be sent, in ms; 30,000 by default. A client has
+    at most 32 requests in flight, and a request's `:timeout` starts when it leaves the queue.
+    Queued requests fail early if no server has responded for the `:timeout`. Keep-alives bypass the
+    queue.
   - `:credential`: the access token for servers that require one.
   - `:ssl`: options of `:ssl.connect/3` for https, such as `cacertfile: "ca.crt"`.
-  - `:name`: for a second client, such as one in the other mode: an alias. Use it in the key, as in
-    `{:via, Quorate, {MyClient, "cart-17"}}` and `Quorate.members({MyClient, "room-7"})`.
+  - `:name`: an alias for an additional client, such as one in the other mode. Use it in the key, as
+    in `{:via, Quorate, {MyClient, "cart-17"}}` and `Quorate.members({MyClient, "room-7"})`.
 
-  ## When no server can answer
+  ## Errors
 
-  Then functions exit, as `GenServer.call/3` does, with `{:quorate, :unavailable, why}`, or with
-  `{:quorate, :refused, why}` if the server refuses the request. So does the start of a process with
-  a `:via` name; for a supervisor that is an error like any other. In `ap`, `join/2` succeeds
+  Like `GenServer.call/3`, functions exit when they fail. The reason is
+  `{:quorate, :unavailable, why}` if no server can serve the request, and
+  `{:quorate, :refused, why}` if a server rejects it. Starting a process with a `:via` name fails in
+  the same way, which a supervisor treats as an ordinary start error. In `ap`, `join/2` succeeds
   without a server.
   """
 
@@ -77,8 +80,8 @@ defmodule Quorate do
   }
 
   @typedoc """
-  A name or a group: any term. The registry knows a string as itself, and `:leader` and `{:cart,
-  17}` as `beam::leader` and `beam:{:cart, 17}`.
+  A name or a group, which can be any term. The registry stores strings unchanged, and encodes other
+  terms: `:leader` becomes `beam::leader`, and `{:cart, 17}` becomes `beam:{:cart, 17}`.
 
   A pair that begins with the `:name` of a client is `{client, name}`: `{Discovery, "web"}` is
   `"web"` at the client `Discovery`. For that pair as a name, write `{Quorate, {Discovery, "web"}}`.
@@ -88,19 +91,19 @@ defmodule Quorate do
   @type name :: term
 
   @typedoc """
-  A process, or the string by which the registry knows it: not a process, or one on a BEAM node that
-  this one has never been connected to.
+  The owner's pid, or its string from the registry. It is a string if the owner is not a BEAM
+  process, or runs on a node that this node has never been connected to.
   """
   @type owner :: pid | String.t()
 
   @typedoc """
-  A map that is stored as JSON, and therefore read back with string keys. Dates and times become
-  ISO 8601 strings, and other structs with `String.Chars` their text. Any other struct, tuple or pid
-  raises an `ArgumentError`.
+  Metadata: a map that is stored as JSON, and therefore read back with string keys. Dates and times
+  become ISO 8601 strings, and other structs that implement `String.Chars` are converted with
+  `to_string/1`. Any other struct, a tuple or a pid raises an `ArgumentError`.
   """
   @type meta :: map
 
-  @typedoc "A name with its `:owner`, or a `:member` of a `:group`, as the registry has it."
+  @typedoc "A registry entry: a `:name` with its `:owner`, or a `:member` of a `:group`."
   @type entry :: %{
           optional(:name | :owner | :group | :member) => String.t(),
           meta: meta,
@@ -109,7 +112,7 @@ defmodule Quorate do
           revision: String.t()
         }
 
-  @doc "Returns a specification for a supervisor. Put it before the processes that use names."
+  @doc "Returns a child specification. List the client before the processes that use it."
   def child_spec(options) do
     # A supervisor logs the arguments of a child that fails.
     options = options |> Client.validate!() |> Client.hide_secrets()
@@ -119,7 +122,7 @@ defmodule Quorate do
   @doc "Starts a client."
   defdelegate start_link(options), to: Keeper
 
-  @doc "Registers a process of this BEAM node. Returns `:no` if the name is taken. For `:via`."
+  @doc "Registers a local process. Returns `:no` if the name is taken. This is a `:via` callback."
   @spec register_name(key, pid) :: :yes | :no
   def register_name(key, pid) when node(pid) == node() do
     {config, name, text} = split(key)
@@ -141,8 +144,8 @@ defmodule Quorate do
   end
 
   @doc """
-  Ends the registration of a process of this BEAM node, and does nothing to that of another node.
-  The process goes on, unless a `Quorate.Singleton` runs it. For `:via`.
+  Unregisters a local process, and has no effect if the owner is on another node. The process keeps
+  running, unless it is the child of a `Quorate.Singleton`. This is a `:via` callback.
   """
   @spec unregister_name(key) :: :ok
   def unregister_name(key) do
@@ -151,12 +154,12 @@ defmodule Quorate do
   end
 
   @doc """
-  Returns the process with this name, or `:undefined`. For `:via`.
+  Returns the process with this name, or `:undefined`. This is a `:via` callback.
 
-  If a BEAM node dies, its processes keep their names for up to the `:ttl`, and this returns their
-  pids: nobody can tell a dead node from one that is cut off and still works.
+  If a BEAM node crashes, this function returns its dead pids for up to the `:ttl`, because a
+  crashed node cannot be distinguished from a partitioned node that is still running.
 
-  In `ap` a process of this BEAM node is found without a server, until it is stopped.
+  In `ap`, a local process is found without a request, until it is stopped.
   """
   @spec whereis_name(key) :: pid | :undefined
   def whereis_name(key) do
@@ -165,7 +168,7 @@ defmodule Quorate do
     if is_pid(owner), do: owner, else: :undefined
   end
 
-  # In `ap` a process has its name also while the registry does not show it.
+  # In `ap`, a process keeps its name even while the entry is missing from the registry.
   defp local(%{mode: :cp}, _text), do: nil
 
   defp local(config, text) do
@@ -173,7 +176,7 @@ defmodule Quorate do
     if entry && not entry.lost && Process.alive?(entry.pid), do: entry.pid
   end
 
-  @doc "Sends a message to the process with this name, and exits if there is none. For `:via`."
+  @doc "Sends a message to the named process, or exits if there is none. This is a `:via` callback."
   @spec send(key, any) :: pid
   def send(key, message) do
     case whereis_name(key) do
@@ -183,15 +186,15 @@ defmodule Quorate do
   end
 
   @doc """
-  Sends a message to each process in a group, and returns how many there are. Members that are
-  strings get nothing: see `t:owner/0`.
+  Sends a message to each process in a group, and returns the number of recipients. Skips members
+  that are listed as strings instead of pids; see `t:owner/0`.
   """
   @spec publish(key, any) :: non_neg_integer
   def publish(key, message) do
     length(for {pid, _} when is_pid(pid) <- members(key), do: Kernel.send(pid, message))
   end
 
-  @doc "Returns who has this name in the registry, or `nil`."
+  @doc "Returns the owner of a name according to the registry, or `nil`."
   @spec owner(key) :: owner | nil
   def owner(key) do
     {config, _, name} = split(key)
@@ -199,8 +202,8 @@ defmodule Quorate do
   end
 
   @doc """
-  Returns the entry of a name, which includes its meta, or `nil`. The option `:timeout` limits the
-  whole call, including the wait for its turn.
+  Returns the entry of a name, including its metadata, or `nil`. The option `:timeout` limits the
+  whole call, including the time in the client's request queue.
   """
   @spec lookup(key, timeout: pos_integer) :: entry | nil
   def lookup(key, options \\ []) do
@@ -235,8 +238,8 @@ defmodule Quorate do
   end
 
   @doc """
-  Replaces the meta of a name that a process of this BEAM node holds. The fencing token stays the
-  same. Exits like `put/4`.
+  Replaces the metadata of a name that a local process holds. The fencing token stays the same.
+  Exits like `put/4`.
   """
   @spec set_meta(key, meta) :: :ok | {:error, :not_owner}
   def set_meta(key, meta) do
@@ -250,10 +253,10 @@ defmodule Quorate do
       :ok
     else
       :stale ->
-        failed({:unknown, "the registration has changed during the write; set the meta again"})
+        failed({:unknown, "the registration changed during the write; set the metadata again"})
 
       :missing when config.mode == :ap ->
-        failed({:unavailable, "the server does not show the name; try again after a renewal"})
+        failed({:unavailable, "the server does not list the name; try again after a renewal"})
 
       {:error, reason} ->
         failed(reason)
@@ -264,12 +267,14 @@ defmodule Quorate do
   end
 
   @doc """
-  Returns the fencing token of a name, if a process of this BEAM node certainly has it now.
+  Returns the fencing token of a name that a local process holds, or `nil` if it may be lost.
 
-  In `cp` it is an integer, and each registration has a greater one than the one before. Read it once
-  when the process starts, and send it with every write. Let your storage refuse all but integers,
-  and smaller ones than it has seen: a process that was asleep does not know at once that it has lost
-  its name. In `ap` the token is a string without an order, and no fence. It changes whenever the
+  In `cp`, the fencing token is an integer that increases with each registration. Read it once when
+  the process starts, and send it with every write, because a paused process does not immediately
+  know that it has lost its name. Make your storage reject any value that is not an integer, or that
+  is smaller than one it has seen.
+
+  In `ap`, the value is an opaque string that cannot be used for fencing. It changes whenever the
   name is registered again.
   """
   @spec token(key) :: pos_integer | String.t() | nil
@@ -291,18 +296,18 @@ defmodule Quorate do
   end
 
   @doc """
-  Puts the calling process into a group until it leaves or dies. The options are:
+  Adds the calling process to a group until it leaves or exits. The options are:
 
-  - `:meta`: a `t:meta/0` that the others see. Join again to change it.
-  - `:member`: a string to be listed as instead of the pid, such as `"10.0.0.5:4000"`.
+  - `:meta`: the member's `t:meta/0`. Join again to change it.
+  - `:member`: a member id to list instead of the pid, such as `"10.0.0.5:4000"`.
   - `:defer`: if no server responds, log a warning, return `:ok` and join in the background. This is
     the default in `ap`. A rejection by a server still exits, or is logged if it comes later.
   - `rejoin: false`, in `cp` only: hold the membership like a name. When it is lost, the process is
-    stopped with `{:quorate, :name_lost, group, nil}`. Its meta cannot be changed.
+    stopped with `{:quorate, :name_lost, group, nil}`. Its metadata cannot be changed.
 
-  If the membership ends in another way, the next renewal joins again. Processes that join with the
-  same `:member` are listed once, with the meta of the last one. If that one leaves, the next renewal
-  of another one brings the member back.
+  By default, a member that expires or is removed rejoins after the next keep-alive. Processes that
+  join with the same `:member` are listed once, with the metadata of the last process to join. If
+  that process leaves, one of the others restores the member after its next keep-alive.
   """
   @spec join(key, meta: meta, member: String.t(), defer: boolean, rejoin: boolean) :: :ok
   def join(key, options \\ []) do
@@ -354,8 +359,8 @@ defmodule Quorate do
   end
 
   @doc """
-  Takes the calling process out of a group. If it has not joined as `member`, takes out the processes
-  of this BEAM node that have.
+  Removes the calling process from a group. If the caller has not joined as `member`, removes all
+  local processes that have joined with that member id.
   """
   @spec leave(key, String.t()) :: :ok
   def leave(key, member \\ Owner.text(self())) do
@@ -363,7 +368,7 @@ defmodule Quorate do
     forget(config, {:member, group, member, self()})
   end
 
-  @doc "Returns the members of a group, each with its meta."
+  @doc "Returns the members of a group, each with its metadata."
   @spec members(key) :: [{owner, map}]
   def members(key) do
     {config, _, group} = split(key)
@@ -371,10 +376,11 @@ defmodule Quorate do
   end
 
   @doc """
-  Tells the calling process who has a name or is in a group: now, and whenever that changes.
+  Sends the caller the owner of a name or the members of a group, initially and after each change.
 
-  The messages are `{:quorate, :owner, name, owner}` and `{:quorate, :members, group, members}`, with
-  what `owner/1` and `members/1` return. To end this, stop the process that is returned.
+  The messages are `{:quorate, :owner, name, owner}` and `{:quorate, :members, group, members}`,
+  with the values that `owner/1` and `members/1` return. To stop watching, stop the returned
+  process.
 
   With `:entries`, a list of filters takes the place of the name: `:name`, `:name_prefix` and
   `:group`, as in `watch(:entries, name_prefix: "jobs/", group: "workers")`. The message is
@@ -383,8 +389,9 @@ defmodule Quorate do
   A slow reader should pass `active: :once`. The watch then pauses after each message until
   `watch_next/1` is called, so the reader gets the newest state instead of a backlog.
 
-  In `ap`, a server that is cut off or has just started may lack live entries. The watch moves to a
-  server that is sure. While there is none, it reports no end but those that somebody has asked for.
+  In `ap`, a server that is partitioned or has just started is unsure: it may be missing live
+  entries. The watch fails over to a sure server. Until it finds one, it reports explicit removals,
+  but keeps expired and missing entries.
   """
   @spec watch(:owner | :members | :entries, key, active: true | :once) :: {:ok, pid}
   def watch(subject, key, options \\ []) when subject in [:owner, :members, :entries] do
@@ -393,7 +400,7 @@ defmodule Quorate do
     Watcher.start_link(config, subject, key, target, Keyword.validate!(options, [:active]))
   end
 
-  @doc "Asks a watch with `active: :once` for the newest state, once that differs from the last."
+  @doc "Lets a watch with `active: :once` send the newest state as soon as it has changed."
   @spec watch_next(pid) :: :ok
   defdelegate watch_next(watch), to: Watcher, as: :next
 
@@ -410,8 +417,8 @@ defmodule Quorate do
 
   @doc """
   Sends an exit signal to the caller's child, and waits until the child and its linked descendants
-  have ended. Kills those that are left after `timeout` ms. A process that holds a name on behalf of
-  a child calls this before it gives the name up. The caller has to trap exits.
+  have exited. Kills any that remain after `timeout` ms. A process that holds a name on behalf of a
+  child calls this before it releases the name. The caller must trap exits.
   """
   @spec stop_child(pid, term, non_neg_integer) :: :ok
   def stop_child(pid, reason, timeout) do
@@ -465,7 +472,7 @@ defmodule Quorate do
     end)
   end
 
-  # Returns the config of the client, the name, and the text that the registry has for the name.
+  # Returns the client's config, the name as a term, and the name as encoded for the registry.
   @doc false
   def split(key) do
     {config, name} = Client.split(key)

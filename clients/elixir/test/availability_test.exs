@@ -1,5 +1,5 @@
 defmodule AvailabilityTest do
-  # Not async: the tests cut and kill the servers that all tests share.
+  # Not async, because these tests partition and kill the shared servers.
   use Case
   import Cluster, only: [members: 2, owner: 2, until: 1]
 
@@ -39,7 +39,7 @@ defmodule AvailabilityTest do
     end
   end
 
-  test "services and watches leave a server that is cut off, and one that dies", %{name: name} do
+  test "services and watches fail over from a partitioned or crashed server", %{name: name} do
     Cluster.await_sure()
     client = client(:ap)
     [reader, watcher] = for _ <- 1..2, do: client(:ap)
@@ -48,7 +48,7 @@ defmodule AvailabilityTest do
     until(fn -> owner(3, name) && members(3, name) != [] end)
     assert Cluster.quorate(["cut", "1"]) =~ "cut node 1"
 
-    # The old server gives the lease up. All the while, the others list the service.
+    # The lease expires at the old server, while the other servers keep listing the service.
     until(fn ->
       assert owner(3, name) && members(3, name) != []
       members(1, name) == []
@@ -75,8 +75,8 @@ defmodule AvailabilityTest do
     client = client(:ap, ttl: 60_000, endpoints: [url])
     pids = for at <- 1..count, do: start_service(client, "#{name}#{at}", "#{name}many")
 
-    # A watch holds members back only for the 10 s in which the servers are unsure. A busy machine
-    # needs longer for so many leases, so the group that is watched has a client of its own.
+    # A watch retains missing members only for the 10 s in which the servers are unsure. A busy
+    # machine needs longer to restore this many leases, so the watched group has its own client.
     few = client(:ap, ttl: 60_000)
     watched = for at <- 1..3, do: start_service(few, "#{name}few#{at}", name)
 
@@ -86,7 +86,7 @@ defmodule AvailabilityTest do
     leader = until(fn -> Quorate.owner(waiting) end)
     start_supervised!({Quorate.Singleton, name: waiting, child: Holder})
 
-    # It has no lease, so nobody brings it back.
+    # This member has no lease, so no client restores it.
     Cluster.quorate(["join", name, "static"], :ap)
     watcher = client(:ap)
     watch(watcher, name, length(watched) + 1)
@@ -98,7 +98,7 @@ defmodule AvailabilityTest do
     Cluster.restart("all")
     assert Quorate.whereis_name(first) == hd(pids)
 
-    # That is 30 s at most, half of the ttl.
+    # This waits for at most 30 s, which is half of the TTL.
     until(fn -> length(members(3, "#{name}many")) == count end)
     until(fn -> Enum.all?(1..count, &owner(3, "#{name}#{&1}")) end)
     assert_receive {:quorate, :members, _, members}, 30_000
@@ -125,7 +125,7 @@ defmodule AvailabilityTest do
     key = {client(:ap, endpoints: [Cluster.url(2)]), name}
     {:ok, new} = until(fn -> with {:error, _} <- Holder.start(key), do: nil end)
 
-    # The old grant still lives at the first server, and is the older one.
+    # The older grant still exists at the first server.
     Wire.heal(wire)
     assert_receive {:DOWN, ^monitor, _, _, {:quorate, :name_lost, ^name, ^new}}, 30_000
     Cluster.quorate(["heal"])
@@ -133,7 +133,7 @@ defmodule AvailabilityTest do
     assert Process.alive?(new)
   end
 
-  test "a singleton starts on the small side of a cut, and one is left after the heal", %{
+  test "a singleton starts in a minority, and only one survives when the partition heals", %{
     name: name
   } do
     [large, small] =

@@ -23,7 +23,7 @@ defmodule GroupsTest do
       Agent.stop(other)
       await_members(group, [{self(), %{"typing" => nil}}])
 
-      # Its process lives, so it comes back.
+      # The member's process is alive, so it rejoins.
       text = Cluster.quorate(["members", name, "--json"], mode)
       [lease] = Regex.run(~r/"lease":"([^"]+)"/, text, capture: :all_but_first)
       Cluster.quorate(["lease", "revoke", lease], mode)
@@ -49,7 +49,7 @@ defmodule GroupsTest do
     assert GenServer.call(pid, :messages) == [:hello]
   end
 
-  test "no number in a meta spoils a list" do
+  test "unusual numbers in metadata do not break a list" do
     zeros = String.duplicate("0", 320)
     text = ~s({"a":[1#{zeros}e-20,0e999,1e-999,0.#{zeros}1e321,-0.5,7],"b":"0e999\\"0e999"})
 
@@ -57,7 +57,7 @@ defmodule GroupsTest do
              {:ok, %{"a" => [1.0e300, 0.0, 0.0, 1.0, -0.5, 7], "b" => ~s(0e999"0e999)}}
   end
 
-  test "a watch goes on at another server, and a group may have thousands of members", %{
+  test "a watch fails over, and a group may have thousands of members", %{
     name: name
   } do
     wires = for server <- 1..2, do: Wire.start_link(Cluster.port(server))

@@ -6,7 +6,7 @@ defmodule HoldersTest do
   for mode <- [:cp, :ap] do
     @mode mode
 
-    test "#{mode}: a process is stopped, whatever has ended its name", %{name: name} do
+    test "#{mode}: a process is stopped however its name was removed", %{name: name} do
       client = client(@mode, endpoints: [Cluster.url(1)])
 
       lease = &field(Cluster.quorate(["whereis", &1, "--json"], @mode), "lease")
@@ -14,7 +14,7 @@ defmodule HoldersTest do
       ends = [
         {&["unregister", &1], nil},
         {&["register", &1, "--owner", "thief", "--takeover"], "thief"}
-        # In `ap` a revoke stops no process.
+        # In `ap`, revoking a lease does not stop the process.
         | Keyword.get([cp: [{&["lease", "revoke", lease.(&1)], nil}]], @mode, [])
       ]
 
@@ -40,7 +40,7 @@ defmodule HoldersTest do
       assert Process.alive?(bystander)
     end
 
-    test "#{mode}: a member that somebody has removed joins again", %{name: name} do
+    test "#{mode}: a removed member rejoins", %{name: name} do
       group = {client(@mode, endpoints: [Cluster.url(1)]), name}
       Quorate.join(group, member: "alice", meta: %{tab: 1})
       token = fn -> field(Cluster.quorate(["members", name, "--json"], @mode), "token") end
@@ -50,7 +50,7 @@ defmodule HoldersTest do
       assert token.() != before
     end
 
-    test "#{mode}: twins do not fight, and the member stays while one lives", %{name: name} do
+    test "#{mode}: a shared member id is stable while one process lives", %{name: name} do
       [one, other] = for _ <- 1..2, do: client(@mode, endpoints: [Cluster.url(1)], ttl: 3_000)
 
       join = fn client, tab ->
@@ -58,13 +58,13 @@ defmodule HoldersTest do
         start_supervised!({Agent, join}, id: tab, restart: :temporary)
       end
 
-      # Two share a client, as on one BEAM node.
+      # Two of the twins share a client, as they would on one BEAM node.
       [first, second, third] = [join.(one, 1), join.(one, 2), join.(other, 3)]
       {:ok, _} = Quorate.watch(:members, {one, name})
       assert_receive {:quorate, :members, _, [{"alice", %{"tab" => 3}}]}, 30_000
       refute_receive {:quorate, :members, _, _}, 1_600
 
-      # A twin that waits leaves.
+      # A twin that does not currently hold the membership leaves.
       Agent.get(second, fn _ -> Quorate.leave({one, name}, "alice") end)
       assert Quorate.members({one, name}) == [{"alice", %{"tab" => 3}}]
 

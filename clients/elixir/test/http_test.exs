@@ -1,7 +1,7 @@
 defmodule HTTPTest do
   use Case, async: true
 
-  test "a response that is cut short is told apart from another protocol", %{name: name} do
+  test "a truncated response is distinguished from another protocol", %{name: name} do
     {:ok, listener} = :gen_tcp.listen(0, active: false, ip: {127, 0, 0, 1})
     {:ok, port} = :inet.port(listener)
     key = {client(:cp, endpoints: [Server.url(port)]), name}

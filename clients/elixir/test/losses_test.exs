@@ -1,7 +1,7 @@
 defmodule LossesTest do
   use Case
 
-  test "cp: a client that is cut off from all servers stops before its names are granted again",
+  test "cp: a client that cannot reach any server stops before its names are granted again",
        %{
          name: name
        } do
@@ -14,7 +14,7 @@ defmodule LossesTest do
         {pid, trap, {other, "#{name}#{trap}"}}
       end
 
-    # Longer than they would live by themselves.
+    # Wait longer than the names would last without keep-alives.
     Process.sleep(7_000)
     Enum.each(wires, &Wire.cut/1)
 
@@ -38,7 +38,8 @@ defmodule LossesTest do
 
   test "ap: a name that the next server has never seen is registered there", %{name: name} do
     on_exit(fn -> Cluster.quorate(["heal"]) end)
-    # After another test's cut the client would leave the first server before the name is there.
+    # If the first server were still unsure after another test, the client would fail over too
+    # early.
     Cluster.await_sure()
     wires = for server <- 1..2, do: Wire.start_link(Cluster.port(server))
     client = client(:ap, endpoints: Enum.map(wires, &elem(&1, 0)), ttl: 10_000)
@@ -63,7 +64,7 @@ defmodule LossesTest do
     Quorate.unregister_name({client, name})
   end
 
-  test "with a cut between two BEAM nodes, ap has two owners until the heal, and cp has one", %{
+  test "with two partitioned BEAM nodes, ap has two owners until the heal, and cp has one", %{
     name: name
   } do
     on_exit(fn -> Cluster.quorate(["heal"]) end)
@@ -76,7 +77,7 @@ defmodule LossesTest do
         :erpc.call(node, Cluster, :start_client, [[name: CP, endpoints: urls, ttl: 5_000]])
     end
 
-    # Else the loser would know the winner by its string alone.
+    # Without a connection, the loser would see the winner as a string instead of a pid.
     true = :erpc.call(left, Node, :connect, [right])
     assert Cluster.quorate(["cut", "1"]) =~ "cut node 1"
 

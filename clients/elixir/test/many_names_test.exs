@@ -1,5 +1,5 @@
 defmodule ManyNamesTest do
-  # Not async: beside other tests, these requests and theirs would make each other's renewals late.
+  # Not async, because the combined load with other tests would delay keep-alives.
   use Case
 
   test "thousands of names start together, outlast their ttl, and end with their processes", %{
@@ -26,6 +26,6 @@ defmodule ManyNamesTest do
     tasks = for _ <- 1..1_000, do: Task.async(fn -> catch_exit(Quorate.owner(key)) end)
     whys = for {:quorate, :unavailable, why} <- Task.await_many(tasks, 5_000), do: why
     assert length(whys) == 1_000
-    assert Enum.count(whys, &(&1 =~ "no answer within")) < 200
+    assert Enum.count(whys, &(&1 =~ "no response within")) < 200
   end
 end

@@ -12,7 +12,7 @@ defmodule MetaTest do
     end
   end
 
-  test "cp: setting a meta keeps the fencing token, and revives no lost name", %{name: name} do
+  test "cp: setting metadata keeps the fencing token, and revives no lost name", %{name: name} do
     key = {client(:cp), name}
     assert Quorate.set_meta(key, %{}) == {:error, :not_owner}
     {:ok, _} = Holder.start(key)
@@ -24,7 +24,7 @@ defmodule MetaTest do
     assert Quorate.lookup(key) == nil
   end
 
-  test "ap: a name that is registered again keeps its meta", %{name: name} do
+  test "ap: a name that is registered again keeps its metadata", %{name: name} do
     key = {client(:ap, endpoints: [Cluster.url(1)]), name}
     {:ok, _} = Holder.start(key)
     :ok = Quorate.set_meta(key, %{load: 3})

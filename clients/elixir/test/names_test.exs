@@ -21,7 +21,7 @@ defmodule NamesTest do
         assert :erpc.call(there, Quorate, :token, [key])
         assert Quorate.token(key) == nil
 
-        # Long before its lease would have ended.
+        # The name is released long before its lease would expire.
         GenServer.stop(pid)
         begun = System.monotonic_time(:millisecond)
         {:ok, pid} = until(fn -> with {:error, _} <- Holder.start(key), do: nil end)
@@ -32,7 +32,7 @@ defmodule NamesTest do
         assert {:ok, _} = Holder.start(key)
       end
 
-      test "a process that has crashed is started again under its name at once", %{name: name} do
+      test "a crashed process can restart under its name immediately", %{name: name} do
         key = {client(@mode), name}
 
         {:ok, _} =
@@ -51,7 +51,7 @@ defmodule NamesTest do
         end
       end
 
-      test "names end with their client, and those of another one stay", %{name: name} do
+      test "a stopping client releases only its own names", %{name: name} do
         client = client(@mode)
         {other, stays} = {client(@mode), name <> "stays"}
         {:ok, pid} = Holder.start({client, name})
@@ -66,7 +66,7 @@ defmodule NamesTest do
     end
   end
 
-  test "a name of something else than a process is taken all the same", %{name: name} do
+  test "a name whose owner is not a process still counts as taken", %{name: name} do
     client = client(:cp)
 
     for {owner, at} <-
@@ -87,8 +87,8 @@ defmodule NamesTest do
     end
   end
 
-  test "the text of a name never changes" do
-    # Nodes of two releases would both get a name that they write differently.
+  test "the encoding of a name never changes" do
+    # If two releases encoded a name differently, nodes of both could acquire it.
     id = &:erlang.binary_to_term(<<131, &1::binary, 119, 3, "a@b", &2::binary>>)
 
     for {name, text} <- [
@@ -132,7 +132,7 @@ defmodule NamesTest do
     assert_receive {:DOWN, ^monitor, _, _, {:quorate, :name_lost, {:cart, 17}, nil}}, 30_000
   end
 
-  test "a process of another node is refused, and the advice works", %{name: name} do
+  test "a process of another node is rejected, and the advice works", %{name: name} do
     key = {client(:cp), name}
     endpoints = "localhost:#{Cluster.port(1)}, localhost:#{Cluster.port(2)}"
     {_, there} = Cluster.start_node(name: elem(key, 0), endpoints: endpoints)
@@ -157,11 +157,11 @@ defmodule NamesTest do
     assert {:error, {%ArgumentError{}, _}} = Quorate.start_link(endpoint: "http://localhost:7401")
   end
 
-  test "a try that runs out of time does not hide why the server refused before", %{name: name} do
+  test "an attempt that times out does not hide the server's earlier error", %{name: name} do
     {:ok, listener} = :gen_tcp.listen(0, [:binary, active: false, ip: {127, 0, 0, 1}])
     {:ok, port} = :inet.port(listener)
 
-    # Answers once. Later connections wait in the backlog.
+    # This server responds once. Later connections wait in the backlog.
     spawn_link(fn ->
       {:ok, socket} = :gen_tcp.accept(listener)
       {:ok, _request} = :gen_tcp.recv(socket, 0)
@@ -174,7 +174,7 @@ defmodule NamesTest do
     assert why =~ "No majority."
   end
 
-  test "without a server that answers, calls exit and say why", %{name: name} do
+  test "if no server responds, calls exit with the reason", %{name: name} do
     client = client(:cp, endpoints: ["http://127.0.0.1:1"], timeout: 300)
     assert {:quorate, :unavailable, why} = catch_exit(Quorate.whereis_name({client, name}))
     assert why =~ "http://127.0.0.1:1: no connection: :econnrefused"

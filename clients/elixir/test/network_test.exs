@@ -1,7 +1,7 @@
 defmodule NetworkTest do
   use Case, async: true
 
-  # Servers without credentials refuse host names that they do not know, but not `*.localhost`.
+  # Servers without credentials reject unknown host names, but accept `*.localhost`.
   defp host(addresses) do
     host = ~c"registry-#{System.unique_integer([:positive])}.localhost"
     Enum.each(addresses, &:inet_db.add_host(&1, [host]))
@@ -20,24 +20,24 @@ defmodule NetworkTest do
     until(fn -> :gen_tcp.connect(ip, port, [], 100) == {:error, :timeout} end)
   end
 
-  defp answer_503(listener) do
+  defp respond_503(listener) do
     with {:ok, socket} <- :gen_tcp.accept(listener) do
       :gen_tcp.recv(socket, 0)
       :gen_tcp.send(socket, "HTTP/1.1 503 No\r\n\r\n<html>")
       :gen_tcp.close(socket)
-      answer_503(listener)
+      respond_503(listener)
     end
   end
 
-  test "calls and watches find the one address of a name that works", %{name: name} do
+  test "requests and watches find the only working address of a host", %{name: name} do
     port = Cluster.free_port()
     [silent, frozen, failing, refusing] = bad = for last <- 1..4, do: {127, 0, 1, last}
     drop_packets(silent, port)
     listen(frozen, port, backlog: 100)
     listener = listen(failing, port)
-    spawn_link(fn -> answer_503(listener) end)
+    spawn_link(fn -> respond_503(listener) end)
     assert :gen_tcp.connect(refusing, port, []) == {:error, :econnrefused}
-    # IPv6 is asked last. Without it, the order is random.
+    # IPv6 is tried last. Without IPv6, the order is random.
     good = if Wire.has_ipv6?(), do: {0, 0, 0, 0, 0, 0, 0, 1}, else: {127, 0, 1, 5}
     Wire.start_link(Cluster.port(1), ip: good, port: port)
     endpoints = ["#{host([good | bad])}:#{port}"]
@@ -51,7 +51,7 @@ defmodule NetworkTest do
     assert_receive {:quorate, :owner, _, ^pid}, 10_000
   end
 
-  test "a name is looked up again, and a holder moves to its new address", %{name: name} do
+  test "a host is resolved again, and a holder moves to its new address", %{name: name} do
     {port, old, new} = {Cluster.free_port(), {127, 0, 2, 1}, {127, 0, 2, 2}}
     wire = Wire.start_link(Cluster.port(1), ip: old, port: port)
     Wire.start_link(Cluster.port(2), ip: new, port: port)
@@ -66,7 +66,7 @@ defmodule NetworkTest do
     assert Quorate.owner(key) == pid
   end
 
-  test "a name without an address is reported", %{name: name} do
+  test "a host without an address is reported", %{name: name} do
     key = {client(:cp, endpoints: ["nowhere.invalid:7401"], timeout: 200), name}
     assert {:quorate, :unavailable, why} = catch_exit(Quorate.owner(key))
     assert why == "http://nowhere.invalid:7401: found no address for nowhere.invalid"
@@ -95,11 +95,11 @@ defmodule NetworkTest do
     assert_receive {:request, "GET /v1/cp/watch" <> _}, 30_000
     {:ok, pid} = Holder.start(key)
     assert_receive {:quorate, :owner, _, ^pid}, 30_000
-    # The stream has brought the change, and not a new attempt to open it.
+    # The change arrived on the existing stream, without a reconnect.
     refute_receive {:request, "GET /v1/cp/watch" <> _}
   end
 
-  test "a watcher is right after the cluster was built anew" do
+  test "a watcher is correct after the cluster is recreated" do
     port = Cluster.free_port()
     server = Server.start(port)
     for at <- 1..3, do: Server.quorate(port, ["join", "web", "old#{at}"])
@@ -112,7 +112,7 @@ defmodule NetworkTest do
     assert_receive {:quorate, :members, _, [{"new", _}]}, 30_000
   end
 
-  test "ap: a missing owner gets its time again after each restart of all servers", %{name: name} do
+  test "ap: a missing owner gets a new grace period after each full restart", %{name: name} do
     {port, hold_max} = {Cluster.free_port(), 4_000}
     server = Server.start(port)
     Server.quorate(port, ["register", name, "--owner", "a", "--mode", "ap"])
@@ -120,7 +120,7 @@ defmodule NetworkTest do
     {:ok, watcher} = Quorate.Watcher.start_link(config, :owner, name, name, hold_max: hold_max)
     assert_receive {:quorate, :owner, _, "a"}, 30_000
 
-    # Not by polling its state: each question would restart the watcher's timeout.
+    # Do not poll the watcher's state, because each call would restart its timeout.
     report_hold = fn
       test, {:noreply, %{held_since: since}}, _ when since != nil -> send(test, :holds) && :done
       test, _, _ -> test

@@ -3,7 +3,7 @@ defmodule PagesTest do
 
   @docs Path.expand("../../../docs", __DIR__)
 
-  # The result that a line prints is below it. `…` stands for anything.
+  # Each command is followed by its expected output, in which `…` matches anything.
   defp commands(text, prompt) do
     for command <- String.split("\n" <> text, "\n" <> prompt, trim: true) do
       [command | printed] = String.split(command, "\n", parts: 2)
@@ -25,13 +25,13 @@ defmodule PagesTest do
     Regex.scan(~r/^(?:<!-- (.*?) -->\n)?```(\w+)\n(.*?)^```$/ms, text, capture: :all_but_first)
   end
 
-  test "the page of the Elixir client works as printed" do
+  test "the examples in elixir-client.md work as printed" do
     blocks = blocks("elixir-client.md")
     assert length(blocks) > 8
     run(blocks)
   end
 
-  test "the page for those who come from :global works as printed" do
+  test "the examples in coming-from-global.md work as printed" do
     Cluster.until(fn -> Process.whereis(Quorate) == nil end)
     assert [_ | _] = blocks = blocks("coming-from-global.md")
     run(blocks)
@@ -54,14 +54,14 @@ defmodule PagesTest do
   end
 
   test "the recipes work as printed" do
-    # The client of the other page ends with its test.
+    # Wait until the client from another page's test has exited.
     Cluster.until(fn -> Process.whereis(Quorate) == nil end)
     blocks = for [_, "elixir", _] = block <- blocks("recipes.md"), do: block
     assert length(blocks) > 3
     run(blocks)
   end
 
-  test "the fence of the page refuses every former leader, also from 9 to 10" do
+  test "the documented storage rejects every former leader, including fencing token 9 after 10" do
     [block] =
       for [_, _, "defmodule Storage" <> _ = block] <- blocks("elixir-client.md"), do: block
 

@@ -6,7 +6,7 @@ defmodule RecoveryTest do
     with [lease] <- Regex.run(~r/"lease":"([^"]+)"/, text, capture: [1]), do: lease
   end
 
-  test "ap: a process outlives the revoke of its lease", %{name: name} do
+  test "ap: a process survives the revocation of its lease", %{name: name} do
     key = {client(:ap, endpoints: [Cluster.url(1)]), name}
     {:ok, pid} = Holder.start(key)
     revoked = until(fn -> lease(name) end)
@@ -48,7 +48,7 @@ defmodule RecoveryTest do
     assert_receive {:quorate, :owner, _, ^pid}, 30_000
     former = :sys.get_state(client).entries
 
-    # As if the machine had slept, but by its own clock alone.
+    # Simulate a suspend that only the client's clock has seen.
     age = fn {key, %{renewed: {monotonic, wall}} = entry} ->
       {key, %{entry | renewed: {monotonic - 60_000, wall}}}
     end
@@ -65,7 +65,7 @@ defmodule RecoveryTest do
     refute_received {:quorate, _, _, _}
   end
 
-  test "ap: members with large metas come back, although no request can hold them all", %{
+  test "ap: members are restored even if their metadata does not fit in one request", %{
     name: name
   } do
     wire = Wire.start_link(Cluster.port(1))

@@ -1,9 +1,9 @@
 defmodule ReleaseTest do
-  # Not async: the tests cut the servers that all tests share.
+  # Not async, because these tests partition the shared servers.
   use Case
   import Cluster, only: [members: 2, owner: 2, until: 1]
 
-  # Longer than a test waits: whatever is gone in time has not waited for its lease to run out.
+  # Longer than any test waits, so an entry that disappears was released and did not just expire.
   @long 120_000
 
   setup do
@@ -21,7 +21,7 @@ defmodule ReleaseTest do
 
   defp gone?(server, name), do: owner(server, name) == nil and members(server, name) == []
 
-  # Starts a service at a server that is cut off, and has it move to the others.
+  # Starts a service at a partitioned server, and makes it fail over to the majority.
   defp start_and_move(name) do
     [first, second] = wires = for server <- 1..2, do: Wire.start_link(Cluster.port(server))
     Wire.cut(second)
@@ -54,7 +54,7 @@ defmodule ReleaseTest do
   defp text(pid), do: Quorate.Owner.text(pid)
   defp servers(client), do: Quorate.Servers.list(elem(Quorate.split({client, "any"}), 0))
 
-  test "the end of a client just after a cut reaches both sides", %{name: name} do
+  test "stopping a client just after a partition reaches both sides", %{name: name} do
     client = client(:ap, ttl: @long)
     start_service(client, name)
     Cluster.converge()
@@ -63,14 +63,14 @@ defmodule ReleaseTest do
     assert Enum.all?(1..5, &gone?(&1, name))
   end
 
-  test "the end of a process ends its former leases", %{name: name} do
+  test "the exit of a process revokes its former leases", %{name: name} do
     {_, pid, _} = start_and_move(name)
     Agent.stop(pid)
     until(fn -> gone?(1, name) end)
     assert_successor_stays(name)
   end
 
-  test "unregister and leave end former leases, and the client stays where it is", %{name: name} do
+  test "unregister and leave revoke former leases without causing a failover", %{name: name} do
     {client, _, _} = start_and_move(name)
     order = servers(client)
     Quorate.unregister_name({client, name})
@@ -80,14 +80,14 @@ defmodule ReleaseTest do
     assert_successor_stays(name)
   end
 
-  test "a stop ends the grants of a server that it cannot reach", %{name: name} do
+  test "a release deletes the grants of an unreachable server", %{name: name} do
     {client, _, first} = start_and_move(name)
     Wire.cut(first)
     stop_supervised!(client)
     assert_successor_stays(name)
   end
 
-  test "a stop spares a twin where its own lease has run out", %{name: name} do
+  test "a release keeps a twin's entry where its own lease has expired", %{name: name} do
     Cluster.quorate(["cut", "1"])
     client = client(:ap, endpoints: [Cluster.url(2)], ttl: 1_000)
     Quorate.join({client, name}, member: "a")
@@ -99,7 +99,7 @@ defmodule ReleaseTest do
     assert members(2, name) == twin
   end
 
-  test "a server that hangs delays one stop, and not each", %{name: name} do
+  test "a server that hangs delays only the first release", %{name: name} do
     {url, _} = wire = Wire.start_link(Cluster.port(2))
     Wire.cut(wire)
     timeout = 4_000
@@ -115,7 +115,7 @@ defmodule ReleaseTest do
     end
   end
 
-  test "a member joins over its dead predecessor", %{name: name} do
+  test "a member replaces its dead predecessor", %{name: name} do
     dead = client(:ap, endpoints: [Cluster.url(2)], ttl: @long)
     Quorate.join({dead, name}, member: "a")
     :sys.suspend(dead)

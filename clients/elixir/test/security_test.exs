@@ -1,7 +1,7 @@
 defmodule SecurityTest do
   use Case, async: true
 
-  # A node with a certificate for localhost and one credential. It ends with the test.
+  # Starts a server with a certificate for localhost and one credential. It stops with the test.
   defp start_server do
     dir = Server.directory()
     [http, peer] = for _ <- 1..2, do: Cluster.free_port()
@@ -25,7 +25,7 @@ defmodule SecurityTest do
 
   if System.find_executable("openssl") == nil, do: @moduletag(skip: "openssl is not installed")
 
-  test "a server with TLS and tokens is used like any other, and verified" do
+  test "the client sends its access token, and verifies the server's certificate" do
     {url, certificate, token} = start_server()
 
     options = [
@@ -54,7 +54,7 @@ defmodule SecurityTest do
 
     key = {client(:cp, Keyword.put(options, :credential, "wrong")), "billing/worker"}
     assert {:quorate, :refused, why} = catch_exit(Quorate.owner(key))
-    assert why =~ "valid token"
+    assert why =~ "valid access token"
     key = {client(:cp, Keyword.merge(options, ssl: [], timeout: 500)), "billing/worker"}
     assert {:quorate, :unavailable, why} = catch_exit(Quorate.owner(key))
     assert why =~ "unknown_ca" or why =~ "bad_cert" or why =~ "selfsigned"

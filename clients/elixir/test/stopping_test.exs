@@ -60,7 +60,7 @@ defmodule StoppingTest do
     Wire.heal(wire)
   end
 
-  test "a keeper that does not get to run does not delay the stop", %{name: name} do
+  test "a suspended keeper does not delay the stop", %{name: name} do
     client = client(:cp, ttl: @ttl)
     monitors = start_holders(client, name)
     :sys.suspend(client)
@@ -93,16 +93,16 @@ defmodule StoppingTest do
     Process.exit(worker, :kill)
   end
 
-  test "a singleton that waits says why", %{name: name} do
-    Logs.forward("the singleton waits")
+  test "a waiting singleton logs the reason", %{name: name} do
+    Logs.forward("the singleton is waiting")
     Cluster.quorate(["register", name, "--owner", "thief"])
     start_supervised!({Quorate.Singleton, name: {client(:cp), name}, child: Holder})
-    assert_receive {:log, "Quorate: the singleton waits for " <> why}, 30_000
+    assert_receive {:log, "Quorate: the singleton is waiting for " <> why}, 30_000
     assert why =~ ~s("thief" has it)
 
     client = client(:cp, endpoints: ["127.0.0.1:1"], timeout: 300)
     start_supervised!({Quorate.Singleton, name: {client, name}, child: Holder})
-    assert_receive {:log, "Quorate: the singleton waits for " <> why}, 30_000
+    assert_receive {:log, "Quorate: the singleton is waiting for " <> why}, 30_000
     assert why =~ "http://127.0.0.1:1: no connection: :econnrefused"
   end
 end

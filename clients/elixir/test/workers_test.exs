@@ -10,7 +10,7 @@ defmodule WorkersTest do
     end
   end
 
-  # Starts a plain worker, one that traps exits, and one such below a process that does not.
+  # Starts a plain worker, a worker that traps exits, and another such worker under a plain one.
   def workers do
     caller = self()
 
@@ -33,7 +33,7 @@ defmodule WorkersTest do
       assert_receive {:started, leader, workers}, 30_000
       :sys.get_state(singleton)
       finish(unquote(ending), leader, singleton)
-      # The client calls a dead owner `nil`, so ask the registry, as another node would.
+      # The client reports a dead local owner as `nil`, so query the registry directly.
       {config, _, _} = Quorate.split(key)
       path = "/names/#{Quorate.Entry.encode(name)}?"
       until(fn -> match?({:ok, 404, _}, Quorate.Client.call(config, "GET", path)) end)
@@ -45,23 +45,23 @@ defmodule WorkersTest do
   defp finish(:kill, leader, _), do: Process.exit(leader, :kill)
   defp finish(:supervisor, _, singleton), do: spawn(fn -> GenServer.stop(singleton) end)
 
-  test "a restart waits for the old workers, and other processes go on", %{name: name} do
+  test "a restart waits for the old workers, and other processes keep running", %{name: name} do
     key = {client(:cp), name}
     {:ok, holder} = Agent.start(fn -> nil end, name: {:via, Quorate, key})
-    stranger = spawn(Process, :sleep, [:infinity])
+    unrelated = spawn(Process, :sleep, [:infinity])
 
     {workers, unlinked} =
       Agent.get(holder, fn _ ->
-        Process.link(stranger)
+        Process.link(unrelated)
         {workers(), spawn(Process, :sleep, [:infinity])}
       end)
 
-    # Two looks at the links are due in this time.
+    # This leaves time for two link scans.
     Process.sleep(2_000)
     Agent.stop(holder)
     assert {:ok, _} = Holder.start(key)
     assert Enum.filter(workers, &Process.alive?/1) == []
-    assert Process.alive?(stranger) and Process.alive?(unlinked)
-    Enum.each([stranger, unlinked], &Process.exit(&1, :kill))
+    assert Process.alive?(unrelated) and Process.alive?(unlinked)
+    Enum.each([unrelated, unlinked], &Process.exit(&1, :kill))
   end
 end

@@ -1,4 +1,4 @@
-"""A client of Quorate, a replicated registry of names and groups.
+"""The Python client for Quorate, a replicated registry of names and groups.
 
 with quorate.Client("http://127.0.0.1:7401").election("scheduler", owner="worker-1") as leader:
     while leader.valid:

@@ -38,7 +38,7 @@ class Slot:
         self._woken.set()
 
     def leave(self) -> None:
-        """Gives the place up. This is also safe if a signal has interrupted `enter`."""
+        """Leaves the queue. This is safe even if a signal has interrupted `enter`."""
         with self._lock:
             queue = _queues.get(self._key, [])
             if self in queue:

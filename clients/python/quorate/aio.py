@@ -1,6 +1,6 @@
-"""The face for asyncio. The blocking code runs in threads, and this module ties them to a task.
+"""Support for asyncio. Blocking code runs in threads, and this module ties each thread to a task.
 
-The threads are not those of the loop's executor, which `asyncio.run` would wait for.
+It does not use the loop's executor, because `asyncio.run` waits for the executor's threads.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import Any, Callable, Generic, Protocol, TypeVar, cast
 
 from . import background
 
-#: A block notices within so many seconds that its loop was closed.
+#: How often a block checks whether its event loop was closed, in seconds.
 POLL_PERIOD = 0.1
-#: A body that goes on after its cancellation is cancelled again after so many seconds.
+#: How often a body that ignores its cancellation is cancelled again, in seconds.
 CANCEL_PERIOD = 1.0
 
 
@@ -39,7 +39,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class Stop:
-    """A request that a thread should stop waiting. A closed loop counts as one."""
+    """A signal that tells a thread to stop waiting. Closing the event loop has the same effect."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop
@@ -52,11 +52,11 @@ class Stop:
             self._watch.close()
 
     def wait(self, timeout: float = 0.0) -> bool:
-        """Returns true if the thread should stop, after `timeout` seconds at most."""
+        """Waits up to `timeout` seconds, and returns true if the thread should stop."""
         return self._event.wait(timeout) or bool(self._loop and self._loop.is_closed())
 
     def closes(self, watch: Held) -> Held:
-        """Lets the request end the wait for a watch."""
+        """Closes `watch` when the signal is set, which interrupts a thread that waits on it."""
         self._watch = watch
         if self.wait():
             watch.close()
@@ -66,9 +66,9 @@ class Stop:
 class Block(Generic[Held]):
     """One `async with` block.
 
-    One thread acquires what the block holds, waits for the end of the block, and closes it. The
-    task only asks that thread to stop, which needs no `await`. So wherever the task is cancelled,
-    and even if it never runs again, nothing stays held.
+    One thread acquires the resource, waits until the block exits, and closes the resource. The task
+    only signals that thread, which needs no `await`. The resource is therefore released regardless
+    of where the task is cancelled, and even if the task never runs again.
     """
 
     def __init__(self, acquire: Callable[[Stop], Held]) -> None:
@@ -77,7 +77,7 @@ class Block(Generic[Held]):
         self._stop = Stop(self._loop)
         self._acquired: _Result[Held] = _Result()
         self._closed: _Result[None] = _Result()
-        #: How often this block has cancelled the task, and how often others had before the block.
+        #: The number of cancellations by this block, and by other code before the block began.
         self._cancels = 0
         self._earlier_cancels = 0
         if sys.version_info >= (3, 11):
@@ -88,7 +88,7 @@ class Block(Generic[Held]):
         try:
             return await self._acquired.get()
         except BaseException:
-            self._give_up()
+            self._release()
             raise
 
     def cancel_body(self, _: object = None) -> None:
@@ -96,8 +96,8 @@ class Block(Generic[Held]):
         _call_soon(self._loop, self._cancel)
 
     async def exit(self, error: BaseException | None) -> bool:
-        """Gives up what is held. Returns true if `error` is this block's own cancellation."""
-        self._give_up()
+        """Releases the resource. Returns true if `error` is this block's own cancellation."""
+        self._release()
         is_own = isinstance(error, asyncio.CancelledError) and self._cancels > 0
         if sys.version_info >= (3, 11):
             for _ in range(self._cancels):
@@ -105,13 +105,13 @@ class Block(Generic[Held]):
             is_own = is_own and self._task.cancelling() <= self._earlier_cancels
         # A coroutine that is being destroyed must not wait.
         if not isinstance(error, GeneratorExit):
-            # Cancellation, Ctrl-C and `sys.exit` do not wait long for a silent server.
+            # Cancellation, Ctrl-C and `sys.exit` must not wait long for an unresponsive server.
             is_urgent = error is not None and not isinstance(error, Exception)
             timeout = background.EXIT_TIMEOUT if is_urgent else None
             await asyncio.wait([self._closed.future], timeout=timeout)
         return is_own
 
-    def _give_up(self) -> None:
+    def _release(self) -> None:
         background.finish_before_exit(self._thread)
         self._stop.set()
 
@@ -135,15 +135,15 @@ _blocks: set[Block[Any]] = set()
 
 
 @atexit.register
-def _give_up_abandoned() -> None:
-    """Gives up the blocks whose tasks will never run again, as after Ctrl-C in `run_forever`."""
+def _release_abandoned() -> None:
+    """Releases the blocks whose tasks will never run again, as after Ctrl-C in `run_forever`."""
     for block in _blocks.copy():
         if not block._loop.is_running():
-            block._give_up()
+            block._release()
 
 
 async def iterate(read: Callable[[], T | None], close: Callable[[], None]) -> AsyncIterator[T]:
-    """Yields what `read` returns, until that is None. `close` must end a `read` at once."""
+    """Yields the results of `read` until one is None. `close` must interrupt a blocked `read`."""
     try:
         while True:
             result: _Result[T | None] = _Result()
@@ -157,7 +157,7 @@ async def iterate(read: Callable[[], T | None], close: Callable[[], None]) -> As
 
 
 class _Result(Generic[T]):
-    """The result of a function that a thread calls, for a task that may be gone by then."""
+    """Passes a function's result from a thread to a task, which may no longer be waiting."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""What an answer proves, or that none came."""
+"""Parses responses, and classifies failures by whether the request may have been applied."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from .connection import Answer, Broken, Request, Standing
+from .connection import Health, Request, Response, TransportError
 from .entry import Entry
 from .errors import Error, NoAnswer, NotApplied, OutcomeUnknown, Refused
 
@@ -15,10 +15,10 @@ from .errors import Error, NoAnswer, NotApplied, OutcomeUnknown, Refused
 TITLES = {
     "unreachable": "No connection.",
     "timed_out": "Timed out.",
-    "connection_lost": "The connection broke.",
-    "unreadable": "Cannot read the answer.",
+    "connection_lost": "The connection was lost.",
+    "unreadable": "Cannot parse the response.",
 }
-#: The exceptions from reading an answer of another shape.
+#: The exceptions that parsing a malformed response can raise.
 UNREADABLE = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
 
 T = TypeVar("T")
@@ -26,34 +26,34 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Reply(Generic[T]):
-    """The registry's yes or no."""
+    """A definite result from the registry: a value or a rejection."""
 
     result: T | Refused
-    #: When the try that was answered began, on the clock of leases.
+    #: When the successful attempt was sent, according to `validity.now`.
     sent: float
-    standing: Standing
+    health: Health
 
     def get(self) -> T:
-        """Returns the value, or raises the refusal."""
+        """Returns the value, or raises the rejection."""
         if isinstance(self.result, Refused):
             raise self.result
         return self.result
 
 
-class KeptAlive(NamedTuple):
+class KeepAliveResult(NamedTuple):
     """The response to a keep-alive."""
 
     expires_in: float
     digest: int
-    #: The sent tokens that the lease will never hold again.
+    #: The fencing tokens from the request that the lease has permanently lost.
     ended: set[str]
-    #: `ap`: the sent tokens that this server does not show, and has not seen end.
+    #: `ap`: the fencing tokens that this server neither lists nor knows to be deleted.
     unconfirmed: list[str]
-    #: `ap`: each lost conflict, as the record's id, the name, the loser's token and the winner.
+    #: `ap`: lost conflicts, as the record's id, the name, the losing fencing token and the winner.
     conflicts: list[tuple[str, str, str, str]]
 
     @classmethod
-    def read(cls, body: Mapping[str, Any]) -> KeptAlive:
+    def read(cls, body: Mapping[str, Any]) -> KeepAliveResult:
         conflicts = [
             (lost["id"], lost["name"], lost["loser"]["token"], lost["winner"]["owner"])
             for lost in body.get("lost", [])
@@ -63,38 +63,40 @@ class KeptAlive(NamedTuple):
         return cls(body["expires_in_ms"] / 1000, digest, ended, unconfirmed, conflicts)
 
 
-def problem(request: Request, answer: Answer, endpoint: str) -> Error:
-    """Reads an answer that is an error."""
+def problem(request: Request, response: Response, endpoint: str) -> Error:
+    """Converts an error response to an exception."""
     try:
-        body = json.loads(answer.body)
-        said = (body["code"], body["title"], body.get("detail", ""), endpoint, body["retryable"])
+        body = json.loads(response.body)
+        fields = (body["code"], body["title"], body.get("detail", ""), endpoint, body["retryable"])
         current = Entry.read(body["current"]) if body.get("current") else None
     except UNREADABLE:
-        # A proxy's answer, for example, proves nothing.
-        broken = Broken("unreadable", f"status {answer.status}: is this a Quorate server?", True)
+        # The response may come from a proxy, so it does not reveal the outcome.
+        broken = TransportError(
+            "unreadable", f"status {response.status}: is this a Quorate server?", True
+        )
         return failure(request, broken, endpoint)
-    position = answer.headers.get("quorate-revision")
-    if position and answer.status < 500:
-        refused = Refused(*said)
-        refused.current, refused.position = current, position
-        return refused
+    position = response.headers.get("quorate-revision")
+    if position and response.status < 500:
+        rejection = Refused(*fields)
+        rejection.current, rejection.position = current, position
+        return rejection
     if request.method == "GET":
-        return NoAnswer(*said)
-    return (NotApplied if body.get("outcome") == "not_applied" else OutcomeUnknown)(*said)
+        return NoAnswer(*fields)
+    return (NotApplied if body.get("outcome") == "not_applied" else OutcomeUnknown)(*fields)
 
 
-def failure(request: Request, broken: Broken, endpoint: str) -> Error:
-    """Says what is known of a request that got no answer."""
-    is_retryable = request.is_repeatable or not broken.is_sent
-    said = (broken.code, TITLES[broken.code], broken.detail, endpoint, is_retryable)
+def failure(request: Request, broken: TransportError, endpoint: str) -> Error:
+    """Returns the error for a request that got no usable response."""
+    is_retryable = request.is_idempotent or not broken.is_sent
+    fields = (broken.code, TITLES[broken.code], broken.detail, endpoint, is_retryable)
     if request.method == "GET":
-        return NoAnswer(*said)
-    return (OutcomeUnknown if broken.is_sent else NotApplied)(*said)
+        return NoAnswer(*fields)
+    return (OutcomeUnknown if broken.is_sent else NotApplied)(*fields)
 
 
-def weight(error: Error) -> tuple[bool, int]:
+def error_rank(error: Error) -> tuple[bool, int]:
     """Ranks errors by how informative they are. An unknown outcome comes first."""
-    # A server of another cluster must not hide what a server of the expected cluster has said.
+    # An error from another cluster must not hide an error from the expected cluster.
     codes = [*TITLES, "wrong_cluster"]
     rank = codes.index(error.code) if error.code in codes else len(codes)
     return error.outcome == "unknown", rank

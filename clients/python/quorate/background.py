@@ -1,4 +1,4 @@
-"""Work that no caller may wait for: writing the log, and giving up what nobody wants any more."""
+"""Background work that must not block callers: logging, and releasing abandoned resources."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ import threading
 import time
 from typing import Callable, Union
 
-#: The longest that the end of the process waits for this work, in seconds.
+#: Maximum time to wait for background work at process exit, in seconds.
 EXIT_TIMEOUT = 1.0
-#: Further lines are dropped while so many wait for a blocked handler.
+#: Maximum number of queued log lines. Further lines are dropped while a handler is blocked.
 LINES_MAX = 1000
 
 #: A queue of log lines. An event in it is set once the lines before it are written.
 Lines = queue.SimpleQueue[Union[tuple[int, str], threading.Event]]
 
 _logger = logging.getLogger("quorate")
-#: The lines that wait, by process: a forked process lacks its parent's thread.
+#: The log queues by process id, because a forked process lacks its parent's logging thread.
 _lines: dict[int, Lines] = {}
 _finishing: set[threading.Thread] = set()
 
@@ -34,14 +34,15 @@ def start(name: str, function: Callable[[], object]) -> threading.Thread:
 
 
 def finish_before_exit(thread: threading.Thread) -> None:
-    """Lets the end of the process wait a little for a thread that gives something up."""
+    """Makes the process wait briefly at exit for a thread that is releasing a resource."""
     _finishing.difference_update([done for done in _finishing.copy() if not done.is_alive()])
     _finishing.add(thread)
 
 
 def log(level: int, text: str) -> None:
-    """Logs a line without waiting. A handler may block for ever, as on a full pipe, and that must
-    stop neither keep-alives nor the notice of a loss."""
+    """Logs a line without waiting. A handler may block forever, for example on a full pipe, and
+    that must not delay keep-alives or loss notifications.
+    """
     new: Lines = queue.SimpleQueue()
     lines = _lines.setdefault(os.getpid(), new)
     if lines is new:
@@ -54,8 +55,9 @@ def log(level: int, text: str) -> None:
 
 
 def write_to_stderr(text: str) -> None:
-    """Writes a line, and holds no lock meanwhile: Python needs those of `logging` and `sys.stderr`
-    to exit."""
+    """Writes a line without taking the locks of `logging` and `sys.stderr`, because Python needs
+    those locks to exit.
+    """
     # If the process began without standard error, descriptor 2 is some other file.
     if sys.__stderr__:
         with contextlib.suppress(OSError, ValueError):

@@ -1,4 +1,4 @@
-"""What a client believes that its lease holds."""
+"""The client's record of the entries that are bound to a lease."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ class Binding:
     body: Mapping[str, Any]
     #: The last entry that a server showed for it.
     entry: Entry
-    #: The token that keep-alives check. None while the entry is absent, or a twin has it.
+    #: The fencing token that keep-alives check. None while the entry is missing or a twin has it.
     token: Token | None = None
-    #: Every token that it has had, with its lease. The user may know only the first.
+    #: All fencing tokens of this binding, with their leases. The user may know only the first.
     tokens: dict[Token, str] = field(default_factory=dict)
     #: True if the whole lease is lost together with this entry.
     is_required: bool = False
-    #: True if the registry may have an older meta than `body`.
+    #: True if the registry may have older metadata than `body`.
     is_outdated: bool = False
     #: The thread that bound the entry first.
     thread: threading.Thread = field(default_factory=threading.current_thread)
@@ -45,18 +45,19 @@ class Binding:
 class Bindings:
     """The bindings of one lease, by path. The lease's lock guards them.
 
-    `digest` is always that of the believed tokens, as a server computes it for a keep-alive.
+    `digest` always covers the bindings' current fencing tokens. It is computed in the same way as
+    the digest in a keep-alive response, so that the two can be compared.
     """
 
     def __init__(self) -> None:
         self.by_path: dict[str, Binding] = {}
         self.digest = 0
-        #: The grants that the lease has given up but could not end yet, by path.
-        self.strays: dict[str, Entry] = {}
+        #: Abandoned grants that could not be deleted yet, by path.
+        self.orphans: dict[str, Entry] = {}
         self._losses: dict[Token, LeaseLost] = {}
 
     def find(self, path: str, token: Token) -> Binding | None:
-        """Returns the binding that has or had this token, unless it was released or lost."""
+        """Returns the binding that has or had this fencing token, unless it is released or lost."""
         binding = self.by_path.get(path)
         return binding if binding and str(token) in map(str, binding.tokens) else None
 
@@ -77,13 +78,13 @@ class Bindings:
         """Returns false if the binding was released or lost."""
         return self.by_path.get(binding.path) is binding
 
-    def believe(self, binding: Binding, token: Token | None) -> None:
-        """Replaces the token of a binding that was not released."""
+    def set_token(self, binding: Binding, token: Token | None) -> None:
+        """Replaces the fencing token of a live binding, and updates the digest."""
         self.digest ^= digest(binding.token) ^ digest(token)
         binding.token = token
 
     def remove(self, binding: Binding) -> None:
-        """Removes a binding, which keeps its token."""
+        """Removes a binding and updates the digest. `binding.token` is left unchanged."""
         self.digest ^= digest(binding.token)
         del self.by_path[binding.path]
 
@@ -91,12 +92,12 @@ class Bindings:
         """Returns copies of all bindings, to be read without the lock."""
         return [replace(one, tokens=dict(one.tokens)) for one in self.by_path.values()]
 
-    def believed(self) -> dict[str, Binding]:
-        """Returns the bindings that have a token, by the token's text."""
+    def by_token(self) -> dict[str, Binding]:
+        """Returns the bindings that have a fencing token, keyed by its string form."""
         return {str(one.token): one for one in self.by_path.values() if one.token is not None}
 
     def absent(self) -> list[Binding]:
-        """Returns the bindings that the lease does not hold with their meta, names first."""
+        """Returns the bindings whose entry is missing or has outdated metadata, names first."""
         absent = [one for one in self.by_path.values() if one.is_pending]
         return sorted(absent, key=lambda one: not one.entry.name)
 

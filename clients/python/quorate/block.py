@@ -32,7 +32,7 @@ class LeaseBlock(Generic[AnyLease]):
 
     def __enter__(self) -> AnyLease:
         with self._entering():
-            self._lease = self._hand_over(self._acquire(Stop()))
+            self._lease = self._attach_on_lost(self._acquire(Stop()))
             return self._lease
 
     def __exit__(
@@ -52,7 +52,7 @@ class LeaseBlock(Generic[AnyLease]):
                 # The lease may have been acquired and lost while the loop was blocked.
                 if self._lease.valid:
                     self._lease.when_lost(self._block.cancel_body)
-                    return self._hand_over(self._lease)
+                    return self._attach_on_lost(self._lease)
                 await self._block.exit(None)
 
     async def __aexit__(
@@ -78,7 +78,7 @@ class LeaseBlock(Generic[AnyLease]):
             self._is_in_use = False
             raise
 
-    def _hand_over(self, lease: AnyLease) -> AnyLease:
+    def _attach_on_lost(self, lease: AnyLease) -> AnyLease:
         if self._on_lost:
             lease.when_lost(self._on_lost)
         return lease

@@ -1,13 +1,16 @@
-"""Clean stops in `ap`, which go to all servers at once.
+"""Releases `ap` entries at all servers in parallel.
 
-One server is not enough. Across a cut the others would list the entry until its lease runs out.
-And a former lease may live on at a server that the client has left: its grants are the older ones,
-and would take the names from their next holders at the heal.
+Releasing at one server is not enough. During a partition, the other servers would list the entry
+until its lease expires. A former lease may also still be alive at a server that the client used
+earlier. Its grants are older, so they would win against the next holders when the partition heals.
 
-- Nothing here moves the client. A server that does not know a former lease is not a bad one.
-- A revoke ends only the grants of that lease. A token ends all grants of its holder that a server
-  knows, also those of a twin (protocol A7). So no token is sent where a twin is listed.
-- A server that has let a stop time out is not waited for until it answers again.
+- A broadcast never causes a failover, because a healthy server may not know a former lease.
+- Revoking a lease deletes only that lease's grants. Deleting by fencing token deletes all of the
+  holder's grants that the server knows (protocol A7). That includes the grants of a *twin*, which
+  is another process with the same owner or member id. So no fencing token is sent to a server that
+  lists a twin.
+- After a release has timed out at a server, later releases do not wait for that server until it
+  responds again.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
 from . import background
-from .answers import weight
+from .answers import error_rank
 from .bindings import Binding
 from .connection import Endpoint, Request, segment
 from .entry import Entry, Token
@@ -30,61 +33,63 @@ if TYPE_CHECKING:
     from .client import Client
 
 T = TypeVar("T")
-#: The most stops that are under way to a silent server. Each keeps a thread and a connection.
+#: Maximum number of releases in flight to a silent server. Each uses a thread and a connection.
 UNAWAITED_MAX = 8
 
 
 class Broadcast:
-    """One stop. All of its calls end within one timeout of the client."""
+    """One release. All its requests share one deadline, which is the client's timeout."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._deadline = time.monotonic() + client.timeout
 
     def revoke(self, leases: list[str], bindings: list[Binding]) -> None:
-        """Ends leases. A server that does not know a lease gets the tokens instead, and remembers
-        their end until the heal: the server that has the lease may be out of the client's reach."""
+        """Revokes leases. If a server does not know a lease, deletes the entries there by fencing
+        token, because the server that has the lease may be unreachable. The deletions spread when
+        the partition heals.
+        """
 
         def revoke_at(server: Endpoint) -> None:
             requests = {lease: Request("DELETE", f"leases/{segment(lease)}") for lease in leases}
             unknown = {
                 lease
                 for lease, request in requests.items()
-                if not self._ask(server, request, bool, unless="lease_unknown")
+                if not self._send(server, request, bool, unless="lease_unknown")
             }
             for binding in bindings:
                 tokens = [token for token, lease in binding.tokens.items() if lease in unknown]
                 if tokens and not self._has_twin(server, binding.path, binding.entry, leases):
                     self._end(server, binding.path, tokens)
 
-        self._at_all(revoke_at)
+        self._on_all_servers(revoke_at)
 
     def has_twin(self, path: str, entry: Entry, leases: list[str]) -> bool:
-        """Returns true if a server lists the entry's holder under none of these leases."""
-        return any(self._at_all(lambda server: self._has_twin(server, path, entry, leases)))
+        """Returns true if any server lists the same holder under a lease not in `leases`."""
+        return any(self._on_all_servers(lambda server: self._has_twin(server, path, entry, leases)))
 
     def end(self, path: str, token: Token, former: Iterable[Token]) -> bool:
-        """Ends a grant and the former ones. Returns false if the grant had ended before."""
+        """Deletes a grant and its predecessors. Returns false if the grant was already gone."""
         tokens = [*dict.fromkeys([token, *former])]
-        return any(self._at_all(lambda server: self._end(server, path, tokens)[0]))
+        return any(self._on_all_servers(lambda server: self._end(server, path, tokens)[0]))
 
     def _has_twin(self, server: Endpoint, path: str, entry: Entry, leases: list[str]) -> bool:
         request = Request("GET", f"{path}?include=hidden")
-        listed = self._ask(server, request, Entry.read, unless="not_found")
+        listed = self._send(server, request, Entry.read, unless="not_found")
         return listed is not None and listed.owner == entry.owner and listed.lease not in leases
 
     def _end(self, server: Endpoint, path: str, tokens: list[Token]) -> list[bool]:
         requests = [Request("DELETE", f"{path}?token={token}") for token in tokens]
         # A token from before a restart of all servers is stale.
         return [
-            self._ask(server, request, lambda body: body["ended"], unless="token_stale") == "now"
+            self._send(server, request, lambda body: body["ended"], unless="token_stale") == "now"
             for request in requests
         ]
 
-    def _ask(
+    def _send(
         self, server: Endpoint, request: Request, read: Callable[[Any], T], unless: str
     ) -> T | None:
-        """Returns a server's answer, or None if it refuses with the code `unless`."""
+        """Returns a server's result, or None if the request fails with the code `unless`."""
         try:
             return self._client.ask(server, request, read, self._deadline).get()
         except Error as error:
@@ -94,12 +99,12 @@ class Broadcast:
                 server.is_silent = True
             raise
 
-    def _at_all(self, job: Callable[[Endpoint], T]) -> list[T]:
-        """Returns the results of the servers that have done a job. Repeats it until one has."""
+    def _on_all_servers(self, job: Callable[[Endpoint], T]) -> list[T]:
+        """Runs `job` for all servers, retrying until one succeeds. Returns the successes."""
         endpoints = self._client.endpoints
         tries: Counter[Endpoint] = Counter()
         while True:
-            # This waits for the addresses of a host that has none yet.
+            # Called only to wait for DNS if a host has not been resolved yet.
             endpoints.pick(tries, self._deadline)
             results, errors = self._round(job)
             if results:
@@ -108,7 +113,7 @@ class Broadcast:
             pause = endpoints.pause(tries)
             is_retryable = any(error.retryable for error in errors)
             if not is_retryable or time.monotonic() + pause >= self._deadline:
-                first, *others = sorted(errors, key=weight, reverse=True)
+                first, *others = sorted(errors, key=error_rank, reverse=True)
                 first.others = tuple(others)
                 raise first
             time.sleep(pause)
@@ -134,7 +139,7 @@ class Broadcast:
             try:
                 threads.append(background.start("stop", work))
             except RuntimeError:
-                # No thread can be started while the process ends.
+                # Threads cannot be started during interpreter shutdown.
                 work()
         for thread in threads:
             thread.join()

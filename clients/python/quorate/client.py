@@ -1,4 +1,4 @@
-"""The client of a cluster: several servers, of which one answers."""
+"""The client, which sends requests to a cluster and fails over between its servers."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
-from .answers import TITLES, UNREADABLE, Reply, failure, problem, weight
+from .answers import TITLES, UNREADABLE, Reply, error_rank, failure, problem
 from .config import Config
-from .connection import Broken, Endpoint, Origin, Request, Standing, segment, tls_context
+from .connection import Endpoint, Health, Origin, Request, TransportError, segment, tls_context
 from .election import Election
 from .endpoints import Endpoints
 from .entry import Entry, Meta, Token, member_path, name_path
@@ -27,16 +27,17 @@ from .view import View
 from .watch import Watch
 
 T = TypeVar("T")
-#: The longest that a server may be asked to take, in seconds.
+#: Maximum request timeout that a server accepts, in seconds.
 SERVER_TIMEOUT_MAX = 30.0
 
 
 class Client:
-    """A client of the servers of one cluster. Any thread may use it, and a forked process too.
+    """A client for one cluster. It is thread-safe, and can be used after a fork.
 
-    A call goes to the server that answered last. If that one cannot help, the next one is asked,
-    until `timeout` seconds have passed. A command that may have been applied is sent again only if
-    that is safe. In `ap` the client also leaves a server that is unsure for a better one.
+    A request goes to the server that responded last. If that server cannot serve it, the client
+    tries the other servers until `timeout` seconds have passed. A write that may have been applied
+    is retried only if it is idempotent. In `ap`, the client also fails over from an unsure server
+    if a better one is available.
     """
 
     def __init__(
@@ -51,22 +52,25 @@ class Client:
         tls_cert: str | None = None,
         tls_key: str | None = None,
     ) -> None:
-        """`endpoints`: `http://HOST:PORT` or `https://HOST:PORT`, several separated by commas.
-        Every address of a HOST counts as a server. `credential` is a token, and the other three
-        are PEM files. With a `cluster_id`, servers of other clusters reject each request, and the
-        client fails over to its other endpoints."""
+        """Creates a client without connecting.
+
+        `endpoints` is a list or a comma-separated string of `http://HOST:PORT` or
+        `https://HOST:PORT`. Every address of a HOST counts as a server. `credential` is an access
+        token, and the `tls_` arguments are paths of PEM files. With a `cluster_id`, servers of
+        other clusters reject each request, and the client fails over to its other endpoints.
+        """
         if mode not in ("cp", "ap"):
-            raise ValueError(f"mode is 'cp' or 'ap', not {mode!r}")
+            raise ValueError(f"mode must be 'cp' or 'ap', not {mode!r}")
         urls = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
         if not urls:
             raise ValueError("a client needs at least one endpoint")
         if credential and not (credential.isascii() and credential.isprintable()):
             # The error of http.client would print the access token.
-            raise ValueError("credential may have printable ASCII only: strip any line break")
+            raise ValueError("credential must contain only printable ASCII: strip any line break")
         headers = {"Authorization": f"Bearer {credential}"} if credential else {}
         if cluster_id:
             if not all("!" <= character <= "~" for character in cluster_id):
-                raise ValueError(f"cluster_id may have visible ASCII only, not {cluster_id!r}")
+                raise ValueError(f"cluster_id must contain only visible ASCII, not {cluster_id!r}")
             headers["Quorate-Cluster-Id"] = cluster_id
         scheme = "https" if tls_roots else "http"
         urls = [url.strip() if "://" in url else f"{scheme}://{url.strip()}" for url in urls]
@@ -84,8 +88,8 @@ class Client:
 
     @property
     def is_sure(self) -> bool:
-        """False if the server that answered last may lack live entries, or none has answered."""
-        return self.endpoints.standing() is Standing.SURE
+        """False if the current server may be missing live entries, or no server has responded."""
+        return self.endpoints.health() is Health.SURE
 
     def register(
         self,
@@ -98,8 +102,8 @@ class Client:
         if_absent: bool = False,
         timeout: float | None = None,
     ) -> Entry:
-        """Registers a name until it is unregistered. `Lease.register` does it for as long as this
-        process lives.
+        """Registers a name without a lease, so it stays until it is unregistered. Use
+        `Lease.register` for a name that should expire when this process exits.
 
         With `if_match`, the entry must still have that `revision`. With `if_absent`, the name must
         not exist. Otherwise `Refused` is raised, with the code `revision_stale` or `name_exists`.
@@ -111,7 +115,7 @@ class Client:
             headers["If-Match"] = f'"{if_match}"'
         if if_absent:
             headers["If-None-Match"] = "*"
-        request = Request("PUT", path, body, headers, is_repeatable=False)
+        request = Request("PUT", path, body, headers, is_idempotent=False)
         return self.call(request, Entry.read, timeout)
 
     def whereis(self, name: str, *, timeout: float | None = None) -> Entry | None:
@@ -119,12 +123,15 @@ class Client:
         return self.get(name_path(name), timeout)
 
     def unregister(self, name: str, token: Token) -> bool:
-        """Ends the registration with this token, and never a later one. Returns false if it had
-        ended before. If a lease of this client holds the name, the lease goes on without it."""
+        """Deletes the registration with this fencing token, and never a later registration.
+
+        Returns false if it was already gone. If one of this client's leases holds the name, that
+        lease keeps its other entries.
+        """
         return self._release(name_path(name), token)
 
     def leave(self, group: str, member: str, token: Token) -> bool:
-        """Ends a membership, as `unregister` ends a registration."""
+        """Deletes the membership with this fencing token, as `unregister` does for a name."""
         return self._release(member_path(group, member), token)
 
     def _release(self, path: str, token: Token) -> bool:
@@ -141,7 +148,7 @@ class Client:
         return self.pages(f"names?prefix={segment(prefix)}", "names")
 
     def lease(self, ttl: float = 10.0) -> Lease:
-        """Creates a lease that keeps itself alive."""
+        """Creates a lease that a background thread keeps alive. `ttl` is in seconds."""
         return Lease(self, ttl)
 
     def election(
@@ -153,12 +160,13 @@ class Client:
         meta: Meta | None = None,
         on_lost: Callable[[LeaseLost], object] | None = None,
     ) -> Election:
-        """Returns a candidate for a name. If the leader dies, the next one leads after `ttl`
-        seconds. `on_lost` is called in a thread of its own as soon as the name may be lost."""
+        """Returns a candidate for a name. If the leader crashes, another candidate takes over after
+        `ttl` seconds. `on_lost` is called in a separate thread as soon as the name may be lost.
+        """
         return Election(self, name, owner, ttl, meta, on_lost)
 
     def group(self, name: str) -> Group:
-        """Returns a group, to join it or to see who is in it."""
+        """Returns a handle for joining, listing and watching a group."""
         return Group(self, name)
 
     def semaphore(
@@ -200,8 +208,11 @@ class Client:
         initial: bool = False,
         position: str | None = None,
     ) -> Watch:
-        """Watches these names and groups, or everything. `initial`: first their present state.
-        `position`: first what changed since that `position` of another watch."""
+        """Watches these names and groups, or everything if no filter is given.
+
+        With `initial`, the watch starts with the current state. With the `position` of another
+        watch, it starts with the changes since that position.
+        """
         wanted = _filters(names, name_prefixes, groups, group_prefixes)
         return Watch(self, wanted, initial, position)
 
@@ -223,12 +234,12 @@ class Client:
             raise
 
     def end(self, path: str, token: Token, timeout: float | None = None) -> bool:
-        """Ends the entry at a path. Returns false if it had ended before."""
+        """Deletes the entry at a path. Returns false if it was already gone."""
         request = Request("DELETE", f"{path}?token={token}")
         return self.call(request, lambda body: bool(body["ended"] == "now"), timeout)
 
     def pages(self, path: str, key: str) -> Iterator[Entry]:
-        """Asks for one page of a list after the other."""
+        """Yields the entries of a paginated list, requesting each page when it is needed."""
 
         def read(body: Any) -> tuple[list[Entry], str | None]:
             return [Entry.read(entry) for entry in body[key]], body["next"]
@@ -240,77 +251,81 @@ class Client:
             yield from entries
 
     def call(self, request: Request, read: Callable[[Any], T], timeout: float | None = None) -> T:
-        """Sends a request to one server after the other, until one gives an answer that counts.
-        `read` takes its JSON apart. `timeout` can only shorten the client's."""
+        """Sends a request to each server in turn until one returns a definite result. `read` parses
+        the JSON body. `timeout` can shorten the client's timeout, but not extend it.
+        """
         return self.call_timed(request, read, timeout).get()
 
     def call_timed(
         self, request: Request, read: Callable[[Any], T], timeout: float | None = None
     ) -> Reply[T]:
-        """Does what `call` does, and returns a refusal instead of raising it."""
+        """Like `call`, but includes the send time, and returns a rejection without raising."""
         deadline = time.monotonic() + min(self.timeout, math.inf if timeout is None else timeout)
-        reply = self._ask_in_turn(request, read, deadline)
-        if reply.standing < Standing.SURE:
-            # Only a question is worth waiting for another server: a command has been applied.
+        reply = self._send_with_failover(request, read, deadline)
+        if reply.health < Health.SURE:
+            # Only a read benefits from waiting for a better server. A write is already applied.
             wait = (deadline - time.monotonic()) / 2 if request.method == "GET" else 0
-            if self.endpoints.find_better(Standing.UNSURE, wait) and request.method == "GET":
+            if self.endpoints.find_better(Health.UNSURE, wait) and request.method == "GET":
                 with contextlib.suppress(NoAnswer):
-                    return self._ask_in_turn(request, read, deadline)
+                    return self._send_with_failover(request, read, deadline)
         return reply
 
-    def _ask_in_turn(self, request: Request, read: Callable[[Any], T], deadline: float) -> Reply[T]:
-        """Asks one server after the other, until one says yes or no."""
+    def _send_with_failover(
+        self, request: Request, read: Callable[[Any], T], deadline: float
+    ) -> Reply[T]:
+        """Tries each server in turn until the registry accepts or rejects the request."""
         failed: dict[Endpoint, Error] = {}
         tries: Counter[Endpoint] = Counter()
         while True:
             at = self.endpoints.pick(tries, deadline)
             try:
                 reply = self.ask(at, request, read, deadline)
-                self.endpoints.mark_answered(at)
+                self.endpoints.mark_responded(at)
                 return reply
             except Error as error:
                 if error.retryable or error.code in TITLES or error.outcome == "unknown":
                     self.endpoints.mark_failed(at)
-                failed[at] = max(failed.get(at, error), error, key=weight)
+                failed[at] = max(failed.get(at, error), error, key=error_rank)
                 tries[at] += 1
                 wait = self.endpoints.pause(tries)
                 if not error.retryable or time.monotonic() + wait >= deadline:
                     break
             time.sleep(wait)
-        # Once one try may have been applied, the whole call may have been.
-        first, *others = sorted(failed.values(), key=weight, reverse=True)
+        # If any attempt had an unknown outcome, the whole request has an unknown outcome.
+        first, *others = sorted(failed.values(), key=error_rank, reverse=True)
         first.others = tuple(others)
         raise first
 
     def ask(
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
     ) -> Reply[T]:
-        """Sends a request to one server. Whatever comes of it, the client stays where it is."""
+        """Sends a request to one server, without changing the client's current server."""
         sent = now()
-        share = self.endpoints.share(deadline)
-        # What may not be sent twice has all the time there is, once it is sent.
-        whole = share if request.is_repeatable else deadline
+        share = self.endpoints.attempt_deadline(deadline)
+        # A non-idempotent request cannot be retried once sent, so it gets all the remaining time.
+        whole = share if request.is_idempotent else deadline
         try:
             path = self.path(request.path, whole - time.monotonic())
-            answer = endpoint.send(request, path, share, whole)
-        except Broken as broken:
+            response = endpoint.send(request, path, share, whole)
+        except TransportError as broken:
             raise failure(request, broken, endpoint.name) from None
-        if answer.status >= 300:
-            error = problem(request, answer, endpoint.name)
+        if response.status >= 300:
+            error = problem(request, response, endpoint.name)
             if not isinstance(error, Refused):
                 raise error
-            endpoint.standing = answer.standing
-            return Reply(error, sent, answer.standing)
-        endpoint.standing = answer.standing
+            endpoint.health = response.health
+            return Reply(error, sent, response.health)
+        endpoint.health = response.health
         try:
-            return Reply(read(json.loads(answer.body)), sent, answer.standing)
+            return Reply(read(json.loads(response.body)), sent, response.health)
         except UNREADABLE as cause:
-            unreadable = Broken("unreadable", f"status {answer.status}: {cause!r}", True)
+            unreadable = TransportError("unreadable", f"status {response.status}: {cause!r}", True)
             raise failure(request, unreadable, endpoint.name) from None
 
     def path(self, path: str, timeout: float) -> str:
-        """Completes a path. The server gets a slightly shorter timeout than the client, so the
-        client still gets its answer."""
+        """Adds the API prefix and the timeout to a path. The server gets a slightly shorter timeout
+        than the client, so that its response arrives before the client's deadline.
+        """
         timeout_ms = int(1000 * min(timeout - min(timeout / 10, 0.1), SERVER_TIMEOUT_MAX))
         separator = "&" if "?" in path else "?"
         return f"/v1/{self.mode}/{path}{separator}timeout_ms={max(timeout_ms, 1)}"

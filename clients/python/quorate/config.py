@@ -1,4 +1,4 @@
-"""Shared configuration: a JSON object in the meta of a name that has no lease."""
+"""Shared configuration: a JSON object in the metadata of a name that has no lease."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ BACKOFF_MAX = 0.25
 
 
 class Config:
-    """A value that many processes read, update and watch. Any thread may use it."""
+    """A value that many processes read, update and watch. It is thread-safe."""
 
     def __init__(self, client: Client, name: str) -> None:
         self.name = name
@@ -101,7 +101,7 @@ class Config:
             title = f"{self!r} was not updated in time. Try again, or raise the timeout."
             raise NotApplied("timed_out", title, str(error), retryable=True) from error
         if not is_conflict:
-            log(logging.WARNING, f"{self!r} retries an update: {error}")
+            log(logging.WARNING, f"{self!r} is retrying an update: {error}")
         time.sleep(random.uniform(0, backoff))
 
 

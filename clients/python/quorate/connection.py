@@ -1,4 +1,4 @@
-"""HTTP connections to one address. Every exchange ends by its deadline."""
+"""HTTP connections to one address. Every request completes or fails by its deadline."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
 
-#: The server closes a connection that is idle for 30 s, and might do so just when it is used.
+#: Maximum idle time of a reused connection. This avoids racing with the server's 30 s idle timeout.
 IDLE_MAX = 10.0
-#: A stream is given up after so much silence. The server sends something every 5 s.
+#: A stream is considered dead after this many silent seconds. The server sends data every 5 s.
 QUIET_MAX = 8.0
 
 
@@ -32,22 +32,22 @@ class Request(NamedTuple):
     body: Mapping[str, Any] | None = None
     headers: Mapping[str, str] = {}
     #: Whether the request is safe to send twice.
-    is_repeatable: bool = True
+    is_idempotent: bool = True
 
 
-class Standing(enum.IntEnum):
-    """How good a server is for a client, from worst to best."""
+class Health(enum.IntEnum):
+    """A server's health, which decides where the client fails over to. Greater is better."""
 
-    #: It reaches at most half of all servers.
+    #: The server reaches at most half of all servers.
     NO_MAJORITY = 0
-    #: It reaches a majority, and is sure within 10 s. Leases have to be there by then.
+    #: The server reaches a majority, and becomes sure within 10 s. Leases must move to it by then.
     UNSURE = 1
-    #: It is sure, or the mode is `cp`.
+    #: The server is sure, or the mode is `cp`.
     SURE = 2
 
 
-class Answer(NamedTuple):
-    """An answer, read whole, or a stream of events."""
+class Response(NamedTuple):
+    """An HTTP response, with either its complete body or a stream of events."""
 
     status: int
     headers: Mapping[str, str]
@@ -55,19 +55,19 @@ class Answer(NamedTuple):
     events: EventStream | None = None
 
     @property
-    def standing(self) -> Standing:
-        """The server's standing, as its headers say."""
+    def health(self) -> Health:
+        """The server's health according to the response headers."""
         if self.headers.get("quorate-sure") != "false":
-            return Standing.SURE
+            return Health.SURE
         peers = re.fullmatch(r"(\d{1,9})/(\d{1,9})", self.headers.get("quorate-peers", ""))
-        # The server counts, too, but is not among its peers.
+        # Add one to both counts, because the header does not include the server itself.
         if peers and 2 * (int(peers[1]) + 1) <= int(peers[2]) + 1:
-            return Standing.NO_MAJORITY
-        return Standing.UNSURE
+            return Health.NO_MAJORITY
+        return Health.UNSURE
 
 
-class Broken(Exception):
-    """No answer came. `is_sent`: the server may have received the request."""
+class TransportError(Exception):
+    """No usable response arrived. If `is_sent`, the server may have received the request."""
 
     def __init__(self, code: str, detail: str, is_sent: bool) -> None:
         super().__init__(code, detail)
@@ -76,8 +76,8 @@ class Broken(Exception):
         self.is_sent = is_sent
 
 
-class _Timed:
-    """A socket that reads until a deadline, however slowly the bytes come."""
+class _DeadlineMixin:
+    """A socket mixin that enforces a read deadline, even if bytes keep trickling in."""
 
     deadline = math.inf
     quiet_max = math.inf
@@ -90,20 +90,21 @@ class _Timed:
         return super().recv_into(*args)  # type: ignore[misc]
 
 
-class _PlainSocket(_Timed, socket.socket):
+class _PlainSocket(_DeadlineMixin, socket.socket):
     pass
 
 
-class _TlsSocket(_Timed, ssl.SSLSocket):
+class _TlsSocket(_DeadlineMixin, ssl.SSLSocket):
     pass
 
 
 def tls_context(roots: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
-    """Returns how https servers are verified, and what they are shown. Without `roots`, the
-    system's authorities are trusted."""
+    """Returns a TLS context that verifies servers and presents the client certificate, if any.
+    Without `roots`, it trusts the system's certificate authorities.
+    """
     context = ssl.create_default_context(cafile=roots)
     if roots:
-        # Python 3.13 asks for extensions that many an authority of one's own does not have.
+        # Python 3.13 requires extensions that many private CA certificates do not have.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     if cert:
         context.load_cert_chain(cert, key)
@@ -112,7 +113,7 @@ def tls_context(roots: str | None, cert: str | None, key: str | None) -> ssl.SSL
 
 
 class Origin(NamedTuple):
-    """A URL that the user gave, and what every connection to it needs."""
+    """A configured URL, with the TLS context and headers for all connections to it."""
 
     url: str
     host: str
@@ -142,11 +143,11 @@ class Address(NamedTuple):
     """An address as the resolver returns it."""
 
     family: int
-    place: tuple[Any, ...]
+    sockaddr: tuple[Any, ...]
 
 
 class Endpoint:
-    """One address of a URL, and the connections to it that no call uses. Any thread may use it."""
+    """One resolved address of a URL, with its pool of idle connections. It is thread-safe."""
 
     def __init__(self, origin: Origin, address: Address | None) -> None:
         self._process = os.getpid()
@@ -155,22 +156,22 @@ class Endpoint:
         self.origin = origin
         self.address = address
         #: The reason why there is no address.
-        self.lookup_error = "no answer from DNS"
-        #: The place in the order of `Endpoints`: the lowest is asked first.
+        self.lookup_error = "no response from DNS"
+        #: The order of preference in `Endpoints`. The lowest rank is tried first.
         self.rank = 0
-        #: The standing by the server's last answer or event.
-        self.standing = Standing.SURE
-        #: True if a stop has timed out here, and no call was answered since.
+        #: The health according to the server's last response or event.
+        self.health = Health.SURE
+        #: True if a release has timed out at this server, and it has not responded since.
         self.is_silent = False
-        #: The threads of the stops that did not wait for this server because it was silent.
+        #: The threads of releases that did not wait for this server because it was silent.
         self.unawaited: list[threading.Thread] = []
-        is_named = address and address.place[0] != origin.host
-        self.name = f"{origin.url} ({address.place[0]})" if address and is_named else origin.url
+        is_named = address and address.sockaddr[0] != origin.host
+        self.name = f"{origin.url} ({address.sockaddr[0]})" if address and is_named else origin.url
 
     def __del__(self) -> None:
-        self._hang_up()
+        self._close_idle()
 
-    def _hang_up(self) -> None:
+    def _close_idle(self) -> None:
         # Other threads may take connections at the same time.
         with contextlib.suppress(IndexError):
             while True:
@@ -183,8 +184,8 @@ class Endpoint:
         connect_by: float,
         deadline: float,
         is_stream: bool = False,
-    ) -> Answer:
-        """Sends a request and reads its answer."""
+    ) -> Response:
+        """Sends a request and reads its response."""
         body = None if request.body is None else encode(request.body)
         connection = self._take() or self._connect(connect_by)
         sock: Any = connection.sock
@@ -195,20 +196,20 @@ class Endpoint:
             connection.request(request.method, path, body, headers)
             response = connection.getresponse()
             self.is_silent = False
-            said: Any = response.headers
+            response_headers: Any = response.headers
             if is_stream and response.status == 200:
                 events = EventStream(connection, sock, response)
-                return Answer(response.status, said, b"", events)
-            answer = Answer(response.status, said, response.read())
+                return Response(response.status, response_headers, b"", events)
+            result = Response(response.status, response_headers, response.read())
         if connection.sock:
             self._idle.append((connection, time.monotonic()))
-        return answer
+        return result
 
     def _take(self) -> http.client.HTTPConnection | None:
         """Returns an idle connection that the server has not closed."""
         if self._process != os.getpid():
             # A forked process must not write to its parent's connections.
-            self._hang_up()
+            self._close_idle()
             self._process = os.getpid()
         while True:
             try:
@@ -222,15 +223,17 @@ class Endpoint:
     def _connect(self, deadline: float) -> http.client.HTTPConnection:
         _, host, port, tls, _ = self.origin
         if not self.address:
-            raise Broken("unreachable", f"cannot look up {host!r}: {self.lookup_error}", False)
+            raise TransportError(
+                "unreachable", f"cannot look up {host!r}: {self.lookup_error}", False
+            )
         try:
             with contextlib.ExitStack() as unless_connected:
                 sock: socket.socket = _PlainSocket(self.address.family)
                 unless_connected.enter_context(sock)
-                # Requests are written whole: waiting to fill a segment would only delay them.
+                # Requests are written in one piece, so Nagle's algorithm would only delay them.
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 sock.settimeout(max(deadline - time.monotonic(), 0.001))
-                sock.connect(self.address.place)
+                sock.connect(self.address.sockaddr)
                 if tls:
                     sock.settimeout(max(deadline - time.monotonic(), 0.001))
                     sock = tls.wrap_socket(sock, server_hostname=host)
@@ -243,27 +246,28 @@ class Endpoint:
 
 
 class EventStream:
-    """An answer of server-sent events."""
+    """A response body that consists of server-sent events."""
 
     def __init__(
         self, connection: http.client.HTTPConnection, sock: Any, response: http.client.HTTPResponse
     ) -> None:
         self._connection = connection
-        # After `Connection: close`, as proxies send it, the connection has let go of its socket.
+        # Proxies send `Connection: close`, after which `connection.sock` is None.
         self._sock = sock
         self._sock.quiet_max = QUIET_MAX
         self._response = response
 
     def read(self, deadline: float) -> tuple[str, str | None, str]:
-        """Returns the next event: what it is called, its id, and its data. A comment, by which
-        the server shows that it is alive, is an event without a name."""
+        """Returns the name, id and data of the next event. A heartbeat comment from the server is
+        returned as an event with an empty name.
+        """
         event: dict[str, str] = {}
         self._sock.deadline = deadline
         with _closed_if_broken(self._connection):
             while True:
                 line = self._response.readline()
                 if not line:
-                    raise ConnectionError("the server ended the stream")
+                    raise ConnectionError("the server closed the stream")
                 # A comment has an empty field.
                 field, _, value = line.decode(errors="replace").rstrip("\r\n").partition(":")
                 if field:
@@ -274,18 +278,18 @@ class EventStream:
                     return "", None, ""
 
     def close(self) -> None:
-        """Ends the stream, and with it a `read` of another thread."""
+        """Shuts down the stream, which interrupts a `read` in another thread."""
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
 
     def __del__(self) -> None:
-        # Not before: another thread may still read.
+        # `close` cannot do this, because another thread may still be reading.
         self._response.close()
         self._connection.close()
 
 
 def _is_open(sock: socket.socket) -> bool:
-    """Returns whether an idle connection can be used: it has nothing to read, not even its end."""
+    """Returns true if an idle connection is reusable: neither data nor EOF is pending."""
     try:
         sock.settimeout(0)
         sock.recv(1)
@@ -298,7 +302,7 @@ def _is_open(sock: socket.socket) -> bool:
 
 @contextlib.contextmanager
 def _closed_if_broken(connection: http.client.HTTPConnection) -> Iterator[None]:
-    """Closes a connection if an exchange breaks: its rest must not be taken for the next answer."""
+    """Closes the connection on failure, so that leftover bytes cannot corrupt the next response."""
     try:
         yield
     except BaseException as error:
@@ -308,8 +312,8 @@ def _closed_if_broken(connection: http.client.HTTPConnection) -> Iterator[None]:
         raise
 
 
-def _broken(error: Exception, is_sent: bool) -> Broken:
-    """Says what is wrong and, where that is known, what to do."""
+def _broken(error: Exception, is_sent: bool) -> TransportError:
+    """Converts a socket, TLS or HTTP error, and adds advice for the common causes."""
     detail = getattr(error, "strerror", None) or str(error) or type(error).__name__
     code = "connection_lost" if is_sent else "unreachable"
     if isinstance(error, socket.timeout):
@@ -321,18 +325,18 @@ def _broken(error: Exception, is_sent: bool) -> Broken:
     elif isinstance(error, ssl.SSLCertVerificationError):
         detail += ": pass the CA certificate of the server as tls_roots"
     elif isinstance(error, ssl.SSLError) and not is_sent:
-        detail += ": if the server does not speak TLS, use http://"
+        detail += ": if the server does not use TLS, use http://"
     elif isinstance(error, http.client.HTTPException) and not isinstance(error, OSError):
-        code, detail = "unreadable", "it is not HTTP: if the server speaks TLS, use https://"
-    return Broken(code, detail, is_sent)
+        code, detail = "unreadable", "it is not HTTP: if the server uses TLS, use https://"
+    return TransportError(code, detail, is_sent)
 
 
 def encode(body: Mapping[str, Any]) -> bytes:
-    """Writes JSON without padding, so that a meta that was read still fits when it is written."""
+    """Encodes compact JSON, so that metadata at the size limit can be read and written back."""
     text = json.dumps(body, ensure_ascii=False, separators=(",", ":"))
     return text.encode(errors="backslashreplace")
 
 
 def segment(text: str) -> str:
-    """Quotes a text as one segment of a path."""
+    """Percent-encodes a string as one path segment."""
     return quote(text, safe="")

@@ -1,4 +1,4 @@
-"""Elections: many want one name, and one holds it."""
+"""Leader election: candidates compete for one name, and its holder is the leader."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from .bindings import Binding
     from .client import Client
 
-#: A candidate that has waited so many seconds says why.
+#: A candidate logs the reason after it has waited for this many seconds.
 SILENT_MAX = 1.0
-#: A holder is back within so many seconds after a restart of all `ap` servers.
+#: Maximum time that a holder needs to restore its name after all `ap` servers restart, in seconds.
 RETURN_MAX = 7.0
 
 
@@ -37,17 +37,17 @@ class Leader(Lease):
 
     @property
     def token(self) -> Token:
-        """The token. In `cp` it is greater than that of every holder before, and so can fence. In
-        `ap` it changes each time that the name is registered again."""
+        """The fencing token. In `cp`, it is greater than that of every earlier holder. In `ap`, it
+        changes whenever the name is registered again, and cannot be used for fencing.
+        """
         return self.entry.token
 
 
 class Election(LeaseBlock[Leader]):
-    """A candidate for a name, for one `with` or `async with` block at a time. Candidates that
-    wait are not served in order.
+    """A candidate for a name, for use in one `with` or `async with` block at a time.
 
-    Give each candidate an owner of its own: after a partition, `ap` lets one owner keep the name on
-    both sides.
+    Waiting candidates do not form a queue. Give each candidate a different owner: in `ap`, two
+    candidates with the same owner can both keep the name after a partition.
     """
 
     def __init__(
@@ -70,13 +70,14 @@ class Election(LeaseBlock[Leader]):
         return f"<Election {self.name!r}, owner {self.owner!r}>"
 
     def try_now(self) -> Leader:
-        """Holds the name now, or raises `Refused` with the `current` entry."""
-        return self._hand_over(self._try(math.inf))
+        """Acquires the name without waiting, or raises `Refused` with the `current` entry."""
+        return self._attach_on_lost(self._try(math.inf))
 
     def campaign(self, timeout: float | None = None) -> Leader:
-        """Waits until the name can be held, and holds it. While no server can help, it goes on
-        trying. Raises `TimeoutError` after `timeout` seconds."""
-        return self._hand_over(self._campaign(Stop(), timeout))
+        """Waits until the name is free, and acquires it. Keeps retrying while no server is
+        available. Raises `TimeoutError` after `timeout` seconds.
+        """
+        return self._attach_on_lost(self._campaign(Stop(), timeout))
 
     def _try(self, deadline: float) -> Leader:
         leader = Leader(self._client, self._ttl, deadline - time.monotonic())
@@ -86,30 +87,30 @@ class Election(LeaseBlock[Leader]):
             leader._binding = leader._bound.by_path[name_path(self.name)]
             leader.check()
         except BaseException:
-            # What was perhaps granted is given up.
+            # The name may have been granted despite the error, so revoke the lease.
             leader.close(timeout=0)
             raise
         return leader
 
     def _campaign(self, stop: Stop, timeout: float | None = None) -> Leader:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        say_at = time.monotonic() + SILENT_MAX
-        said, reason = "", ""
+        log_at = time.monotonic() + SILENT_MAX
+        logged_code, reason = "", ""
         while not stop.wait():
             try:
-                # With a timeout of 0 there is still one try.
+                # A timeout of 0 still allows one attempt.
                 return self._try(deadline if timeout else math.inf)
             except Error as raised:
                 error = raised
             if not error.current and not self._client.is_transient(error):
                 raise error
             reason = f"{error.current.owner!r} has the name" if error.current else str(error)
-            is_silent = time.monotonic() < say_at
-            if not is_silent and error.code != said:
-                said = error.code
-                log(logging.WARNING, f"{self!r} waits: {reason}")
+            is_silent = time.monotonic() < log_at
+            if not is_silent and error.code != logged_code:
+                logged_code = error.code
+                log(logging.WARNING, f"{self!r} is waiting: {reason}")
             if isinstance(error, Refused) and error.current:
-                retry_at = say_at if is_silent else math.inf
+                retry_at = log_at if is_silent else math.inf
                 self._wait_until_free(stop, error.position, retry_at, deadline)
             else:
                 stop.wait(min(random.uniform(0.1, 0.4), deadline - time.monotonic()))
@@ -120,9 +121,10 @@ class Election(LeaseBlock[Leader]):
     def _wait_until_free(
         self, stop: Stop, position: str | None, retry_at: float, deadline: float
     ) -> None:
-        """Waits until the name may be free. Returns at `retry_at`, unless the servers may have
-        restarted, and at the `deadline` in any case."""
-        # In `ap` a position may be good for nothing but a `resync`.
+        """Waits until the name may be free, but no longer than `deadline`. Also returns at
+        `retry_at`, unless the servers may have restarted.
+        """
+        # In `ap`, resuming from a position may only produce a `resync`, so read the state instead.
         is_ap = self._client.mode == "ap"
         position = None if is_ap else position
         watch = self._client.watch(names=[self.name], initial=is_ap, position=position)
@@ -138,8 +140,9 @@ class Election(LeaseBlock[Leader]):
                 if event.kind in ("sure", "unsure"):
                     is_sure = event.kind == "sure"
                 elif event.kind == "stalled" and is_ap:
-                    # A try would wait for the servers, and come before the holder is back.
-                    watch._miss()
+                    # Do not try to register now. The request would wait for the servers to return,
+                    # and could take the name before its holder has restored it.
+                    watch._resync()
                 elif event.kind == "resync":
                     if not is_ap:
                         return

@@ -1,4 +1,4 @@
-"""What the registry holds, and what changes in it."""
+"""Registry entries, changes and watch events."""
 
 from __future__ import annotations
 
@@ -9,15 +9,16 @@ from typing import Any, Union
 
 from .connection import encode, segment
 
-#: Names one grant. In `cp` a number that grows with each grant; in `ap` an opaque text.
+#: A fencing token, which identifies one grant: an increasing integer in `cp`, and an opaque string
+#: in `ap`.
 Token = Union[int, str]
-#: A JSON object that is kept with an entry.
+#: Metadata: a JSON object that is stored with an entry.
 Meta = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
 class Entry:
-    """A name with its owner, or a group with one of its members. The other two are empty."""
+    """A `name` with its `owner`, or a `group` with one `member`. The unused pair is empty."""
 
     name: str
     owner: str
@@ -28,12 +29,12 @@ class Entry:
     token: Token
     #: When it was registered or joined, in UTC.
     since: str
-    #: An opaque version for `if_match`. Unlike the fencing token, it changes with the meta.
+    #: An opaque version for `if_match`. Unlike the fencing token, it changes with the metadata.
     revision: str = ""
 
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> Entry:
-        """Reads an entry of the HTTP API."""
+        """Parses an entry from its JSON form in the HTTP API."""
         return cls(
             name=body.get("name", ""),
             owner=body.get("owner", ""),
@@ -56,14 +57,14 @@ class Change:
     """One change: `registered`, `updated`, `ended`, `joined`, `left` and so on."""
 
     kind: str
-    #: The entry as it is now, or as it was when it ended. None for a lease or a conflict.
+    #: The entry after the change, or just before its deletion. None for a lease or a conflict.
     entry: Entry | None
-    #: All that the HTTP API says of the change, with tokens as in `Entry`.
+    #: The complete JSON of the change, with fencing tokens converted as in `Entry`.
     data: Mapping[str, Any] = field(hash=False, repr=False)
 
     @classmethod
     def read(cls, body: Mapping[str, Any]) -> Change:
-        """Reads a change of the HTTP API."""
+        """Parses a change from its JSON form in the HTTP API."""
         entry = body.get("entry")
         data = dict(body)
         for key, part in body.items():
@@ -76,10 +77,16 @@ class Change:
 class Event:
     """One event of a watch.
 
-    `state`: a page of the present `entries`. `synced`: that was all of them. `change`: what changed
-    at one revision. `progress`: there is nothing else up to now. `stalled`: changes may arrive
-    late, as no server helps. `resync`: changes were missed. `sure` and `unsure`, in `ap`: the
-    server shows all live entries from now on, or it may lack some.
+    `kind` is one of:
+
+    - `state`: `entries` is one page of the current state.
+    - `synced`: the state is complete.
+    - `change`: `changes` has the changes of one revision.
+    - `progress`: the watch is up to date.
+    - `stalled`: changes may arrive late, because the server cannot currently provide them.
+    - `resync`: changes were missed.
+    - `sure`, in `ap`: from now on, the server lists all live entries.
+    - `unsure`, in `ap`: the server may be missing live entries.
     """
 
     kind: str
@@ -112,11 +119,13 @@ def member_path(group: str, member: str) -> str:
 
 
 def is_older(token: Token, than: Token) -> bool:
-    """Compares two tokens of one mode. Those of `ap` are hexadecimal numbers, the time first."""
+    """Compares two fencing tokens of one mode. In `ap` they are dot-separated hexadecimal numbers,
+    starting with a timestamp.
+    """
     first, second = ([int(part, 16) for part in str(one).split(".")] for one in (token, than))
     return first < second
 
 
 def read_token(text: str) -> Token:
-    """Reads a token. As texts, "10" would be less than "9"."""
+    """Parses a fencing token. In `cp` it becomes an integer, because "10" sorts before "9"."""
     return int(text) if text.isdecimal() else text

@@ -1,4 +1,4 @@
-"""Errors, by what is known of the call that failed."""
+"""Exceptions, classified by what is known about the outcome of the failed request."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ if TYPE_CHECKING:
 
 
 class Error(Exception):
-    """A call that did not do what it was for.
+    """The base class of the client's errors.
 
-    `code` names the error: those of the HTTP API, and `unreachable`, `timed_out`, `connection_lost`
-    and `unreadable`. `retryable` says whether the same call may be sent again, which the client has
-    done itself until its timeout.
+    `code` is an error code of the HTTP API, or one of `unreachable`, `timed_out`, `connection_lost`
+    and `unreadable`. `retryable` says whether the request is safe to send again. If so, the client
+    has already retried it until its timeout.
     """
 
-    #: What became of the command: "not_applied" or "unknown"; None for a question.
+    #: The outcome of a write, which is "not_applied" or "unknown". None for a read.
     outcome: str | None = None
-    #: With `name_taken` and the like: the current entry.
+    #: The existing entry, for errors such as `name_taken`.
     current: Entry | None = None
-    #: The position that the registry had when it refused. In `cp` a watch can begin there.
+    #: The registry's position at the time of the rejection. In `cp`, a watch can start there.
     position: str | None = None
-    #: The errors of the other servers that were asked.
+    #: The errors from the other servers that were tried.
     others: tuple[Error, ...] = ()
 
     def __init__(
@@ -45,25 +45,25 @@ class Error(Exception):
 
 
 class Refused(Error):
-    """The registry says no: the name is taken, the lease has ended, and so on."""
+    """The registry rejected the request, for example because the name is taken."""
 
     outcome = "not_applied"
 
 
 class NotApplied(Error):
-    """The command was certainly not applied."""
+    """The write was definitely not applied."""
 
     outcome = "not_applied"
 
 
 class OutcomeUnknown(Error):
-    """The command may have been applied, or may still be."""
+    """The write may have been applied, or may be applied later."""
 
     outcome = "unknown"
 
 
 class NoAnswer(Error):
-    """No server answered the question."""
+    """No server could serve the read."""
 
 
 class LeaseLost(Error):

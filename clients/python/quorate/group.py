@@ -1,4 +1,4 @@
-"""Groups: being in one, and seeing who else is."""
+"""Joining, listing and watching groups."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from .client import Client
     from .view import View
 
-#: A membership that needs a block says so if none has begun after so many seconds.
+#: In an event loop, a membership logs a warning unless its block starts within this many seconds.
 UNUSED_MAX = 1.0
 
 
 class Group:
-    """A group, as one of its members or an onlooker sees it."""
+    """A handle for a group. Listing and watching do not require a membership."""
 
     def __init__(self, client: Client, name: str) -> None:
         self.name = name
@@ -37,13 +37,13 @@ class Group:
         return f"<Group {self.name!r}>"
 
     def join(self, member: str, *, meta: Meta | None = None, ttl: float = 10.0) -> Membership:
-        """Joins, and stays in the group until the membership is closed. If this process dies or is
-        cut off, the member leaves after `ttl` seconds.
+        """Joins the group until the membership is closed. If this process crashes or is
+        disconnected, the membership expires after `ttl` seconds.
 
         If the registry is unavailable in `ap`, the member joins later, in the background.
 
-        In a thread that runs an event loop this call must not wait. There the member joins when
-        the `async with` or `with` block begins.
+        This method does not block a running event loop. In that case, the member joins only when
+        the `async with` or `with` block is entered.
         """
         return Membership(self._client, self.name, member, meta, ttl)
 
@@ -52,15 +52,15 @@ class Group:
         return list(self._client.pages(f"groups/{segment(self.name)}/members?", "members"))
 
     def watch(self) -> View:
-        """Returns the members now, and the newest list whenever they have changed."""
+        """Returns a view that yields the current members, and the newest list after changes."""
         return self._client.view(groups=[self.name])
 
 
 class Membership:
-    """A member that stays in its group until it is closed. If its lease ends, it joins again.
+    """A membership that lasts until it is closed. It rejoins if its lease expires or is revoked.
 
-    Of twins, two processes with one member id, the later one has the entry. When that one leaves,
-    the other one joins again.
+    If two processes use the same member id, the entry belongs to the one that joined later. When
+    that process leaves, the earlier one rejoins.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class Membership:
         self._entry: Entry | None = None
         #: The reason why the last attempt at the first join failed.
         self._error: Error | None = None
-        #: Makes sure that a meta which is set during the first join is not dropped.
+        #: Ensures that metadata which is set during the first join is not dropped.
         self._lock = threading.Lock()
         self._block: aio.Block[Membership]
         loop = aio.running_loop()
@@ -110,8 +110,11 @@ class Membership:
         return True
 
     def set_meta(self, meta: Meta) -> None:
-        """Replaces the member's meta, also for every later rejoin. If the registry is unavailable,
-        the meta is written in the background. A rejection raises, and keeps the previous meta."""
+        """Replaces the member's metadata, including for later rejoins.
+
+        If the registry is unavailable, the metadata is written in the background. If the registry
+        rejects it, this method raises an error and keeps the previous metadata.
+        """
         if self._is_closed:
             raise closed()
         with self._lock:
@@ -141,12 +144,12 @@ class Membership:
 
     def _warn_if_unused(self) -> None:
         if not self._is_started and not self._is_closed:
-            advice = "under an event loop, write `async with group.join(...):`"
+            advice = "inside an event loop, write `async with group.join(...):`"
             log(logging.WARNING, f"{self!r} has not joined: {advice}")
 
     def _start(self) -> Membership:
         if self._is_closed:
-            raise RuntimeError("this membership has ended: call join() for each block")
+            raise RuntimeError("this membership is closed: call join() for each block")
         if not self._is_started:
             self._is_started = True
             try:
@@ -206,7 +209,7 @@ class _MemberLease(Lease):
     _replaced_in = ("ap", "cp")
 
     def set_meta(self, entry: Entry, meta: Meta) -> None:
-        """Writes a meta in the same way as a rejoin, which leaves a later twin's entry alone."""
+        """Writes metadata by rejoining, so that a later twin's entry is not overwritten."""
         body = {"meta": copy_meta(meta)}
         with self._changed:
             if self.lost:
@@ -215,14 +218,14 @@ class _MemberLease(Lease):
             previous = binding.body
             binding.body, binding.is_outdated = body, True
         try:
-            self._bind_again(binding, self.id)
+            self._restore(binding, self.id)
         except Error as error:
             if error.outcome != "unknown" and not self._client.is_transient(error):
                 with self._changed:
                     if binding.body is body:
                         binding.body = previous
                 raise
-            log(logging.WARNING, f"{self._subject()} gets its new meta later: {error}")
+            log(logging.WARNING, f"{self._subject()} will get its new metadata later: {error}")
             self._keep_alive_in(self._retry_pause())
 
     def _on_release(self, binding: Binding) -> None:

@@ -1,4 +1,8 @@
-"""A lease that keeps itself alive, and says in time when it cannot."""
+"""A lease that is kept alive in the background, and reports a loss before it can expire.
+
+A *grant* is one registration or join, identified by its fencing token. A *twin* is another process
+that uses the same owner or member id.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,11 @@ from typing import TYPE_CHECKING, Any, Callable, TypeVar
 from urllib.parse import unquote
 
 from . import background
-from .answers import KeptAlive, Reply
+from .answers import KeepAliveResult, Reply
 from .background import log
 from .bindings import Binding, Bindings
 from .broadcast import Broadcast
-from .connection import Request, Standing, segment
+from .connection import Health, Request, segment
 from .endpoints import SEARCH_TIMEOUT, SEARCH_WAIT_MAX
 from .entry import Entry, Meta, Token, copy_meta, entry_path, is_older, member_path, name_path
 from .errors import Error, LeaseLost, Refused
@@ -32,67 +36,68 @@ if TYPE_CHECKING:
 
     from .client import Client
 
-#: The longest sleep. After the machine has slept, `when_lost` is so many seconds late at most.
-NAP_MAX = 1.0
-#: The most tokens that a server checks in one keep-alive.
+#: Maximum duration of one wait, in seconds. This bounds the delay of `when_lost` after a suspend.
+WAIT_MAX = 1.0
+#: Maximum number of fencing tokens that a server checks in one keep-alive.
 TOKENS_MAX = 1000
-#: The longest pause after a call that failed, and so until a restart of all servers is noticed.
+#: Maximum backoff after a failed request, which bounds the time to notice restarted servers.
 RETRY_MAX = 1.0
-#: The longest that ending former grants delays the notice that a name is lost.
+#: Maximum time for which deleting former grants may delay a loss notification, in seconds.
 WITHDRAW_TIMEOUT = 1.0
-#: So many former leases are recognised. An entry of an older one has long expired.
+#: Maximum number of former lease ids to remember. Older leases expired long ago.
 FORMER_MAX = 1000
-#: The refusals that say that a lease is not alive at a server.
+#: The error codes which mean that a lease is not alive at a server.
 LEASE_GONE = ("lease_unknown", "lease_expired")
 
 AnyLease = TypeVar("AnyLease", bound="Lease")
 
 
 class Lease:
-    """A lease that a thread keeps alive until it is closed, or until the process ends.
+    """A lease that a thread keeps alive until it is closed or the process exits.
 
-    It is valid for nine tenths of its ttl after the *sending* of the last keep-alive that was
-    answered. So `valid` turns false before another process can get what is bound to the lease. It
-    is right at once, even after the process or the machine has slept.
+    The lease is valid for 90% of its TTL after the last acknowledged keep-alive was *sent*. So
+    `valid` becomes false before another process can acquire the lease's entries. `valid` reads the
+    clock, so it is accurate even right after the process or the machine was suspended.
 
-    Each keep-alive compares the tokens that the lease holds with those that this object believes
-    in. A name that was deleted or taken over is lost, but the lease keeps its other entries, so
-    check each name with `holds`. A member that has vanished joins again, unless a twin, a process
-    with the same member id, has joined later. Only a `required` entry takes the lease with it.
+    Each keep-alive compares the fencing tokens that the server has for the lease with those that
+    the client expects. A name that was deleted or taken over is lost, but the lease keeps its other
+    entries, so check each name with `holds`. A removed member rejoins, unless another process has
+    since joined with the same member id. Losing a `required` entry loses the whole lease.
 
-    In `cp` a lease that has run out or has ended is lost. In `ap` it is replaced: this object
-    creates a new lease with a new `id`, and binds everything again, with new tokens. So `valid`
-    may turn true again, until the lease is `lost`, which is for good. The former lease is never
-    used again, and only `close` revokes it: it may hold the entries for readers beyond a cut.
+    In `cp`, a lease that has expired or was revoked is lost. In `ap`, it is replaced: this object
+    creates a lease with a new `id` and restores all entries, with new fencing tokens. So `valid`
+    can become true again, whereas `lost` is permanent. The former lease is never used again. It is
+    not revoked until `close`, because it may keep the entries visible on the other side of a
+    partition.
 
-    Nothing that can block is done under the lock: no request, no callback and no log handler.
+    Requests, callbacks and log handlers can block, so they never run while the lock is held.
     """
 
-    #: The modes in which a lease that has ended is replaced.
+    #: The modes in which an expired or revoked lease is replaced.
     _replaced_in: tuple[str, ...] = ("ap",)
 
     def __init__(self, client: Client, ttl: float, timeout: float | None = None) -> None:
         self.ttl = ttl
         self._client = client
         self._is_replaceable = client.mode in self._replaced_in
-        # A forked process has no thread that keeps the lease alive, and must not end it either.
+        # A forked process has no keep-alive thread, and must not revoke its parent's lease.
         self._process = os.getpid()
         self._changed = threading.Condition()
         self._lost: LeaseLost | None = None
         self._logs_loss = True
         self._bound = Bindings()
         self._former: deque[str] = deque(maxlen=FORMER_MAX)
-        #: The server's digest and this one, when a check last found that no token was missing.
+        #: The server's and the client's digest at the last check that found nothing missing.
         self._checked = (0, 0)
         #: The conflict records that the next keep-alive acknowledges.
         self._seen: list[str] = []
-        #: The thread that binds absent entries again, by the lease that it binds them to.
+        #: The thread that restores missing entries, keyed by the id of the lease that it uses.
         self._binders: dict[str, threading.Thread] = {}
-        #: The validity is that of the lease with this id, whatever is bound to it.
+        #: The current lease and its validity, regardless of which entries are bound to it.
         self.id, self._validity = self._create(timeout)
-        #: Follows the validity, but only while the lease holds all its names.
+        #: The deadline of `valid`. It is extended only while the lease holds all its names.
         self._valid_until = self._validity.until
-        self._was_valid_at_last_look = True
+        self._was_valid_at_last_check = True
         #: When the next keep-alive is to be sent.
         self._due = self._validity.sent + self._period()
         client.leases.add(self)
@@ -117,19 +122,19 @@ class Lease:
     @property
     def valid(self) -> bool:
         """True while a keep-alive has confirmed the lease in time. `holds` checks an entry."""
-        is_valid = self._was_valid_at_last_look = self.remaining > 0
+        is_valid = self._was_valid_at_last_check = self.remaining > 0
         return is_valid
 
     @property
     def remaining(self) -> float:
-        """For how many seconds the lease is valid if no keep-alive comes through any more."""
-        # The time is read first: in `cp` a lease that is not valid has to be lost.
+        """The number of seconds for which the lease stays valid without another keep-alive."""
+        # Read the clock before `lost`, so that in `cp` an invalid lease is always also lost.
         left = max(self._valid_until - now(), 0.0)
         return 0.0 if self.lost else left
 
     @property
     def entries(self) -> list[Entry]:
-        """The names and memberships that the lease holds, with their present tokens."""
+        """The names and memberships that the lease holds, with their current fencing tokens."""
         bindings = [*self._bound.by_path.values()]
         return [binding.entry for binding in bindings if binding.token is not None]
 
@@ -142,7 +147,7 @@ class Lease:
             return bool(binding and binding.token is not None and self._validity.remaining(now()))
 
     def check(self, entry: Entry | None = None) -> None:
-        """Raises `LeaseLost` unless the lease is valid, or unless it holds the given entry."""
+        """Raises `LeaseLost` if `entry` is not held or, without one, if the lease is invalid."""
         if entry and not self.holds(entry):
             raise self._loss(entry) or entry_lost(entry, "is not confirmed by the registry")
         if not entry and not self.valid:
@@ -157,12 +162,12 @@ class Lease:
         while not self._loss(entry) and time.monotonic() < deadline:
             with self._changed:
                 if not self._loss(entry):
-                    nap = NAP_MAX if self._is_replaceable else min(self.remaining, NAP_MAX)
-                    self._changed.wait(min(deadline - time.monotonic(), nap))
+                    wait = WAIT_MAX if self._is_replaceable else min(self.remaining, WAIT_MAX)
+                    self._changed.wait(min(deadline - time.monotonic(), wait))
         return self._loss(entry)
 
     def when_lost(self, callback: Callable[[LeaseLost], object]) -> None:
-        """Calls `callback` in a thread of its own once the lease is lost. Not if it is closed."""
+        """Calls `callback` in a separate thread when the lease is lost, but not on `close`."""
 
         def wait() -> None:
             lost = self.wait_lost()
@@ -170,7 +175,7 @@ class Lease:
                 callback(lost)
 
         if callback is end_process:
-            # It says why itself.
+            # `end_process` prints the reason itself.
             self._logs_loss = False
         background.start(f"lease {self.id} lost", wait)
 
@@ -183,8 +188,11 @@ class Lease:
         required: bool = False,
         timeout: float = math.inf,
     ) -> Entry:
-        """Registers a name until it is released, or this lease ends. If a `required` name is lost,
-        the whole lease is lost. The request is idempotent, so threads are not excluded."""
+        """Registers a name for the life of this lease, or until it is released.
+
+        If a `required` name is lost, the whole lease is lost. The request is idempotent, so it
+        provides no mutual exclusion between threads that share the lease.
+        """
         body = {"owner": owner, "meta": copy_meta(meta)}
         return self._bind(name_path(name), body, required, timeout)
 
@@ -197,14 +205,19 @@ class Lease:
         required: bool = False,
         timeout: float = math.inf,
     ) -> Entry:
-        """Joins a group until the membership is released, or this lease ends. If a `required`
-        member is removed, it does not join again, and the whole lease is lost."""
+        """Joins a group for the life of this lease, or until the membership is released.
+
+        If a `required` member is removed, it does not rejoin, and the whole lease is lost.
+        """
         return self._bind(member_path(group, member), {"meta": copy_meta(meta)}, required, timeout)
 
     def release(self, entry: Entry) -> bool:
-        """Ends one name or membership of this lease, and keeps the others. Returns false if it had
-        ended before, or if a twin has the entry. After an error, do not rely on the entry:
-        call this again, or it may stay until the lease ends."""
+        """Releases one name or membership, and keeps the lease's other entries.
+
+        Returns false if the entry was already gone, or if another process with the same owner or
+        member id has it. After an error, stop relying on the entry and call this method again.
+        Otherwise the entry may stay for the life of the lease.
+        """
         path = entry_path(entry)
         binding = self._forget(path, entry.token)
         return self._end(path, binding.entry if binding else entry, binding)
@@ -223,12 +236,13 @@ class Lease:
 
     def close(self, timeout: float | None = None) -> None:
         """Revokes the lease and all its entries. If no server can be reached, they expire within
-        the ttl. After `timeout` seconds, the request continues in the background."""
+        the TTL. After `timeout` seconds, the request continues in the background.
+        """
         if self._process != os.getpid():
             return
         self.abandon(closed())
         if timeout is not None:
-            # No thread can be started while the process ends.
+            # Threads cannot be started during interpreter shutdown.
             with contextlib.suppress(RuntimeError):
                 thread = background.start(f"lease {self.id} closed", self.close)
                 background.finish_before_exit(thread)
@@ -241,7 +255,7 @@ class Lease:
             else:
                 self._client.call(Request("DELETE", f"leases/{segment(self.id)}"), bool)
         except Error as error:
-            log(logging.INFO, f"{self._subject()} ends by itself: {error}")
+            log(logging.INFO, f"{self._subject()} could not be revoked, and will expire: {error}")
 
     def __enter__(self: AnyLease) -> AnyLease:
         return self
@@ -258,9 +272,11 @@ class Lease:
             raise lost
 
     def _error_at_exit(self) -> LeaseLost | None:
-        """Returns the error that ends a block: a part of it may have run while another process held
-        the name. A loop over `valid` must not end silently because the lease is back by now."""
-        is_valid = self._was_valid_at_last_look and self.remaining > 0
+        """Returns the error to raise if part of a block may have run without a valid lease.
+
+        A loop that stopped because `valid` was false must raise, even if the lease has recovered.
+        """
+        is_valid = self._was_valid_at_last_check and self.remaining > 0
         lost = self.lost or (None if is_valid else expired())
         return None if lost and lost.code == "lease_closed" else lost
 
@@ -287,7 +303,7 @@ class Lease:
             log(logging.WARNING, str(reason))
 
     def _bind(self, path: str, body: Mapping[str, Any], required: bool, timeout: float) -> Entry:
-        """Binds an entry. If the lease turns out to have ended, waits for the one after it."""
+        """Binds an entry. If the lease turns out to be gone, retries with its replacement."""
         deadline = time.monotonic() + min(timeout, self._client.timeout)
         while True:
             lease = self._wait_until_alive(deadline)
@@ -297,7 +313,7 @@ class Lease:
             except Refused as error:
                 if not self._is_replaceable or error.code not in LEASE_GONE:
                     raise
-                self._give_up(lease)
+                self._invalidate(lease)
         with self._changed:
             known = self._bound.by_path.get(path)
             if known and known.token is not None and lease == self.id:
@@ -307,12 +323,12 @@ class Lease:
             binding.is_required |= required
             binding.tokens[entry.token] = lease
             if lease != self.id:
-                # The lease was replaced during the call.
-                self._bound.believe(binding, None)
+                # The lease was replaced while the request was in flight.
+                self._bound.set_token(binding, None)
                 self._keep_alive_in(0)
                 return entry
             binding.entry = entry
-            self._bound.believe(binding, entry.token)
+            self._bound.set_token(binding, entry.token)
         return entry
 
     def _check_repeated_bind(self, known: Binding, entry: Entry) -> None:
@@ -324,18 +340,18 @@ class Lease:
             log(logging.WARNING, f"{problem}. To exclude each other, they need client.semaphore().")
 
     def _wait_until_alive(self, deadline: float) -> str:
-        """Returns the id to bind to."""
+        """Waits for a live lease and returns its id, or raises `LeaseLost`."""
         while not self.lost:
             with self._changed:
                 if self._validity.remaining(now()):
                     return self.id
                 if time.monotonic() >= deadline:
                     break
-                self._changed.wait(min(deadline - time.monotonic(), NAP_MAX))
+                self._changed.wait(min(deadline - time.monotonic(), WAIT_MAX))
         raise self.lost or expired()
 
     def _put(self, path: str, body: Mapping[str, Any], lease: str, timeout: float) -> Entry:
-        """Binds an entry to a lease. Takes a name over from a former lease, and from no other."""
+        """Binds an entry to a lease. Takes a name over only from one of our former leases."""
         deadline = time.monotonic() + timeout
         condition = ""
         while True:
@@ -353,7 +369,7 @@ class Lease:
                     raise
 
     def _forget(self, path: str, token: Token) -> Binding | None:
-        """Stops keeping an entry that this process is about to end."""
+        """Removes the binding of an entry that is being released, so that it is not restored."""
         if self._process != os.getpid():
             return None
         with self._changed:
@@ -366,14 +382,14 @@ class Lease:
             return binding
 
     def _on_release(self, binding: Binding) -> None:
-        """Lets a lease that exists for one entry end with it."""
+        """Marks the lease as lost if the released entry was required."""
         if binding.is_required:
             self._lose_entry(binding, "was released by this process")
 
     def _end(self, path: str, entry: Entry, binding: Binding | None = None) -> bool:
-        """Ends an entry of this lease, and in `ap` the former grants of its binding."""
+        """Deletes an entry of this lease. In `ap`, also deletes the binding's former grants."""
         if self._client.mode == "cp":
-            # A twin that takes a membership keeps its token.
+            # A twin's takeover keeps the membership's fencing token, so check the lease too.
             if entry.group:
                 entry = self._client.get(path) or entry
             return self._is_own(entry) and self._client.end(path, entry.token)
@@ -383,12 +399,13 @@ class Lease:
         if not broadcast.has_twin(path, entry, self._leases()):
             return broadcast.end(path, entry.token, [*binding.tokens] if binding else [])
         if entry.lease and (not binding or binding.token is not None):
-            # The token would end the twin's grant, too. So this one has to run out with its lease.
-            self._give_up(entry.lease)
+            # Deleting by fencing token would also delete the twin's grant. Replace the lease
+            # instead, and let our grant expire with the old lease.
+            self._invalidate(entry.lease)
         return False
 
     def _leases(self) -> list[str]:
-        """Returns the ids of the present lease and the former ones, the latest first."""
+        """Returns the ids of the current and former leases, newest first."""
         with self._changed:
             return [self.id, *reversed(self._former)]
 
@@ -397,17 +414,17 @@ class Lease:
             return entry.lease == self.id or entry.lease in self._former
 
     def _create(self, timeout: float | None = None) -> tuple[str, Validity]:
-        """Creates a lease, at a better server if one is found soon."""
+        """Creates a lease. If the server is unsure, briefly looks for a better one."""
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         body: dict[str, Any] = {"ttl_ms": round(self.ttl * 1000)}
         if self._client.mode == "cp":
-            # With an id of its own the call can be repeated. In `ap` the id has to tell the other
-            # servers where the lease was created, so a server chooses it.
+            # Choosing the id here makes the request idempotent. In `ap` the server chooses it,
+            # because the id tells other servers where the lease was created.
             body["lease"] = secrets.token_hex(16)
         request = Request("POST", "leases", body)
         reply = self._client.call_timed(request, _read_created, timeout)
         if self._find_better_server(reply, deadline - time.monotonic()):
-            # That server may never hear of the first lease, which expires with nothing bound.
+            # The better server may never learn of the first lease, which expires unused.
             reply = self._client.call_timed(request, _read_created, deadline - time.monotonic())
         lease, expires_in = reply.get()
         return lease, Validity(reply.sent, expires_in)
@@ -427,8 +444,8 @@ class Lease:
                     self._renew()
                     has_warned = False
             except Error as error:
-                is_refused = isinstance(error, Refused) and not error.retryable
-                if is_refused and not self._is_replaceable:
+                is_rejected = isinstance(error, Refused) and not error.retryable
+                if is_rejected and not self._is_replaceable:
                     self.abandon(LeaseLost(error.code, error.title, error.detail, error.endpoint))
                 log(logging.INFO, f"{self._subject()} was not kept alive: {error}")
                 self._keep_alive_in(self._retry_pause())
@@ -438,12 +455,12 @@ class Lease:
         """Waits for the time of the next keep-alive. Returns false once the lease is lost."""
         with self._changed:
             while not self.lost and now() < self._due:
-                self._changed.wait(min(self._due - now(), NAP_MAX))
+                self._changed.wait(min(self._due - now(), WAIT_MAX))
             self._due = math.inf
             return not self._lost
 
     def _keep_alive_in(self, seconds: float) -> None:
-        """Makes sure that the next keep-alive is sent within so many seconds."""
+        """Schedules the next keep-alive for no later than `seconds` from now."""
         with self._changed:
             self._due = min(self._due, now() + seconds)
             self._changed.notify_all()
@@ -454,15 +471,15 @@ class Lease:
     def _retry_pause(self) -> float:
         return min(max(self.ttl / 20, 0.05), RETRY_MAX) * random.uniform(0.5, 1)
 
-    def _give_up(self, lease: str) -> None:
-        """Has a lease replaced, unless that was done already."""
+    def _invalidate(self, lease: str) -> None:
+        """Tells the keep-alive thread to replace a lease, unless it was already replaced."""
         with self._changed:
             if lease == self.id:
                 self._validity.end()
                 self._keep_alive_in(0)
 
     def _replace(self) -> None:
-        """Creates a new lease, and begins to bind everything to it."""
+        """Creates a new lease, and starts restoring all entries under it."""
         try:
             lease, validity = self._create()
         except Error as error:
@@ -472,13 +489,13 @@ class Lease:
                 self._client.call(Request("POST", f"leases/{segment(self.id)}/keepalive"), dict)
             raise
         with self._changed:
-            # `close` has revoked the lease that it saw. This one expires with nothing bound.
+            # A concurrent `close` has revoked the previous lease. The new one expires unused.
             if self._lost:
                 return
             self._former.append(self.id)
             self.id, self._validity, self._seen = lease, validity, []
             for binding in self._bound.by_path.values():
-                self._bound.believe(binding, None)
+                self._bound.set_token(binding, None)
             self._extend()
         self._after_renewal()
 
@@ -492,7 +509,7 @@ class Lease:
             if self._find_better_server(reply, math.inf):
                 return self._keep_alive_in(0)
             if self._is_replaceable:
-                return self._give_up(self.id)
+                return self._invalidate(self.id)
         kept = reply.get()
         if kept.digest != digest and (kept.digest, digest) != self._checked:
             self._check_tokens(kept.digest)
@@ -502,42 +519,43 @@ class Lease:
         if self._lost and self._seen:
             self._send_keep_alive([])
         self._after_renewal()
-        # The other servers hide the lease a ttl after they have last heard of this one.
+        # If this server is partitioned, the others hide the lease one TTL after they last heard
+        # from the server. Fail over before that happens.
         if self._find_better_server(reply, self._due - now(), SEARCH_TIMEOUT):
             self._keep_alive_in(0)
 
     def _find_better_server(
         self, reply: Reply[Any], timeout: float, wait_max: float = SEARCH_WAIT_MAX
     ) -> bool:
-        """Returns true if the client has moved to a better server than the one that has replied."""
-        if reply.standing is Standing.SURE:
+        """Returns true if the client has failed over to a better server than the reply's sender."""
+        if reply.health is Health.SURE:
             return False
-        return self._client.endpoints.find_better(reply.standing, timeout, wait_max)
+        return self._client.endpoints.find_better(reply.health, timeout, wait_max)
 
     def _after_renewal(self) -> None:
-        """Plans the next keep-alive, and has absent entries bound again and strays ended."""
+        """Schedules the next keep-alive, restores missing entries and deletes orphaned grants."""
         self._keep_alive_in(self._validity.sent + self._period() - now())
         with self._changed:
             lease, absent = self.id, self._bound.absent()
         binder = self._binders.get(lease)
-        if (absent or self._bound.strays) and not (binder and binder.is_alive()):
-            # A thread does it, so that many entries delay no keep-alive. If none can be started,
-            # the next keep-alive tries again.
+        if (absent or self._bound.orphans) and not (binder and binder.is_alive()):
+            # Use another thread, so that restoring many entries does not delay keep-alives. If no
+            # thread can be started, the next keep-alive tries again.
             with contextlib.suppress(RuntimeError):
-                binder = background.start("bind", lambda: self._bind_absent(lease, absent))
+                binder = background.start("bind", lambda: self._restore_all(lease, absent))
                 self._binders = {lease: binder}
 
     def _extend(self) -> None:
-        """Lets `valid` follow the validity, unless a name is absent."""
+        """Extends the deadline of `valid`, unless a name still has to be restored."""
         with self._changed:
             if not any(binding.entry.name for binding in self._bound.absent()):
                 self._valid_until = self._validity.until
 
-    def _send_keep_alive(self, tokens: list[str]) -> Reply[KeptAlive]:
+    def _send_keep_alive(self, tokens: list[str]) -> Reply[KeepAliveResult]:
         body = {key: values for key, values in [("tokens", tokens), ("seen", self._seen)] if values}
         request = Request("POST", f"leases/{segment(self.id)}/keepalive", body or None)
         timeout = self._validity.remaining(now()) or None
-        reply = self._client.call_timed(request, KeptAlive.read, timeout)
+        reply = self._client.call_timed(request, KeepAliveResult.read, timeout)
         kept = reply.result
         if isinstance(kept, Refused):
             return reply
@@ -549,10 +567,10 @@ class Lease:
         return reply
 
     def _check_tokens(self, shown: int) -> None:
-        """Asks which tokens the lease lacks, and deals with them. `shown`: the server's digest."""
+        """Finds and handles the fencing tokens that the server lacks. `shown` is its digest."""
         with self._changed:
-            digest, believed = self._bound.digest, self._bound.believed()
-        tokens = [*believed]
+            digest, by_token = self._bound.digest, self._bound.by_token()
+        tokens = [*by_token]
         is_complete = True
         for first in range(0, len(tokens), TOKENS_MAX):
             if self.lost:
@@ -560,13 +578,14 @@ class Lease:
             kept = self._send_keep_alive(tokens[first : first + TOKENS_MAX]).get()
             is_complete &= kept.digest == shown and not kept.ended and not kept.unconfirmed
             for token in [*kept.ended, *kept.unconfirmed]:
-                self._recover(believed[token], token, has_ended=token in kept.ended)
+                self._recover(by_token[token], token, has_ended=token in kept.ended)
         if is_complete:
-            # The lease holds more than is known here, as after a call whose answer was lost.
+            # The lease has entries that the client does not know, for example after a lost
+            # response. Remember both digests to avoid repeating the check.
             self._checked = shown, digest
 
     def _recover(self, binding: Binding, token: str, has_ended: bool) -> None:
-        """Deals with a token that the server does not show."""
+        """Marks an entry that the server does not list as either lost or due to be restored."""
         with self._changed:
             if self._lost or not self._bound.has(binding) or str(binding.token) != token:
                 return
@@ -574,17 +593,17 @@ class Lease:
                 return self._lose_entry(binding, "was unregistered or taken over")
             if has_ended and binding.is_required:
                 return self._lose_entry(binding, "was removed")
-            # In `ap` a registration may have died with the server that took it.
-            self._bound.believe(binding, None)
+            # In `ap`, the server that accepted a registration may crash before replicating it.
+            self._bound.set_token(binding, None)
 
-    def _bind_absent(self, lease: str, absent: list[Binding]) -> None:
-        """Binds entries again, for as long as this lease is in use."""
+    def _restore_all(self, lease: str, absent: list[Binding]) -> None:
+        """Restores missing entries. Stops if `lease` is lost, is replaced or expires."""
         last_name = sum(bool(binding.entry.name) for binding in absent) - 1
         for at, binding in enumerate(absent):
             if self.lost or lease != self.id or not self._validity.remaining(now()):
                 return
             try:
-                self._bind_again(binding, lease)
+                self._restore(binding, lease)
             except Error as error:
                 if error.current and lease == self.id and self._bound.has(binding):
                     also_lost = absent[at + 1 : last_name + 1] if binding.is_required else []
@@ -592,41 +611,45 @@ class Lease:
                     self._lose_entry(binding, f"was taken by {error.current.owner!r}")
                 else:
                     level = logging.INFO if self._client.is_transient(error) else logging.WARNING
-                    log(level, f"{unquote(binding.path)} is not back yet: {error}")
+                    log(level, f"{unquote(binding.path)} could not be restored yet: {error}")
                     self._keep_alive_in(self._retry_pause())
             if at == last_name:
                 self._extend()
-        self._end_strays()
+        self._delete_orphans()
 
-    def _withdraw(self, names: list[Binding], rival: Entry) -> None:
-        """Ends the former grants of names that this lease is about to give up. They may be alive
-        across a cut, and would take the names from their new holders at the heal. This comes
-        before the notice of the loss, which may end the process."""
+    def _withdraw(self, names: list[Binding], winner: Entry) -> None:
+        """Deletes the former grants of names that this lease is about to lose.
+
+        The grants may still exist on the other side of a partition, and would win against the new
+        holders when it heals. This runs before the loss is reported, because the `on_lost` callback
+        may terminate the process.
+        """
         deadline = time.monotonic() + WITHDRAW_TIMEOUT
         for binding in names:
             if time.monotonic() >= deadline:
                 return
             try:
-                current = rival if rival.name == binding.entry.name else None
+                current = winner if winner.name == binding.entry.name else None
                 self._end_grant(binding.entry, current, deadline)
             except Error:
                 with self._changed:
-                    self._bound.strays[binding.path] = binding.entry
+                    self._bound.orphans[binding.path] = binding.entry
 
     def _end_grant(self, entry: Entry, current: Entry | None, deadline: float) -> None:
-        """Ends an abandoned grant. `current` is the entry that the registry shows, if known."""
+        """Deletes an abandoned grant. `current` is the entry that the registry lists, if known."""
         path = entry_path(entry)
         current = current or self._client.get(path, deadline - time.monotonic())
-        # A token ends all grants of its owner: those of a twin, and those that were made since.
+        # Deleting by fencing token deletes all grants of the owner, including newer grants and
+        # those of a twin.
         is_twin = current and current.owner == entry.owner and not self._is_own(current)
         binding = self._bound.by_path.get(path)
         is_bound_again = binding and binding.entry is not entry
         if not is_twin and not is_bound_again:
             self._client.end(path, entry.token, deadline - time.monotonic())
 
-    def _end_strays(self) -> None:
+    def _delete_orphans(self) -> None:
         """Retries failed withdrawals, because the lease would keep those grants alive forever."""
-        for path, entry in self._bound.strays.copy().items():
+        for path, entry in self._bound.orphans.copy().items():
             try:
                 self._end_grant(entry, None, math.inf)
             except Error as error:
@@ -634,15 +657,18 @@ class Lease:
                 if error.retryable or not isinstance(error, Refused):
                     return self._keep_alive_in(self._retry_pause())
             with self._changed:
-                if self._bound.strays.get(path) is entry:
-                    del self._bound.strays[path]
+                if self._bound.orphans.get(path) is entry:
+                    del self._bound.orphans[path]
 
-    def _bind_again(self, binding: Binding, lease: str) -> None:
-        """Binds an entry again, unless a twin has joined later: twins would fight if each took the
-        other's membership. An earlier one may be the dead predecessor of this process."""
+    def _restore(self, binding: Binding, lease: str) -> None:
+        """Restores an entry, unless a twin has joined later.
+
+        Without that exception, twins would keep taking the membership from each other. An earlier
+        twin is overwritten, because it may be the crashed predecessor of this process.
+        """
         deadline = time.monotonic() + self._client.timeout
         entry = self._client.get(binding.path) if binding.entry.group else None
-        # The user may have released it meanwhile, or bound it with another meta.
+        # The user may have released the entry in the meantime, or bound it with other metadata.
         if not self._bound.has(binding) or not binding.is_pending:
             return
         if entry and not self._is_own(entry) and not is_older(entry.token, binding.entry.token):
@@ -652,22 +678,22 @@ class Lease:
         if not entry or entry.lease != lease or is_outdated:
             entry = self._put(binding.path, body, lease, deadline - time.monotonic())
             if binding.token is None:
-                log(logging.INFO, f"{unquote(binding.path)} is back")
+                log(logging.INFO, f"{unquote(binding.path)} was restored")
         with self._changed:
-            # This request may have overwritten a meta that another thread has set meanwhile.
+            # This request may have overwritten metadata that another thread set in the meantime.
             binding.is_outdated = binding.body is not body
             binding.tokens[entry.token] = lease
             if self._bound.has(binding) and lease == self.id:
                 binding.entry = entry
-                self._bound.believe(binding, entry.token)
+                self._bound.set_token(binding, entry.token)
             if binding.path in self._bound.by_path:
                 return
-        # It was released meanwhile.
+        # The entry was released while the request was in flight, so delete it again.
         try:
             self._end(binding.path, entry)
         except Error:
             with self._changed:
-                self._bound.strays[binding.path] = entry
+                self._bound.orphans[binding.path] = entry
 
 
 def _read_created(body: Mapping[str, Any]) -> tuple[str, float]:

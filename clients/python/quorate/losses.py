@@ -1,4 +1,4 @@
-"""The reasons why a lease or an entry is lost, and a callback that ends the process."""
+"""The reasons why a lease or an entry is lost, and a callback that terminates the process."""
 
 import os
 import select
@@ -7,7 +7,7 @@ from . import background
 from .entry import Entry
 from .errors import LeaseLost
 
-#: The longest that `end_process` waits for its line, if standard error seemed ready for it.
+#: Maximum time that `end_process` waits for its message to be written, in seconds.
 LAST_LINE_TIMEOUT = 0.05
 
 
@@ -26,11 +26,14 @@ def entry_lost(entry: Entry, how: str) -> LeaseLost:
 
 
 def end_process(lost: LeaseLost) -> None:
-    """Ends this process immediately with exit code 2, without cleanup. For `on_lost`, if the work
-    cannot be interrupted in any other way. Says why if standard error has room for it."""
+    """Terminates this process immediately with exit code 2, without cleanup.
+
+    Pass it as `on_lost` if the work cannot be interrupted in any other way. It prints the reason,
+    unless writing to standard error would block.
+    """
     try:
         if select.select([], [2], [], 0)[1]:
-            line = f"{lost} This process ends."
+            line = f"{lost} Terminating this process."
             background.start("exit", lambda: background.write_to_stderr(line)).join(
                 LAST_LINE_TIMEOUT
             )

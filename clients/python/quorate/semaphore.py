@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 RETRY_PERIOD = 0.25
 #: A waiter logs the reason after it has waited for this many seconds.
 SILENT_MAX = 1.0
-#: The longest that a failed acquisition waits until it has left the queue, in seconds.
+#: Maximum time that a failed acquisition spends on leaving the queue, in seconds.
 LEAVE_TIMEOUT = 1.0
 #: A client has at most `limit` plus this many waiters in the shared queue. Each of them watches
 #: the whole queue, so their cost is quadratic.
@@ -66,7 +66,7 @@ class Semaphore:
     def permit(
         self, timeout: float | None = None, *, on_lost: Callable[[LeaseLost], object] | None = None
     ) -> LeaseBlock[Permit]:
-        """Does what `acquire` does, for one `with` or `async with` block."""
+        """Acquires a permit like `acquire`, and holds it for one `with` or `async with` block."""
 
         def acquire(stop: Stop) -> Permit:
             return _Waiter(self._client, self, stop, timeout).acquire()
@@ -158,7 +158,7 @@ class _Waiter:
                 return
             self._check_deadline(reason, has_tried=is_listed)
             if time.monotonic() - self._began >= SILENT_MAX:
-                self._log(f"waits: {reason}")
+                self._log(f"is waiting: {reason}")
 
     def _take_turn(self, permit: Permit, own: Entry, entries: list[Entry]) -> str | None:
         """Gives the permit its fencing token, or returns the reason why the waiter has to wait."""

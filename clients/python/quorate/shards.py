@@ -132,7 +132,7 @@ class Shards:
             futures.wait([finished])
 
     async def run_async(self, handler: Callable[[Shard], Awaitable[object]]) -> None:
-        """Does what `run` does with a task for each shard, which is cancelled to stop it."""
+        """Like `run`, but runs each handler in a task, and stops a handler by cancelling it."""
         loop = self._loop = asyncio.get_running_loop()
 
         def run_in_loop(shard: Shard) -> None:
@@ -220,7 +220,10 @@ class Shards:
             elif claim.warn_at and time.monotonic() >= claim.warn_at:
                 claim.warn_at = None
                 advice = "it has to return once shard.valid is false"
-                log(logging.WARNING, f"{self!r} waits for the handler of shard {index}: {advice}")
+                log(
+                    logging.WARNING,
+                    f"{self!r} is waiting on the handler of shard {index}: {advice}",
+                )
 
     def _share(self, entries: list[Entry]) -> int | None:
         """Returns this worker's fair share, or None if the worker must keep what it has."""
@@ -236,7 +239,7 @@ class Shards:
             raise Incompatible("count_differs", title, "Use the same count in every worker.")
         position = [entry.member for entry in members].index(self._member)
         if any(entry.meta.get("shards") != self.count for entry in members[:position]):
-            self._log("waits for an earlier worker with another count to leave")
+            self._log("is waiting for an earlier worker with a different count to leave")
             return None
         rank = peers.index(self._member)
         share, remainder = divmod(self.count, len(peers))

@@ -1,8 +1,8 @@
-"""How long a lease may be relied upon. The time is an argument.
+"""Tracks how long the client may rely on a lease. Callers pass in the current time.
 
-What is bound to a lease stays for at least `expires_in` after the last acknowledged keep-alive was
-*sent*. So the client counts from there, and it counts less, as its clock may run slower than the
-server's.
+The server keeps a lease's entries for at least `expires_in` after the last acknowledged keep-alive
+was *sent*. The client therefore measures from the send time. It subtracts a safety margin, because
+its clock may run slower than the server's.
 """
 
 from __future__ import annotations
@@ -10,26 +10,26 @@ from __future__ import annotations
 import sys
 import time
 
-#: The part of `expires_in` that is relied upon. Clocks may differ by a tenth.
+#: The fraction of `expires_in` that the client relies on, which allows for 10% of clock drift.
 TRUSTED = 0.9
-#: Keep-alives within one ttl, so that one or two may be lost.
+#: The number of keep-alives per TTL, chosen so that one or two can be lost.
 KEEP_ALIVES = 3
-#: The longest time between two keep-alives, and so until a holder hears that its name was ended.
+#: Maximum seconds between keep-alives, which bounds the time to notice a deleted name.
 KEEP_ALIVE_PERIOD_MAX = 5.0
 
 
 def now() -> float:
-    """Returns the seconds on a clock that runs on while the machine sleeps."""
+    """Returns the time in seconds, on a clock that keeps running while the machine is suspended."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     if sys.platform == "darwin":
-        # time.monotonic() stands still there during sleep.
+        # On macOS, time.monotonic() stops during sleep.
         return time.clock_gettime(time.CLOCK_MONOTONIC)
     return time.monotonic()
 
 
 class Validity:
-    """The validity of one lease. Once over, it stays over: its owner may have acted on that."""
+    """The validity of one lease. Expiry is permanent, because the holder may have acted on it."""
 
     def __init__(self, sent: float, expires_in: float) -> None:
         self.sent = sent
@@ -37,15 +37,15 @@ class Validity:
         self._is_over = False
 
     def renew(self, sent: float, expires_in: float) -> None:
-        """Takes in that a keep-alive was acknowledged, which was sent then."""
+        """Records the acknowledgement of a keep-alive that was sent at the time `sent`."""
         self.until = max(self.until, sent + TRUSTED * expires_in)
         self.sent = max(self.sent, sent)
 
     def end(self) -> None:
-        """Takes in that a server does not know the lease."""
+        """Invalidates the lease, for example because a server does not know it."""
         self._is_over = True
 
     def remaining(self, at: float) -> float:
-        """Returns how many seconds are left if no keep-alive comes through any more."""
+        """Returns the number of seconds left at the time `at`, without another keep-alive."""
         self._is_over = self._is_over or at >= self.until
         return 0.0 if self._is_over else self.until - at

@@ -98,10 +98,10 @@ class View:
 class _Replica:
     """The state that a view shares with its thread.
 
-    - Readers never see a part of a state: its pages are collected, and applied together.
-    - An unsure server may lack live entries, because their holders have moved to other servers or
-      are not back after a restart. So an entry that was not deleted on purpose stays listed until
-      a sure server lacks it.
+    - Readers never see a partial state, because its pages are collected and applied together.
+    - An unsure server may be missing live entries, because their holders have failed over or have
+      not yet restored them after a restart. So unless an entry was explicitly deleted, it stays
+      listed until a sure server confirms that it is gone.
     """
 
     def __init__(self, watch: Watch) -> None:

@@ -1,4 +1,4 @@
-"""A watch that continues at another server when one is gone."""
+"""A stream of changes that fails over between servers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 from . import aio
 from .answers import UNREADABLE, failure, problem
 from .background import log
-from .connection import Broken, Endpoint, EventStream, Request, Standing
+from .connection import Endpoint, EventStream, Health, Request, TransportError
 from .entry import Change, Entry, Event
 
 if TYPE_CHECKING:
@@ -26,29 +26,29 @@ KINDS = ("state", "synced", "change", "progress", "stalled", "resync", "sure", "
 class Watch:
     """The events of some names and groups, in order. Iterate with `for` or `async for`.
 
-    When a server is gone, too slow or cut off, the watch continues at the next one. In `cp` it
-    continues where it was, and every change comes once. If changes were missed, `resync` comes
-    instead, as it always does at another `ap` server: throw away what you have gathered. With
-    `initial` the present state follows.
+    The watch fails over when its server is down, too slow or partitioned. In `cp`, it resumes where
+    it stopped, and delivers every change exactly once. If changes were missed, it delivers
+    `resync`, which always happens after a failover in `ap`. Discard your accumulated state at that
+    point. With `initial`, the current state follows.
 
-    An `ap` watch begins with `sure` or `unsure`, and says when that changes. It leaves an unsure
-    server if another one is sure.
+    An `ap` watch starts with `sure` or `unsure`, and reports when that changes. It fails over from
+    an unsure server if another server is sure.
 
-    Nothing is sent before the first event is asked for.
+    The watch does not connect until you read the first event.
     """
 
     def __init__(
         self, client: Client, wanted: list[tuple[str, str]], initial: bool, position: str | None
     ) -> None:
-        #: An opaque text. Another watch can continue here.
+        #: An opaque string from which another watch can resume.
         self.position = position
-        #: What the events so far have said of the server. None in `cp`.
+        #: Whether the server is sure, according to the events so far. None in `cp`.
         self._is_sure: bool | None = None
         self._client = client
         self._wanted = wanted
         self._initial = initial
         self._has_state = not initial
-        self._at: Endpoint
+        self._endpoint: Endpoint
         self._tries: Counter[Endpoint] = Counter()
         self._open_at = 0.0
         self._is_stalled = False
@@ -88,27 +88,27 @@ class Watch:
             stream = self._stream
             try:
                 if stream:
-                    self._take_in(*stream.read(deadline))
+                    self._handle_event(*stream.read(deadline))
                     self._leave_if_unsure(deadline)
                 else:
                     self._open(min(deadline, now + self._client.timeout))
-            except Broken as broken:
-                self._break_off()
+            except TransportError as broken:
+                self._abandon_stream()
                 if self._is_closed:
                     break
                 if time.monotonic() < deadline:
-                    self._turn_to_next(str(failure(Request("GET", ""), broken, self._at.name)))
+                    self._fail_over(str(failure(Request("GET", ""), broken, self._endpoint.name)))
                 elif not stream:
-                    # A reader whose timeouts are all short must get past a silent server, too.
-                    self._tries[self._at] += 1
+                    # Count the attempt, or a reader with short timeouts would never fail over.
+                    self._tries[self._endpoint] += 1
         # Another thread may have closed the watch while this one opened a stream.
-        self._hang_up()
+        self._close_stream()
         return None
 
     def close(self) -> None:
-        """Ends the watch. Another thread that waits for an event gets None."""
+        """Closes the watch. A thread that is waiting for an event gets None."""
         self._is_closed = True
-        self._hang_up()
+        self._close_stream()
 
     def __enter__(self) -> Watch:
         return self
@@ -117,28 +117,28 @@ class Watch:
         self.close()
 
     def _open(self, deadline: float) -> None:
-        """Asks a server for the stream."""
-        endpoint = self._at = self._client.endpoints.pick(self._tries, deadline)
-        deadline = self._client.endpoints.share(deadline)
+        """Opens the stream at the preferred server, resuming from `position` if possible."""
+        endpoint = self._endpoint = self._client.endpoints.pick(self._tries, deadline)
+        deadline = self._client.endpoints.attempt_deadline(deadline)
         wanted = [*self._wanted] if self._has_state else [*self._wanted, ("initial", "true")]
         is_resumed = self._has_state and self.position
         headers = {"Last-Event-ID": self.position or ""} if is_resumed else {}
         request = Request("GET", f"watch?{urlencode(wanted)}", headers=headers)
         path = self._client.path(request.path, deadline - time.monotonic())
-        answer = endpoint.send(request, path, deadline, deadline, is_stream=True)
-        self._stream, self._is_stream_unsure = answer.events, False
+        response = endpoint.send(request, path, deadline, deadline, is_stream=True)
+        self._stream, self._is_stream_unsure = response.events, False
         if not self._stream:
-            error = problem(request, answer, endpoint.name)
+            error = problem(request, response, endpoint.name)
             if not error.retryable:
                 raise error
-            self._turn_to_next(str(error))
+            self._fail_over(str(error))
 
-    def _take_in(self, kind: str, position: str | None, data: str) -> None:
-        """Takes in an event of the stream."""
+    def _handle_event(self, kind: str, position: str | None, data: str) -> None:
+        """Updates the watch's state for one server-sent event, and queues it for the reader."""
         if kind == "overflow":
-            # This reader was too slow here. Another server may still have what it has missed.
-            self._break_off()
-            self._turn_to_next("this reader was too slow")
+            # The reader fell too far behind. Another server may still have the missed changes.
+            self._abandon_stream()
+            self._fail_over("this reader was too slow")
         if kind not in KINDS:
             return
         try:
@@ -146,74 +146,74 @@ class Watch:
             entries = tuple(map(Entry.read, body.get("entries", ())))
             event = Event(kind, entries, tuple(map(Change.read, body.get("changes", ()))))
         except UNREADABLE as error:
-            raise Broken("unreadable", repr(error), True) from None
+            raise TransportError("unreadable", repr(error), True) from None
         self.position = position or self.position
         if kind in ("sure", "unsure"):
             is_sure = kind == "sure"
             # The event does not say whether an unsure server reaches a majority.
-            unsure = min(self._at.standing, Standing.UNSURE)
-            self._at.standing = Standing.SURE if is_sure else unsure
+            unsure = min(self._endpoint.health, Health.UNSURE)
+            self._endpoint.health = Health.SURE if is_sure else unsure
             self._is_stream_unsure = not is_sure
-            self._client.endpoints.mark_answered(self._at)
+            self._client.endpoints.mark_responded(self._endpoint)
             if self._is_sure != is_sure:
                 self._is_sure = is_sure
                 self._events.append(event)
         elif kind == "stalled":
-            reason = "the server has no contact to a leader"
+            reason = "the server cannot reach a leader"
             self._stall(reason)
             if len(self._client.endpoints) > 1:
-                # Perhaps it is this server alone that is cut off.
-                self._break_off()
-                self._turn_to_next(reason)
+                # This server may be the only one that is partitioned from the leader.
+                self._abandon_stream()
+                self._fail_over(reason)
         elif kind == "resync":
-            self._miss()
+            self._resync()
         else:
             self._events.append(event)
             self._has_state = self._has_state or kind == "synced"
             if kind != "state" and body.get("quorum", True):
                 self._tries, self._is_stalled = Counter(), False
-                self._client.endpoints.mark_answered(self._at)
+                self._client.endpoints.mark_responded(self._endpoint)
 
     def _leave_if_unsure(self, deadline: float) -> None:
-        """Moves to a sure server, if there is one. A quiet stream gets here by its comments."""
+        """Fails over to a sure server, if any. Heartbeats trigger this on an idle stream."""
         endpoints = self._client.endpoints
         if not self._stream or not self._is_stream_unsure:
             return
-        # If this very server has become sure, its stream says so next.
-        has_sure = endpoints.find_better(Standing.UNSURE, deadline - time.monotonic())
-        if has_sure and endpoints.current() is not self._at:
-            self._break_off()
+        # If the stream's own server has become sure, keep the stream, which will report that.
+        has_sure = endpoints.find_better(Health.UNSURE, deadline - time.monotonic())
+        if has_sure and endpoints.current() is not self._endpoint:
+            self._abandon_stream()
             self._tries = Counter()
 
-    def _hang_up(self) -> None:
+    def _close_stream(self) -> None:
         stream, self._stream = self._stream, None
         if stream:
             stream.close()
 
-    def _break_off(self) -> None:
-        """Gives the stream up. Without a position to continue from, changes are missed."""
+    def _abandon_stream(self) -> None:
+        """Closes the stream, and reports missed changes if there is no position to resume from."""
         if self._stream and not (self._has_state and self.position):
-            self._miss()
-        self._hang_up()
+            self._resync()
+        self._close_stream()
 
-    def _miss(self) -> None:
-        """Says that changes were missed. If the state was asked for, it is read again."""
+    def _resync(self) -> None:
+        """Queues a `resync` event. With `initial`, also reconnects to read the state again."""
         self._events.append(Event("resync"))
         if self._initial:
             self._has_state = False
-            self._hang_up()
+            self._close_stream()
 
     def _stall(self, reason: str) -> None:
-        """Says once that changes may arrive late."""
+        """Reports that changes may arrive late, once for each outage."""
         if not self._is_stalled:
             self._is_stalled = True
             log(logging.WARNING, f"{self!r}: changes may arrive late: {reason}")
             self._events.append(Event("stalled"))
 
-    def _turn_to_next(self, reason: str) -> None:
-        """Turns to the next server, after a pause if all were asked."""
-        self._client.endpoints.mark_failed(self._at)
-        self._tries[self._at] += 1
+    def _fail_over(self, reason: str) -> None:
+        """Marks the server as failed, and backs off if all servers have been tried."""
+        self._client.endpoints.mark_failed(self._endpoint)
+        self._tries[self._endpoint] += 1
         pause = self._client.endpoints.pause(self._tries)
         self._open_at = time.monotonic() + pause
         if pause:

@@ -4,7 +4,7 @@ import faulthandler
 
 
 def restart_watchdog():
-    """Makes a test that hangs end the run, and say where."""
+    """Makes a hanging test abort the run with a traceback."""
     faulthandler.dump_traceback_later(300, exit=True)
 
 

@@ -1,4 +1,4 @@
-"""What the tests talk to: a real cluster, servers that misbehave, and a network that can be cut."""
+"""Test fixtures: a real cluster, misbehaving servers, and a proxy that simulates partitions."""
 
 import json
 import os
@@ -34,9 +34,9 @@ class WaitingTest(unittest.TestCase):
         self.addCleanup(held.close)
         return held
 
-    def until(self, what, is_so):
+    def until(self, what, condition):
         deadline = time.monotonic() + SOON
-        while not is_so():
+        while not condition():
             self.assertLess(time.monotonic(), deadline, what)
             time.sleep(0.02)
 
@@ -51,11 +51,11 @@ class ClusterTest(WaitingTest):
 
     def endpoints(self):
         if "QUORATE_ENDPOINTS" not in os.environ:
-            self.skipTest("QUORATE_ENDPOINTS names no cluster")
+            self.skipTest("QUORATE_ENDPOINTS is not set")
         return os.environ["QUORATE_ENDPOINTS"].split(",")
 
     def client(self, mode="cp", urls=None):
-        # As the command line takes them.
+        # Use the same environment variables as the command line.
         options = {key: os.environ.get(f"QUORATE_{key.upper()}") for key in ACCESS}
         return quorate.Client(urls or self.urls, mode=mode, timeout=10, **options)
 
@@ -67,7 +67,7 @@ class ClusterTest(WaitingTest):
         return proxies
 
     def process(self, program, urls, ttl=TTL, stderr=subprocess.PIPE):
-        """Runs a program with the endpoints, the name and the ttl as its arguments."""
+        """Runs a program with the endpoints, the name and the TTL as its arguments."""
         process = subprocess.Popen(
             [sys.executable, "-c", program, ",".join(urls), self.name, str(ttl)],
             stdout=subprocess.PIPE,
@@ -80,23 +80,23 @@ class ClusterTest(WaitingTest):
         self.addCleanup(process.kill)
         return process
 
-    def cut_off_first_server(self):
-        """Cuts the first server off from the others. Returns the function that heals the cut."""
+    def isolate_first_server(self):
+        """Partitions the first server from the others. Returns a function that heals it."""
 
         def put(peers):
             body = json.dumps({"peers": peers}).encode()
             request = urllib.request.Request(f"{self.urls[0]}/v1/faults", body, method="PUT")
             urllib.request.urlopen(request).close()
 
-        with urllib.request.urlopen(f"{self.urls[0]}/v1/cluster") as answer:
-            cluster = json.load(answer)
+        with urllib.request.urlopen(f"{self.urls[0]}/v1/cluster") as response:
+            cluster = json.load(response)
         others = [str(node["id"]) for node in cluster["nodes"] if node["id"] != cluster["node"]]
         put(dict.fromkeys(others, {"incoming": {"drop": True}, "outgoing": {"drop": True}}))
         self.addCleanup(put, {})
         return lambda: put({})
 
     def keep_alives(self, lease, count):
-        """Waits until so many more keep-alives have extended a lease."""
+        """Waits until `count` more keep-alives have extended a lease."""
         for _ in range(count):
             sent = lease._validity.sent
             self.until(
@@ -105,11 +105,11 @@ class ClusterTest(WaitingTest):
 
 
 class Nodes:
-    """Servers that a test may kill, freeze and start again. They end with this process."""
+    """Servers that a test may kill, pause and restart. They exit with this process."""
 
     def __init__(self, count):
         if "QUORATE_PROGRAM" not in os.environ:
-            raise unittest.SkipTest("QUORATE_PROGRAM does not name the program quorate")
+            raise unittest.SkipTest("QUORATE_PROGRAM is not set")
         listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(2 * count)]
         places = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
         for listener in listeners:
@@ -120,7 +120,7 @@ class Nodes:
         self.processes = {}
 
     def start(self):
-        """Starts all servers that do not run, and waits until all serve."""
+        """Starts the stopped servers, and waits until all servers are ready."""
         for at in set(range(len(self.urls))) - set(self.processes):
             command = [os.environ["QUORATE_PROGRAM"], "serve", "--exit-with-stdin"]
             command += ["--http", self._http[at], "--peer", self._peers[at]]
@@ -146,11 +146,11 @@ class Nodes:
 
 
 class Server:
-    """Accepts connections and answers each request by `answer`, which gets all that was sent."""
+    """A fake server that records each request, and calls `handler` with its connection."""
 
-    def __init__(self, answer):
+    def __init__(self, handler):
         self.requests = []
-        self._answer = answer
+        self._handler = handler
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
@@ -174,7 +174,7 @@ class Server:
                     body += connection.recv(65536)
                 self.requests.append((head + b"\r\n\r\n" + body).decode())
                 try:
-                    if not self._answer(connection):
+                    if not self._handler(connection):
                         return
                 except OSError:
                     return
@@ -202,19 +202,19 @@ def address(url):
     return host, int(port)
 
 
-def says(status, body, headers=""):
-    """An answer of a server that goes on serving."""
+def responds(status, body, headers=""):
+    """Returns a handler that sends a fixed response and keeps the connection open."""
 
-    def answer(connection):
+    def handler(connection):
         head = f"HTTP/1.1 {status} -\r\n{headers}Content-Length: {len(body)}\r\n\r\n"
         connection.sendall((head + body).encode())
         return True
 
-    return answer
+    return handler
 
 
 class Proxy:
-    """Passes on what clients and one server say to each other, until it is frozen or cut."""
+    """Forwards traffic between clients and one server until it is frozen or disconnected."""
 
     def __init__(self, url):
         #: While this is false, new connections are closed immediately.
@@ -235,11 +235,11 @@ class Proxy:
         self._passes.clear()
 
     def thaw(self):
-        """Passes on what was held back, and all that follows."""
+        """Forwards the delayed traffic, and resumes normal operation."""
         self._passes.set()
 
     def cut(self):
-        """Closes all connections, and takes no others."""
+        """Closes all connections, and stops accepting new ones."""
         self._listener.close()
         for connection in self._connections:
             try:

@@ -9,14 +9,14 @@ from unittest import mock
 
 import quorate
 
-from .servers import SOON, ClusterTest, Server, address, says
+from .servers import SOON, ClusterTest, Server, address, responds
 from .test_failover import GOOD, is_silent
 
 STARTING = {"title": "Starting.", "code": "starting", "retryable": True, "outcome": "not_applied"}
 
 
 def resolve(test, host, look_up):
-    """Lets a name stand for the addresses that a function returns, until the end of a test."""
+    """Resolves `host` to the addresses that `look_up` returns, for the rest of the test."""
     real = socket.getaddrinfo
 
     def getaddrinfo(name, *args, **options):
@@ -30,15 +30,15 @@ def resolve(test, host, look_up):
 
 
 def drops_packets(test):
-    """Returns an address whose queue of connections is full, so that the kernel ignores others."""
+    """Returns an address whose backlog is full, so that the kernel drops new connections."""
     listener = socket.create_server(("127.0.0.1", 0), backlog=0)
     test.addCleanup(listener.close)
     test.addCleanup(socket.create_connection(listener.getsockname()).close)
     return listener.getsockname()
 
 
-def serves(test, answer):
-    server = Server(answer)
+def serves(test, handler):
+    server = Server(handler)
     test.addCleanup(server.close)
     return address(server.url)
 
@@ -49,17 +49,17 @@ class AddressesTest(unittest.TestCase):
         self.addCleanup(over.set)
         return lambda: over.wait(SOON) and []
 
-    def test_a_call_gets_past_addresses_that_do_not_help(self):
+    def test_a_request_skips_addresses_that_fail(self):
         bad = [
             drops_packets(self),
             serves(self, is_silent),
-            serves(self, says(503, json.dumps(STARTING))),
+            serves(self, responds(503, json.dumps(STARTING))),
         ]
         addresses = [*bad, serves(self, GOOD)]
         resolve(self, "registry", lambda: addresses)
         self.assertEqual(quorate.Client("registry:7401").whereis("x").owner, "a")
 
-    def test_a_family_that_is_dropped_does_not_use_up_the_time(self):
+    def test_a_blackholed_address_family_does_not_use_up_the_timeout(self):
         dropped = [(socket.AF_INET6, 0, 0, "", (f"2001:db8::{at}", 1, 0, 0)) for at in range(9)]
         found = [*dropped, (socket.AF_INET, 0, 0, "", serves(self, GOOD))]
         connect = socket.socket.connect
@@ -74,7 +74,7 @@ class AddressesTest(unittest.TestCase):
             with mock.patch("socket.socket.connect", connect_to_ipv4):
                 self.assertEqual(quorate.Client("registry:7401").whereis("x").owner, "a")
 
-    def test_after_an_unknown_outcome_the_next_call_goes_elsewhere(self):
+    def test_after_an_unknown_outcome_the_next_request_uses_another_server(self):
         addresses = [serves(self, is_silent), serves(self, GOOD)]
         resolve(self, "registry", lambda: addresses)
         client = quorate.Client("registry:7401", timeout=1)
@@ -83,7 +83,7 @@ class AddressesTest(unittest.TestCase):
         self.assertEqual(caught.exception.endpoint, "http://registry:7401 (127.0.0.1)")
         self.assertEqual(client.register("x", "a").owner, "a")
 
-    def test_a_name_is_looked_up_again_and_its_addresses_outlive_dns(self):
+    def test_a_host_is_resolved_again_and_its_addresses_survive_a_dns_outage(self):
         good = serves(self, GOOD)
         answers = [lambda: [("127.0.0.1", 1)], lambda: [good]]
         hangs = self.hangs()
@@ -93,7 +93,7 @@ class AddressesTest(unittest.TestCase):
         with mock.patch("quorate.endpoints.LOOKUP_PERIOD", 0):
             self.assertEqual(client.whereis("x").owner, "a")
 
-    def test_a_lookup_that_hangs_exceeds_no_deadline_and_hides_no_other_server(self):
+    def test_a_hanging_dns_lookup_respects_the_deadline_and_allows_failover(self):
         resolve(self, "registry", self.hangs())
         begun = time.monotonic()
         with self.assertRaisesRegex(quorate.NotApplied, "cannot look up 'registry'"):
@@ -115,7 +115,7 @@ class ClusterAddressesTest(ClusterTest):
         return client
 
     def test_a_server_is_verified_by_its_name_at_any_address(self):
-        # Getting past the first address takes longer than the lease lives.
+        # Failing over from the first address takes longer than the lease's TTL.
         with self.client_behind(drops_packets(self)).lease(ttl=1.5) as lease:
             lease.register(self.name, "a")
 

@@ -1,4 +1,4 @@
-"""Wherever a task is cancelled, no leader and no member stays behind."""
+"""A cancelled task never leaks a name or a membership, regardless of where it is cancelled."""
 
 import asyncio
 import contextlib
@@ -11,9 +11,9 @@ import quorate
 
 from .servers import SOON, TTL, ClusterTest
 
-#: Longer than a test waits: whatever ends in time was given up.
+#: Longer than any test waits, so that lease expiry cannot make a test pass.
 LONG = 600
-#: Is in a group, and leads as soon as it can.
+#: A program that joins a group and campaigns for a name.
 PROGRAM = """
 import asyncio, sys, quorate
 urls, name, ttl = sys.argv[1:]
@@ -27,7 +27,7 @@ async def main():
                 pass
 """
 RUN = "asyncio.run(main())"
-#: Cancels no task after Ctrl-C.
+#: Unlike `asyncio.run`, this does not cancel tasks after Ctrl-C.
 RUN_BY_HAND = "asyncio.new_event_loop().run_until_complete(main())"
 
 
@@ -51,7 +51,7 @@ class AsyncioTest(ClusterTest):
         self.until("the threads have ended", lambda: not threads())
         self.until("nothing is held", lambda: not self.held())
 
-    def test_a_block_holds_until_it_ends(self):
+    def test_a_block_holds_its_entry_until_it_exits(self):
         async def main():
             client = self.client()
             room = client.group(self.name)
@@ -87,7 +87,7 @@ class AsyncioTest(ClusterTest):
                 await asyncio.sleep(0)
 
         async def main(block):
-            # The loop takes steps only as they are counted here, and the threads run between them.
+            # Advance the loop by a counted number of steps, and let the threads run in between.
             for steps in range(1000):
                 task = asyncio.ensure_future(hold(block))
                 for _ in range(steps):
@@ -104,10 +104,10 @@ class AsyncioTest(ClusterTest):
         for block in self.blocks(self.client()):
             asyncio.run(main(block))
 
-    def test_silent_servers_block_no_loop_and_late_answers_leave_nothing(self):
+    def test_silent_servers_do_not_block_the_loop_and_late_grants_are_released(self):
         async def hold(block):
             async with block():
-                self.fail("no server has answered")
+                self.fail("no server has responded")
 
         async def main():
             both = asyncio.gather(*map(hold, self.blocks(self.client(urls=[proxy.url]))))
@@ -122,7 +122,7 @@ class AsyncioTest(ClusterTest):
         proxy.thaw()
         self.assert_nothing_stays()
 
-    def test_a_closed_loop_leaves_nothing(self):
+    def test_closing_the_loop_releases_everything(self):
         async def hold(block, entered):
             async with block():
                 entered.set_result(None)
@@ -138,7 +138,7 @@ class AsyncioTest(ClusterTest):
             self.assert_nothing_stays()
             self.assertFalse(task.done())
 
-    def test_a_loss_cancels_the_body_even_if_that_swallows_a_cancellation(self):
+    def test_a_loss_cancels_the_body_even_if_it_swallows_a_cancellation(self):
         async def main():
             with self.assertRaises(quorate.LeaseLost):
                 async with self.client().election(self.name, "a", ttl=TTL) as leader:
@@ -146,7 +146,7 @@ class AsyncioTest(ClusterTest):
                     with contextlib.suppress(asyncio.CancelledError):
                         await asyncio.sleep(SOON)
                     await asyncio.sleep(SOON)
-                    self.fail("the body goes on")
+                    self.fail("the body kept running")
             # The task itself is not cancelled.
             await asyncio.sleep(1.1)
             if sys.version_info >= (3, 11):
@@ -154,7 +154,7 @@ class AsyncioTest(ClusterTest):
 
         asyncio.run(main())
 
-    def test_a_cancellation_from_outside_is_not_taken_for_the_loss(self):
+    def test_an_external_cancellation_is_not_mistaken_for_a_loss(self):
         async def main():
             client = self.client()
             async with client.election(self.name, "a") as leader:
@@ -170,7 +170,7 @@ class AsyncioTest(ClusterTest):
         with self.assertRaises(asyncio.CancelledError if is_counted else quorate.LeaseLost):
             asyncio.run(main())
 
-    def test_a_blocked_loop_keeps_its_name_and_still_hears_of_a_loss(self):
+    def test_a_blocked_loop_keeps_its_name_and_is_still_notified_of_a_loss(self):
         async def main():
             lost = []
             election = self.client().election(self.name, "a", ttl=TTL, on_lost=lost.append)
@@ -182,13 +182,13 @@ class AsyncioTest(ClusterTest):
         with self.assertRaises(quorate.LeaseLost):
             asyncio.run(main())
 
-    def test_a_join_without_a_block_says_that_it_needs_one(self):
+    def test_a_join_without_a_block_logs_a_warning(self):
         program = "import asyncio, sys, quorate\nasync def main():\n"
         program += " quorate.Client(sys.argv[1]).group(sys.argv[2]).join('a')\n"
         program += f" await asyncio.sleep({SOON})\n{RUN}"
         self.assertIn("async with", self.process(program, self.urls).stderr.readline())
 
-    def test_ctrl_c_gives_everything_up_and_ends_the_process(self):
+    def test_ctrl_c_releases_everything_and_terminates_the_process(self):
         for run in [RUN, RUN_BY_HAND]:
             with self.subTest(run):
                 leading = self.process(PROGRAM + run, self.urls, ttl=LONG)
@@ -200,7 +200,7 @@ class AsyncioTest(ClusterTest):
                     self.assertIn("KeyboardInterrupt", process.communicate(timeout=10)[1])
                 self.assertEqual(self.held(), [])
 
-    def test_ctrl_c_ends_the_process_although_no_server_answers(self):
+    def test_ctrl_c_terminates_the_process_even_if_no_server_responds(self):
         # Before Python 3.11, Ctrl-C may raise its exception inside of the body.
         inside = """
 import signal

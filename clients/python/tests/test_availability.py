@@ -1,4 +1,4 @@
-"""In `ap`, a fault of the servers takes no live member and no name away."""
+"""In `ap`, live members and names survive server failures."""
 
 import asyncio
 import signal
@@ -13,13 +13,14 @@ from .servers import SOON, ClusterTest, Nodes, Server
 from .test_failover import is_silent
 
 TTL = 4
-#: Longer than a test waits: whatever is back in time has not waited for its lease to run out.
+#: Longer than any test waits, so that lease expiry cannot make a test pass.
 LONG = 60
 
 
 class AvailabilityTest(ClusterTest):
-    """The tests share a cluster. A server is unsure for 10 s after a cut or a start of all, so the
-    names of the tests put them in the order in which they wait least."""
+    """The tests share a cluster. A server is unsure for 10 s after a partition or a full restart,
+    so the tests are named to run in the order that minimises waiting.
+    """
 
     @classmethod
     def setUpClass(cls):
@@ -38,7 +39,7 @@ class AvailabilityTest(ClusterTest):
             self.until("it is sure", lambda at=client: not at.whereis("nobody") and at.is_sure)
 
     def hanging(self):
-        """Returns the URL of a server that never answers."""
+        """Returns the URL of a server that never responds."""
         server = Server(is_silent)
         self.addCleanup(server.close)
         return server.url
@@ -59,7 +60,7 @@ class AvailabilityTest(ClusterTest):
         return [entry.member for entry in client.group(self.name).members()]
 
     def watch(self, client, members):
-        """Waits until a watch shows these members. Returns each other list that it shows later."""
+        """Waits until a watch shows these members. Returns a list that collects later states."""
         watch, lists = self.closing(client.group(self.name).watch()), []
 
         def read():
@@ -84,7 +85,7 @@ class AvailabilityTest(ClusterTest):
         self.until("the watch shows the change", lambda: len(lists) > len(expected))
         self.assertEqual(lists[1:], [*expected])
 
-    def test_a_restart_of_all_servers_ends_no_name_and_no_membership(self):
+    def test_a_restart_of_all_servers_preserves_names_and_memberships(self):
         client, lost, won = self.at(0, 1, 2), [], []
         self.join(client, "a", LONG)
         self.join(self.at(2, 1, 0), "b", LONG)
@@ -92,17 +93,17 @@ class AvailabilityTest(ClusterTest):
         lists = self.watch(self.at(1, 2, 0), ["a", "b", "dead"])
 
         async def wait_for_name():
-            async with self.at(0).election(self.name, "rival"):
+            async with self.at(0).election(self.name, "contender"):
                 won.append(True)
 
         async def main():
             async with client.election(self.name, "a", ttl=LONG, on_lost=lost.append) as leader:
                 with self.assertLogs("quorate") as logs:
-                    rival = asyncio.ensure_future(wait_for_name())
-                    await asyncio.to_thread(self.until, "the rival waits", lambda: logs.output)
+                    contender = asyncio.ensure_future(wait_for_name())
+                    await asyncio.to_thread(self.until, "the contender waits", lambda: logs.output)
                 await asyncio.to_thread(restart, leader)
                 self.assertEqual((leader.valid, lost, won), (True, [], []))
-            await asyncio.wait_for(rival, SOON)
+            await asyncio.wait_for(contender, SOON)
 
         def restart(leader):
             first = leader.token
@@ -115,7 +116,7 @@ class AvailabilityTest(ClusterTest):
 
         asyncio.run(main())
 
-    def test_clients_move_away_from_a_server_that_is_cut_off(self):
+    def test_clients_move_away_from_a_partitioned_server(self):
         self.wait_until_sure(0, 1, 2)
         urls = [self.urls[0], self.hanging(), self.urls[1]]
         holder, reader, watcher = [self.client("ap", urls) for _ in range(3)]
@@ -126,16 +127,16 @@ class AvailabilityTest(ClusterTest):
         others = [self.at(1), self.at(2)]
         self.until("all list both", lambda: all(self.listed(at) == ["a", "b"] for at in others))
         self.assertEqual(self.listed(reader), ["a", "b"])
-        self.cut_off_first_server()
+        self.isolate_first_server()
         self.assert_stays(TTL + 2, ["a", "b"], [reader, *others])
         self.until("the server that is cut off lists nobody", lambda: not self.listed(self.at(0)))
         self.assertEqual((lease.valid, lease.entries), (True, entries))
-        # Plain calls have followed, and so has the watch.
+        # Ordinary requests and the watch have both failed over.
         self.put(holder, "c", {})
         self.assert_shows_next(lists, ["a", "b", "c"])
-        # A client that begins at that server does not take a name which is hidden there.
+        # A client that starts at the partitioned server must not take a name that is hidden there.
         with self.assertRaises(quorate.Refused):
-            self.client("ap", urls).election(self.name, "rival").try_now()
+            self.client("ap", urls).election(self.name, "contender").try_now()
 
     def test_clients_leave_a_server_that_dies(self):
         self.leave_first_server(lambda: self.nodes.kill(0))
@@ -157,7 +158,7 @@ class AvailabilityTest(ClusterTest):
         self.put(client, "c", {})
         self.assert_shows_next(lists, ["a", "b", "c"])
 
-    def test_each_holder_that_stops_leaves_the_name_to_its_rival(self):
+    def test_each_holder_that_stops_leaves_the_name_to_its_successor(self):
         self.wait_until_sure(1, 2)
         # The holder cannot reach the majority yet.
         bridge = self.proxies()[1]
@@ -166,21 +167,21 @@ class AvailabilityTest(ClusterTest):
         names, other = [f"{self.name}/{at}" for at in range(2)], self.at(1)
         held = [lease.register(name, "a") for name in names]
         self.until("the others have both", lambda: len([*other.names(self.name)]) == 2)
-        heal = self.cut_off_first_server()
+        heal = self.isolate_first_server()
         elections = [other.election(name, "b", ttl=TTL) for name in names]
-        rivals = [self.closing(election.campaign(SOON)) for election in elections]
+        contenders = [self.closing(election.campaign(SOON)) for election in elections]
         bridge.thaw()
         for entry in held:
             self.assertIn("taken by 'b'", str(lease.wait_lost(SOON, entry=entry)))
-        self.until("the lease goes on without the names", lambda: lease.valid)
+        self.until("the lease stays valid without the names", lambda: lease.valid)
         # The former lease is still alive at the first server, and its grants are the older ones.
         heal()
-        entries = [rival.entry for rival in rivals]
-        self.until("the rivals have both", lambda: [*self.at(0).names(self.name)] == entries)
-        for rival in rivals:
-            self.keep_alives(rival, 1)
+        entries = [contender.entry for contender in contenders]
+        self.until("the contenders have both", lambda: [*self.at(0).names(self.name)] == entries)
+        for contender in contenders:
+            self.keep_alives(contender, 1)
 
-    def test_each_side_of_a_split_serves_its_own_clients(self):
+    def test_each_side_of_a_partition_serves_its_own_clients(self):
         self.wait_until_sure(1, 2)
         small = self.client("ap", [self.urls[0], self.hanging(), self.hanging()])
         large = self.at(1, 2)
@@ -190,7 +191,7 @@ class AvailabilityTest(ClusterTest):
         dying = self.join_and_die(small, "dead", TTL)
         lists = self.watch(small, ["a", "b", "dead"])
         self.until("all list all", lambda: self.listed(large) == ["a", "b", "dead"])
-        heal = self.cut_off_first_server()
+        heal = self.isolate_first_server()
         # One side changes a member that expires on the other side.
         self.put(large, "dead", {"lease": dying, "meta": {"x": 1}})
         self.until("each side lists its own", lambda: self.listed(large) == ["b"])
@@ -202,5 +203,5 @@ class AvailabilityTest(ClusterTest):
         heal()
         self.until("all list all", lambda: self.listed(large) == self.listed(small) == ["a", "b"])
         self.assert_shows_next(lists, ["a", "b", "c", "dead"], ["a", "b", "dead"], ["a", "b"])
-        # The servers that hang have delayed no keep-alive.
+        # The unresponsive servers did not delay any keep-alive.
         self.assertEqual(lease.entries, [entry])

@@ -1,4 +1,4 @@
-"""A holder finds out whatever ended its entry, and a member that has vanished joins again."""
+"""A holder detects every kind of removal of its entry, and a removed member rejoins."""
 
 import asyncio
 import json
@@ -9,13 +9,13 @@ import quorate
 from quorate.bindings import digest
 from quorate.connection import Request
 
-from .servers import SOON, TTL, ClusterTest, Server, WaitingTest, says
+from .servers import SOON, TTL, ClusterTest, Server, WaitingTest, responds
 
 MODES = ["cp", "ap"]
 
 
 class DigestTest(unittest.TestCase):
-    def test_it_is_that_of_the_http_api(self):
+    def test_the_digest_matches_the_http_api(self):
         self.assertEqual(digest(7), 0x7902699BE42C8A8E)
 
 
@@ -31,7 +31,7 @@ class BindingsTest(ClusterTest):
         self.addCleanup(lease.close)
         return lease
 
-    def test_a_holder_finds_out_whatever_ended_its_name(self):
+    def test_a_holder_detects_every_kind_of_removal_of_its_name(self):
         ways = {
             "unregister": lambda _, other, entry: other.unregister(entry.name, entry.token),
             "takeover": lambda _, other, entry: other.register(entry.name, "b", takeover=True),
@@ -41,7 +41,7 @@ class BindingsTest(ClusterTest):
         leaders = {}
         for own, other in self.clients():
             for way, end in ways.items():
-                # The name ends before the first keep-alive.
+                # The name is removed before the first keep-alive.
                 leader = own.election(f"{self.name}/{way}", "a", ttl=TTL).try_now()
                 end(own, other, leader.entry)
                 leaders[own.mode, way] = leader
@@ -49,7 +49,7 @@ class BindingsTest(ClusterTest):
             with self.subTest(case):
                 self.assertEqual(getattr(leader.wait_lost(SOON), "code", None), "name_lost")
 
-    def test_registering_again_hides_no_loss(self):
+    def test_registering_again_does_not_hide_a_loss(self):
         for own, other in self.clients():
             lease = self.lease(own)
             first = lease.register(self.name, "a")
@@ -78,14 +78,14 @@ class BindingsTest(ClusterTest):
             asyncio.run(asyncio.to_thread(lease.register, self.name, "a"))
             self.until("a warning", lambda: "Two threads" in str(logs.output))
 
-    def test_a_loss_among_more_tokens_than_one_keep_alive_takes_is_found(self):
+    def test_a_loss_is_detected_among_more_entries_than_one_keep_alive_can_check(self):
         own, other = self.clients()[1]
         lease = self.lease(own, ttl=10)
         entries = [lease.register(f"{self.name}/{at}", "a") for at in range(1001)]
         other.unregister(entries[-1].name, entries[-1].token)
         self.assertIn("/1000'", str(lease.wait_lost(SOON, entry=entries[-1])))
 
-    def test_what_was_released_stays_away_and_the_lease_goes_on(self):
+    def test_released_entries_are_not_restored_and_the_lease_stays_valid(self):
         for own, other in self.clients():
             with self.subTest(own.mode), own.lease(TTL) as lease:
                 names = [lease.register(f"{self.name}/{at}", "a") for at in range(3)]
@@ -99,7 +99,7 @@ class BindingsTest(ClusterTest):
                 self.assertEqual([*other.names(self.name)], [taken, names[2]])
                 self.assertEqual(other.group(self.name).members(), members[2:])
 
-    def test_a_lease_that_holds_more_than_is_known_still_notices_a_loss(self):
+    def test_a_lease_with_unknown_entries_still_notices_a_loss(self):
         own, other = self.clients()[0]
         lease = self.lease(own)
         entry = lease.register(self.name, "a")
@@ -109,7 +109,7 @@ class BindingsTest(ClusterTest):
         other.unregister(self.name, entry.token)
         self.assertEqual(lease.wait_lost(SOON, entry=entry).code, "name_lost")
 
-    def test_a_member_that_was_removed_joins_again_with_its_newest_meta(self):
+    def test_a_member_that_was_removed_rejoins_with_its_latest_metadata(self):
         for own, other in self.clients():
             room = other.group(self.name)
             with self.subTest(own.mode), own.group(self.name).join("a", ttl=TTL) as member:
@@ -122,7 +122,7 @@ class BindingsTest(ClusterTest):
                 [back] = room.members()
                 self.assertEqual((back.lease, back.meta), (entry.lease, {"x": 1}))
 
-    def test_twins_do_not_fight_and_the_one_that_stays_is_in_the_group(self):
+    def test_a_shared_member_id_does_not_flap_and_the_remaining_process_rejoins(self):
         for own, other in self.clients():
             room = own.group(self.name)
             with self.subTest(own.mode), room.join("a", meta={"tab": 1}, ttl=TTL) as first:
@@ -131,7 +131,7 @@ class BindingsTest(ClusterTest):
                     first.set_meta({"tab": 3})
                     self.keep_alives(first._lease, 2)
                     self.assertEqual(room.members(), second)
-                    # A new lease is no reason to take the membership, either.
+                    # The earlier twin must not take the membership back when it gets a new lease.
                     former = first._lease.id
                     other.call(Request("DELETE", f"leases/{former}"), bool)
                     self.until("a new lease", lambda former=former: first._lease.id != former)
@@ -140,7 +140,7 @@ class BindingsTest(ClusterTest):
                 self.until("the first is back", room.members)
                 self.assertEqual(room.members()[0].meta, {"tab": 3})
 
-    def test_a_twin_that_leaves_ends_only_its_own_membership(self):
+    def test_a_twin_that_leaves_deletes_only_its_own_membership(self):
         for own, other in self.clients():
             first = self.lease(own)
             entry = first.join(self.name, "a")
@@ -151,7 +151,7 @@ class BindingsTest(ClusterTest):
 
 
 class ReplacedLeaseTest(ClusterTest):
-    """In `ap` a lease that has ended is replaced, and everything is bound again."""
+    """In `ap`, an expired or revoked lease is replaced, and its entries are restored."""
 
     def setUp(self):
         super().setUp()
@@ -165,7 +165,7 @@ class ReplacedLeaseTest(ClusterTest):
     def revoke(self, lease):
         self.other.call(Request("DELETE", f"leases/{lease.id}"), bool)
 
-    def test_a_revoke_stops_no_holder_and_brings_back_nothing_that_was_released(self):
+    def test_a_holder_survives_a_revocation_and_restores_only_unreleased_entries(self):
         with self.own.lease(3 * TTL) as lease:
             before = [lease.register(self.name, "a"), lease.join(self.name, "a", meta={"x": 1})]
             lease.release(lease.register(f"{self.name}/released", "a"))
@@ -175,12 +175,12 @@ class ReplacedLeaseTest(ClusterTest):
             for old, new in zip(before, self.held()):
                 self.assertEqual((new.lease, new.meta), (lease.id, old.meta))
                 self.assertNotEqual(new.token, old.token)
-            # The entries that the caller has are still good for this.
+            # Entries from before the replacement can still be used to release.
             self.assertTrue(lease.release(before[0]))
             self.assertTrue(self.own.leave(self.name, "a", before[1].token))
             self.assertEqual(self.held(), [])
 
-    def test_a_call_that_finds_the_lease_gone_uses_the_next_one(self):
+    def test_a_request_that_finds_its_lease_gone_uses_the_replacement(self):
         with self.own.lease(600) as lease:
             self.revoke(lease)
             self.assertEqual([lease.register(self.name, "a")], self.held())
@@ -191,12 +191,12 @@ class ReplacedLeaseTest(ClusterTest):
             lease.register(self.name, "a")
             lease.join(self.name, "a")
             former = lease.id
-            lease._give_up(former)
+            lease._invalidate(former)
             self.until("both moved", lambda: former not in [entry.lease for entry in self.held()])
             self.assertEqual([entry.lease for entry in self.held()], [lease.id] * 2)
             self.other.call(Request("GET", f"leases/{former}"), bool)
 
-    def test_a_holder_that_was_cut_off_is_not_valid_until_it_has_its_name_again(self):
+    def test_a_disconnected_holder_is_not_valid_until_it_has_its_name_again(self):
         lost = []
         with self.own.election(self.name, "a", ttl=TTL, on_lost=lost.append) as leader:
             first = leader.token
@@ -218,7 +218,7 @@ class ReplacedLeaseTest(ClusterTest):
                 self.proxy.thaw()
                 self.until("it is back", lambda: leader.remaining)
 
-    def test_a_name_that_another_has_taken_meanwhile_is_lost_for_good(self):
+    def test_a_name_that_another_owner_has_taken_is_lost_permanently(self):
         async def main():
             async with self.own.election(self.name, "a", ttl=TTL):
                 self.proxy.freeze()
@@ -260,20 +260,22 @@ class ReplacedLeaseTest(ClusterTest):
         lease, outage = self.lose_name_without_withdrawal()
         entry = lease.register(self.name, "a")
         outage.stop()
-        self.until("the retries have ended", lambda: not lease._bound.strays)
+        self.until("the retries have ended", lambda: not lease._bound.orphans)
         self.assertEqual(self.held(), [entry])
 
 
 class UnconfirmedTest(WaitingTest):
-    """In `ap` a registration may die with its server. This server has never seen token "first"."""
+    """In `ap`, a registration can be lost when its server crashes. The fake server here has never
+    seen the fencing token "first".
+    """
 
     def holder(self, register_again):
         self.holds = "first"
 
-        def answer(connection):
+        def handler(connection):
             request = self.server.requests[-1]
             if request.startswith("GET"):
-                return says(200, json.dumps(self.entry("a", self.holds or "first")))(connection)
+                return responds(200, json.dumps(self.entry("a", self.holds or "first")))(connection)
             if request.startswith("PUT") and self.holds == "first":
                 self.holds = None
                 return self.grants("first")(connection)
@@ -282,9 +284,9 @@ class UnconfirmedTest(WaitingTest):
             body = {"lease": "l", "expires_in_ms": 1000 * TTL, "ended": []}
             body["digest"] = f"{digest(self.holds):016x}"
             body["unconfirmed"] = ["first"] if '"first"' in request else []
-            return says(200, json.dumps(body))(connection)
+            return responds(200, json.dumps(body))(connection)
 
-        self.server = Server(answer)
+        self.server = Server(handler)
         self.addCleanup(self.server.close)
         leader = quorate.Client(self.server.url, mode="ap").election("x", "a", ttl=TTL).try_now()
         self.addCleanup(leader.close)
@@ -295,7 +297,7 @@ class UnconfirmedTest(WaitingTest):
         return {**entry, "token": token}
 
     def grants(self, token):
-        return says(201, json.dumps(self.entry("a", token)))
+        return responds(201, json.dumps(self.entry("a", token)))
 
     def test_the_name_is_registered_again(self):
         def grants(connection):
@@ -306,18 +308,18 @@ class UnconfirmedTest(WaitingTest):
         self.assertIsNone(leader.wait_lost(TTL))
         self.assertEqual((leader.valid, leader.token), (True, "second"))
 
-    def test_the_name_is_lost_if_another_has_it(self):
+    def test_the_name_is_lost_if_another_owner_has_it(self):
         taken = {"title": "", "code": "name_taken", "retryable": False}
         body = json.dumps({**taken, "current": self.entry("b", "other")})
-        leader = self.holder(says(409, body, "quorate-revision: 9\r\n"))
+        leader = self.holder(responds(409, body, "quorate-revision: 9\r\n"))
         self.assertIn("taken by 'b'", str(leader.wait_lost(SOON)))
 
     def test_keep_alives_extend_nothing_while_the_name_is_in_doubt(self):
-        leader = self.holder(says(503, ""))
+        leader = self.holder(responds(503, ""))
         self.until("it is not valid", lambda: not leader.valid)
         self.assertIsNone(leader.lost)
 
-    def test_a_name_that_is_released_while_it_is_registered_again_is_ended_again(self):
+    def test_a_name_that_is_released_while_being_restored_is_deleted_again(self):
         def releases(connection):
             leader.release(leader.entry)
             return self.grants("second")(connection)

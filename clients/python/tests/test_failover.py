@@ -1,4 +1,4 @@
-"""What a call does when servers are gone, slow, or not what they should be."""
+"""Requests to servers that are down, slow or misbehaving."""
 
 import json
 import os
@@ -7,11 +7,11 @@ import unittest
 
 import quorate
 
-from .servers import Server, says
+from .servers import Server, responds
 
 ENTRY = {"name": "x", "owner": "a", "meta": {}, "lease": None, "token": "7", "registered_at": "now"}
-GOOD = says(200, json.dumps(ENTRY))
-REFUSAL = {"title": "The name is taken.", "status": 409, "code": "name_taken", "retryable": False}
+GOOD = responds(200, json.dumps(ENTRY))
+REJECTION = {"title": "The name is taken.", "status": 409, "code": "name_taken", "retryable": False}
 
 
 def hangs_up(_):
@@ -23,18 +23,18 @@ def is_silent(_):
 
 
 class FailoverTest(unittest.TestCase):
-    def client(self, *answers, timeout=2.0):
-        self.servers = [Server(answer) for answer in answers]
+    def client(self, *handlers, timeout=2.0):
+        self.servers = [Server(handler) for handler in handlers]
         for server in self.servers:
             self.addCleanup(server.close)
         return quorate.Client([server.url for server in self.servers], timeout=timeout)
 
     def test_a_lost_lease_is_kept_alive_while_a_full_registry_rejects_a_new_one(self):
-        created = says(201, json.dumps({"lease": "old", "expires_in_ms": 200}))
+        created = responds(201, json.dumps({"lease": "old", "expires_in_ms": 200}))
         full = {"title": "Full.", "status": 507, "code": "registry_full", "retryable": True}
         full["outcome"] = "not_applied"
-        answers, rejection = iter([created]), says(507, json.dumps(full))
-        client = self.client(lambda connection: next(answers, rejection)(connection), timeout=0.2)
+        handlers, rejection = iter([created]), responds(507, json.dumps(full))
+        client = self.client(lambda connection: next(handlers, rejection)(connection), timeout=0.2)
         client.mode = "ap"
         lease = client.lease(0.2)
         self.addCleanup(lease.close)
@@ -51,7 +51,7 @@ class FailoverTest(unittest.TestCase):
     def test_a_silent_server_does_not_use_up_the_time_of_the_others(self):
         client = self.client(is_silent, GOOD)
         self.assertEqual(client.whereis("x").owner, "a")
-        # The next call begins where there was an answer.
+        # The next request starts at the server that responded.
         client.whereis("x")
         self.assertEqual([len(server.requests) for server in self.servers], [1, 2])
 
@@ -67,27 +67,27 @@ class FailoverTest(unittest.TestCase):
 
     def test_a_command_that_was_not_applied_goes_to_the_next_server(self):
         no = {"title": "No leader.", "status": 503, "code": "no_leader", "retryable": True}
-        client = self.client(says(503, json.dumps({**no, "outcome": "not_applied"})), GOOD)
+        client = self.client(responds(503, json.dumps({**no, "outcome": "not_applied"})), GOOD)
         self.assertEqual(client.register("x", "a").token, 7)
         self.servers[1].close()
 
-    def test_what_the_registry_refuses_is_not_asked_again(self):
-        body = json.dumps({**REFUSAL, "outcome": "not_applied", "current": ENTRY})
-        client = self.client(says(409, body, "quorate-revision: 9\r\n"), GOOD)
+    def test_a_rejected_request_is_not_retried(self):
+        body = json.dumps({**REJECTION, "outcome": "not_applied", "current": ENTRY})
+        client = self.client(responds(409, body, "quorate-revision: 9\r\n"), GOOD)
         with self.assertRaises(quorate.Refused) as caught:
             client.register("x", "b")
         self.assertEqual((caught.exception.current.owner, caught.exception.position), ("a", "9"))
         self.assertEqual(self.servers[1].requests, [])
 
-    def test_the_answer_of_a_proxy_proves_nothing(self):
-        client = self.client(says(404, "<html>"))
+    def test_a_response_from_a_proxy_does_not_decide_the_outcome(self):
+        client = self.client(responds(404, "<html>"))
         with self.assertRaises(quorate.OutcomeUnknown) as caught:
             client.register("x", "a")
         self.assertEqual(caught.exception.code, "unreadable")
         with self.assertRaises(quorate.NoAnswer):
             client.whereis("x")
 
-    def test_a_call_ends_by_its_deadline_however_slowly_bytes_come(self):
+    def test_a_request_respects_its_deadline_while_bytes_trickle_in(self):
         def trickles(connection):
             for byte in b"HTTP/1.1 200 -\r\n" + b"a: b\r\n" * 50:
                 connection.send(bytes([byte]))
@@ -108,10 +108,10 @@ class FailoverTest(unittest.TestCase):
         for server in self.servers:
             self.assertIn(server.url, str(caught.exception))
 
-    def test_an_error_says_each_thing_once(self):
-        title = "This node is starting and does not serve yet."
+    def test_an_error_message_does_not_repeat_itself(self):
+        title = "This node is starting and does not serve requests yet."
         no = {"title": title, "detail": "this node is starting", "code": "starting"}
-        starting = says(503, json.dumps({**no, "retryable": True}))
+        starting = responds(503, json.dumps({**no, "retryable": True}))
         with self.assertRaises(quorate.NoAnswer) as caught:
             self.client(starting, starting, timeout=1).whereis("x")
         self.assertEqual(str(caught.exception).count("starting"), 1, caught.exception)
@@ -126,11 +126,11 @@ class FailoverTest(unittest.TestCase):
             self.assertIsNone(watch.next(0.1))
 
     def test_a_closed_connection_is_not_used_again(self):
-        def answers_once(connection):
+        def responds_once(connection):
             GOOD(connection)
             return False
 
-        client = self.client(answers_once)
+        client = self.client(responds_once)
         for _ in range(3):
             self.assertEqual(client.register("x", "a").owner, "a")
             time.sleep(0.05)
@@ -145,7 +145,7 @@ class FailoverTest(unittest.TestCase):
         client.whereis("x")
         self.assertEqual(len(self.servers[0].requests), 3)
 
-    def test_what_is_no_endpoint_is_refused(self):
+    def test_an_invalid_endpoint_is_rejected(self):
         for url in ["ftp://a", "http://a/v1", "http://u:p@a", "", "http://a:port"]:
             with self.subTest(url), self.assertRaises(ValueError):
                 quorate.Client(url)

@@ -28,7 +28,7 @@ class GroupsTest(ClusterTest):
         self.assertRaisesRegex(quorate.Error, "malformed", room.join, "x" * 1000)
         self.assertEqual([(one.member, one.meta) for one in room.members()], [("a", {"x": 1})])
 
-    def test_a_meta_that_is_set_during_an_outage_is_written_later(self):
+    def test_metadata_that_is_set_during_an_outage_is_written_later(self):
         proxy = self.proxies()[0]
         client = self.client(urls=[proxy.url])
         with client.group(self.name).join("a", ttl=4) as member:

@@ -1,4 +1,4 @@
-"""A holder stops before its name is granted to anybody else, whatever happens to it."""
+"""Under every kind of failure, a holder stops before its name is granted to another process."""
 
 import contextlib
 import json
@@ -15,7 +15,7 @@ from quorate.validity import now
 
 from .servers import SOON, TTL, ClusterTest
 
-#: Prints the token, and once the lease is lost, when it was valid for the last time.
+#: Prints the fencing token and, once the lease is lost, the last time at which it was valid.
 HOLDER = """
 import sys, time, quorate
 from quorate.validity import now
@@ -45,24 +45,24 @@ class HoldingTest(ClusterTest):
         with self.client().election(self.name, owner="second", ttl=TTL) as leader:
             return now(), leader.token
 
-    def test_a_holder_that_is_cut_off_stops_before_its_name_is_granted_again(self):
+    def test_a_disconnected_holder_stops_before_its_name_is_granted_again(self):
         proxies = self.proxies()
         lost = []
         client = self.client(urls=[proxy.url for proxy in proxies])
         leader = client.election(self.name, "first", ttl=TTL, on_lost=lost.append).campaign()
         self.assertIn("s left", repr(leader))
-        # Longer than the lease would live by itself.
+        # Wait longer than the lease would last without keep-alives.
         self.assertIsNone(leader.wait_lost(2 * TTL))
         for proxy in proxies:
             proxy.freeze()
         granted = []
-        rival = threading.Thread(target=lambda: granted.append(self.granted_to_another()))
-        rival.start()
+        contender = threading.Thread(target=lambda: granted.append(self.granted_to_another()))
+        contender.start()
         last, looked = 0, now()
         while leader.valid:
             last, looked = looked, now()
             time.sleep(0.001)
-        rival.join(SOON)
+        contender.join(SOON)
         [(at, token)] = granted
         self.assertLess(last, at)
         self.assertGreater(token, leader.token)
@@ -107,7 +107,7 @@ class HoldingTest(ClusterTest):
                 1 / 0
 
     def test_the_loser_of_a_conflict_is_notified(self):
-        heal = self.cut_off_first_server()
+        heal = self.isolate_first_server()
         first, second = [self.client("ap", [url]) for url in self.urls[:2]]
         one, two = [
             client.election(self.name, owner, ttl=5).campaign()
@@ -125,14 +125,14 @@ class HoldingTest(ClusterTest):
         two.close()
 
     def conflict_is_acknowledged(self):
-        with urllib.request.urlopen(f"{self.urls[0]}/v1/ap/conflicts?limit=1000") as answer:
-            records = json.load(answer)["conflicts"]
+        with urllib.request.urlopen(f"{self.urls[0]}/v1/ap/conflicts?limit=1000") as response:
+            records = json.load(response)["conflicts"]
         return [record["acknowledged"] for record in records if record["name"] == self.name] == [
             True
         ]
 
     def full_pipe(self):
-        """Returns a pipe that nobody reads, and that takes no more."""
+        """Returns a full pipe that is never read."""
         reader, writer = os.pipe()
         self.addCleanup(os.close, reader)
         self.addCleanup(os.close, writer)
@@ -144,7 +144,7 @@ class HoldingTest(ClusterTest):
         os.set_blocking(writer, True)
         return writer
 
-    def test_a_process_ends_in_time_although_it_cannot_say_why(self):
+    def test_a_process_terminates_in_time_even_if_it_cannot_print_the_reason(self):
         reader, unread = os.pipe()
         os.close(reader)
         self.addCleanup(os.close, unread)
@@ -158,12 +158,12 @@ class HoldingTest(ClusterTest):
                 self.granted_to_another()
                 self.assertEqual(process.poll(), 2)
 
-    def test_a_full_stderr_keeps_no_process_from_ending(self):
+    def test_a_full_stderr_does_not_prevent_exit(self):
         process = self.process(HOLDER, self.urls, stderr=self.full_pipe())
         self.client().unregister(self.name, int(process.stdout.readline()))
         self.assertEqual(process.wait(SOON), 0)
 
-    def test_a_blocked_log_delays_neither_keep_alives_nor_the_notice_of_a_loss(self):
+    def test_a_blocked_log_delays_neither_keep_alives_nor_loss_notifications(self):
         blocked, free = threading.Event(), threading.Event()
         handler, logger = logging.Handler(), logging.getLogger("quorate")
         handler.emit = lambda _: blocked.set() or free.wait(2 * SOON)
@@ -186,15 +186,16 @@ class HoldingTest(ClusterTest):
         self.until("on_lost was called", lambda: lost)
         self.assertEqual((leader.valid, lost[0].code), (False, "name_lost"))
 
-    def test_a_candidate_says_why_it_waits(self):
+    def test_a_candidate_logs_why_it_is_waiting(self):
         with self.client().election(self.name, "first"):
             self.assertIn(
-                "waits: 'first' has the name", self.process(HOLDER, self.urls).stderr.readline()
+                "is waiting: 'first' has the name",
+                self.process(HOLDER, self.urls).stderr.readline(),
             )
         line = self.process(HOLDER, ["http://127.0.0.1:1"]).stderr.readline()
-        self.assertIn("waits: http://127.0.0.1:1: No connection.", line)
+        self.assertIn("is waiting: http://127.0.0.1:1: No connection.", line)
 
-    def test_a_campaign_ends_by_its_timeout_although_no_server_answers(self):
+    def test_a_campaign_times_out_even_if_no_server_responds(self):
         proxy = self.proxies()[0]
         proxy.freeze()
         begun = time.monotonic()
@@ -202,13 +203,13 @@ class HoldingTest(ClusterTest):
             self.client(urls=[proxy.url]).election(self.name, "first").campaign(timeout=0.3)
         self.assertLess(time.monotonic() - begun, 5)
 
-    def test_ctrl_c_gives_the_name_up_at_once(self):
+    def test_ctrl_c_releases_the_name_immediately(self):
         first = self.process(STUCK, self.urls, ttl=600)
         token = int(first.stdout.readline())
         second = self.process(STUCK, self.urls, ttl=600)
         third = self.process(STUCK, self.urls, ttl=600)
         time.sleep(0.5)
-        # One that waits can be interrupted, too.
+        # A waiting candidate can be interrupted too.
         third.send_signal(signal.SIGINT)
         self.assertIn("KeyboardInterrupt", third.communicate(timeout=SOON)[1])
         first.send_signal(signal.SIGINT)

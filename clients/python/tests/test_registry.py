@@ -16,7 +16,7 @@ from .servers import SOON, ClusterTest, Proxy
 
 
 class RegistryTest(ClusterTest):
-    def test_a_name_has_one_owner_until_it_is_given_up(self):
+    def test_a_name_has_one_owner_until_it_is_released(self):
         for mode in ["cp", "ap"]:
             with self.subTest(mode):
                 client = self.client(mode)
@@ -32,7 +32,7 @@ class RegistryTest(ClusterTest):
                 self.assertFalse(client.unregister(self.name, entry.token))
                 self.assertIsNone(client.whereis(self.name))
 
-    def test_a_member_is_in_its_group_as_long_as_it_stays(self):
+    def test_a_member_is_listed_until_it_leaves(self):
         for mode in ["cp", "ap"]:
             with self.subTest(mode):
                 room = self.client(mode).group(self.name)
@@ -80,7 +80,7 @@ class RegistryTest(ClusterTest):
             events = iter(lambda: watch.next(SOON), None)
             self.assertIn(next(events).kind, ["sure", "unsure"])
             self.assertIn(quorate.Event("synced"), events)
-            next(proxy for proxy in proxies if proxy.url == watch._at.name).cut()
+            next(proxy for proxy in proxies if proxy.url == watch._endpoint.name).cut()
             self.assertIn(quorate.Event("resync"), events)
             self.assertIn(quorate.Event("state", tuple(entries)), events)
 
@@ -103,13 +103,13 @@ class RegistryTest(ClusterTest):
             time.sleep(0.2)
             self.assertEqual([kind for kind, _ in self.changes(watch, 1)], ["registered"])
 
-    def test_another_thread_can_end_a_watch(self):
+    def test_another_thread_can_close_a_watch(self):
         watch = self.client().watch(names=[self.name])
         self.assertEqual(watch.next().kind, "progress")
         threading.Timer(0.2, watch.close).start()
         self.assertEqual([*watch], [])
 
-    def test_tokens_of_cp_are_integers_wherever_they_appear(self):
+    def test_fencing_tokens_in_cp_are_integers_wherever_they_appear(self):
         client = self.client()
         with client.watch(names=[self.name]) as watch:
             watch.next()
@@ -119,7 +119,7 @@ class RegistryTest(ClusterTest):
         self.assertEqual([type(token) for token in tokens], [int] * 3)
         self.assertEqual(change.data["entry"]["meta"], {"token": "1"})
 
-    def test_odd_metas_are_read_written_and_watched(self):
+    def test_unusual_metadata_is_read_written_and_watched(self):
         metas = [
             '{"a":1}',
             '{"a":true}',
@@ -141,9 +141,9 @@ class RegistryTest(ClusterTest):
                 self.assertEqual(repr(entry.meta), repr(json.loads(meta)))
             client.register(self.name, "a", meta=entry.meta)
 
-    def test_a_group_is_seen_right_after_its_cluster_was_built_anew(self):
+    def test_a_group_view_is_correct_after_its_cluster_is_recreated(self):
         if "QUORATE_PROGRAM" not in os.environ:
-            self.skipTest("QUORATE_PROGRAM does not name the program quorate")
+            self.skipTest("QUORATE_PROGRAM is not set")
         with socket.create_server(("127.0.0.1", 0)) as listener:
             http = f"127.0.0.1:{listener.getsockname()[1]}"
         client = quorate.Client(http, timeout=SOON)

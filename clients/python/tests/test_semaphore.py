@@ -48,10 +48,10 @@ class SemaphoreTest(ClusterTest):
                 served.append(index)
 
         async def until_waiting(count):
-            def is_so():
+            def condition():
                 return sum(map(len, admission._queues.copy().values())) == count
 
-            await asyncio.to_thread(self.until, f"{count} wait", is_so)
+            await asyncio.to_thread(self.until, f"{count} wait", condition)
 
         async def main():
             async with client.semaphore(self.name, 1).permit():

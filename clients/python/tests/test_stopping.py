@@ -1,4 +1,4 @@
-"""In `ap`, a clean stop counts on both sides of a cut, and a successor is not kept waiting."""
+"""In `ap`, a release takes effect on both sides of a partition, so a successor need not wait."""
 
 import functools
 import threading
@@ -12,7 +12,7 @@ from quorate.entry import member_path, name_path
 from .servers import SOON, ClusterTest, Nodes, Server
 from .test_failover import is_silent
 
-#: Longer than a test waits: whatever is gone in time has not waited for its lease to run out.
+#: Longer than any test waits, so that lease expiry cannot make a test pass.
 LONG = 120
 
 
@@ -42,7 +42,7 @@ class StoppingTest(ClusterTest):
         return [*client.names(self.name), *client.group(self.name).members()]
 
     def converge(self):
-        """Waits until each server has all that the others have now."""
+        """Waits until all earlier writes have reached every server."""
         marks = [f"mark/{self.name}/{time.monotonic()}/{at}" for at in range(3)]
         for at, mark in enumerate(marks):
             self.at(at).register(mark, "test")
@@ -50,13 +50,14 @@ class StoppingTest(ClusterTest):
             self.until("it has caught up", lambda client=client: all(map(client.whereis, marks)))
 
     def hold_and_move(self):
-        """Binds entries at a server that is cut off, and then moves to the others. Returns the
-        client, its lease, its way to the first server, and the function that heals the cut."""
+        """Binds entries at a partitioned server, and then fails over. Returns the client, its
+        lease, its proxy to the first server, and a function that heals the partition.
+        """
         self.converge()
         first, second, _ = self.proxies()
         second.freeze()
         client = quorate.Client([first.url, second.url], mode="ap", timeout=4)
-        heal = self.cut_off_first_server()
+        heal = self.isolate_first_server()
         lease = self.lease(client)
         self.hold(lease)
         self.assertEqual((len(self.held(0)), self.held(1)), (2, []))
@@ -71,15 +72,15 @@ class StoppingTest(ClusterTest):
         self.converge()
         self.assertEqual([self.held(0), self.held(1)], [entries, entries])
 
-    def test_a_close_just_after_a_cut_reaches_both_sides(self):
+    def test_a_close_just_after_a_partition_reaches_both_sides(self):
         lease = self.lease(self.at(0, 1, 2))
         self.hold(lease)
         self.converge()
-        self.cut_off_first_server()
+        self.isolate_first_server()
         lease.close()
         self.assertEqual([self.held(at) for at in range(3)], [[]] * 3)
 
-    def test_a_close_ends_a_former_lease_and_leaves_the_client_where_it_is(self):
+    def test_a_close_revokes_a_former_lease_without_causing_a_failover(self):
         client, lease, _, heal = self.hold_and_move()
         server = client.endpoints.current()
         lease.close()
@@ -87,13 +88,13 @@ class StoppingTest(ClusterTest):
         self.assertIs(client.endpoints.current(), server)
         self.assert_successor_stays(heal)
 
-    def test_a_close_ends_the_grants_of_a_server_that_it_cannot_reach(self):
+    def test_a_close_deletes_the_grants_of_a_server_that_it_cannot_reach(self):
         _, lease, first, heal = self.hold_and_move()
         first.cut()
         lease.close()
         self.assert_successor_stays(heal)
 
-    def test_a_release_ends_former_grants(self):
+    def test_a_release_deletes_former_grants(self):
         client, lease, _, heal = self.hold_and_move()
         name, member = lease.entries
         self.assertTrue(lease.release(name))
@@ -106,7 +107,7 @@ class StoppingTest(ClusterTest):
         twin = self.lease(self.at(0), ttl=3)
         entries = self.hold(twin)
         self.converge()
-        heal = self.cut_off_first_server()
+        heal = self.isolate_first_server()
         self.until("the twin is hidden", lambda: not self.held(1))
         lease = self.lease(self.at(1, 0), ttl=3)
         for entry in self.hold(lease):
@@ -116,14 +117,14 @@ class StoppingTest(ClusterTest):
         self.converge()
         self.until("the twin is shown", lambda: self.held(1) == entries)
 
-    def test_a_close_spares_a_twin_where_its_own_lease_has_run_out(self):
+    def test_a_close_spares_a_twin_where_its_own_lease_has_expired(self):
         self.converge()
-        self.cut_off_first_server()
+        self.isolate_first_server()
         way = self.proxies()[1]
         lease = self.lease(self.client("ap", [way.url]), ttl=2)
         self.hold(lease)
         way.freeze()
-        self.until("the lease has run out", lambda: not self.held(1))
+        self.until("the lease has expired", lambda: not self.held(1))
         entries = self.hold(self.lease(self.at(1)))
         # The lease must not be replaced before the close.
         lease.abandon(quorate.LeaseLost("lease_closed", ""))
@@ -131,7 +132,7 @@ class StoppingTest(ClusterTest):
         lease.close()
         self.assertEqual(self.held(1), entries)
 
-    def test_a_server_that_hangs_delays_one_stop_and_not_each(self):
+    def test_a_server_that_hangs_delays_only_the_first_release(self):
         hanging = Server(is_silent)
         self.addCleanup(hanging.close)
         client = quorate.Client([self.urls[0], hanging.url], mode="ap", timeout=6)
@@ -145,11 +146,11 @@ class StoppingTest(ClusterTest):
                 times.append(time.monotonic())
         *others, longest = sorted(end - start for start, end in zip(times, times[1:]))
         self.assertLess(longest, client.timeout)
-        # A server has half of the timeout for one answer.
+        # One attempt at a server gets half of the timeout.
         self.assertLess(max(others), client.timeout / 2)
         self.assertEqual(self.held(0), [])
 
-    def test_a_member_joins_over_its_dead_predecessor(self):
+    def test_a_member_replaces_its_dead_predecessor(self):
         self.converge()
         client = self.at(1)
         dead = client.call(Request("POST", "leases", {"ttl_ms": 1000 * LONG}), dict)["lease"]
@@ -157,7 +158,7 @@ class StoppingTest(ClusterTest):
         self.converge()
         way = self.proxies()[1]
         way.freeze()
-        self.cut_off_first_server()
+        self.isolate_first_server()
         lease = self.lease(self.client("ap", [self.urls[0], way.url]))
         lease.join(self.name, "a")
         way.thaw()
@@ -171,7 +172,7 @@ class CandidateTest(ClusterTest):
         self.nodes.start()
         return self.nodes.urls
 
-    def test_the_holder_gets_its_time_again_after_each_restart_of_all_servers(self):
+    def test_the_holder_gets_a_new_grace_period_after_each_restart_of_all_servers(self):
         client, won = self.client("ap"), []
         # This holder never comes back.
         client.call(Request("PUT", name_path(self.name), {"owner": "a"}), bool)
@@ -182,8 +183,10 @@ class CandidateTest(ClusterTest):
 
         with self.assertLogs("quorate") as logs:
             threading.Thread(target=campaign, daemon=True).start()
-            self.until("the candidate waits", lambda: any("waits" in line for line in logs.output))
-        # The second restart comes in the middle of the time that the first has given the holder.
+            self.until(
+                "the candidate waits", lambda: any("is waiting" in line for line in logs.output)
+            )
+        # The second restart happens halfway through the holder's first grace period.
         for _ in range(2):
             time.sleep(RETURN_MAX / 2)
             self.nodes.kill()

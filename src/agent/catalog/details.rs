@@ -1,6 +1,6 @@
 //! The parts of a registration that only Consul's API shows.
 //!
-//! Agents of different releases exchange these types as JSON in a member's meta. A new field
+//! Agents of different releases exchange these types as JSON in a member's metadata. A new field
 //! therefore needs a default, and unknown fields are ignored.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::host::Host;
 use crate::health::HealthStatus;
 
-/// The facts that an agent publishes about a registered instance, beside its tags and its meta.
+/// The facts that an agent publishes about a registered instance, beside its tags and its metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InstanceDetails {
     pub id: String,
@@ -23,14 +23,16 @@ pub(crate) struct InstanceDetails {
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub enable_tag_override: bool,
-    /// The service meta with the key `tags`, whose place in the member's meta is taken.
+    /// The service metadata value with the key `tags`. It is stored here because the member's
+    /// metadata uses that key for the list of tags.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meta_tags: Option<String>,
     pub checks: Vec<CheckSummary>,
 }
 
 impl InstanceDetails {
-    /// The key in a member's meta. Consul reserves this prefix, so no service meta can have it.
+    /// The key in a member's metadata. Consul reserves this prefix, so no service metadata can have
+    /// it.
     pub const KEY: &str = "consul-registration";
 }
 

@@ -1,4 +1,5 @@
-//! Keeps the copy by one watch (protocol G1), or reads a part of it once.
+//! Keeps the catalog up to date with one watch (protocol G1), or reads part of it directly from the
+//! servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +11,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::Catalog;
 use super::state::{CatalogState, Scope};
 
-/// The pause before a watch that a server has rejected is tried again.
+/// The delay before a rejected watch is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// The time that services get to join a `cp` cluster that has replaced the last one.
+/// How long services have to join a `cp` cluster that has replaced the previous cluster.
 const NEW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The kinds of entries that a copy has.
@@ -37,11 +38,11 @@ pub(crate) async fn follow(
         catalog,
         cluster: None,
         keep_until: None,
-        doubt: None,
+        stale_reason: None,
     };
     loop {
         if let Err(why) = follower.follow_one_watch().await {
-            follower.doubt(why);
+            follower.mark_stale(why);
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -84,20 +85,20 @@ fn scope_of(prefixes: &[String], readable: Vec<String>) -> Scope {
 
 /// The task that writes the copy.
 ///
-/// An entry leaves the copy in two ways. A server reports its end, which the watch passes on only
-/// if it was deliberate or the server is sure. Or a whole state lacks it while the watch is
-/// current.
+/// An entry is removed from the copy in two cases. Either a server reports its deletion, which the
+/// watch forwards only if the deletion was explicit or the server is sure. Or the entry is missing
+/// from a complete state while the watch is current.
 struct Follower {
     client: Client,
     followed: Followed,
     prefixes: Vec<String>,
     catalog: Arc<Catalog>,
-    /// `cp`: the cluster that the copy is of.
+    /// `cp`: the cluster that the copy was read from.
     cluster: Option<u32>,
-    /// Entries that a whole state lacks stay until then.
+    /// Entries that are missing from a complete state are kept until this time.
     keep_until: Option<Instant>,
-    /// The doubt that was logged last.
-    doubt: Option<String>,
+    /// The reason for staleness that was logged last.
+    stale_reason: Option<String>,
 }
 
 impl Follower {
@@ -111,9 +112,9 @@ impl Follower {
             Followed::Names => (scope.watched.clone(), Vec::new()),
         };
         let filter = Filter { name_prefixes, group_prefixes, ..Filter::default() };
-        // The metas of names are the values of keys, which are never served from the copy.
+        // The metadata of names are the values of keys, which are never served from the copy.
         let mut watch = self.client.watch(filter).with_state().without_name_metas();
-        // The number of the stream for which the scope is known to be right.
+        // The number of the stream for which the scope was last verified.
         let mut checked_stream = 0;
         // The copy may have entries that the watch does not have.
         let mut has_leftovers = true;
@@ -122,9 +123,9 @@ impl Follower {
                 update = watch.next() => {
                     let update = update.map_err(|why| format!("the watch was rejected: {why}"))?;
                     has_leftovers |= self.apply(&update, &watch);
-                    doubt_of(&update).into_iter().for_each(|why| self.doubt(why));
+                    stale_reason_of(&update).into_iter().for_each(|why| self.mark_stale(why));
                 }
-                // A quiet server's next word may be 15 s away.
+                // This needs its own timer, because an idle server may send nothing for 15 s.
                 () = sleep_until(self.keep_until.unwrap_or_else(Instant::now)),
                     if self.keep_until.is_some() => {
                     self.keep_until = None;
@@ -136,21 +137,24 @@ impl Follower {
             if checked_stream != watch.streams() {
                 match self.scope().await {
                     Ok(now) if now == scope => checked_stream = watch.streams(),
-                    // A `cp` stream continues without the entries that have become readable.
+                    // Restart the watch, because a resumed `cp` stream omits the entries that have
+                    // become readable.
                     Ok(_) => {
-                        self.doubt("the rights of the agent's credential have changed".to_owned());
+                        self.mark_stale(
+                            "the rights of the agent's credential have changed".to_owned(),
+                        );
                         return Ok(());
                     }
                     Err(why) => {
-                        self.doubt(why);
+                        self.mark_stale(why);
                         continue;
                     }
                 }
             }
             self.note_cluster(&watch);
             if self.keep_until.is_some() {
-                self.doubt(
-                    "the servers are of another cluster now, and services get 30 s to join it"
+                self.mark_stale(
+                    "the servers now belong to another cluster, and services have 30 s to join it"
                         .to_owned(),
                 );
                 continue;
@@ -161,8 +165,8 @@ impl Follower {
                 }
                 state.confirm(&scope);
             });
-            if self.doubt.take().is_some() {
-                tracing::info!("the copy is current ({})", self.client.mode());
+            if self.stale_reason.take().is_some() {
+                tracing::info!("the catalog is current ({})", self.client.mode());
             }
         }
     }
@@ -175,7 +179,7 @@ impl Follower {
                 format!("{why}; check --endpoints and --cluster-id")
             }
             Some(Cause::Rejected { .. }) => {
-                format!("{why}; start the agent again with a valid --credential-file")
+                format!("{why}; restart the agent with a valid --credential-file")
             }
             Some(_) | None => {
                 format!("{why}; check --endpoints, and for https --tls-roots and --tls-cert")
@@ -184,7 +188,8 @@ impl Follower {
         Ok(scope_of(&self.prefixes, rights.read))
     }
 
-    /// Applies an update to the copy. Returns whether an entry stays that the watch has dropped.
+    /// Applies an update to the copy. Returns whether the copy may now have entries that the watch
+    /// has dropped.
     fn apply(&self, update: &WatchUpdate, watch: &Watch) -> bool {
         match update {
             WatchUpdate::State(entries) => {
@@ -192,7 +197,8 @@ impl Follower {
                 false
             }
             WatchUpdate::Change(set) => {
-                // The differences of a state have no position. That state may be another cluster's.
+                // Changes derived from a re-read state have no position. That state may come from
+                // another cluster, so its deletions are deferred.
                 let is_of_state = watch.position().is_none();
                 self.catalog.change(|state| {
                     set.changes.iter().for_each(|it| apply_change(state, it, is_of_state))
@@ -209,8 +215,8 @@ impl Follower {
         }
     }
 
-    /// Begins the wait for services if the cluster was restored or built anew. Such a cluster has a
-    /// majority at once, and is still empty.
+    /// Starts the grace period for services if the cluster was restored or rebuilt. Such a cluster
+    /// has a majority immediately, before the services have joined it.
     fn note_cluster(&mut self, watch: &Watch) {
         let cluster = watch.position().and_then(|position| position.cluster);
         let last = std::mem::replace(&mut self.cluster, cluster);
@@ -219,15 +225,16 @@ impl Follower {
         }
     }
 
-    fn doubt(&mut self, why: String) {
-        if self.doubt.as_ref() != Some(&why) {
-            // The reason is part of the text, since a text that repeats is held back for a minute.
+    fn mark_stale(&mut self, why: String) {
+        if self.stale_reason.as_ref() != Some(&why) {
+            // The reason is part of the message, because repeated messages are suppressed for a
+            // minute.
             tracing::warn!(
-                "the copy is not current, and keeps what it has: {why} ({})",
+                "the catalog is not current, and keeps its last known entries: {why} ({})",
                 self.client.mode()
             );
-            self.catalog.change(|state| state.doubt(why.clone()));
-            self.doubt = Some(why);
+            self.catalog.change(|state| state.mark_stale(why.clone()));
+            self.stale_reason = Some(why);
         }
     }
 }
@@ -249,8 +256,8 @@ fn apply_change(state: &mut CatalogState, change: &Change, keeps_ended: bool) {
     }
 }
 
-/// Returns what an update says against the copy.
-fn doubt_of(update: &WatchUpdate) -> Option<String> {
+/// Returns why the copy may be stale after this update, if it may be.
+fn stale_reason_of(update: &WatchUpdate) -> Option<String> {
     match update {
         WatchUpdate::Unsure => {
             Some("the server is unsure: it has just started, or is or was cut off".to_owned())
@@ -258,7 +265,9 @@ fn doubt_of(update: &WatchUpdate) -> Option<String> {
         WatchUpdate::Stalled | WatchUpdate::Progress { quorum: Some(false) } => {
             Some("the server cannot reach a majority of the cluster".to_owned())
         }
-        WatchUpdate::Interrupted(cause) => Some(format!("no server continues the watch: {cause}")),
+        WatchUpdate::Interrupted(cause) => {
+            Some(format!("cannot resume the watch at any server: {cause}"))
+        }
         _ => None,
     }
 }

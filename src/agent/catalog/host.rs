@@ -26,8 +26,8 @@ impl Host {
         Some((host, port))
     }
 
-    /// Parses an owner that is `HOST:PORT`, or an IP address alone. A word alone is no address:
-    /// most owners are words.
+    /// Parses an owner that is `HOST:PORT` or a bare IP address. A bare word is not treated as a
+    /// host name, because most owners are plain words.
     pub(crate) fn of_owner(text: &str) -> Option<(Self, Option<u16>)> {
         match text.parse() {
             Ok(ip) => Some((Self::Ip(ip), None)),
@@ -36,7 +36,7 @@ impl Host {
     }
 }
 
-/// The reason why a text is not a [`Host`].
+/// The reason why a string is not a [`Host`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidHost {
     /// The address is `0.0.0.0` or `::`.

@@ -13,14 +13,14 @@ use crate::health::HealthStatus;
 /// A member that is a `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Instance {
-    /// The group, whose case may differ from the name that a caller has asked for.
+    /// The group, whose case may differ from the name that a client has asked for.
     pub service: Group,
     pub member: Member,
     pub host: Host,
     pub port: u16,
-    /// The strings in the meta's list `tags`.
+    /// The strings in the metadata's list `tags`.
     pub tags: Vec<String>,
-    /// The values of the meta that are strings.
+    /// The values of the metadata that are strings.
     pub meta: BTreeMap<String, String>,
     /// Present if the instance was registered with an agent.
     pub details: Option<Box<InstanceDetails>>,
@@ -97,7 +97,7 @@ impl Instance {
         if self.is_passing() { self.weights().passing } else { self.weights().warning }
     }
 
-    /// Returns whether the instance has all these tags. Case does not count, as in Consul.
+    /// Returns whether the instance has all these tags. Tags are case-insensitive, as in Consul.
     pub fn has_tags(&self, wanted: &[&str]) -> bool {
         wanted.iter().all(|wanted| self.tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted)))
     }

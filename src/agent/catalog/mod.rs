@@ -1,9 +1,10 @@
-//! The agent's copy of the registry (protocol G1). DNS and Consul's catalog are answered from it.
+//! The catalog: the agent's local copy of the registry (protocol G1). DNS and Consul's catalog
+//! endpoints are served from it.
 //!
 //! - [`host`], [`details`], [`instance`]: a member as an instance of a service
-//! - [`state`]: the copy, and when it may say that something is absent
-//! - [`mod@follow`]: the watch that keeps the copy
-//! - this file: the copy as many tasks share it
+//! - [`state`]: the copy, and the rules for when it may report an entry as absent
+//! - [`mod@follow`]: the watch that keeps the copy up to date
+//! - this file: sharing the copy between tasks
 
 mod details;
 mod follow;
@@ -22,18 +23,18 @@ pub use self::host::{Host, InvalidHost};
 pub(crate) use self::instance::Instance;
 pub(crate) use self::state::{CatalogState, Uncertain};
 
-/// A reader that falls behind by more changes of names than this reads its key again.
+/// A reader that lags by more than this many name changes reads its key again.
 const NAME_CHANGES_MAX: usize = 1_024;
 
-/// The copies that have the groups and the names. They are the same copy unless services use
-/// another mode than names and keys.
+/// The copies of the groups and of the names. They are the same copy, unless services use a
+/// different mode from names and keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Catalogs {
     pub services: Arc<Catalog>,
     pub names: Arc<Catalog>,
 }
 
-/// The copy, with the means to wait for its changes.
+/// The copy, with channels for waiting on its changes.
 #[derive(Debug)]
 pub(crate) struct Catalog {
     state: RwLock<CatalogState>,

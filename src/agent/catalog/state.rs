@@ -1,4 +1,4 @@
-//! The copy itself. Nothing here calls a server.
+//! The data of the catalog. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use crate::index::next_index;
 
 /// The services and the owners that are addresses, as far as the agent knows them.
 ///
-/// Always true:
+/// Invariants:
 /// - No service is empty.
 /// - Groups that differ only in case are never merged, because different tenants may write them.
-/// - The index of a service changes with each change of its instances, and never comes again.
-/// - Nothing is answered before the copy is complete: a part of a group would take live services
-///   from a load balancer.
-/// - "There is none" is answered only while the copy is current, and only within its scope.
+/// - A service's index changes whenever its instances change, and never repeats.
+/// - No query is served before the copy is complete, because a partial group would remove live
+///   services from a load balancer.
+/// - An entry is reported as absent only while the copy is current, and only within its scope.
 #[derive(Debug)]
 pub(crate) struct CatalogState {
     services: BTreeMap<Group, Service>,
@@ -28,11 +28,11 @@ pub(crate) struct CatalogState {
     owners: BTreeMap<Name, (Host, Option<u16>)>,
     /// The index of the last change of any service.
     index: u64,
-    /// The index of the last service that became empty, which all absent services have.
+    /// The index at which a service last became empty. All absent services report this index.
     absent_index: u64,
     is_complete: bool,
     /// The reason why the copy is not current, if it is not.
-    doubt: Option<String>,
+    stale_reason: Option<String>,
     scope: Scope,
     /// All prefixes that the agent's credential could read at some time since the agent started.
     once_readable: BTreeSet<String>,
@@ -47,36 +47,38 @@ struct Service {
 /// The groups whose names differ only in case. There is usually just one.
 #[derive(Debug, Default)]
 struct Spellings {
-    /// The lowest fencing token that the copy has seen in each group, which tells the group's age.
+    /// The lowest fencing token that the copy has seen in each group, which indicates the group's
+    /// age.
     groups: BTreeMap<Group, Token>,
-    /// The index is shared, so that it also grows when a name begins to lead to another group.
+    /// The index is shared, so that it also increases when a name starts resolving to a different
+    /// group.
     index: u64,
 }
 
-/// The keys that a watch shows: those that begin with a prefix of each list.
+/// The keys that a watch covers: those that match a prefix in both lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Scope {
     pub watched: Vec<String>,
     pub readable: Vec<String>,
 }
 
-/// The reason why the copy cannot answer.
+/// The reason why the copy cannot serve a query.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Uncertain {
     #[error("the agent has no copy of the registry yet: {0}")]
     Incomplete(String),
-    #[error("the agent's copy has none, but may be out of date: {0}")]
+    #[error("the agent's catalog has no match, but may be out of date: {0}")]
     OutOfDate(String),
-    #[error("the agent does not copy {0:?}: start it with a --prefix that covers this")]
+    #[error("the agent does not watch {0:?}: start it with a --prefix that covers this name")]
     NotWatched(String),
     #[error(
-        "the agent's credential may not read {0:?}: give it the right, or pass another with \
-         --credential-file"
+        "the agent's credential may not read {0:?}: grant it read access, or pass another \
+         credential with --credential-file"
     )]
     NotReadable(String),
     #[error(
-        "the agent's credential may not read {0:?} any more: give the right back, or restart the \
-         agent"
+        "the agent's credential may not read {0:?} any more: restore its read access, or restart \
+         the agent"
     )]
     NoLongerReadable(String),
 }
@@ -92,7 +94,7 @@ impl CatalogState {
             index,
             absent_index: index,
             is_complete: false,
-            doubt: Some("no server has answered so far".to_owned()),
+            stale_reason: Some("no server has responded yet".to_owned()),
             scope: Scope::default(),
             once_readable: BTreeSet::new(),
         }
@@ -110,11 +112,11 @@ impl CatalogState {
     }
 
     pub fn is_current(&self) -> bool {
-        self.doubt.is_none()
+        self.stale_reason.is_none()
     }
 
     pub fn check_complete(&self) -> Result<(), Uncertain> {
-        match &self.doubt {
+        match &self.stale_reason {
             Some(why) if !self.is_complete => Err(Uncertain::Incomplete(why.clone())),
             Some(_) | None => Ok(()),
         }
@@ -188,10 +190,10 @@ impl CatalogState {
     }
 
     fn check_current(&self) -> Result<(), Uncertain> {
-        self.doubt.clone().map_or(Ok(()), |why| Err(Uncertain::OutOfDate(why)))
+        self.stale_reason.clone().map_or(Ok(()), |why| Err(Uncertain::OutOfDate(why)))
     }
 
-    /// Fails unless the copy would have this key if the registry had it.
+    /// Fails unless the key's absence from the copy proves its absence from the registry.
     fn check_absent(&self, key: &str) -> Result<(), Uncertain> {
         // DNS asks for `orders` when the group is `Orders`.
         let covers = |prefix: &String| {
@@ -212,19 +214,19 @@ impl CatalogState {
 
 /// Changes.
 impl CatalogState {
-    /// Says that the copy has everything within this scope.
+    /// Marks the copy as complete and current within this scope.
     pub(super) fn confirm(&mut self, scope: &Scope) {
         self.is_complete = true;
-        self.doubt = None;
+        self.stale_reason = None;
         if self.scope != *scope {
             self.scope.clone_from(scope);
             self.once_readable.extend(scope.readable.iter().cloned());
         }
     }
 
-    /// Says why the copy may lack something from now on.
-    pub(super) fn doubt(&mut self, why: String) {
-        self.doubt = Some(why);
+    /// Marks the copy as possibly stale, with the reason.
+    pub(super) fn mark_stale(&mut self, why: String) {
+        self.stale_reason = Some(why);
     }
 
     /// Adds or replaces an entry.
@@ -248,7 +250,7 @@ impl CatalogState {
         let group = instance.service.clone();
         let member = instance.member.clone();
         let service = self.services.entry(group.clone()).or_default();
-        // A member that joins again under a new lease is no news to a load balancer.
+        // A member that rejoins under a new lease is not a change for a load balancer.
         if service.instances.get(&member).is_some_and(|known| **known == instance) {
             return;
         }
@@ -330,7 +332,7 @@ impl CatalogState {
     }
 }
 
-/// Returns the texts by which node lookups and reverse lookups find an instance.
+/// Returns the keys under which node lookups and reverse lookups find an instance.
 fn machine_keys(instance: &Instance) -> [String; 3] {
     [instance.host.to_string(), instance.node_name(), instance.node_address().to_string()]
         .map(|key| key.to_ascii_lowercase())

@@ -13,13 +13,14 @@ use super::response::{ApiError, HttpResponse, plain};
 use crate::listener::Admission;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// The version of Consul whose API is imitated. Nomad uses no earlier one.
+/// The Consul version that the agent reports. Nomad rejects earlier versions.
 const CONSUL_VERSION: &str = "1.8.0";
-/// The time in which a server has to name the leader. It is shorter than a usual health check's.
+/// The timeout for asking a server about the leader. It is shorter than a typical health check's
+/// timeout.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(800);
 
 pub(super) fn ready(api: &ConsulApi) -> Result<HttpResponse, ApiError> {
-    // A copy that is out of date still serves, so it is no reason to take the agent away.
+    // A stale copy can still serve queries, so it does not make the agent unready.
     api.catalogs
         .services
         .read()
@@ -76,8 +77,8 @@ pub(super) fn describe(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpR
     })))
 }
 
-/// Names the leader, or nobody. Scripts wait for this before they write, so in `ap` it is any
-/// server that responds.
+/// Returns the leader's address, or an empty string. Scripts wait for a leader before they write,
+/// so in `ap` any server that responds counts as the leader.
 ///
 /// This never fails for lack of a server. Spring, Steeltoe and Micronaut call it from their own
 /// health endpoints, so an error would turn an outage of the registry into one of all services.
@@ -105,7 +106,7 @@ pub(super) async fn peers(
 }
 
 async fn cluster(api: &ConsulApi) -> Result<ClusterStatus, ApiError> {
-    // No server checks the access token of this caller, so all such callers share one queue.
+    // No server checks the access token of this client, so all such clients share one queue.
     let _turn = api.limits.requests.wait(&AccessToken::default()).await?;
     Ok(Box::pin(api.client.without_retries().with_timeout(STATUS_TIMEOUT).call(Call::cluster()))
         .await?)

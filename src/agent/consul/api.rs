@@ -1,4 +1,4 @@
-//! The state that all calls share, and their way to the servers.
+//! The state that all requests share, and their access to the servers.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -21,7 +21,8 @@ use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::registrations::{Registrar, RegistrationError, Requester};
 
-/// Beyond this many reads all are forgotten, which only wakes each blocking query once in vain.
+/// Maximum number of remembered reads. At the limit all are forgotten, which only causes one
+/// spurious wake-up of each blocking query.
 const REMEMBERED_READS_MAX: usize = 16_384;
 
 /// The Consul port of an agent.
@@ -35,7 +36,7 @@ pub(crate) struct ConsulApi {
     pub(super) budget: AgentBudget,
     pub(super) limits: SharedLimits,
     pub(super) coalescer: Coalescer,
-    /// A server was seen to ask for tokens.
+    /// True once a server is known to require access tokens.
     servers_need_tokens: AtomicBool,
     /// The last result of each read of keys, by the hash of its keys and its access token.
     reads: Mutex<HashMap<u64, LastRead>>,
@@ -52,7 +53,7 @@ pub(super) struct LastRead {
     pub check: Option<Arc<ChangedBody>>,
 }
 
-/// The registry, with the rights of one caller and never those of the agent.
+/// The registry, with the rights of one client and never those of the agent.
 #[derive(Clone, Debug)]
 pub(super) struct Registry<'a> {
     pub client: Client,
@@ -88,7 +89,7 @@ impl ConsulApi {
         Registry { client: self.client.clone(), token, queue: &self.limits.requests }
     }
 
-    /// Asks the servers for the rights of a caller, when it is the caller's turn.
+    /// Asks the servers for the rights of an access token, after waiting in the request queue.
     pub(super) async fn verify(&self, token: &AccessToken) -> Result<Requester, RegistrationError> {
         let Ok(_turn) = self.limits.requests.wait(token).await else {
             return Ok(Requester::unverified(token));
@@ -96,8 +97,8 @@ impl ConsulApi {
         Box::pin(Requester::verify(&self.client, &self.config, token)).await
     }
 
-    /// Builds a response from the agent's memory. If it turns out to be long, it is built again
-    /// when it is its turn, and then waits for room.
+    /// Builds a response from the agent's memory. A response that turns out to be long is rebuilt
+    /// under a lock, and then waits for room in the memory budget.
     pub(super) async fn respond_within_budget(
         &self,
         request: &ConsulRequest,
@@ -116,12 +117,13 @@ impl ConsulApi {
         Ok(response)
     }
 
-    /// Refuses a call that would be let in by the agent's certificate alone.
+    /// Rejects a request that would be authorised only by the agent's certificate.
     pub(super) async fn check_own_rights(&self, token: &AccessToken) -> Result<(), ApiError> {
         if self.config.has_certificate && !self.servers_need_tokens.load(Ordering::Relaxed) {
             if self.registry(token).rights().await?.name.is_none() {
-                let why = "Permission denied: the servers ask for no token, so every caller would \
-                    write under the agent's certificate. Start the servers with --credentials";
+                let why = "Permission denied: the servers do not require access tokens, so every \
+                    client would write under the agent's certificate. Start the servers with \
+                    --credentials";
                 return Err(ApiError::new(403, why));
             }
             self.servers_need_tokens.store(true, Ordering::Relaxed);
@@ -133,11 +135,11 @@ impl ConsulApi {
         self.reads.lock().unwrap_or_else(PoisonError::into_inner).get(&read).cloned()
     }
 
-    /// Remembers the result of a read, and returns its index: the last one while the result is the
-    /// same, and otherwise a greater one, from the proposed index on.
+    /// Remembers the result of a read, and returns its index. An unchanged result keeps its
+    /// previous index. A changed result gets a greater index, which is at least the proposed one.
     ///
     /// The registry keeps no trace of a deleted name, so only the agent can give an absent key or a
-    /// list an index that changes exactly when the answer does.
+    /// list an index that changes exactly when the response does.
     pub(super) fn remember(&self, read: u64, mut result: LastRead) -> u64 {
         let mut reads = self.reads.lock().unwrap_or_else(PoisonError::into_inner);
         if reads.len() >= REMEMBERED_READS_MAX {
@@ -155,14 +157,15 @@ impl ConsulApi {
 }
 
 impl Registry<'_> {
-    /// Sends a request with the caller's access token when it is the caller's turn.
+    /// Sends a request with the client's access token, after waiting in the queue.
     pub async fn call<'c, T, E: CallError>(&'c self, call: Call<'c, T, E>) -> Result<T, ApiError> {
         let _turn = self.queue.wait(self.token).await?;
         // Boxed, so that the many requests that only wait do not carry the space for this future.
         Ok(Box::pin(self.client.call(call.with_access_token(self.token))).await?)
     }
 
-    /// Makes a change check. Returns none if the server is too old to have them.
+    /// Checks whether the names have changed. Returns `None` if the server is too old to support
+    /// this.
     pub async fn check_changed(
         &self,
         names: &NameSelection,
@@ -187,8 +190,8 @@ impl Registry<'_> {
         self.call(Call::credential()).await
     }
 
-    /// Refuses a caller who may not write this key, and all that begin with it. For a write that
-    /// sends no command: a server would check that.
+    /// Rejects a client that may not write this key and all keys under it. This is for writes that
+    /// send no command, so that no server would check the permission.
     pub async fn check_write(&self, key: &str) -> Result<(), ApiError> {
         match self.rights().await?.write.iter().any(|prefix| key.starts_with(prefix.as_str())) {
             true => Ok(()),
@@ -200,12 +203,12 @@ impl Registry<'_> {
         self.call(Call::query(self.client.mode(), query)).await
     }
 
-    /// Executes a command that means the same if it is applied twice.
+    /// Executes an idempotent command.
     pub async fn execute(&self, action: &Action) -> Result<Outcome, ApiError> {
         Ok(self.call(Call::execute(self.client.mode(), action)).await?.value)
     }
 
-    /// Executes a command whose refusal has to prove that it was not applied.
+    /// Executes a command at most once, so that a rejection proves that it was not applied.
     pub async fn execute_once(&self, action: &Action) -> Result<Outcome, ApiError> {
         Ok(self.call(Call::execute(self.client.mode(), action).at_most_once()).await?.value)
     }

@@ -14,9 +14,10 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::listener::{Activity, Admission};
 
-/// The longest response that the cost of its connection covers. Any single key fits.
+/// The longest response that is covered by its connection's memory allowance. Any single key fits.
 pub(super) const SHORT_LEN_MAX: usize = 24 * 1024;
-/// hyper drops a body once it has taken the last chunk. With short chunks, little is unsent then.
+/// hyper drops a body as soon as it has taken the last chunk. Small chunks limit how much is still
+/// unsent at that point.
 const CHUNK_LEN: usize = 8 * 1024;
 
 /// The error for a response that exceeds its limit.
@@ -46,8 +47,8 @@ impl ResponseBody {
         }
     }
 
-    /// Returns a body that sends the bytes of a complete one. The bytes and their room are held
-    /// once, until the last such body is dropped.
+    /// Returns a body that shares the bytes of a complete body. The bytes are stored and budgeted
+    /// once, until the last sharing body is dropped.
     pub fn sharing(body: Arc<Self>) -> Self {
         Self {
             len: body.len,

@@ -57,7 +57,7 @@ impl Coalescer {
             return latest;
         }
 
-        // Callers can make up any number of queries.
+        // Clients can make up any number of queries.
         queries.retain(|_, latest| latest.strong_count() > 0);
         let latest = Arc::default();
         queries.insert(key, Arc::downgrade(&latest));

@@ -47,7 +47,7 @@ pub(super) fn read_service(
         meta: read_meta(fields.take_or_default("Meta")?)?,
         tagged_addresses: read_tagged_addresses(fields.take_or_default("TaggedAddresses")?)?,
         weights: fields.take("Weights")?.map(read_weights).transpose()?.unwrap_or_default(),
-        // Nobody but the agent can change the tags, so this only has to be returned.
+        // Only the agent can change the tags, so this flag is merely stored and returned.
         enable_tag_override: fields.take_or_default("EnableTagOverride")?,
         id,
     };
@@ -202,7 +202,8 @@ fn read_check(mut fields: BodyFields, id: String, name: String) -> Result<LocalC
     Ok(LocalCheck::new(definition, status))
 }
 
-/// Reads the remaining fields of a check. As in Consul, those of another type have no effect.
+/// Reads the remaining fields of a check. As in Consul, fields for other check types have no
+/// effect.
 fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
     let ttl = fields.take_duration("TTL")?;
     let interval = fields.take_duration("Interval")?;

@@ -1,4 +1,4 @@
-//! Durations as Go writes them: `15000ms`, `1m30s`, `1.8656642436981201s`.
+//! Durations in Go's format: `15000ms`, `1m30s`, `1.8656642436981201s`.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn durations_are_parsed_as_in_go() {
         for (text, ms) in
             [("0", 0), ("15000ms", 15_000), ("1m30s", 90_000), ("0.001s", 1), (".5h", 1_800_000)]
         {

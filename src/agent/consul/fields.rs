@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::duration;
 use super::response::ApiError;
 
-/// The fields that have not been taken yet. Case and underscores do not count in their names.
+/// The fields that have not been consumed yet. Field names ignore case and underscores.
 #[derive(Debug)]
 pub(super) struct BodyFields(BTreeMap<String, (String, Value)>);
 
@@ -49,7 +49,7 @@ impl BodyFields {
         Ok(Some(duration).filter(|duration| !duration.is_zero()))
     }
 
-    /// Returns whether no field asks for anything.
+    /// Returns whether all fields have their zero value.
     pub fn is_void(&self) -> bool {
         self.0.values().all(|(_, value)| is_void(value))
     }

@@ -1,4 +1,4 @@
-//! A key as a name (protocol G2). Nothing here calls a server.
+//! The mapping between a Consul key and a name (protocol G2). This module does no I/O.
 
 use data_encoding::{BASE64, HEXLOWER};
 use quorate_api::{Action, Condition, Entry, Holder, LeaseId, Meta, Name, Owner, Revision, Token};
@@ -16,19 +16,20 @@ pub(super) struct Content {
     pub flags: u64,
 }
 
-/// The meta of a key. Text stays text, so that the live page and `quorate whereis` show it.
+/// The metadata of a key. A text value is stored unencoded, so that it is readable on the live page
+/// and in `quorate whereis`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct ContentMeta {
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     base64: Option<String>,
-    /// A string, as many parsers round a number of 64 bits.
+    /// A string, because many JSON parsers round 64-bit numbers.
     #[serde(skip_serializing_if = "Option::is_none")]
     flags: Option<String>,
 }
 
-/// A name as Consul's callers see it.
+/// A name as Consul's clients see it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub name: Name,
@@ -36,9 +37,11 @@ pub(super) struct Key {
     pub lease: Option<LeaseId>,
     pub token: Token,
     pub revision: Revision,
-    /// The name was not written through an agent. Its value is its owner, and it cannot be written.
+    /// True if the name was not written through an agent. Such a key is read-only, and its value is
+    /// the name's owner.
     pub is_foreign: bool,
-    /// Its session has ended, and the lease lives on only for the lock delay (protocol G4).
+    /// True if the key's session has expired, and its lease remains only for the lock delay
+    /// (protocol G4).
     pub has_lapsed: bool,
 }
 
@@ -56,8 +59,8 @@ impl Content {
         Ok(Action::Register { name, owner, meta, lease: lease.cloned(), condition })
     }
 
-    /// Returns the owner, which differs for each content. So each new value is a new grant, and
-    /// its token covers the value.
+    /// Returns an owner derived from a hash of the content. Each new value is therefore a new
+    /// grant, and its fencing token identifies the value.
     fn owner(&self, lease: Option<&LeaseId>) -> Result<Owner, ApiError> {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.flags.to_be_bytes());
@@ -119,7 +122,8 @@ impl Key {
         SessionId::of_lease(self.lease.as_ref()?)
     }
 
-    /// Returns `ModifyIndex`. A lock lapses without a write, so the lowest bit says that it has.
+    /// Returns `ModifyIndex`. A lock can lapse without a write, so the lowest bit records the
+    /// lapse.
     pub fn index(&self) -> u64 {
         revision_index(&self.revision).unwrap_or_default() | u64::from(self.has_lapsed)
     }
@@ -144,13 +148,13 @@ impl Key {
     }
 }
 
-/// Returns twice the revision of `cp`, or twice the clock in the revision of an entry of `ap`. The
-/// revision of a whole answer of `ap` has no number.
+/// Returns twice the revision in `cp`, or twice the clock value of an entry's revision in `ap`.
+/// Returns `None` for the revision of a whole `ap` response, which is not a number.
 pub(super) fn revision_index(revision: &Revision) -> Option<u64> {
     let number = match Token::parse(revision.mode(), &revision.to_string()).ok()? {
         Token::Cp(revision) => revision,
         Token::Ap(token) => token.hlc,
     };
-    // Callers do not block at index 0, which an empty cluster would have.
+    // Clients do not block at index 0, which an empty cluster would have.
     Some(number.wrapping_mul(2).max(1))
 }

@@ -1,4 +1,4 @@
-//! The resources that the callers of the Consul port share (protocol G5).
+//! The resources that the clients of the Consul port share (protocol G5).
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash};
@@ -17,9 +17,10 @@ use crate::budget::AgentBudget;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait behind other lists.
 const LIST_QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time to read a long response while nobody needs its room.
+/// How long a client may take to read a long response while no other request is waiting for memory.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time to read a long response while others wait: this, and 1 ms for each 64 KiB.
+/// How long a client may take to read a long response while other requests are waiting, plus 1 ms
+/// per 64 KiB.
 const READ_GRACE: Duration = Duration::from_millis(250);
 const CONTENTION_POLL: Duration = Duration::from_millis(50);
 
@@ -38,7 +39,7 @@ pub(super) struct SharedLimits {
     pub growing_lists: FairQueue,
     /// Consistent queries of the catalog. Each holds a copy of its own, so one runs at a time.
     pub consistent_catalog: FairQueue,
-    /// Held while a long response of the catalog has been written but has no room yet.
+    /// Held while a long catalog response has been rendered but its memory is not reserved yet.
     pub long_catalog: tokio::sync::Mutex<()>,
     response_bytes: Arc<Semaphore>,
 }
@@ -56,7 +57,7 @@ impl SharedLimits {
         }
     }
 
-    /// Waits for room for everything that has been written to a body.
+    /// Reserves memory for everything that has been written to a body, waiting if necessary.
     pub async fn reserve(&self, body: &mut ResponseBody) -> Result<(), ApiError> {
         let missing = body.missing_room() as u32;
         if missing > 0 {
@@ -79,12 +80,12 @@ impl SharedLimits {
     }
 }
 
-/// A limit on concurrent work, of which one access token gets half. A token's further requests wait
-/// in a queue of their own, so that they are not ahead of anybody else's.
+/// A concurrency limit, of which one access token may use half. Its further requests wait in a
+/// separate queue, so that they do not delay other access tokens.
 #[derive(Debug)]
 pub(super) struct FairQueue {
     all: Semaphore,
-    /// The shares that are in use, by the hash of an access token, or of one with a prefix.
+    /// The shares in use, keyed by the hash of an access token, or of an access token and a prefix.
     shares: Mutex<HashMap<u64, Weak<Semaphore>>>,
     share: usize,
     wait_max: Duration,
@@ -110,8 +111,9 @@ impl FairQueue {
         timeout(self.wait_max, turn).await.ok().flatten().ok_or_else(busy)
     }
 
-    /// Waits behind the token's requests for the same prefix first. So many lists of one prefix
-    /// hardly delay a list of another one, even in a cluster without access tokens.
+    /// Queues first behind the access token's other requests for the same prefix. As a result, a
+    /// flood of lists of one prefix barely delays a list of another prefix, even in a cluster
+    /// without access tokens.
     pub async fn wait_with_prefix(
         &self,
         token: &AccessToken,
@@ -135,7 +137,7 @@ impl FairQueue {
             return share;
         }
 
-        // Callers can make up any number of access tokens and prefixes.
+        // Clients can make up any number of access tokens and prefixes.
         shares.retain(|_, share| share.strong_count() > 0);
         let share = Arc::new(Semaphore::new(self.share));
         shares.insert(user, Arc::downgrade(&share));

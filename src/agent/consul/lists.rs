@@ -24,7 +24,7 @@ pub(super) struct KeyPage<'a> {
 /// The result of a list.
 pub(super) struct KeyList {
     pub response: HttpResponse,
-    /// The hash of all keys with their values, also if the response has only names.
+    /// The hash of all keys and their values, even if the response contains only names.
     pub digest: u64,
     /// The revision of the last page.
     pub revision: Revision,
@@ -78,7 +78,7 @@ pub(super) async fn read_list(
         if page.next.is_some() && writer.json.body.is_long() && turn_to_grow.is_none() {
             turn_to_grow = api.limits.growing_lists.try_take(registry.token);
             if turn_to_grow.is_none() {
-                // A list that waits holds no memory, so it has to start over.
+                // A waiting list must not hold memory, so it starts over.
                 drop(page);
                 writer = ListWriter::new(api, request, prefix);
                 turn_to_grow =

@@ -1,5 +1,5 @@
 //! The agent's own lists of services and checks. Unlike the catalog, they include the services that
-//! are critical, and a caller sees only those that its access token may read.
+//! are critical, and a client sees only those that its access token may read.
 
 use hyper::header::HeaderValue;
 use serde_json::{Value, json};
@@ -77,7 +77,7 @@ pub(super) async fn service(
     tokio::select! {
         biased;
         () = changed => {}
-        () = request.wait_out(deadline) => {}
+        () = request.block_until_deadline(deadline) => {}
     }
 
     let found = api.registrar.read(find);
@@ -181,7 +181,7 @@ fn show_checks<'a>(api: &ConsulApi, row: &'a LocalRegistration) -> Vec<(&'a str,
     row.checks.iter().map(show).collect()
 }
 
-/// Returns the caller, with its rights if they matter. Without them it sees its own registrations.
+/// Returns the client, with its rights if they matter. Without them it sees its own registrations.
 async fn reader(api: &ConsulApi, request: &ConsulRequest) -> Requester {
     let unverified = Requester::unverified(&request.token);
     match api.registrar.read(|table| table.has_unreadable(&unverified)) {

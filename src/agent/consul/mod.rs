@@ -1,9 +1,9 @@
-//! A part of Consul's HTTP API. `docs/coming-from-consul.md` says which, call for call.
+//! A subset of Consul's HTTP API. `docs/coming-from-consul.md` lists the supported endpoints.
 //!
-//! - [`server`], [`routes`]: connections, and the list of calls
-//! - [`api`]: what all calls share
-//! - [`request`], [`response`], [`duration`]: parameters, answers and errors, as Consul writes them
-//! - [`limits`], [`body`]: the queues and the memory that callers share (protocol G5)
+//! - [`server`], [`routes`]: connections, and the list of endpoints
+//! - [`api`]: the state that all requests share
+//! - [`request`], [`response`], [`duration`]: parameters, responses and errors in Consul's format
+//! - [`limits`], [`body`]: the queues and the memory that clients share (protocol G5)
 //! - [`about`]: the agent itself, and its servers
 //! - [`shapes`], [`coalescing`], [`services`]: the catalog, from the agent's copy
 //! - [`fields`], [`definitions`], [`register`], [`local`]: registrations (protocol G6 and G7)

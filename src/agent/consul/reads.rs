@@ -1,4 +1,4 @@
-//! `GET kv`: reads of keys at the servers, and blocking ones (protocol G3).
+//! `GET kv`: plain and blocking reads of keys from the servers (protocol G3).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -44,8 +44,8 @@ struct Found {
     baseline: Option<Baseline>,
 }
 
-/// The means to confirm the result of a read without its data. The result includes every change of
-/// its keys up to the position of `check`.
+/// The state needed to confirm a read's result without fetching its data again. The result includes
+/// every change to its keys up to the position of `check`.
 struct Baseline {
     check: Arc<ChangedBody>,
     /// The session of a locked key, and whether it had lapsed. A session lapses without a write.
@@ -94,13 +94,13 @@ pub(super) fn parse_name(key: &str) -> Result<Name, ApiError> {
 }
 
 impl KeyRead<'_> {
-    /// Waits until the index is not the caller's, or its time is up.
+    /// Waits until the index differs from the client's index, or the wait time expires.
     async fn wait(&self, blocking: Blocking) -> Result<Found, ApiError> {
         let (end, is_over) = watch::channel(false);
         let mut confirming = pin!(self.confirm_until(blocking.index, is_over));
         tokio::select! {
             result = &mut confirming => result,
-            () = self.request.wait_out(blocking.deadline) => {
+            () = self.request.block_until_deadline(blocking.deadline) => {
                 end.send_replace(true);
                 confirming.await
             }
@@ -109,8 +109,8 @@ impl KeyRead<'_> {
 
     /// Confirms once a second that the keys have this index.
     ///
-    /// `consul lock` learns that it may have lost its lock only from the failure of this read. So
-    /// only a server's response lets it go on, and not a watch that is silent.
+    /// `consul lock` learns that it may have lost its lock only when this read fails. The read
+    /// therefore keeps blocking only while a server confirms it. A silent watch is not enough.
     async fn confirm_until(
         &self,
         index: u64,
@@ -127,7 +127,7 @@ impl KeyRead<'_> {
             if self.is_stale {
                 confirmed = began;
             }
-            // The last response has the data even if nothing has changed.
+            // The final response must contain the data, even if nothing has changed.
             if *is_over.borrow() {
                 baseline = None;
             }
@@ -149,7 +149,7 @@ impl KeyRead<'_> {
                     confirmed = confirmed.max(began);
                     failure = None;
                 }
-                Err(error) if must_respond || !error.may_pass() => return Err(error),
+                Err(error) if must_respond || !error.is_retryable() => return Err(error),
                 Err(error) if Instant::now() >= limit && !self.is_stale => {
                     return Err(ApiError::new(
                         500,
@@ -166,8 +166,8 @@ impl KeyRead<'_> {
         }
     }
 
-    /// Waits until the last confirmation is too old. A list of many pages can take longer than that
-    /// to read, so checks beside the read confirm that a server is still reachable.
+    /// Waits until the last confirmation is too old. Reading a list of many pages can take longer
+    /// than that, so concurrent checks confirm that a server is still reachable.
     async fn expire(&self, confirmed: &mut Instant) {
         while Instant::now() < *confirmed + CONFIRM_TIMEOUT {
             let limit = *confirmed + CONFIRM_TIMEOUT;

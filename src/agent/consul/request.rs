@@ -1,5 +1,5 @@
-//! A request with its parameters. A parameter that a call does not know is refused: it may be a
-//! filter, and its caller would take the answer for a filtered one.
+//! A request with its parameters. An unknown parameter is rejected, because it may be a filter, and
+//! the client would mistake the response for a filtered one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,15 +21,15 @@ use super::response::{ApiError, HttpResponse, plain};
 use crate::config::Config;
 use crate::listener::Admission;
 
-/// No value that is longer than this fits in a meta.
+/// A longer value cannot fit into an entry's metadata.
 const BODY_LEN_MAX: usize = 16 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The times for which Consul lets a query block.
+/// Consul's default and maximum wait times for a blocking query.
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// The time for which a query blocks without a slot.
 const WAIT_WITHOUT_SLOT: Duration = Duration::from_secs(1);
-/// A parameter of two bytes takes fifty once it is parsed.
+/// Limits memory use, because a two-byte parameter takes fifty bytes once it is parsed.
 const PARAMETERS_MAX: usize = 128;
 /// The path and the access token are copied several times on their way to a server.
 const URL_LEN_MAX: usize = 4 * 1024;
@@ -43,7 +43,7 @@ const COMMON_PARAMETERS: [&str; 7] =
 #[derive(Debug)]
 pub(super) struct ConsulRequest {
     pub method: Method,
-    /// Decoded.
+    /// The percent-decoded path.
     pub path: String,
     pub token: AccessToken,
     pub body: Bytes,
@@ -53,7 +53,7 @@ pub(super) struct ConsulRequest {
     admission: Arc<Admission>,
 }
 
-/// The wish to wait until the index of an answer is another one.
+/// The parameters of a blocking query, which waits until the response's index differs from `index`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Blocking {
     pub index: u64,
@@ -109,14 +109,15 @@ impl ConsulRequest {
         for scope in ["X-Consul-Namespace", "X-Consul-Partition"] {
             if head.headers.get(scope).is_some_and(|value| !value.is_empty()) {
                 return Err(ApiError::bad(format!(
-                    "Quorate's agent does not have {scope}: leave the header out"
+                    "Quorate's agent does not support {scope}: remove the header"
                 )));
             }
         }
         Ok(request)
     }
 
-    /// Finds the token in the three places that Consul knows, in its order.
+    /// Looks for the access token in the three places that Consul supports, in Consul's order of
+    /// precedence.
     fn find_token(&self, head: &Parts) -> Result<AccessToken, ApiError> {
         let header = |name: &str| {
             head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
@@ -140,7 +141,7 @@ impl ConsulRequest {
         }
     }
 
-    /// Refuses every parameter but these and the common ones.
+    /// Rejects all parameters except these and the common ones.
     pub fn allow(&self, known: &[&str]) -> Result<(), ApiError> {
         // Some clients always send an empty filter, or a time to wait without an index to wait for.
         let is_void = |name: &str, value: &str| match name {
@@ -156,8 +157,8 @@ impl ConsulRequest {
                 let takes =
                     known.iter().chain(&COMMON_PARAMETERS).copied().collect::<Vec<_>>().join(", ");
                 return Err(ApiError::bad(format!(
-                    "Quorate's agent does not have the parameter {name:?} here, and ignores none. \
-                     This call takes: {takes}"
+                    "Quorate's agent does not support the parameter {name:?} here. This endpoint \
+                     accepts: {takes}"
                 )));
             }
         }
@@ -175,7 +176,8 @@ impl ConsulRequest {
         self.all(name).next()
     }
 
-    /// Returns whether a flag is there. Its value does not count: clients send `1`, `True` or none.
+    /// Returns whether a flag is present. Its value is ignored, because clients send `1`, `True` or
+    /// nothing.
     pub fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
@@ -203,7 +205,7 @@ impl ConsulRequest {
         }
     }
 
-    /// Returns whether the caller asks for a consistent read. Fails if it also allows an old one.
+    /// Returns whether the client asks for a consistent read. Fails if it also allows a stale read.
     pub fn is_consistent(&self) -> Result<bool, ApiError> {
         match ["stale", "cached"].into_iter().find(|name| self.has(name) && self.has("consistent"))
         {
@@ -214,7 +216,7 @@ impl ConsulRequest {
         }
     }
 
-    /// Reads `index` and `wait`. Returns none if the query is not to block.
+    /// Reads `index` and `wait`. Returns `None` for a non-blocking query.
     pub fn blocking(&self) -> Result<Option<Blocking>, ApiError> {
         let deadline = self.wait_deadline()?;
         let index = if self.get("index") == Some("") { None } else { self.number("index")? };
@@ -237,7 +239,7 @@ impl ConsulRequest {
 
     /// Waits until a blocking query has to respond although nothing has changed. Consul's clients
     /// accept an early response and ask again, whereas an error would end a `consul lock`.
-    pub async fn wait_out(&self, deadline: Instant) {
+    pub async fn block_until_deadline(&self, deadline: Instant) {
         if let Some(slot) = self.admission.take_blocking_slot() {
             let _ = timeout_at(deadline, slot.hold()).await;
         } else {
@@ -248,7 +250,7 @@ impl ConsulRequest {
         }
     }
 
-    /// Returns a 200 with JSON, indented if the caller has asked for that.
+    /// Returns a 200 with JSON, indented if the client has asked for that.
     pub fn json(&self, value: &impl Serialize) -> HttpResponse {
         let text = if self.has("pretty") {
             serde_json::to_vec_pretty(value)
@@ -259,7 +261,7 @@ impl ConsulRequest {
     }
 }
 
-/// Keeps foreign web pages from reading the catalog through a browser on this machine.
+/// Prevents other sites from reading the catalog through a browser on this machine (DNS rebinding).
 fn check_host(head: &Parts, config: &Config) -> Result<(), ApiError> {
     match head.uri.host().or_else(|| head.headers.get(HOST)?.to_str().ok().map(without_port)) {
         Some(host) if !is_allowed(host, &config.allowed_hosts) => Err(ApiError::new(

@@ -1,5 +1,5 @@
-//! Answers and errors. As in Consul, an error is one line of plain text, and everything that may
-//! pass is a 500: that is the only status that Patroni and `consul lock` try again.
+//! Responses and errors. As in Consul, an error is one line of plain text. Every transient error is
+//! a 500, because that is the only status that Patroni and `consul lock` retry.
 
 use std::fmt::{Debug, Display};
 
@@ -14,10 +14,11 @@ use crate::registrations::RegistrationError;
 
 pub(super) type HttpResponse = Response<ResponseBody>;
 
-/// Errors quote their request, whose escapes would make them longer than a short response.
+/// Errors are truncated, because they quote the request, and escaping could make them exceed the
+/// limit of a short response.
 const LINE_LEN_MAX: usize = 4 * 1024;
 
-/// An answer that is no success.
+/// An error response.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{line}")]
 pub(super) struct ApiError {
@@ -38,25 +39,25 @@ impl ApiError {
     pub fn forbidden(why: &impl Display) -> Self {
         Self::new(
             403,
-            format!("Permission denied: {why}. Pass a Quorate token as the Consul token"),
+            format!("Permission denied: {why}. Pass a Quorate access token as the Consul token"),
         )
     }
 
     pub fn too_large() -> Self {
         Self::new(
             413,
-            "the value is too large: Quorate keeps about 16,000 bytes of text, or 12,000 of other \
-             data",
+            "the value is too large: Quorate stores up to about 16,000 bytes of text, or 12,000 \
+             bytes of binary data",
         )
     }
 
-    /// Returns the error for an answer of a server that does not fit its call.
+    /// Returns the error for a server's response that does not match the request.
     pub fn unexpected(answer: &impl Debug) -> Self {
-        Self::new(500, format!("a server gave an answer that does not fit the call: {answer:?}"))
+        Self::new(500, format!("a server's response does not match the request: {answer:?}"))
     }
 
-    /// Returns whether the same call may succeed later.
-    pub fn may_pass(&self) -> bool {
+    /// Returns whether the same request may succeed later.
+    pub fn is_retryable(&self) -> bool {
         self.status == 500
     }
 
@@ -150,7 +151,7 @@ pub(super) fn typed(status: u16, content_type: &'static str, body: ResponseBody)
     response
 }
 
-/// Adds the headers of a query. Go's client fails without any of them.
+/// Adds the query headers. Consul's Go client fails if any of them is missing.
 pub(super) fn with_index(mut response: HttpResponse, index: u64, is_current: bool) -> HttpResponse {
     let headers = response.headers_mut();
     headers.insert("x-consul-index", index.into());

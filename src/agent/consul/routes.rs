@@ -17,7 +17,7 @@ use super::{about, reads, register, sessions, writes};
 use crate::health::HealthStatus;
 use crate::listener::{Activity, Admission};
 
-/// Answers one request.
+/// Handles one request.
 pub(super) async fn route(
     api: &ConsulApi,
     admission: &Arc<Admission>,
@@ -137,11 +137,11 @@ fn not_implemented(api: &ConsulApi, request: &ConsulRequest, parts: &[&str]) -> 
     let advice = advice(parts, api.client.mode());
     ApiError::new(
         501,
-        format!("Quorate's agent does not have {} {:?}: {advice}", request.method, request.path),
+        format!("Quorate's agent does not support {} {:?}: {advice}", request.method, request.path),
     )
 }
 
-/// Returns what to do in place of a call that the agent lacks.
+/// Returns the suggested alternative to an unsupported endpoint.
 fn advice(path: &[&str], mode: Mode) -> String {
     match path {
         ["catalog", "register" | "deregister"] => {
@@ -155,8 +155,8 @@ fn advice(path: &[&str], mode: Mode) -> String {
         ["session", "list" | "node", ..] => {
             format!("sessions are leases, which `quorate lease list --mode {mode}` shows")
         }
-        ["acl", ..] => "tokens come from `quorate credential new`".to_owned(),
-        _ => "docs/coming-from-consul.md lists the calls that it has".to_owned(),
+        ["acl", ..] => "create access tokens with `quorate credential new`".to_owned(),
+        _ => "docs/coming-from-consul.md lists the supported endpoints".to_owned(),
     }
 }
 

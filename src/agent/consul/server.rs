@@ -17,14 +17,15 @@ use super::response::HttpResponse;
 use super::routes::route;
 use crate::listener::{Activity, Admission, accept};
 
-/// The time for the head of a request, and between requests. Go's clients close an idle connection
-/// after 90 s. If the agent closed it first, a renewal that is sent just then would be lost.
+/// The timeout for a request's headers, and for idle connections. Go's clients close an idle
+/// connection after 90 s. If the agent closed it first, a session renewal sent at that moment would
+/// be lost.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time in which a new connection has to deliver a whole request.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 const HEAD_LEN_MAX: usize = 16 * 1024;
 
-/// Serves the API for ever. A call is dropped when its caller hangs up.
+/// Serves the API forever. A request is cancelled when its client disconnects.
 pub(crate) async fn serve(listener: TcpListener, api: ConsulApi) {
     let api = Arc::new(api);
     accept(listener, api.budget.http_connections, |stream, admission| {
@@ -56,7 +57,7 @@ async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, api: &Arc
         .max_buf_size(HEAD_LEN_MAX)
         .title_case_headers(true);
     let service = service_fn(|request| Box::pin(answer(api.clone(), admission.clone(), request)));
-    // An error is about this caller alone, and hyper has answered it if that was possible.
+    // An error affects only this client, and hyper has already responded to it if possible.
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
@@ -68,12 +69,13 @@ async fn answer(
     let method = request.method().clone();
     let uri = request.uri().clone();
     let mut response = route(&api, &admission, request).await.unwrap_or_else(|error| {
-        // Many programs show only the status. The parameters are left out, as one may be a token.
+        // Log the error, because many programs show only the status. The parameters are omitted,
+        // because they may contain an access token.
         if uri.path().starts_with("/v1/agent/") && uri.path().ends_with("/register") {
-            // It has its own text, so that other rejections cannot hold it back as a repetition.
+            // A distinct message, so that it is not suppressed as a repetition of other rejections.
             tracing::warn!(path = uri.path(), %error, "a registration has failed");
         } else if error.is_refusal() {
-            tracing::warn!(%method, path = uri.path(), %error, "a call was refused");
+            tracing::warn!(%method, path = uri.path(), %error, "a request was rejected");
         }
         error.into_response()
     });
@@ -89,7 +91,7 @@ async fn answer(
                 () = api.limits.overdue(len) => {
                     tracing::warn!(
                         len,
-                        "a caller was disconnected because it did not read its response in time"
+                        "a client was disconnected because it did not read its response in time"
                     );
                     admission.close();
                 }

@@ -45,7 +45,8 @@ struct CatalogQuery<'a> {
     near: Option<&'a str>,
 }
 
-/// Responds to a query of the catalog, once its index is not the caller's or its time is up.
+/// Responds to a catalog query. A blocking query first waits until the index changes or its wait
+/// time expires.
 pub(super) async fn list(
     api: &ConsulApi,
     request: &ConsulRequest,
@@ -55,7 +56,7 @@ pub(super) async fn list(
     let is_consistent = request.is_consistent()?;
     let catalog = &api.catalogs.services;
     if let Some(blocking) = request.blocking()? {
-        // Subscribed before the first look, so that no change is missed.
+        // Subscribe before the first check, so that no change is missed.
         let mut changes = catalog.service_changes();
         let changed = async {
             while listing.index(&catalog.read()) == blocking.index {
@@ -65,13 +66,13 @@ pub(super) async fn list(
         tokio::select! {
             biased;
             () = changed => {}
-            () = request.wait_out(blocking.deadline) => {}
+            () = request.block_until_deadline(blocking.deadline) => {}
         }
     }
 
     if is_consistent && !catalog.read().is_current() {
-        let why = "the agent follows no server with a majority: try again, or leave out \
-            ?consistent for its last copy";
+        let why = "the agent is not connected to a server with a majority: try again, or omit \
+            ?consistent to read its cached catalog";
         return Err(ApiError::new(500, why));
     }
     if is_consistent && api.registrar.client.mode() == Mode::Cp {
@@ -103,7 +104,7 @@ async fn list_from_servers(
         .consistent_catalog
         .wait_with_prefix(&anybody, service.unwrap_or_default())
         .await?;
-    // The index is taken first, so that every later change wakes the caller's next query.
+    // The index is taken first, so that every later change wakes the client's next query.
     let index = query.listing.index(&api.catalogs.services.read());
     let state = read_groups(&api.registrar.client, &api.config.prefixes, service).await?;
     let version = CopyVersion { index, is_current: state.is_current() };
@@ -169,13 +170,14 @@ impl<'a> CatalogQuery<'a> {
         })
     }
 
-    /// Returns a text that two queries have in common only if they get the same response.
+    /// Returns the coalescing key. Two queries have the same key only if they get the same
+    /// response.
     fn key(&self, is_pretty: bool) -> String {
         let Self { listing, config: _, tags, wants_passing, near } = self;
         format!("{listing:?} {tags:?} {wants_passing} {near:?} {is_pretty}")
     }
 
-    /// Takes from a copy the instances that the response may be about.
+    /// Collects the candidate instances for the response.
     fn instances(&self, state: &CatalogState) -> Result<Vec<Arc<Instance>>, Uncertain> {
         let instances = match self.listing.service() {
             Some(service) => state.instances(service, &self.tags)?,
@@ -201,7 +203,7 @@ impl<'a> CatalogQuery<'a> {
         Ok(response)
     }
 
-    /// Returns the instances that the response is about, in its order.
+    /// Filters and orders the instances for the response.
     fn select<'i>(&self, instances: &'i [Arc<Instance>]) -> Vec<&'i Instance> {
         let mut selected = instances.iter().map(Arc::as_ref).collect::<Vec<_>>();
         selected.retain(|instance| instance.is_passing() || !self.wants_passing);

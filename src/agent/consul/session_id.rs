@@ -1,4 +1,4 @@
-//! The id of a session, which contains its settings: a lease has no place for them, and any agent
+//! A session id, which encodes the session's settings. A lease cannot store them, and any agent
 //! must be able to serve any session.
 
 use std::fmt;
@@ -8,8 +8,8 @@ use quorate_api::LeaseId;
 
 const LEASE_PREFIX: &str = "consul-";
 
-/// 128 bits in the form of a UUID. From the highest on: 80 random ones, the behaviour, 31 for the
-/// TTL and 16 for the lock delay, both in milliseconds.
+/// 128 bits, formatted as a UUID. From the most significant bit: 80 random bits, 1 for the
+/// behaviour, 31 for the TTL and 16 for the lock delay. Both times are in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SessionId(u128);
 
@@ -18,21 +18,22 @@ pub(super) struct SessionId(u128);
 pub(super) struct SessionSettings {
     pub ttl: Duration,
     pub lock_delay: Duration,
-    /// The behaviour `delete` was asked for. Keys end with their session either way.
+    /// True if the behaviour `delete` was requested. Keys are deleted with their session either
+    /// way.
     pub deletes: bool,
 }
 
 impl SessionSettings {
     pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
-    /// Returns the ttl of the session's lease (protocol G4).
+    /// Returns the TTL of the session's lease (protocol G4).
     pub fn lease_ttl(&self) -> Duration {
         2 * self.ttl + self.lock_delay
     }
 }
 
 impl SessionId {
-    /// Makes a new id, for settings whose lease has a valid ttl.
+    /// Creates a new id, for settings whose lease has a valid TTL.
     pub fn random(settings: SessionSettings) -> Self {
         let SessionSettings { ttl, lock_delay, deletes } = settings;
         assert!(ttl.as_millis() < 1 << 31 && lock_delay <= SessionSettings::LOCK_DELAY_MAX);

@@ -1,4 +1,5 @@
-//! Sessions, as leases (protocol G4). The agent remembers none, and renews none by itself.
+//! Sessions, implemented as leases (protocol G4). The agent stores no session state, and never
+//! renews a session on its own.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::index::next_index;
 
 const TTL_MIN: Duration = Duration::from_secs(1);
 const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
-/// A blocking read looks once a second, and would miss a lock delay that is shorter.
+/// A blocking read polls once a second, and would miss a shorter lock delay.
 const NOTICED_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// A session, as a server sees its lease.
@@ -26,7 +27,7 @@ enum SessionState {
     Alive,
     /// The lease has ended, or has only the lock delay left.
     Ended,
-    /// The lease is another credential's, which alone may see its time.
+    /// The lease belongs to another credential, so its remaining time is not visible.
     Foreign,
 }
 
@@ -56,7 +57,7 @@ pub(super) async fn renew(
     let not_found = || ApiError::new(404, format!("Session id '{}' not found", id.escape_debug()));
     let session = SessionId::parse(id).ok_or_else(not_found)?;
     let registry = api.registry(&request.token);
-    // Readers may have seen its locks as lost already.
+    // Do not revive a lapsed session, because readers may already have seen its locks as released.
     if has_lapsed(&registry, &session).await? {
         return Err(not_found());
     }
@@ -98,7 +99,7 @@ pub(super) async fn info(
     Ok(with_index(request.json(&found.as_slice()), next_index(0), true))
 }
 
-/// Returns whether a session of the caller's own credential can still take a lock.
+/// Returns whether a session of the client's own credential can still take a lock.
 pub(super) async fn is_alive(
     registry: &Registry<'_>,
     session: &SessionId,
@@ -110,7 +111,8 @@ pub(super) async fn is_alive(
     }
 }
 
-/// Returns whether a session has ended although its lease may live. Asks only if that can be.
+/// Returns whether a session has expired although its lease may still be alive. Queries a server
+/// only if the session can be in that state.
 pub(super) async fn has_lapsed(
     registry: &Registry<'_>,
     session: &SessionId,
@@ -119,8 +121,8 @@ pub(super) async fn has_lapsed(
         && state(registry, session).await? == SessionState::Ended)
 }
 
-/// Returns the time that is left of a lease when its session ends. In `ap` a server may know only
-/// an old timer of a lease, so there a session lasts as long as its lease.
+/// Returns how much time a lease has left when its session expires. In `ap`, a server's timer for a
+/// lease may be outdated, so a session lasts as long as its lease.
 fn lapse_time(registry: &Registry<'_>, session: &SessionId) -> Option<Duration> {
     Some(session.settings().lock_delay)
         .filter(|delay| *delay >= NOTICED_DELAY_MIN && registry.client.mode() == Mode::Cp)
@@ -146,21 +148,24 @@ async fn state(registry: &Registry<'_>, session: &SessionId) -> Result<SessionSt
 pub(super) fn invalid_session(id: &impl Display) -> ApiError {
     ApiError::new(
         500,
-        format!("invalid session {:?}: it has ended, or has never existed", id.to_string()),
+        format!(
+            "invalid session {:?}: it has expired, was destroyed, or never existed",
+            id.to_string()
+        ),
     )
 }
 
 pub(super) fn foreign_session() -> ApiError {
     ApiError::new(
         403,
-        "Permission denied: the session belongs to another credential. Use the token that created \
-         it",
+        "Permission denied: the session belongs to another credential. Use the access token that \
+         created it",
     )
 }
 
 fn parse_id(id: &str) -> Result<SessionId, ApiError> {
     SessionId::parse(id)
-        .ok_or_else(|| ApiError::bad(format!("{id:?} is no id of a session, which is a UUID")))
+        .ok_or_else(|| ApiError::bad(format!("{id:?} is not a session id: expected a UUID")))
 }
 
 fn describe(api: &ConsulApi, session: &SessionId) -> Value {
@@ -179,7 +184,7 @@ fn describe(api: &ConsulApi, session: &SessionId) -> Value {
     })
 }
 
-/// Reads the body of `session/create`. Its fields come in any case.
+/// Reads the body of `session/create`. Field names are case-insensitive.
 fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
     let fields = match body.trim_ascii() {
         [] => Map::new(),
@@ -197,7 +202,7 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
                 settings.lock_delay = duration::parse("LockDelay", text)?
             }
             ("lockdelay", Value::Number(number)) if number.is_u64() => {
-                // Consul takes a small number for seconds, and any other for nanoseconds.
+                // Consul interprets a small number as seconds, and any other number as nanoseconds.
                 let number = number.as_u64().unwrap_or_default();
                 settings.lock_delay =
                     if number < 1_000 { Duration::from_secs } else { Duration::from_nanos }(number);
@@ -205,7 +210,8 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
             ("behavior", Value::String(text)) if text == "release" || text == "delete" => {
                 settings.deletes = text == "delete";
             }
-            // Consul's default, which stands for the life of the machine. The TTL covers that.
+            // `serfHealth` is Consul's default check for the machine's liveness, which the TTL
+            // covers.
             ("checks" | "nodechecks" | "servicechecks", Value::Array(checks)) => {
                 if let Some(check) = checks.iter().find(|check| *check != "serfHealth") {
                     return Err(ApiError::bad(format!(
@@ -222,7 +228,7 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
             }
         }
     }
-    // Consul also shortens a longer one.
+    // Consul caps the lock delay too.
     settings.lock_delay = settings.lock_delay.min(SessionSettings::LOCK_DELAY_MAX);
     if settings.ttl < TTL_MIN || settings.lease_ttl() > Duration::from_millis(TTL_MS_MAX) {
         return Err(ApiError::bad(

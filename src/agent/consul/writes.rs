@@ -1,8 +1,8 @@
 //! `PUT kv` and `DELETE kv` (protocol G2).
 //!
-//! A write reads its key, decides, and sends one command that holds only if the key is unchanged.
-//! If that is refused it begins again. A command with an unknown outcome ends the call with an
-//! error: a second one would find the first one's work, and answer `false`.
+//! A write reads its key, decides, and sends one command that is conditional on the key being
+//! unchanged. If the command is rejected, the write starts over. If the outcome is unknown, the
+//! request fails, because a retry could see the first attempt's effect and wrongly return `false`.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use super::response::{ApiError, HttpResponse};
 use super::session_id::SessionId;
 use super::sessions::{self, invalid_session};
 
-/// For so long a write begins again while others change its key.
+/// How long a write keeps retrying while other clients change its key.
 const RACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause after a lost race. It is random, so that the writers of a key take turns.
 const RACE_PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -58,8 +58,8 @@ pub(super) async fn put(
         (cas, None, None) => KeyWrite::Set { content, cas },
         (None, Some(id), None) => {
             let session = SessionId::parse(id).ok_or_else(|| invalid_session(&id))?;
-            // Patroni makes a new session only after this error, also if somebody else has the
-            // lock.
+            // Patroni creates a new session only after this error, so return it even if another
+            // session holds the lock.
             if !sessions::is_alive(&registry, &session).await? {
                 return Err(invalid_session(&id));
             }
@@ -96,7 +96,8 @@ pub(super) async fn delete(
     if cas.is_some() {
         return Err(ApiError::bad("Conflicting flags: pass only one of cas and recurse"));
     }
-    // The list leaves out what the caller may not read.
+    // Check the permission first, because the list silently omits keys that the client may not
+    // read.
     registry.check_write(key).await?;
     check_no_foreign_name(api, &registry, key).await?;
 
@@ -175,7 +176,8 @@ async fn delete_batch(
 }
 
 impl KeyWrite {
-    /// Carries the write out, from the key as it was just read. Returns Consul's answer.
+    /// Applies the write, starting from the key as it was just read. Returns Consul's boolean
+    /// result.
     async fn apply(
         &self,
         registry: &Registry<'_>,
@@ -212,7 +214,7 @@ impl KeyWrite {
             if Instant::now() >= deadline {
                 return Err(ApiError::new(
                     500,
-                    "not applied: others have changed this key for 5 s on end; try again",
+                    "not applied: other clients kept changing this key for 5 s; try again",
                 ));
             }
             sleep(RACE_PAUSE_MAX.mul_f64(rand::random())).await;
@@ -227,18 +229,19 @@ impl KeyWrite {
         };
         let (content, lease) = match (self, current) {
             (Self::Set { cas, .. }, _) if !is_at(cas) => return Ok(Step::Answer(false)),
-            // Its holder may be `quorate lock`, whose program would work beside the next one.
+            // The holder may be `quorate lock`, whose command would then overlap with the next
+            // holder's.
             (Self::Set { .. } | Self::Delete { .. }, Some(key)) if key.is_foreign => {
                 return Err(foreign_name(key));
             }
             (Self::Acquire { .. } | Self::Release { .. }, Some(key)) if key.is_foreign => {
                 return Ok(Step::Answer(false));
             }
-            // With the lease, the value would soon vanish. Without, the lock would be free too
-            // early.
+            // Keeping the lease would soon delete the new value. Dropping the lease would free the
+            // lock too early.
             (Self::Set { .. }, Some(key)) if key.has_lapsed => {
-                let why = "not applied: the key's session has ended, and the key ends after its \
-                    lock delay; write it then";
+                let why = "not applied: the key's session has expired, and the key will be deleted \
+                    after its lock delay; try again then";
                 return Err(ApiError::new(500, why));
             }
             // Locks are advisory: anybody may change a locked key, and the lock stays.
@@ -274,7 +277,7 @@ impl KeyWrite {
 
 fn foreign_name(Key { name, revision, .. }: &Key) -> ApiError {
     let advice = format!(
-        "Choose another key, or end it with `quorate unregister --mode {} NAME`",
+        "Choose another key, or delete it with `quorate unregister --mode {} NAME`",
         revision.mode()
     );
     ApiError::new(

@@ -1,7 +1,7 @@
 //! UDP responses that come from the address to which their query was sent.
 //!
 //! For a socket at `0.0.0.0` or `[::]`, the kernel would choose the source address by the route to
-//! the caller. Resolvers drop a response from any address but the one that they have asked.
+//! the client. Resolvers drop a response from any address but the one that they have asked.
 
 pub(super) use self::platform::{ReturnPath, receive, report_destinations, send};
 
@@ -27,7 +27,7 @@ mod platform {
     }
 
     /// Makes the kernel attach the destination to each datagram. The IPv6 option also covers the
-    /// IPv4 callers of a dual-stack socket.
+    /// IPv4 clients of a dual-stack socket.
     pub(crate) fn report_destinations(socket: &Socket, is_ipv4: bool) -> io::Result<()> {
         let (level, option) = if is_ipv4 {
             (libc::IPPROTO_IP, libc::IP_PKTINFO)
@@ -56,7 +56,7 @@ mod platform {
         let mut control = [0; CONTROL_LEN_MAX];
         let mut data = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
         // SAFETY: zeroes are a valid header, and each pointer comes with the length of its buffer.
-        // A successful call has written the caller's address and the length of that address.
+        // A successful call has written the client's address and the length of that address.
         let ((len, control_len), caller) = unsafe {
             SockAddr::try_init(|address, address_len| {
                 let mut header: libc::msghdr = zeroed();
@@ -73,7 +73,7 @@ mod platform {
             })
         }?;
 
-        // The route to the caller may use another interface than the one that received the query.
+        // The route to the client may use another interface than the one that received the query.
         let interface = if caller.is_ipv4() {
             offset_of!(libc::in_pktinfo, ipi_ifindex)
         } else {

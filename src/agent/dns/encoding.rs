@@ -1,4 +1,4 @@
-//! Fits a response into the length that its caller accepts.
+//! Fits a response into the length that its client accepts.
 
 use hickory_proto::op::{Header, Message};
 use hickory_proto::rr::RecordType;
@@ -20,7 +20,8 @@ pub(super) fn fit(mut response: Message, limit: u16) -> Option<Vec<u8>> {
         return Some(bytes);
     }
 
-    // A resolver can ask for these itself, so their absence is no truncation (RFC 2181, section 9).
+    // A resolver can query for additional records itself, so omitting them is not truncation (RFC
+    // 2181, section 9).
     response.additionals.clear();
     let (bytes, is_whole) = encode(&response, limit)?;
     if is_whole {
@@ -46,7 +47,7 @@ pub(super) fn fit(mut response: Message, limit: u16) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Encodes as many records as fit, and says whether those were all.
+/// Encodes as many records as fit. Also returns whether all of them did.
 fn encode(response: &Message, limit: u16) -> Option<(Vec<u8>, bool)> {
     let mut bytes = Vec::with_capacity(512);
     let mut encoder = BinEncoder::new(&mut bytes);

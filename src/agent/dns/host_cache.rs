@@ -19,17 +19,17 @@ const ADDRESSES_PER_HOST_MAX: usize = 32;
 /// One query gets a quarter of the cache, so that one group cannot starve the others.
 const HOSTS_PER_QUERY_MAX: usize = HOSTS_MAX / 4;
 const THREADS_MAX: usize = 160;
-/// Each query gets one thread, and more only from this pool. So the services of a DNS zone that
-/// hangs leave threads for the others.
+/// Each query gets one thread, and takes any others from this pool, so that a DNS zone that hangs
+/// cannot use up all threads.
 const EXTRA_THREADS_MAX: usize = 32;
 const THREADS_PER_QUERY_MAX: usize = 8;
 
 /// The latest results for host names.
 ///
-/// Always true:
-/// - Host names come from the copy and never from a query, so the agent is no open resolver.
+/// Invariants:
+/// - Host names come from the copy and never from a query, so the agent is not an open resolver.
 /// - A host has at most one lookup in progress, so a query that loops back starts no further one.
-/// - A failed lookup keeps the previous addresses, so an outage of DNS takes no member away.
+/// - A failed lookup keeps the previous addresses, so a DNS outage does not remove members.
 #[derive(Debug)]
 pub(super) struct HostCache {
     hosts: Mutex<HashMap<String, CachedHost>>,

@@ -1,8 +1,8 @@
-//! DNS, with the names that Consul has. Every response comes from the copy (protocol G1).
+//! DNS, with Consul's naming scheme. Every response comes from the catalog (protocol G1).
 //!
 //! - [`question`]: what a name asks for
 //! - [`zone`]: from a query to its response
-//! - [`encoding`]: responses that are too long for their caller
+//! - [`encoding`]: responses that are too long for their client
 //! - [`host_cache`], [`system_resolver`]: the addresses of members that have host names
 //! - [`sockets`], [`datagram`]: UDP and TCP
 //! - [`runtime`]: the threads on which all of this runs

@@ -16,20 +16,20 @@ pub(super) enum Question {
     Node(String),
     /// `NAME.name`: the owner of a name.
     Owner(String),
-    /// `7f000001.addr`. The target of an SRV record has to be a name, so this is one for an
-    /// address.
+    /// `7f000001.addr`: an IP address encoded as a name, because the target of an SRV record must
+    /// be a name.
     Address(IpAddr),
     /// A name that has no records, but has names below it. A resolver that asks label by label
     /// (RFC 9156) would give up at NXDOMAIN.
     Parent,
-    /// A name that Consul has and the agent lacks, or one of another datacenter.
+    /// A name that only Consul supports, or a name in another datacenter.
     Unsupported,
     /// A name that cannot exist.
     Nothing,
 }
 
 impl Question {
-    /// Reads what stands before the domain, in lower case and without a final dot.
+    /// Parses the part of a name before the domain, given in lower case and without a final dot.
     pub fn parse(name: &str, datacenter: &str) -> Self {
         if name.is_empty() {
             return Self::Apex;
@@ -68,11 +68,12 @@ impl Question {
     }
 }
 
-/// The labels that say what is asked for: ours, and then those that only Consul has.
+/// The labels that select the kind of lookup: first the supported kinds, then those that only
+/// Consul has.
 const KINDS: [&str; 8] =
     ["service", "name", "addr", "node", "query", "connect", "virtual", "ingress"];
 
-/// Returns what precedes these last labels of a name, or nothing if the name ends otherwise.
+/// Strips these trailing labels from a name. Returns `None` if the name does not end with them.
 pub(super) fn strip_labels<'a>(name: &'a str, labels: &str) -> Option<&'a str> {
     let rest = name.trim_end_matches('.').strip_suffix(labels)?;
     if rest.is_empty() { Some(rest) } else { rest.strip_suffix('.') }
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn the_label_of_an_address_leads_back_to_it() {
+    fn an_address_label_round_trips() {
         for ip in ["10.0.0.1", "::1", "2001:db8::ff"].map(|ip| ip.parse().unwrap()) {
             assert_eq!(parse_address(&address_label(ip)), Some(ip));
         }

@@ -16,7 +16,7 @@ use super::datagram::{self, ReturnPath};
 use super::zone::{Attempt, DATAGRAM_LEN_MAX, Protocol, Zone};
 use crate::listener::{Activity, Admission, accept, listen_with};
 
-/// The time for a caller to send its next query and to read the answer.
+/// How long a client has to send its next query and read the response.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// With port 0, the port that UDP gets may be taken for TCP.
 const BIND_ATTEMPTS: usize = 20;
@@ -87,13 +87,13 @@ async fn serve_datagrams(socket: Arc<UdpSocket>, zone: &Arc<Zone>) {
     let mut buffer = vec![0; usize::from(DATAGRAM_LEN_MAX)];
     let mut deferred = JoinSet::new();
     loop {
-        // An error is about one caller, who asks again.
+        // An error affects only one client, which will retry.
         let Ok((len, path)) = datagram::receive(&socket, &mut buffer).await else { continue };
         let query = &buffer[..len];
         while deferred.try_join_next().is_some() {}
         let may_defer = deferred.len() < DEFERRED_MAX;
 
-        // All datagrams share this task. A query that finds a bug in a parser must not end it.
+        // All datagrams share this task, so a query that triggers a parser panic must not kill it.
         match catch_unwind(AssertUnwindSafe(|| zone.try_respond(query, Protocol::Udp, may_defer))) {
             Ok(Attempt::Response(response)) => _ = datagram::send(&socket, &response, &path).await,
             Ok(Attempt::Deferred(_)) => {
@@ -113,7 +113,7 @@ async fn respond_later(socket: Arc<UdpSocket>, zone: Arc<Zone>, query: Vec<u8>, 
 async fn serve_connection(mut stream: TcpStream, admission: Arc<Admission>, zone: Arc<Zone>) {
     while let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, exchange(&mut stream, &zone)).await {
         admission.begin(Activity::Idle);
-        // A caller that pipelines its queries must not keep a thread from the others.
+        // A client that pipelines its queries must not keep a thread from the others.
         tokio::task::yield_now().await;
     }
 }

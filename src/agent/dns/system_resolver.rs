@@ -10,8 +10,8 @@ use std::{fs, mem, ptr};
 use super::question::strip_labels;
 use crate::catalog::Host;
 
-/// Returns the addresses of a host, which are none if it does not exist. For an alias of a name in
-/// `domain`, it returns that name instead. An error leaves open whether the host exists.
+/// Returns the addresses of a host, or an empty list if it does not exist. For an alias of a name
+/// in `domain`, returns that name instead. After an error, it is unknown whether the host exists.
 ///
 /// This blocks for as long as the machine's resolver takes.
 pub(super) fn resolve(host: &str, domain: &str) -> Result<Vec<Host>, String> {
@@ -79,7 +79,7 @@ fn get_addresses(host: &str, domain: &str) -> Result<Vec<Host>, String> {
     {
         0 => {}
         libc::EAI_NONAME | libc::EAI_NODATA => return Ok(Vec::new()),
-        // SAFETY: the text of an error is static, and ends with a zero.
+        // SAFETY: the error string is static and NUL-terminated.
         code => {
             return Err(unsafe { CStr::from_ptr(libc::gai_strerror(code)) }
                 .to_string_lossy()

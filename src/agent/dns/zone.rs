@@ -1,4 +1,4 @@
-//! From the bytes of a query to the bytes of its response. Nothing here touches a socket.
+//! Turns the bytes of a query into the bytes of its response. This module uses no sockets.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -30,12 +30,12 @@ const RECORDS_MAX: usize = 4_096;
 /// The time for which host lookups delay a response that is useful without them. HAProxy retries a
 /// query after 1 s.
 const PARTIAL_WAIT: Duration = Duration::from_millis(500);
-/// The time for which they delay a response that has no address yet. glibc and musl wait for 5 s.
+/// How long host lookups may delay a response that has no address yet. glibc and musl wait for 5 s.
 const EMPTY_WAIT: Duration = Duration::from_secs(4);
 /// The longest chain of host names that is followed. Members can name each other's services.
 const ALIAS_DEPTH_MAX: usize = 4;
 
-/// The way by which a query came, which limits its answer.
+/// The transport of a query, which limits the size of its response.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Protocol {
     Udp,
@@ -51,7 +51,7 @@ pub(super) enum Attempt {
     Deferred(PendingLookups),
 }
 
-/// A host that a name leads to.
+/// A host that a name resolves to.
 struct Destination {
     host: Host,
     /// Only address queries use it.
@@ -73,7 +73,7 @@ struct Expansion<'a> {
     followed: usize,
 }
 
-/// The agent's domain. The agent is its authority, and knows no other.
+/// The agent's DNS zone. The agent is authoritative for it, and serves no other zone.
 #[derive(Debug)]
 pub(crate) struct Zone {
     domain: Name,
@@ -144,7 +144,7 @@ impl Zone {
         if matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
             response.metadata.authoritative = true;
             if response.answers.is_empty() {
-                // Says for how long the absence may be cached (RFC 2308).
+                // The SOA record sets the negative caching TTL (RFC 2308).
                 response.authorities.push(self.soa());
             }
         }
@@ -182,7 +182,7 @@ impl Zone {
         }
         if !self.domain.zone_of(&query.name) {
             response.answers.extend(self.reverse_record(query));
-            // NXDOMAIN would keep the caller from asking a server that knows the name.
+            // NXDOMAIN would keep the client from asking a server that knows the name.
             return if response.answers.is_empty() {
                 ResponseCode::Refused
             } else {
@@ -369,7 +369,7 @@ impl Zone {
         let mut ips = BTreeSet::new();
         hosts.iter().for_each(|host| self.expand(host, 0, expansion, &mut ips));
 
-        // The caller's resolver may know a host that this machine cannot resolve. A name has either
+        // The client's resolver may know a host that this machine cannot resolve. A name has either
         // one alias or addresses (RFC 1034).
         if ips.is_empty() {
             let aliases = hosts.iter().filter_map(|host| host_name(&host.to_string()));
@@ -428,13 +428,14 @@ impl Zone {
         }
     }
 
-    /// Returns the name of this server. Each machine has its own agent, so it stands for loopback.
+    /// Returns the name of this name server. Each machine has its own agent, so the name resolves
+    /// to loopback.
     fn server_name(&self) -> Name {
         self.address_name([127, 0, 0, 1].into()).unwrap_or_else(Name::root)
     }
 
     fn soa(&self) -> Record {
-        // Only the last number counts: nobody transfers this zone.
+        // Only the last number, the negative TTL, matters, because this zone is never transferred.
         let soa = SOA::new(self.server_name(), self.domain.clone(), 1, 3_600, 600, 86_400, TTL);
         Record::from_rdata(self.domain.clone(), TTL, RData::SOA(soa))
     }
@@ -443,7 +444,8 @@ impl Zone {
 /// Chooses the response for a name that the copy lacks, but that the registry may have.
 ///
 /// A search list sends the short names of other domains here, and musl tries the next domain only
-/// after NXDOMAIN. So an address is denied unless a caller may still be using one (protocol G1).
+/// after NXDOMAIN. An address query therefore gets NXDOMAIN, unless a client may still be using an
+/// address for that name (protocol G1).
 fn code_when_uncertain(why: &Uncertain, kind: RecordType) -> ResponseCode {
     let may_be_in_use = match why {
         Uncertain::Incomplete(_) | Uncertain::NoLongerReadable(_) => true,

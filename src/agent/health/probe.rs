@@ -69,8 +69,8 @@ pub enum Redirects {
 #[derive(Clone, Debug)]
 pub struct ProbeResult {
     pub status: HealthStatus,
-    /// One line for people. It never has the body of a response, or whoever may register a check
-    /// could read every page that the agent can reach.
+    /// A human-readable line. It never includes the response body, because anyone who can register
+    /// a check could then read every page that the agent can reach.
     pub output: String,
 }
 

@@ -11,11 +11,11 @@ use crate::health::{HealthProbe, HealthStatus, Thresholds};
 
 /// Consul's default limit of a check's output, in bytes.
 pub(crate) const OUTPUT_LEN_MAX: usize = 4_096;
-/// The time by which a saved status may be overdue. It covers the period in which heartbeats are
-/// saved, and a restart that takes as long as the agent's lease lasts.
+/// How far overdue a saved status may be. This covers the interval at which heartbeats are saved,
+/// plus a restart that takes as long as the agent's lease lasts.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
 
-/// A check as its caller has defined it.
+/// A check as its client has defined it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CheckDefinition {
     pub id: String,
@@ -45,8 +45,8 @@ pub(crate) enum CheckKind {
 /// A check with its status.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct LocalCheck {
-    /// The task that probes is identified by this allocation, so a late result of a check that was
-    /// replaced never counts for its successor.
+    /// The probe task is identified by this allocation, so that a late result from a replaced check
+    /// is never attributed to its successor.
     pub definition: Arc<CheckDefinition>,
     pub status: HealthStatus,
     pub output: String,
@@ -136,7 +136,7 @@ impl LocalCheck {
             && self.definition.deregister_after.is_some_and(is_due)
     }
 
-    /// Starts the time until deregistration again, because the check could not run so far.
+    /// Restarts the deregistration timer, because the check could not run until now.
     pub(super) fn begin(&mut self) {
         self.status_since = Instant::now();
     }

@@ -1,4 +1,4 @@
-//! The file of registrations. It has access tokens, so only its owner may read it.
+//! The registrations file. It contains access tokens, so only its owner may read it.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::registration::{LocalRegistration, read_token, write_token};
 
-/// The content of the file. An agent rejects a format whose field of registrations it lacks.
+/// The content of the file. The name of the registrations field carries the format version, so an
+/// agent rejects formats that it does not know.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SavedRegistrations {
     #[serde(rename = "registrations_v1")]
@@ -22,7 +23,7 @@ pub(crate) struct SavedRegistrations {
     origin: String,
 }
 
-/// The lease that has the members of an access token.
+/// The lease that holds the memberships of an access token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedLease {
     #[serde(
@@ -36,7 +37,7 @@ pub(super) struct SavedLease {
 
 /// The file of one agent.
 ///
-/// Always true:
+/// Invariants:
 /// - After a crash or a power failure the file has one complete version, because each version is
 ///   written to another file, synced, and then renamed.
 /// - The file is read and written only under a lock, so two agents never share it.
@@ -47,8 +48,9 @@ pub(crate) struct RegistrationFile {
 }
 
 impl RegistrationFile {
-    /// Opens the chosen file, or else the default file of the Consul port, and reads it. An agent
-    /// that has neither needs no writable directory until something registers.
+    /// Opens and reads the chosen file, or else the default file for the Consul port. If no file
+    /// was chosen and the default does not exist, the agent needs no writable directory until the
+    /// first registration.
     pub fn open(
         chosen: Option<&Path>,
         port: SocketAddr,
@@ -98,7 +100,8 @@ impl RegistrationFile {
         Ok(saved)
     }
 
-    /// Identifies the lock file, which a copy cannot share, within this boot of this machine.
+    /// Identifies this boot of this machine and the lock file's inode, so that a copied file can be
+    /// detected.
     fn origin(&self) -> io::Result<String> {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let lock = self.lock.as_ref().expect("the file is locked first").metadata()?;

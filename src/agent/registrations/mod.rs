@@ -1,11 +1,11 @@
 //! The services and checks that are registered on this machine (protocol G6 and G7).
 //!
 //! - [`check`], [`registration`]: a check, and a service with its checks
-//! - [`permissions`]: what the servers say about an access token
+//! - [`permissions`]: the rights of an access token, as reported by the servers
 //! - [`table`]: all registrations, and the rules for changing them. It does no I/O
 //! - [`mod@file`]: the table on disk
 //! - [`publisher`]: the memberships of one access token, under one lease
-//! - [`registrar`]: the table as requests share it, and the tasks that act on it
+//! - [`registrar`]: the shared table, and its background tasks
 
 mod check;
 mod file;

@@ -1,4 +1,4 @@
-//! The rights of a caller, and the reasons why its request can fail (protocol G7).
+//! The rights of a client, and the reasons why its request can fail (protocol G7).
 
 use quorate_api::{Code, CredentialBody, IdentError};
 use quorate_client::{AccessToken, Call, Cause, Client};
@@ -25,8 +25,8 @@ pub(crate) enum RegistrationError {
     )]
     NotTtl(String),
     #[error(
-        "the service does not fit into a member of a group, because {0}. Shorten its tags, meta or \
-         checks"
+        "the service does not fit into a member of a group, because {0}. Shorten its tags, \
+         metadata or checks"
     )]
     TooLarge(#[from] IdentError),
     #[error(
@@ -65,8 +65,8 @@ impl Requester {
         match client.without_retries().call(Call::credential().with_access_token(token)).await {
             Ok(rights) if rights.name.is_none() && config.has_certificate => {
                 Err(RegistrationError::Forbidden(
-                    "the servers ask for no access token, so every caller would write under the \
-                     agent's certificate. Start the servers with --credentials"
+                    "the servers do not require access tokens, so every client would write under \
+                     the agent's certificate. Start the servers with --credentials"
                         .to_owned(),
                 ))
             }
@@ -84,7 +84,7 @@ impl Requester {
         registration.token == self.token
     }
 
-    /// Returns whether the registration exists as far as this caller is concerned.
+    /// Returns whether the registration exists as far as this client is concerned.
     pub(super) fn knows(&self, registration: &LocalRegistration) -> bool {
         !registration.is_provisional || self.owns(registration)
     }
@@ -97,14 +97,14 @@ impl Requester {
             || (self.knows(registration) && (is_covered || registration.service.is_none()))
     }
 
-    /// Fails unless the caller owns the registration, or may write its scope.
+    /// Fails unless the client owns the registration, or may write its scope.
     pub(super) fn check_change(
         &self,
         registration: &LocalRegistration,
     ) -> Result<(), RegistrationError> {
         match self.check_write(registration) {
             _ if self.owns(registration) => Ok(()),
-            // The caller may not be allowed to know the name of that service.
+            // The client may not be allowed to know the name of that service.
             Err(RegistrationError::Forbidden(_)) => Err(RegistrationError::Forbidden(
                 "this service id or check id belongs to a registration that this credential may \
                  not write"
@@ -114,7 +114,7 @@ impl Requester {
         }
     }
 
-    /// Fails unless a server has confirmed that the caller may write the registration's scope.
+    /// Fails unless a server has confirmed that the client may write the registration's scope.
     pub(super) fn check_write(
         &self,
         registration: &LocalRegistration,

@@ -16,7 +16,7 @@ use super::table::WantedMembers;
 
 /// The time for which the services of a machine stay listed without their agent.
 const LEASE_TTL: Duration = Duration::from_secs(10);
-/// The mean pause after a failure.
+/// The mean delay after a failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The mean time between two comparisons of the lease's entries with the wanted members.
 const ANTI_ENTROPY_PERIOD: Duration = Duration::from_secs(30);
@@ -25,15 +25,15 @@ const CONCURRENCY: usize = 16;
 
 /// The memberships of one access token.
 ///
-/// The lease restores memberships that are missing. The opposite case, a membership that should be
-/// gone, follows from any request with an unknown outcome, or from a restart of the agent.
-/// Anti-entropy finds those.
+/// The lease restores missing memberships. The opposite case, a membership that should be gone, can
+/// result from a request with an unknown outcome or from a restart of the agent. Anti-entropy
+/// removes such memberships.
 struct MemberPublisher<'a> {
     client: Client,
     token: AccessToken,
     lease: &'a Lease,
     wanted: watch::Receiver<Arc<WantedMembers>>,
-    /// The memberships that the lease restores, each with the meta that it is known to have.
+    /// The memberships that the lease restores, each with the metadata that it is known to have.
     joined: BTreeMap<InstanceKey, (GrantedEntry, Option<Meta>)>,
 }
 
@@ -78,8 +78,8 @@ pub(super) async fn publish(
     save_id(None);
 }
 
-/// Resumes the lease of the agent's previous incarnation, because a full registry would grant no
-/// new one. If that lease is gone, creates one for as long as any member needs it.
+/// Resumes the lease of the agent's previous incarnation, because a full registry would not grant a
+/// new one. If that lease is gone, keeps trying to create one while any member needs it.
 async fn acquire_lease(
     client: &Client,
     saved: Option<LeaseId>,
@@ -132,7 +132,7 @@ impl MemberPublisher<'_> {
         }
     }
 
-    /// Gives up the members that this access token no longer has. Returns whether that succeeded.
+    /// Releases the members that this access token no longer has. Returns whether that succeeded.
     async fn leave(&mut self, wanted: &WantedMembers) -> bool {
         let is_own =
             |key: &InstanceKey| wanted.get(key).is_some_and(|(token, _)| *token == self.token);
@@ -183,7 +183,7 @@ impl MemberPublisher<'_> {
         has_succeeded
     }
 
-    /// Deletes the lease's entries that are not wanted, and notes those with an outdated meta.
+    /// Deletes the lease's unwanted entries, and marks the entries whose metadata is outdated.
     async fn compare(&mut self, wanted: &WantedMembers) -> Result<(), Error> {
         let mut page = Page::default();
         while let Some(status) = self.client.lease_status(self.lease.id(), page.clone()).await? {
@@ -210,7 +210,7 @@ fn any_member(
     wanted.borrow().iter().find(|(_, (owner, _))| owner == token).map(|(key, _)| key.clone())
 }
 
-/// Returns a random time around the mean, so that the agents of a fleet do not act in step.
+/// Returns a random time around the mean, so that the agents of a fleet do not act in lockstep.
 fn jittered(mean: Duration) -> Duration {
     mean.mul_f64(rand::random_range(0.5..1.5))
 }

@@ -1,7 +1,8 @@
-//! The table as requests share it, and the tasks that save, probe and publish it.
+//! The table that requests share, and the tasks that save, probe and publish it.
 //!
-//! A request only changes the table. Each task compares the table with its own state, so a caller
-//! that hangs up leaves nothing half done, and a slow disk delays neither checks nor the registry.
+//! A request only changes the table. Each task reconciles its own state with the table, so a client
+//! that disconnects leaves nothing half done, and a slow disk delays neither checks nor registry
+//! updates.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,7 +36,7 @@ const AUTHORISE_PERIOD: Duration = Duration::from_millis(500);
 /// The registrations of a running agent.
 #[derive(Debug)]
 pub(crate) struct Registrar {
-    /// A client in the mode of services.
+    /// A client of the registry that holds services.
     pub client: Client,
     config: Config,
     catalog: Arc<Catalog>,
@@ -121,7 +122,7 @@ impl Registrar {
         }
     }
 
-    /// Returns whether the copy is known to show an instance differently from how it is wanted.
+    /// Returns whether the catalog is known to differ from the desired state of an instance.
     fn differs(&self, key: &InstanceKey, wanted: &WantedMembers) -> bool {
         let (group, member) = key;
         let expected = wanted.get(key).and_then(|(_, meta)| Instance::parse(group, member, meta));

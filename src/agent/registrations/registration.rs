@@ -1,4 +1,4 @@
-//! One registration, and the member that stands for it in the registry.
+//! One registration, and the member that represents it in the registry.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,13 +24,13 @@ const TEXT_FACTOR: usize = 16;
 /// The group and the member of an instance.
 pub(super) type InstanceKey = (Group, Member);
 
-/// A service as its caller has defined it.
+/// A service as its client has defined it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServiceDefinition {
     pub id: String,
     pub name: Group,
     pub host: Host,
-    /// False if the caller gave no address, so that `host` is the one that the agent advertises.
+    /// False if the client gave no address, so that `host` is the one that the agent advertises.
     pub has_address: bool,
     pub port: u16,
     pub tags: Vec<String>,
@@ -49,8 +49,8 @@ impl ServiceDefinition {
         Ok((self.name.clone(), member.parse()?))
     }
 
-    /// Returns the meta of the member. Tags and service meta are where `quorate run --meta` has
-    /// them, so `http_sd` and our clients need to know nothing about registrations.
+    /// Returns the member's metadata. Tags and service metadata use the same layout as
+    /// `quorate run --meta`, so `http_sd` and our clients need to know nothing about registrations.
     pub(super) fn member_meta(
         &self,
         config: &Config,
@@ -105,8 +105,8 @@ impl LocalRegistration {
         self.service.as_ref().map(|service| service.id.as_str())
     }
 
-    /// Returns the key that a caller needs the right for. A check of the machine affects every
-    /// service, so it needs the right for the empty prefix.
+    /// Returns the key that a client needs permission for. A check of the machine affects every
+    /// service, so it requires permission for the empty prefix.
     pub(super) fn scope(&self) -> &str {
         self.service.as_ref().map_or("", |service| service.name.as_str())
     }

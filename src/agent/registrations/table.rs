@@ -19,13 +19,13 @@ const PROVISIONAL_MAX: usize = 256;
 /// The memory of the lease and the connections of one access token.
 const TOKEN_BYTES: usize = 128 * 1024;
 
-/// The members that should be in the registry, each with its access token and its meta.
+/// The members that should be in the registry, each with its access token and its metadata.
 pub(super) type WantedMembers = BTreeMap<InstanceKey, (AccessToken, Meta)>;
 
 /// The registrations, oldest first.
 ///
-/// Always true:
-/// - Service ids and check ids are unique among the registrations that one caller knows. Only the
+/// Invariants:
+/// - Service ids and check ids are unique among the registrations that one client knows. Only the
 ///   provisional registrations of different access tokens can overlap, so that a made-up access
 ///   token cannot occupy an id during an outage.
 /// - A provisional registration is neither published nor probed, and replaces no authorised one.
@@ -66,7 +66,7 @@ impl RegistrationTable {
         self.rows.iter().filter(|row| requester.may_read(row))
     }
 
-    /// Returns whether a caller with more rights could read more.
+    /// Returns whether a client with more rights could read more.
     pub fn has_unreadable(&self, requester: &Requester) -> bool {
         self.authorised().any(|row| !requester.may_read(row))
     }
@@ -80,7 +80,7 @@ impl RegistrationTable {
     }
 
     /// Returns the selected members that should be in the registry. Of several healthy services
-    /// with the same name and address, the newest one provides the meta.
+    /// with the same name and address, the newest one provides the metadata.
     pub(super) fn wanted(&self, is_selected: impl Fn(&InstanceKey) -> bool) -> WantedMembers {
         let of_node = self.node_rows();
         let mut wanted = WantedMembers::new();
@@ -120,7 +120,7 @@ impl RegistrationTable {
         service.member_meta(&self.config, summaries)
     }
 
-    /// Returns the index of a registration that the caller is about to change.
+    /// Returns the index of a registration that the client is about to change.
     fn find(
         &self,
         requester: &Requester,
@@ -142,7 +142,7 @@ impl RegistrationTable {
         index.map(|index| requester.check_change(&self.rows[index]).map(|()| index)).transpose()
     }
 
-    /// Returns the index of a service that the caller is about to change, and that has to exist.
+    /// Returns the index of a service that the client is about to change, and that has to exist.
     pub fn find_service(
         &self,
         requester: &Requester,
@@ -153,7 +153,7 @@ impl RegistrationTable {
     }
 }
 
-/// Changes that callers request.
+/// Changes that clients request.
 impl RegistrationTable {
     /// Registers or updates a service. Its other checks stay, unless `replaces_checks` is set.
     pub fn register_service(
@@ -194,7 +194,7 @@ impl RegistrationTable {
         id: &str,
     ) -> Result<(), RegistrationError> {
         if let Some(index) = self.find_any(requester, |row| row.service_id() == Some(id))? {
-            self.remove(index, "at a caller's request");
+            self.remove(index, "at a client's request");
         }
         Ok(())
     }
@@ -230,7 +230,7 @@ impl RegistrationTable {
         Ok(())
     }
 
-    /// Returns a registration without checks, if the caller may make it.
+    /// Returns a registration without checks, if the client may make it.
     fn new_row(
         &self,
         requester: &Requester,
@@ -295,8 +295,8 @@ impl RegistrationTable {
         Ok(())
     }
 
-    /// Lets an access token use half of the room that the others leave. All access tokens without
-    /// an authorised registration count as one, because they may be made up.
+    /// Lets an access token use half of the memory that the others leave free. All access tokens
+    /// without an authorised registration count as one, because they may be forged.
     fn check_room(
         &self,
         row: &LocalRegistration,
@@ -454,7 +454,7 @@ impl RegistrationTable {
 
     fn remove_checks(&mut self, index: usize, is_removed: impl Fn(&LocalCheck) -> bool) {
         if self.rows[index].service.is_none() {
-            return self.remove(index, "at a caller's request");
+            return self.remove(index, "at a client's request");
         }
         self.touch(index);
         self.rows[index].checks.retain(|check| !is_removed(check));

@@ -1,4 +1,4 @@
-//! The options of a call, and the facts that come back beside its result.
+//! Request options, and the information that is returned along with a result.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,18 +8,19 @@ use super::ident::{Mode, NodeId, Position, Revision};
 /// The consistency level of a read. The first two are for `cp`, the others for `ap`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Consistency {
-    /// The answer has all writes that any node acknowledged before the call.
+    /// The response reflects every write that any server acknowledged before the request.
     Linearizable,
-    /// The answer has a committed prefix of the history. The prefix of a node never gets shorter.
+    /// The response reflects a committed prefix of the history. On one server, that prefix never
+    /// shrinks.
     Stale,
-    /// The answer has what this node knows.
+    /// The response reflects this server's local state.
     Local,
-    /// The answer has what this many nodes know together, with this node.
+    /// The response reflects the combined state of this many servers, including this one.
     Quorum(usize),
 }
 
 impl Consistency {
-    /// Returns the mode that has this consistency.
+    /// Returns the mode that supports this consistency level.
     pub fn of(self) -> Mode {
         match self {
             Consistency::Linearizable | Consistency::Stale => Mode::Cp,
@@ -27,7 +28,7 @@ impl Consistency {
         }
     }
 
-    /// Returns the consistency of reads that ask for none.
+    /// Returns the mode's default consistency level.
     pub fn default_of(mode: Mode) -> Self {
         match mode {
             Mode::Cp => Consistency::Linearizable,
@@ -36,7 +37,7 @@ impl Consistency {
     }
 }
 
-/// A result, with the state that it is from.
+/// A result, with information about the state that produced it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply<T> {
     pub value: T,
@@ -50,37 +51,38 @@ pub struct Reply<T> {
 pub struct Provenance {
     /// `ap`: how many of the known peers are reachable.
     pub peers: Option<(usize, usize)>,
-    /// `ap`: whether the node is sure that it knows of the entries that are alive (protocol A15).
+    /// `ap`: whether the server is sure that it knows all live entries (protocol A15).
     pub is_sure: Option<bool>,
-    /// The time since this node last heard from all peers (`ap`), or had everything that was
-    /// committed (`stale` reads).
+    /// The time since this server last heard from all peers (`ap`), or since it last had all
+    /// committed entries (`stale` reads).
     pub staleness_ms: Option<u64>,
-    /// Writes with more than one ack: how many nodes have the write, of how many asked for.
+    /// For writes with `w` above 1: the number of servers that have the write, and the number
+    /// requested.
     pub acks: Option<(usize, usize)>,
 }
 
 impl Provenance {
-    /// Returns the provenance of an answer that is made of this page and a later one: the node may
-    /// have become unsure in between.
+    /// Combines the provenance of this page with that of a later page. The server may have become
+    /// unsure between the two.
     pub fn followed_by(self, later: Self) -> Self {
         Self { is_sure: self.is_sure.min(later.is_sure), ..self }
     }
 }
 
-/// Why there is no outcome or answer.
+/// The reason why a request produced no result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureReason {
     /// No leader is known, or the leader cannot be reached.
     NoLeader,
     /// This node cannot reach a majority of the cluster.
     NoQuorum,
-    /// This node is starting and does not serve yet.
+    /// This node is starting and does not serve requests yet.
     Starting,
     /// This node has not applied `min_revision` yet.
     Behind { applied: Revision },
-    /// This node has too many calls in progress, and did not begin this one.
+    /// This node has too many requests in progress, and did not start this one.
     Overloaded,
-    /// The deadline passed first.
+    /// The deadline passed before the result was known.
     Timeout,
     /// Another node is the leader, and the options forbid forwarding.
     NotLeader { leader: Option<NodeId> },
@@ -91,7 +93,7 @@ pub enum FailureReason {
 }
 
 impl FailureReason {
-    /// Returns the reason why a stopping node has no outcome.
+    /// Returns the reason that a node reports while it shuts down.
     pub fn stopping() -> Self {
         Self::Internal("the node is stopping".into())
     }
@@ -102,7 +104,7 @@ impl FailureReason {
 pub struct WatchRequest {
     pub filter: Filter,
     pub from: WatchFrom,
-    /// Sends the state before the changes. Only with [`WatchFrom::Now`].
+    /// Whether to send the current state before the changes. Requires [`WatchFrom::Now`].
     pub initial: bool,
 }
 
@@ -110,8 +112,10 @@ pub struct WatchRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchFrom {
     Now,
-    /// After that position. If it is gone, the watch fails with `compacted`.
+    /// After this position. If the history no longer has it, the watch fails with
+    /// `revision_compacted`.
     After(Position),
-    /// After that position. If it is gone, the watch begins with a `resync` event.
+    /// After this position. If the history no longer has it, the watch begins with a `resync`
+    /// event.
     Resume(Position),
 }

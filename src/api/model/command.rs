@@ -1,4 +1,4 @@
-//! Commands: the changes that callers ask for.
+//! Commands: the changes that clients request.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,15 +7,16 @@ use super::ident::{
     CredentialName, Group, LeaseId, Member, Meta, Name, NodeId, Owner, Revision, Token,
 };
 
-/// The most commands in a batch.
+/// Maximum number of commands in a batch.
 pub const BATCH_LEN_MAX: usize = 1_000;
 
-/// An action with the node and time that took it, since replicas read no clock.
+/// An action, with the node that received it and the time of receipt. The time is part of the
+/// command because replicas must not read their own clocks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
     pub action: Action,
     pub node: NodeId,
-    /// The wall clock of that node.
+    /// The wall-clock time at the receiving node.
     pub at: UnixMillis,
 }
 
@@ -29,7 +30,7 @@ pub enum Action {
         lease: Option<LeaseId>,
         condition: Condition,
     },
-    /// Ends the grant with this token, or the current one.
+    /// Deletes the grant with this fencing token, or the current grant if no token is given.
     Unregister {
         name: Name,
         token: Option<Token>,
@@ -40,27 +41,28 @@ pub enum Action {
         meta: Meta,
         lease: Option<LeaseId>,
     },
-    /// Ends the membership with this token, or the current one.
+    /// Deletes the membership with this fencing token, or the current one if no token is given.
     Leave {
         group: Group,
         member: Member,
         token: Option<Token>,
     },
-    /// Creates a lease. If the lease exists with the same ttl and credential, nothing changes, so
-    /// that the command can be repeated.
+    /// Creates a lease. Does nothing if the lease exists with the same TTL and credential, which
+    /// makes the command idempotent.
     CreateLease {
-        /// None: the registry chooses the id.
+        /// If `None`, the registry chooses the id.
         lease: Option<LeaseId>,
         /// Within [`TTL_MS_MIN`](super::lease::TTL_MS_MIN) and
         /// [`TTL_MS_MAX`](super::lease::TTL_MS_MAX).
         ttl_ms: u64,
-        /// The creator, who alone may keep the lease alive and revoke it. None: anybody may.
+        /// The creator's credential, which is required to renew or revoke the lease. If `None`,
+        /// anybody may do so.
         credential: Option<CredentialName>,
     },
-    /// Ends a lease and its entries.
+    /// Revokes a lease and deletes its entries.
     RevokeLease {
         lease: LeaseId,
-        /// The caller. None: a caller who may revoke any lease.
+        /// The client's credential, or `None` if the client may revoke any lease.
         by: Option<CredentialName>,
     },
 }
@@ -68,28 +70,28 @@ pub enum Action {
 /// The condition of a registration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
-    /// Nobody holds the name, or this owner and lease do.
+    /// The name is free, or is already held by the same owner with the same lease.
     Free,
-    /// Any. The name is taken from its owner.
+    /// No condition: the name is taken from its current owner.
     Takeover,
-    /// This token is the current grant (`?token=`). The name is handed over to a new owner or
-    /// lease.
+    /// The current grant has this fencing token (`?token=`). Used to hand the name over to a new
+    /// owner or lease.
     Token(Token),
     /// The entry is unchanged since this revision (`If-Match`).
     Unchanged(Revision),
     /// There is an entry (`If-Match: *`).
     Present,
-    /// There is no entry, not even the caller's own (`If-None-Match: *`).
+    /// There is no entry, not even the client's own (`If-None-Match: *`).
     Absent,
 }
 
 impl Action {
-    /// Returns the registration of a name that is free.
+    /// Returns a command that registers a name if it is free.
     pub fn register(name: Name, owner: Owner, meta: Meta, lease: Option<LeaseId>) -> Self {
         Action::Register { name, owner, meta, lease, condition: Condition::Free }
     }
 
-    /// Returns a registration with another condition, and any other command as it is.
+    /// Replaces the condition of a registration. Other commands are returned unchanged.
     pub fn with_condition(mut self, new: Condition) -> Self {
         if let Action::Register { condition, .. } = &mut self {
             *condition = new;
@@ -108,18 +110,18 @@ impl Action {
         }
     }
 
-    /// Returns whether the command is safe to repeat after an unknown outcome.
+    /// Returns whether the command is idempotent, and so can be retried after an unknown outcome.
     pub fn retry_is_safe(&self) -> bool {
         match self {
-            // A takeover could undo a later one. Without a lease, the repetition could register a
-            // name that its owner has given up since.
+            // A retried takeover could undo a later one. Without a lease, a retry could register a
+            // name that its owner has since released.
             Action::Register { lease, condition, .. } => {
                 lease.is_some() && *condition == Condition::Free
             }
-            // Without a token, the repetition could end a later grant.
+            // Without a fencing token, a retry could delete a later grant.
             Action::Unregister { token, .. } | Action::Leave { token, .. } => token.is_some(),
             Action::Join { .. } | Action::RevokeLease { .. } => true,
-            // Without an id, the repetition would create another lease that nobody keeps.
+            // Without an id, a retry would create a second lease that nobody keeps alive.
             Action::CreateLease { lease, .. } => lease.is_some(),
         }
     }

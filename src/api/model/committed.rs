@@ -1,28 +1,28 @@
-//! Reads committed data without checking its texts again. Otherwise a release with stricter rules
-//! could not read the log of an earlier one, and no node would start.
+//! Decodes committed data without validating its strings again. Otherwise a release with stricter
+//! rules could not read the log of an earlier release, and no node would start.
 
 use std::cell::Cell;
 
 thread_local! {
-    static IS_DECODED: Cell<bool> = const { Cell::new(false) };
+    static IS_DECODING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Returns whether this thread decodes committed data.
-pub fn is_decoded() -> bool {
-    IS_DECODED.get()
+/// Returns whether this thread is currently decoding committed data.
+pub fn is_decoding() -> bool {
+    IS_DECODING.get()
 }
 
-/// Decodes committed data.
+/// Runs `decode` with string validation turned off on this thread.
 pub fn decode<T>(decode: impl FnOnce() -> T) -> T {
-    /// Resets the flag even after a panic, since the thread goes on to decode unchecked data.
+    /// Resets the flag even after a panic, because the thread may later decode untrusted data.
     struct Reset(bool);
 
     impl Drop for Reset {
         fn drop(&mut self) {
-            IS_DECODED.set(self.0);
+            IS_DECODING.set(self.0);
         }
     }
 
-    let _reset = Reset(IS_DECODED.replace(true));
+    let _reset = Reset(IS_DECODING.replace(true));
     decode()
 }

@@ -1,4 +1,4 @@
-//! Registrations and memberships as callers see them, and the records of conflicts.
+//! Registrations and memberships as clients see them, and conflict records.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,22 +16,24 @@ pub enum Holder {
 pub struct Entry {
     pub holder: Holder,
     pub meta: Meta,
-    /// The lease that the entry ends with, if any.
+    /// The lease that the entry is bound to, if any. The entry is deleted along with the lease.
     pub lease: Option<LeaseId>,
-    /// Identifies this grant. A later grant of the same key has a greater token.
+    /// The fencing token, which identifies this grant. A later grant of the same key has a greater
+    /// token.
     pub token: Token,
-    /// The last change of the grant or its meta. The ETag of the entry.
+    /// The revision at which the grant or its metadata last changed. Used as the entry's ETag.
     pub revision: Revision,
-    /// The node that took the registration.
+    /// The node that received the registration.
     pub node: NodeId,
     /// The time of the registration, by that node's clock.
     pub since: UnixMillis,
-    /// `ap`: this node shows the entry only on request, as it hears no node that keeps its lease.
+    /// `ap`: true if this node shows the entry only on request, because it has not heard from any
+    /// node that keeps the entry's lease alive.
     pub hidden: bool,
 }
 
 impl Entry {
-    /// Returns the text of the owner or member.
+    /// Returns the owner or member as a string.
     pub fn holder_text(&self) -> &str {
         match &self.holder {
             Holder::Owner(_, owner) => owner.as_str(),
@@ -40,15 +42,15 @@ impl Entry {
     }
 }
 
-/// `ap`: a grant that has lost its name to another one, which was made without knowing of it.
+/// `ap`: the record of a grant that lost its name to a concurrent grant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ConflictRecord {
-    /// The same on all nodes.
+    /// The record's id, which is the same on all nodes.
     pub id: RecordId,
     pub name: Name,
     pub loser: Contender,
     pub winner: Contender,
-    /// By the clock of the node that ended the losing grant.
+    /// The time at which the losing grant was removed, by the clock of the node that removed it.
     pub at: UnixMillis,
     /// True if the loser has acknowledged the record.
     pub acknowledged: bool,

@@ -1,4 +1,4 @@
-//! The changes that a watch reports, and which of them it wants.
+//! The changes that a watch reports, and the filters that select them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,19 +8,22 @@ use serde::{Deserialize, Serialize};
 use super::entry::{ConflictRecord, Entry, Holder};
 use super::ident::{Group, LeaseId, Name, Position, Revision, Token};
 
-/// All that changed at one revision.
+/// All changes made at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeSet {
-    /// `cp`: the revision, without gaps from one set to the next. `ap`: one operation of one run,
-    /// or what this node had applied when a state transfer or its own view made the changes.
+    /// In `cp`, consecutive change sets have consecutive revisions. In `ap`, this identifies one
+    /// operation of one incarnation. For changes caused by a state transfer or by this node's own
+    /// view, it identifies everything that the node had applied at the time.
     pub revision: Revision,
     pub changes: Vec<Change>,
 }
 
 impl ChangeSet {
-    /// Returns the changes whose subjects are wanted, if there are any: the set itself if they are
-    /// all of it. The expiry of a lease stays only with a wanted entry that it has ended. One set
-    /// may have many leases, and the id of another caller's lease is not for this watcher.
+    /// Returns the changes whose subjects match `wants`, or `None` if there are none. If all
+    /// changes match, the set is shared instead of copied.
+    ///
+    /// A lease expiry is included only if it deleted a matching entry. One set may contain many
+    /// leases, and a watcher must not learn the id of another client's lease.
     pub fn part(set: &Arc<Self>, wants: impl Fn(Subject) -> bool) -> Option<Arc<Self>> {
         let has_wanted_subject = |change: &&Change| change.subject().is_some_and(&wants);
         let mut wanted = set.changes.iter().filter(has_wanted_subject).peekable();
@@ -38,8 +41,9 @@ impl ChangeSet {
     }
 }
 
-/// One change of what a node shows, alike in both modes. `Registered`, `Updated` and `Joined` set a
-/// key to their entry, and `Ended` and `Left` delete it. `previous` is the entry before the change.
+/// One change to a node's visible state. Both modes use the same changes. `Registered`, `Updated`
+/// and `Joined` set a key to their entry, and `Ended` and `Left` delete it. `previous` is the entry
+/// before the change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// A new grant of a name. It has a `previous` entry after a takeover or handover.
@@ -47,12 +51,12 @@ pub enum Change {
         entry: Entry,
         previous: Option<Box<Entry>>,
     },
-    /// The same grant or member with another meta or lease.
+    /// An existing grant or member has new metadata or a new lease.
     Updated {
         entry: Entry,
         previous: Option<Box<Entry>>,
     },
-    /// The end of a grant.
+    /// A name's grant was deleted.
     Ended {
         entry: Entry,
         reason: EndReason,
@@ -60,31 +64,32 @@ pub enum Change {
     Joined {
         entry: Entry,
     },
-    /// The end of a membership.
+    /// A membership was deleted.
     Left {
         entry: Entry,
         reason: EndReason,
     },
-    /// The expiry of a lease. Its entries end in the same change set.
+    /// A lease expired. Its entries are deleted in the same change set.
     LeaseExpired {
         lease: LeaseId,
     },
-    /// A grant that has lost its name.
+    /// A grant lost its name in a conflict.
     Conflict {
         record: ConflictRecord,
     },
 }
 
-/// Why a grant ended.
+/// The reason why a grant was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndReason {
-    /// An unregistration or a leave.
+    /// A client unregistered the name or left the group.
     Given,
-    /// The lease expired. In `ap` it may live on beyond a partition, and its entries may return.
+    /// The lease expired. In `ap` it may still be alive on the other side of a partition, so its
+    /// entries may reappear.
     LeaseExpired,
     /// The lease was revoked.
     LeaseRevoked,
-    /// A conflict, won by the grant with this token.
+    /// The grant lost a conflict to the grant with this fencing token.
     Conflict { winner: Token },
 }
 
@@ -101,7 +106,7 @@ impl Change {
         }
     }
 
-    /// Returns the lease of an entry that has ended because this lease expired.
+    /// Returns the entry's lease, if the entry was deleted because that lease expired.
     pub fn expired_lease(&self) -> Option<&LeaseId> {
         match self {
             Change::Ended { entry, reason: EndReason::LeaseExpired }
@@ -123,8 +128,8 @@ impl Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchMessage {
     pub event: WatchEvent,
-    /// The position to resume from after this message: in `cp` at any node, in `ap` at the same
-    /// process. None: unchanged.
+    /// The position to resume from after this message, or `None` if it is unchanged. A position is
+    /// valid at any server in `cp`, and only at the same process in `ap`.
     pub position: Option<Position>,
 }
 
@@ -133,22 +138,24 @@ pub struct WatchMessage {
 pub enum WatchEvent {
     /// A page of the entries that exist when the watch begins.
     State(Vec<Entry>),
-    /// The end of the state.
+    /// The initial state is complete.
     Synced,
-    /// Watchers that want all of a change set share it.
+    /// The changes of one revision. Watchers whose filters match the whole set share it.
     Change(Arc<ChangeSet>),
-    /// All changes up to the position were sent. `cp`: whether this node reaches a majority.
+    /// All changes up to the position have been sent. In `cp`, `quorum` says whether this node can
+    /// reach a majority.
     Progress { quorum: Option<bool> },
-    /// `cp`: no leader was seen for two election timeouts, so that changes may be missing.
+    /// `cp`: the node has lost contact with the leader or cannot keep up, so changes may be missing
+    /// (protocol C10).
     Stalled,
     /// `ap`: the node is sure from here on. A stream begins with this or [`Unsure`](Self::Unsure).
     Sure,
-    /// `ap`: what follows may lack entries that are alive (protocol A15).
+    /// `ap`: the following events may omit live entries (protocol A15).
     Unsure,
     /// The history no longer has the position, or the watcher has fallen behind: read the state
     /// again. Later changes follow the position of this message.
     Resync,
-    /// The reader was too slow and has lost changes. Nothing follows.
+    /// The watcher was too slow and has missed changes. This is the last event of the stream.
     Overflow,
 }
 
@@ -168,7 +175,7 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// The keys that a watch wants. An empty filter wants everything.
+/// The keys that a watch selects. An empty filter matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
     pub names: Vec<Name>,
@@ -201,14 +208,14 @@ impl Filter {
         }
     }
 
-    /// Returns the name, if the filter wants one name and nothing else.
+    /// Returns the name, if the filter matches exactly one name and nothing else.
     pub fn only_name(&self) -> Option<&Name> {
         let [name] = &self.names[..] else { return None };
         (self.name_prefixes.is_empty() && self.groups.is_empty() && self.group_prefixes.is_empty())
             .then_some(name)
     }
 
-    /// Returns the wanted part of a change set, if any. See [`ChangeSet::part`].
+    /// Returns the matching part of a change set, if any. See [`ChangeSet::part`].
     pub fn apply(&self, set: &Arc<ChangeSet>) -> Option<Arc<ChangeSet>> {
         if self.is_everything() {
             Some(Arc::clone(set))

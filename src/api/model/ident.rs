@@ -1,4 +1,5 @@
-//! Names, ids, metas, tokens and revisions. Each is parsed once, where it enters the process.
+//! Names, ids, metadata, fencing tokens and revisions. Each is parsed once, where it enters the
+//! process.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -11,17 +12,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::committed;
 
-/// The id of a node: chosen by the operator, never used again in its cluster, never 0.
+/// A node id. It is never 0, and is never reused within a cluster.
 pub type NodeId = u64;
 
-/// The longest name, group, owner or member, in bytes of UTF-8.
+/// Maximum length of a name, group, owner or member, in bytes of UTF-8.
 pub const IDENT_LEN_MAX: usize = 512;
-/// The longest meta, in bytes of JSON as it was sent.
+/// Maximum length of an entry's metadata, in bytes of JSON as sent.
 pub const META_LEN_MAX: usize = 16 * 1024;
-/// The longest id of a lease, conflict record or credential, in bytes.
+/// Maximum length of the id of a lease, conflict record or credential, in bytes.
 pub const ID_LEN_MAX: usize = 128;
 
-/// Why a text is not a valid name, id, meta, token or revision.
+/// The reason why a string is not valid as a name, id, metadata, fencing token or revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentError {
@@ -29,7 +30,7 @@ pub enum IdentError {
     Empty { what: &'static str },
     #[error("{what} is {len} bytes long; at most {max} are allowed")]
     TooLong { what: &'static str, len: usize, max: usize },
-    #[error("{what} holds a control character at byte {at}")]
+    #[error("{what} contains a control character at byte {at}")]
     Control { what: &'static str, at: usize },
     #[error("{what} may not be \".\" or \"..\"")]
     Dots { what: &'static str },
@@ -45,7 +46,7 @@ fn check_len(what: &'static str, text: &str, max: usize) -> Result<(), IdentErro
     }
 }
 
-/// Refuses `.` and `..`, which clients and proxies remove from paths.
+/// Rejects `.` and `..`, which clients and proxies remove from paths.
 fn check_segment(what: &'static str, text: &str) -> Result<(), IdentError> {
     if text == "." || text == ".." { Err(IdentError::Dots { what }) } else { Ok(()) }
 }
@@ -66,12 +67,15 @@ fn check_name(what: &'static str, text: &str) -> Result<(), IdentError> {
 fn check_id(what: &'static str, text: &str) -> Result<(), IdentError> {
     check_len(what, text, ID_LEN_MAX)?;
     if !text.bytes().all(|b| b.is_ascii_graphic()) {
-        return Err(IdentError::Malformed { what, why: "may have visible ASCII characters only" });
+        return Err(IdentError::Malformed {
+            what,
+            why: "may contain only visible ASCII characters",
+        });
     }
     check_segment(what, text)
 }
 
-/// Implements conversions for a type that is parsed from a text, and serialised as that text.
+/// Implements conversions for a type that is parsed from a string and serialised as that string.
 macro_rules! text_conversions {
     ($type:ident) => {
         impl Serialize for $type {
@@ -108,7 +112,8 @@ macro_rules! text_conversions {
     };
 }
 
-/// Parses a text without a copy: most messages consist of texts.
+/// Parses a string without an intermediate copy, which matters because messages consist mostly of
+/// strings.
 struct TextVisitor<T>(fn(&str) -> T);
 
 impl<T: FromStr<Err = IdentError>> Visitor<'_> for TextVisitor<T> {
@@ -119,7 +124,7 @@ impl<T: FromStr<Err = IdentError>> Visitor<'_> for TextVisitor<T> {
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<T, E> {
-        if committed::is_decoded() { Ok((self.0)(text)) } else { text.parse().map_err(E::custom) }
+        if committed::is_decoding() { Ok((self.0)(text)) } else { text.parse().map_err(E::custom) }
     }
 }
 
@@ -132,8 +137,8 @@ macro_rules! ident {
         text_conversions!($type);
 
         impl $type {
-            /// Takes a text without a check. For a server that reads what it has checked before it
-            /// committed it.
+            /// Wraps a string without validating it. Only for servers that read data which they
+            /// validated before committing it.
             #[doc(hidden)]
             pub fn committed(text: &str) -> Self {
                 Self(text.into())
@@ -187,11 +192,12 @@ ident!(
     Group, "a group", check_name
 );
 ident!(
-    /// The owner of a name: an opaque text of the user, such as an address or a process id.
+    /// The owner of a name: an opaque string chosen by the user, such as an address or a process
+    /// id.
     Owner, "an owner", check_owner
 );
 ident!(
-    /// A member of a group: an opaque text of the user.
+    /// A member of a group: an opaque string chosen by the user.
     Member, "a member", check_name
 );
 ident!(
@@ -207,8 +213,8 @@ ident!(
     CredentialName, "a credential's name", check_id
 );
 
-/// A JSON object of at most 16 KiB that belongs to an entry. It is kept as the text that was sent,
-/// without white space. The registries only store and compare it.
+/// An entry's metadata: a JSON object of at most 16 KiB. It is kept as the text that was sent,
+/// minus white space. The registries only store and compare it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Meta(
     /// None for the empty object, which most entries have.
@@ -232,15 +238,15 @@ impl Meta {
         serde_json::to_string(value)?.parse().map_err(serde::ser::Error::custom)
     }
 
-    /// Deserializes the meta into a type of the caller's.
+    /// Deserializes the metadata into a type of your choice.
     ///
     /// # Errors
-    /// Fails if the meta has another shape. Any client may have written it.
+    /// Fails if the metadata does not match `T`. Any client may have written it.
     pub fn decode<'a, T: Deserialize<'a>>(&'a self) -> serde_json::Result<T> {
         serde_json::from_str(self.as_str())
     }
 
-    /// Takes a text that was checked before it was committed.
+    /// Wraps a string that was validated before it was committed.
     fn committed(text: &str) -> Self {
         Self((text != Self::EMPTY).then(|| text.into()))
     }
@@ -249,7 +255,7 @@ impl Meta {
         self.0.as_deref().unwrap_or(Self::EMPTY)
     }
 
-    /// Returns the bytes that the meta counts for in the limits of pages, queues and histories.
+    /// Returns the size in bytes that counts towards the limits of pages, queues and histories.
     pub fn size(&self) -> usize {
         self.as_str().len()
     }
@@ -276,14 +282,14 @@ impl PartialOrd for Meta {
 impl FromStr for Meta {
     type Err = IdentError;
     fn from_str(text: &str) -> Result<Self, IdentError> {
-        let what = "a meta";
+        let what = "metadata";
         if text.len() > META_LEN_MAX {
             return Err(IdentError::TooLong { what, len: text.len(), max: META_LEN_MAX });
         }
         if text == Self::EMPTY {
             return Ok(Self::empty());
         }
-        let not_an_object = IdentError::Malformed { what, why: "has to be a JSON object" };
+        let not_an_object = IdentError::Malformed { what, why: "must be a JSON object" };
         if !text.trim_start().starts_with('{') {
             return Err(not_an_object);
         }
@@ -297,17 +303,17 @@ impl FromStr for Meta {
     }
 }
 
-/// The most objects and arrays within each other. Answers add up to six levels, and common parsers
+/// Maximum nesting depth of objects and arrays. Responses add up to six levels, and common parsers
 /// stop at 64.
 const JSON_DEPTH_MAX: usize = 32;
-/// The most characters of a number, and of one with an exponent. Python refuses long integers, and
-/// jiffy computes long numbers with an exponent in a way that overflows.
+/// Maximum length of a number in characters, without and with an exponent. Python rejects long
+/// integers, and jiffy overflows on long numbers with an exponent.
 const NUMBER_LEN_MAX: usize = 100;
 const EXPONENT_NUMBER_LEN_MAX: usize = 30;
 
-/// Checks that common parsers can read a JSON text, since one bad entry would spoil every list and
-/// stream that has it. Returns the text without white space. Numbers keep all digits, keys their
-/// order.
+/// Checks that common parsers can read a JSON text, because one bad entry would break every list
+/// and stream that contains it. Returns the text without white space, preserving all digits of
+/// numbers and the order of keys.
 pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentError> {
     let refuse = |why| Err(IdentError::Malformed { what, why });
     let mut compact = String::with_capacity(json.len());
@@ -317,7 +323,7 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
         let (token, after) = rest.split_at(token_len(first, rest));
         match first {
             '{' | '[' if depth == JSON_DEPTH_MAX => {
-                return refuse("may have 32 levels of objects and arrays at most");
+                return refuse("may nest objects and arrays at most 32 levels deep");
             }
             '{' | '[' => depth += 1,
             '}' | ']' => depth = depth.saturating_sub(1),
@@ -335,7 +341,7 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
     match serde_json::from_str::<serde_json::Value>(json) {
         Ok(_) => Ok(compact),
         Err(_) => refuse(
-            "has something that JSON parsers refuse, such as half a surrogate pair (\\ud800)",
+            "contains something that JSON parsers reject, such as an unpaired surrogate (\\ud800)",
         ),
     }
 }
@@ -368,9 +374,9 @@ fn is_portable_number(number: &str) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// Gossip: every node answers, and nodes agree later.
+    /// Gossip: every server responds from its own state, and the servers converge eventually.
     Ap,
-    /// Raft: a majority agrees before the answer, which is linearizable.
+    /// Raft: a majority agrees before the response is sent, so requests are linearizable.
     Cp,
 }
 
@@ -397,16 +403,16 @@ impl FromStr for Mode {
         match text {
             "ap" => Ok(Mode::Ap),
             "cp" => Ok(Mode::Cp),
-            _ => Err(IdentError::Malformed { what: "a mode", why: "is ap or cp" }),
+            _ => Err(IdentError::Malformed { what: "the mode", why: "must be ap or cp" }),
         }
     }
 }
 
 /// The fencing token of a grant. In JSON and in URLs it is a string.
 ///
-/// - `cp`: the revision of the grant, decimal. The tokens of a name rise with each grant.
-/// - `ap`: `hlc.node.run.number`, hexadecimal, ordered by the hybrid logical clock first. Each side
-///   of a partition can grant the name, so that two tokens are current at once.
+/// - `cp`: the revision of the grant, in decimal. The tokens of a name increase with each grant.
+/// - `ap`: `hlc.node.run.number`, in hexadecimal, ordered by the hybrid logical clock first. Each
+///   side of a partition can grant the name, so two tokens can be current at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Token {
     Cp(u64),
@@ -427,7 +433,8 @@ impl ApToken {
     /// Returns the four numbers, hexadecimal and joined by dots.
     pub fn text(&self) -> String {
         const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        // Every answer of `ap` has tokens, and `fmt` would need more time than all the rest.
+        // Every `ap` response contains tokens, and `fmt` would take longer than the rest of the
+        // response.
         let mut text = Vec::with_capacity(4 * 16 + 3);
         for number in [self.hlc, self.node, self.run, self.number] {
             if !text.is_empty() {
@@ -443,15 +450,15 @@ impl ApToken {
 impl Token {
     /// Parses a token of this mode.
     pub fn parse(mode: Mode, text: &str) -> Result<Self, IdentError> {
-        let what = "a token";
+        let what = "a fencing token";
         match mode {
             Mode::Cp => decimal(text)
                 .map(Token::Cp)
-                .ok_or(IdentError::Malformed { what, why: "of cp is a decimal number" }),
+                .ok_or(IdentError::Malformed { what, why: "in cp must be a decimal number" }),
             Mode::Ap => {
                 let malformed = || IdentError::Malformed {
                     what,
-                    why: "of ap is four hexadecimal numbers joined by dots",
+                    why: "in ap must be four hexadecimal numbers joined by dots",
                 };
                 let mut parts = text.split('.').map(hexadecimal);
                 let mut next = || parts.next().flatten().ok_or_else(malformed);
@@ -465,7 +472,7 @@ impl Token {
     }
 }
 
-/// Parses a number that has only one text: no sign, no leading zeros.
+/// Parses a number in canonical form: no sign and no leading zeros.
 fn decimal(text: &str) -> Option<u64> {
     if text.is_empty()
         || !text.bytes().all(|b| b.is_ascii_digit())
@@ -517,10 +524,13 @@ impl Revision {
         match mode {
             Mode::Cp => decimal(text)
                 .map(Revision::Cp)
-                .ok_or(IdentError::Malformed { what, why: "of cp is a decimal number" }),
+                .ok_or(IdentError::Malformed { what, why: "in cp must be a decimal number" }),
             Mode::Ap if text.is_empty() => Err(IdentError::Empty { what }),
             Mode::Ap if !text.bytes().all(|b| b.is_ascii_graphic() && b != b'"') => {
-                Err(IdentError::Malformed { what, why: "may have visible ASCII characters only" })
+                Err(IdentError::Malformed {
+                    what,
+                    why: "may contain only visible ASCII characters",
+                })
             }
             Mode::Ap => Ok(Revision::Ap(Arc::from(text))),
         }
@@ -536,15 +546,15 @@ impl fmt::Display for Revision {
     }
 }
 
-/// The place from which a watch continues: the `id` of an event, or a plain revision. In headers
-/// and URLs it is an opaque string.
+/// The point from which a watch resumes: the `id` of an event, or a plain revision. In headers and
+/// URLs it is an opaque string.
 ///
-/// Every `cp` cluster counts its revisions from 1, so its events name the cluster too. The
-/// revisions of `ap` name random runs, which no other cluster has.
+/// Every `cp` cluster counts its revisions from 1, so its event ids also identify the cluster. `ap`
+/// does not need this, because its revisions contain random incarnation ids.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Position {
     pub revision: Revision,
-    /// A hash of the cluster's id. None: the revision counts for any cluster.
+    /// A hash of the cluster id. If `None`, any cluster accepts the revision.
     pub cluster: Option<u32>,
 }
 
@@ -558,10 +568,8 @@ impl Position {
         let cluster = u32::from_str_radix(cluster, 16)
             .ok()
             .filter(|parsed| format!("{parsed:08x}") == cluster);
-        let malformed = IdentError::Malformed {
-            what: "a position",
-            why: "is a revision, or the id of an event",
-        };
+        let malformed =
+            IdentError::Malformed { what: "a position", why: "must be a revision or an event id" };
         Ok(Self { revision, cluster: Some(cluster.ok_or(malformed)?) })
     }
 }

@@ -1,4 +1,4 @@
-//! Leases as callers see them, and the pages of their entries.
+//! Leases as clients see them, and the pagination of their entries.
 
 use std::fmt::{self, Write};
 use std::str::FromStr;
@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 use super::entry::{ConflictRecord, Entry, Holder};
 use super::ident::{CredentialName, IdentError, LeaseId, RecordId, Token};
 
-/// The shortest time to live.
+/// Minimum TTL of a lease.
 pub const TTL_MS_MIN: u64 = 1_000;
-/// The longest time to live: a day.
+/// Maximum TTL of a lease: one day.
 pub const TTL_MS_MAX: u64 = 86_400_000;
-/// The most leases, tokens or conflict records in one keep-alive.
+/// Maximum number of leases, fencing tokens or conflict records in one keep-alive.
 pub const KEEP_ALIVE_LEN_MAX: usize = 1_000;
 
-/// A live lease, as a list shows it.
+/// A summary of a live lease, as used in lists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseInfo {
     pub lease: LeaseId,
@@ -29,7 +29,7 @@ pub struct LeaseInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseStatus {
     pub info: LeaseInfo,
-    /// The time until the lease expires unless it is kept alive, as far as the answering node
+    /// The time until the lease expires unless it is kept alive, as far as the responding server
     /// knows.
     pub expires_in_ms: u64,
     /// One page of the entries that are bound to the lease.
@@ -42,11 +42,11 @@ pub struct LeaseStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepAlive {
     pub leases: Vec<LeaseId>,
-    /// Tokens that the caller believes the first lease to hold.
+    /// The fencing tokens that the client believes the first lease holds.
     pub tokens: Vec<Token>,
     /// `ap`: conflict records that the client has seen, and that need not be sent again.
     pub seen: Vec<RecordId>,
-    /// The caller. None: a caller who may keep any lease alive.
+    /// The client's credential, or `None` if the client may keep any lease alive.
     pub by: Option<CredentialName>,
 }
 
@@ -60,17 +60,18 @@ impl KeepAlive {
     }
 }
 
-/// The answer to a keep-alive. It says that the lease lives, and lets the caller find out whether
-/// its entries do (protocol H1).
+/// The response to a keep-alive. It confirms that the lease is alive, and lets the client check
+/// whether its entries still exist (protocol H1).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeepAliveReply {
-    /// The time until the lease expires, from when the caller *sent* the keep-alive.
+    /// The time until the lease expires, measured from when the client *sent* the keep-alive.
     pub expires_in_ms: u64,
-    /// The digest of the tokens that the lease holds.
+    /// The digest of the fencing tokens that the lease holds.
     pub digest: TokenDigest,
     /// The tokens of the request that the lease no longer holds.
     pub ended: Vec<Token>,
-    /// `ap`: the tokens of the request that this node neither shows nor has seen end.
+    /// `ap`: the tokens of the request whose grants are neither visible on this server nor known to
+    /// have been deleted.
     pub unconfirmed: Vec<Token>,
     /// `ap`: the conflicts that the lease has lost. Each is repeated until a keep-alive lists it as
     /// seen.
@@ -122,28 +123,30 @@ impl fmt::Display for TokenDigest {
 impl FromStr for TokenDigest {
     type Err = IdentError;
     fn from_str(text: &str) -> Result<Self, IdentError> {
-        let malformed = IdentError::Malformed { what: "a digest", why: "is 16 hexadecimal digits" };
+        let malformed =
+            IdentError::Malformed { what: "a digest", why: "must be 16 hexadecimal digits" };
         u64::from_str_radix(text, 16).map(Self).map_err(|_| malformed)
     }
 }
 
-/// Returns the `after` for the entries of a lease that follow this one. Opaque to callers.
+/// Returns the `after` cursor that continues a lease's entries after this holder. It is opaque to
+/// clients.
 pub fn cursor(holder: &Holder) -> String {
     let mut text = String::new();
     match holder {
         Holder::Owner(name, _) => write!(text, "name:{name}"),
-        // No name has a control character, so this one shows where the group ends.
+        // Names cannot contain control characters, so this separator is unambiguous.
         Holder::Member(group, member) => write!(text, "member:{group}\u{1f}{member}"),
     }
     .expect("writing to a String cannot fail");
     text
 }
 
-/// Returns a holder that is not after any that follow a [`cursor`]. None if the cursor is
+/// Returns a lower bound for the holders that follow a [`cursor`], or `None` if the cursor is
 /// malformed.
 pub fn first_after(cursor: &str) -> Option<Holder> {
     if let Some(name) = cursor.strip_prefix("name:") {
-        // No owner is before a space.
+        // A single space is the smallest valid owner.
         return Some(Holder::Owner(name.parse().ok()?, " ".parse().ok()?));
     }
     let (group, member) = cursor.strip_prefix("member:")?.split_once('\u{1f}')?;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::entry::Holder;
 use super::ident::{Group, Name, Token};
 
-/// The longest message, in bytes of JSON as it was sent.
+/// Maximum length of a message, in bytes of JSON as sent.
 pub const MESSAGE_LEN_MAX: usize = 64 * 1024;
 
 /// The recipient of a message.
@@ -20,7 +20,7 @@ pub enum Recipient {
 }
 
 impl Recipient {
-    /// Returns the text of the name or group.
+    /// Returns the name or group as a string.
     pub fn key(&self) -> &str {
         match self {
             Recipient::Name(name) => name.as_str(),
@@ -33,7 +33,7 @@ impl Recipient {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InboxMessage {
     pub to: Recipient,
-    /// The token of the grant that the message was sent to.
+    /// The fencing token of the grant that the message was sent to.
     pub token: Token,
     /// The message as JSON.
     pub text: Arc<str>,

@@ -2,15 +2,15 @@
 //!
 //! Nothing here reads a clock, draws a random number or does I/O. Read in this order:
 //!
-//! - [`ident`]: names, ids, metas, tokens, revisions
+//! - [`ident`]: names, ids, metadata, fencing tokens, revisions
 //! - [`entry`]: registrations, memberships, conflict records
-//! - [`command`], [`outcome`]: what callers change, and the result
-//! - [`query`]: what callers ask, and the answer
-//! - [`lease`]: leases as callers see them
+//! - [`command`], [`outcome`]: writes and their results
+//! - [`query`]: reads and their results
+//! - [`lease`]: leases as clients see them
 //! - [`event`]: what a watch reports
 //! - [`message`]: what is sent to owners and members
-//! - [`call`]: the consistency of a read, the beginning of a watch, and why a call has no result
-//! - [`committed`]: how data of the log is read
+//! - [`call`]: consistency levels, watch options, and failure reasons
+//! - [`committed`]: decoding data from the log
 
 pub mod call;
 pub mod command;

@@ -13,18 +13,18 @@ pub enum Outcome {
         entry: Entry,
         hides: Option<HiddenOwner>,
     },
-    /// The same owner or member held the key already, with the same lease.
+    /// The same owner or member already held the key, with the same lease.
     Held {
         entry: Entry,
     },
-    /// The end of a grant or a lease.
+    /// A grant was deleted or a lease was revoked.
     Ended(EndTime),
     /// A new lease.
     LeaseCreated {
         lease: LeaseId,
         ttl_ms: u64,
     },
-    /// The lease existed already, with the same ttl and credential.
+    /// The lease already existed, with the same TTL and credential.
     LeaseHeld {
         lease: LeaseId,
         ttl_ms: u64,
@@ -32,42 +32,42 @@ pub enum Outcome {
     Refused(Refusal),
 }
 
-/// `ap` only: a grant from the other side of a partition that the new one hides. One of the two
-/// loses after the partition.
+/// `ap` only: a grant from the other side of a partition that the new grant hides. One of the two
+/// loses the name when the partition heals.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HiddenOwner {
     pub owner: Owner,
     pub token: Token,
 }
 
-/// When a grant or lease ended.
+/// When a grant or lease was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EndTime {
-    /// With this command.
+    /// This command deleted it.
     Now,
-    /// Before this command, which did nothing.
+    /// It had already been deleted, so this command did nothing.
     Before,
 }
 
-/// Why a command was refused. It changed nothing.
+/// The reason why the registry rejected a command. A rejected command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Somebody else holds the name, or the same owner with another lease.
+    /// The name is held by another owner, or by the same owner with another lease.
     NameTaken { current: Entry },
     /// There is no such entry.
     NotFound,
-    /// The token is not that of the current grant.
+    /// The fencing token does not match the current grant.
     TokenStale { current: Option<Entry> },
-    /// The entry has changed or ended since that revision.
+    /// The entry has been changed or deleted since that revision.
     RevisionStale { current: Option<Entry> },
     /// There is an entry, and the condition was [`Absent`](super::command::Condition::Absent).
     NameExists { current: Entry },
-    /// There was never a lease with that id.
+    /// No lease with that id is known.
     LeaseUnknown,
-    /// The lease has ended.
+    /// The lease has expired or was revoked.
     LeaseExpired,
-    /// The lease exists with another ttl or credential.
+    /// The lease exists with a different TTL or credential.
     LeaseTaken,
     /// The lease belongs to another credential.
     LeaseForeign,

@@ -1,4 +1,4 @@
-//! Queries and their answers, a page at a time.
+//! Queries and their paginated results.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -11,18 +11,18 @@ use super::ident::{CredentialName, Group, LeaseId, Member, Name, NodeId, Token};
 use super::lease::{LeaseInfo, LeaseStatus};
 use super::outcome::Refusal;
 
-/// The most items on a page.
+/// Maximum number of items on a page.
 pub const PAGE_LIMIT_MAX: usize = 1_000;
-/// The number of items on a page unless the caller chooses another one.
+/// Default number of items on a page.
 pub const PAGE_LIMIT_DEFAULT: usize = 100;
-/// The most keys that are read for one page. If few of them are wanted, the page is short.
+/// Maximum number of keys scanned for one page. If few of them match, the page is short.
 pub const PAGE_KEYS_MAX: usize = 10_000;
-/// A page ends when its metas reach this many bytes.
+/// A page ends when the metadata of its entries reaches this many bytes.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// The owner of a name. With a token: only if the grant is current.
+    /// The owner of a name. If a fencing token is given, it must match the current grant.
     Whereis {
         name: Name,
         token: Option<Token>,
@@ -69,7 +69,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// Returns the part of a map that the page asks for, without its limit.
+    /// Returns the items of a map that match `prefix` and `after`. Does not apply `limit`.
     pub fn of<'a, K: Ord + Borrow<str>, V>(
         &'a self,
         map: &'a BTreeMap<K, V>,
@@ -91,8 +91,8 @@ impl Default for Page {
     }
 }
 
-/// Returns one page of a list, and the `after` of the next page if there may be one. Keys that are
-/// not wanted have no item.
+/// Returns one page of a list, and the `after` of the next page if there may be one. In `list`,
+/// keys that are filtered out have the item `None`.
 pub fn cut_page<K: ToString, T>(
     list: impl Iterator<Item = (K, Option<T>)>,
     limit: usize,
@@ -113,7 +113,7 @@ pub fn cut_page<K: ToString, T>(
     (items, None)
 }
 
-/// The answer to a [`Query`].
+/// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     Entry(Entry),
@@ -132,7 +132,7 @@ pub enum Answer {
         leases: Vec<LeaseInfo>,
         next: Option<String>,
     },
-    /// There is no such entry, or the token is not current.
+    /// There is no such entry, or the fencing token is not current.
     Refused(Refusal),
 }
 

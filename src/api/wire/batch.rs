@@ -20,8 +20,8 @@ use crate::model::outcome::{EndTime, Outcome};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BatchBody<'a> {
-    /// 1 to 1,000 commands, applied in this order. After a refused command the others go on; if one
-    /// is malformed, none is applied.
+    /// 1 to 1,000 commands, applied in order. A rejected command does not stop the others. If any
+    /// command is malformed, none is applied.
     #[serde(borrow)]
     #[cfg_attr(
         feature = "openapi",
@@ -34,16 +34,16 @@ pub struct BatchBody<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BatchResultsBody<'a> {
-    /// One result for each command, in their order. After 1 MiB of metas in `current`, the rest are
-    /// `{}`.
+    /// One result for each command, in request order. Once the metadata in the `current` fields
+    /// reaches 1 MiB, further metadata is replaced by `{}`.
     #[serde(borrow)]
     pub results: Vec<BatchResultBody<'a>>,
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
 }
 
-/// The result of one command: with status 200 and 201 its `entry` or when it `ended`, otherwise a
-/// problem.
+/// The result of one command. With status 200 or 201 it contains `entry` or `ended`. Otherwise it
+/// is a problem object.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged)]
@@ -71,22 +71,22 @@ impl<'de: 'a, 'a> Deserialize<'de> for BatchResultBody<'a> {
     }
 }
 
-/// A current grant.
+/// The result of a successful registration or join.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GrantedBody<'a> {
-    /// 201: a new grant. 200: the same owner and lease held it already.
+    /// 201 for a new grant, or 200 if the same owner and lease already held the entry.
     pub status: u16,
     #[serde(borrow)]
     pub entry: EntryBody<'a>,
 }
 
-/// A grant that has ended.
+/// The result of successfully unregistering a name or leaving a group.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EndedResultBody {
     pub status: u16,
-    /// `now`: ended by this command. `before`: had ended already.
+    /// `now` if this command deleted the entry, or `before` if it had already been deleted.
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("now", "before")))]
     pub ended: EndTime,
 }
@@ -103,7 +103,7 @@ pub fn read_command(mode: Mode, item: &RawValue) -> Result<Action, InvalidComman
     }
 }
 
-/// Writes a batch of these commands. None if one of them is about a lease, which no batch takes.
+/// Serialises a batch. Returns `None` if it contains a lease command, which batches do not support.
 pub fn commands(actions: &[Action]) -> Option<Vec<u8>> {
     let command = |action| {
         CommandBody::of(action).map(|body| to_raw_value(&body).expect("a command is JSON"))
@@ -115,7 +115,7 @@ pub fn commands(actions: &[Action]) -> Option<Vec<u8>> {
     ))
 }
 
-/// Writes the answer to a batch.
+/// Serialises the response to a batch.
 pub fn results(outcomes: &[Outcome], revision: &Revision) -> Vec<u8> {
     let mode = match revision {
         Revision::Cp(_) => Mode::Cp,
@@ -139,13 +139,13 @@ impl<'a> BatchResultBody<'a> {
                 (&Problem::refused(refusal, Some(Certainty::NotApplied)).of_mode(mode)).into(),
             ),
             Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
-                unreachable!("a batch holds no command of a lease")
+                unreachable!("a batch cannot contain lease commands")
             }
         }
     }
 }
 
-/// Reads the answer to a batch of these commands.
+/// Parses the response to a batch of these commands.
 pub fn read_results(
     mode: Mode,
     actions: &[Action],

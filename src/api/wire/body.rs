@@ -1,6 +1,7 @@
-//! The answers about names and groups. One definition writes and reads each of them.
+//! Response bodies for names and groups. Each is serialised and parsed by the same definition.
 //!
-//! Tokens, revisions and lease ids are strings, as they exceed 2^53. Times are RFC 3339 in UTC.
+//! Fencing tokens, revisions and lease ids are strings, because they can exceed 2^53. Times are RFC
+//! 3339 in UTC.
 
 use std::borrow::Cow;
 
@@ -35,35 +36,36 @@ pub struct EntryBody<'a> {
     #[serde(borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = Object))]
     pub meta: &'a RawValue,
-    /// The lease that the entry ends with.
+    /// The lease that the entry is bound to. The entry is deleted when the lease expires or is
+    /// revoked.
     pub lease: Option<Cow<'a, str>>,
-    /// The fencing token of this grant, the same from its beginning to its end.
+    /// The fencing token of this grant. It does not change while the grant exists.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub token: NumberText<'a>,
-    /// When the entry last changed. Its ETag.
+    /// The revision at which the entry last changed. Also its ETag.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
-    /// The node that made the grant.
+    /// The node id of the server that made the grant.
     pub node: u64,
-    /// By that node's clock.
+    /// The time of the registration, by the clock of the server that made the grant.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "rfc3339")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = "date-time"))]
     pub registered_at: Option<UnixMillis>,
-    /// By that node's clock.
+    /// The time of the join, by the clock of the server that made the grant.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "rfc3339")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = "date-time"))]
     pub joined_at: Option<UnixMillis>,
-    /// `ap`, with `include=hidden` only: this node hides the entry, as it has heard no node that
-    /// keeps its lease for more than the ttl.
+    /// `ap` with `include=hidden` only. True if this server hides the entry because, for longer
+    /// than the TTL, it has not heard from any server that keeps the entry's lease alive.
     #[serde(default, skip_serializing_if = "is_false")]
     pub hidden: bool,
-    /// `ap`, in the answer to a registration only: a grant from the other side of a partition,
-    /// which this one hides.
+    /// `ap` registration responses only. A grant from the other side of a partition, which this
+    /// grant hides.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub hides: Option<HiddenBody<'a>>,
 }
 
-/// A grant that is hidden for now.
+/// A grant that is currently hidden.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HiddenBody<'a> {
@@ -80,7 +82,7 @@ impl<'a> From<&'a Entry> for EntryBody<'a> {
 }
 
 impl<'a> EntryBody<'a> {
-    /// Returns the answer to a registration, which may hide another owner's.
+    /// Returns the response to a registration, which may hide another owner's grant.
     pub fn granted(entry: &'a Entry, hides: Option<&'a HiddenOwner>) -> Self {
         let (owned, joined) = match &entry.holder {
             Holder::Owner(name, owner) => (Some((name, owner)), None),
@@ -107,7 +109,7 @@ impl<'a> EntryBody<'a> {
         }
     }
 
-    /// Returns the entry that this body was written from.
+    /// Converts this body back to an entry.
     pub fn entry(&self, mode: Mode) -> Result<Entry, DecodeError> {
         let (holder, since) = match self {
             Self { group: Some(group), member: Some(member), joined_at: Some(since), .. } => {
@@ -141,11 +143,11 @@ impl<'a> EntryBody<'a> {
     }
 }
 
-/// The answer to an unregistration or a leave.
+/// The response to unregistering a name or leaving a group.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EndedBody {
-    /// `now`: ended by this call. `before`: had ended already.
+    /// `now` if this request deleted it, or `before` if it had already been deleted.
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("now", "before")))]
     pub ended: EndTime,
 }
@@ -188,7 +190,7 @@ pub struct GroupsBody<'a> {
     pub revision: NumberText<'a>,
 }
 
-/// A group that has members, and how many.
+/// A non-empty group and its number of members.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GroupBody<'a> {
@@ -197,21 +199,22 @@ pub struct GroupBody<'a> {
     pub count: u64,
 }
 
-/// Every answer of 400 and above (RFC 9457, `application/problem+json`).
+/// The body of every response with a status of 400 or above (RFC 9457, `application/problem+json`).
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProblemBody<'a> {
-    /// One sentence about the code.
+    /// A human-readable summary of the error code.
     #[serde(borrow)]
     pub title: Cow<'a, str>,
     pub status: u16,
-    /// One of the codes of the status table.
+    /// The machine-readable error code.
     #[serde(borrow)]
     pub code: Cow<'a, str>,
     /// The reason why this request failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<Cow<'a, str>>,
-    /// Commands only: `not_applied`, or `unknown` if the command may be applied now or later.
+    /// Writes only: `not_applied`, or `unknown` if the write may have been applied or may still be
+    /// applied later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Cow<'a, str>>,
     /// True if the same request is safe to retry and may succeed.
@@ -219,23 +222,23 @@ pub struct ProblemBody<'a> {
     /// The current entry.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub current: Option<EntryBody<'a>>,
-    /// The node that leads.
+    /// The node id of the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<u64>,
-    /// That node's address for clients.
+    /// The leader's client address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_http: Option<Cow<'a, str>>,
-    /// The revision of this node, if it is behind the one asked for.
+    /// The revision that this server has applied, if it is behind the requested revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub applied: Option<NumberText<'a>>,
-    /// The oldest position that the history has, if the one asked for is gone.
+    /// The oldest position in the history, if the requested position has been compacted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub oldest: Option<NumberText<'a>>,
 }
 
-/// Returns the entries that bodies were written from.
+/// Converts bodies back to entries.
 pub(super) fn entries(mode: Mode, bodies: &[EntryBody]) -> Result<Vec<Entry>, DecodeError> {
     bodies.iter().map(|body| body.entry(mode)).collect()
 }

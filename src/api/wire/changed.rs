@@ -28,14 +28,14 @@ pub struct ChangedBody {
     pub changed: bool,
     /// The `since=` of the next check. Null while the server's history lags behind its reads.
     pub position: Option<String>,
-    /// A digest of the prefixes that the caller may read. If it differs from that of the previous
-    /// check, a list may differ although no name has changed.
+    /// A digest of the prefixes that the client may read. If it differs from the digest in the
+    /// previous check, a list may differ even though no name has changed.
     pub scope: String,
 }
 
 impl ChangedBody {
     /// Returns whether a read with this revision includes every change up to the check's position.
-    /// A later read need not: it may have gone to another server.
+    /// Being sent later does not guarantee this, because the read may have gone to another server.
     pub fn precedes(&self, read: &Revision) -> bool {
         let Some(position) = self.position.as_deref() else { return false };
         match read {

@@ -1,4 +1,4 @@
-//! The JSON bodies of changes to the cluster, of a caller's rights, and of conflicts.
+//! The JSON bodies for cluster changes, a client's permissions, and conflicts.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,11 +12,11 @@ use crate::model::ident::{Mode, Token};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpgradeBody {
     pub cluster_version: u16,
-    /// False if the cluster had this version already.
+    /// False if the cluster already had this version.
     pub raised: bool,
 }
 
-/// A node that was promoted.
+/// A server that was promoted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemberBody {
@@ -26,16 +26,16 @@ pub struct MemberBody {
     pub role: String,
 }
 
-/// A node that was removed.
+/// A server that was removed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemovedBody {
     pub id: u64,
-    /// `now`, or `before` if it had been removed already.
+    /// `now`, or `before` if the server had already been removed.
     pub removed: String,
 }
 
-/// The request to change the leader.
+/// The request to transfer leadership.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -52,7 +52,7 @@ pub struct LeaderBody {
     pub leader: u64,
 }
 
-/// A snapshot that a node has written.
+/// A snapshot that a server has written.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SnapshotBody {
@@ -61,17 +61,17 @@ pub struct SnapshotBody {
     pub index: u64,
 }
 
-/// The rights of the caller. A prefix covers the names and groups that begin with it.
+/// The client's permissions. A prefix covers the names and groups that begin with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CredentialBody {
-    /// Null at a server without credentials.
+    /// The credential's name. Null if the server has no credentials configured.
     pub name: Option<String>,
-    /// May end all leases, and change the cluster.
+    /// True if the client may revoke any lease and change the cluster.
     pub admin: bool,
-    /// All prefixes that the caller may read. The empty one covers everything.
+    /// The prefixes that the client may read. The empty prefix covers everything.
     pub read: Vec<String>,
-    /// All prefixes that the caller may write.
+    /// The prefixes that the client may write.
     pub write: Vec<String>,
 }
 
@@ -84,17 +84,17 @@ pub struct ConflictsBody {
     pub next: Option<String>,
 }
 
-/// A grant that has lost its name: in `ap` by a conflict after a partition, in `cp` by a takeover.
+/// `ap`: the record of a grant that lost its name in a conflict, for example after a partition.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ConflictBody {
-    /// The same on all nodes.
+    /// The record's id, which is the same on all servers.
     pub id: String,
     pub name: String,
     pub loser: ContenderBody,
     /// The grant that won.
     pub winner: ContenderBody,
-    /// By the clock of the node that ended the losing grant.
+    /// The time at which the losing grant was removed, by the clock of the server that removed it.
     #[cfg_attr(feature = "openapi", schema(format = "date-time"))]
     pub at: String,
     pub acknowledged: bool,
@@ -118,7 +118,7 @@ impl ConflictBody {
         }
     }
 
-    /// Returns the record that this body was written from.
+    /// Converts this body back to a record.
     pub fn record(self, mode: Mode) -> Result<ConflictRecord, DecodeError> {
         let contender = |body: ContenderBody| {
             let token = Token::parse(mode, &body.token)?;
@@ -144,14 +144,14 @@ pub struct ContenderBody {
     pub node: u64,
 }
 
-/// The answer to an acknowledgement.
+/// The response to acknowledging a conflict record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AcknowledgedBody {
     pub acknowledged: bool,
 }
 
-/// The answer of `/readyz`.
+/// The response of `/readyz`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReadyBody {

@@ -4,30 +4,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ident::NodeId;
 
-/// The cluster as one node sees it.
+/// The cluster as one server sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterStatus {
-    /// The id of the cluster. Nodes of different clusters refuse each other.
+    /// The cluster id. Servers of different clusters reject each other's connections.
     pub cluster: String,
-    /// The node that answers.
+    /// The node id of the responding server.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub node: NodeId,
-    /// The release of its program, such as `0.2.0`.
+    /// The release that the responding server runs, such as `0.2.0`.
     pub release: String,
-    /// The protocol version that the nodes may write. 0 while this node's log has no members.
+    /// The protocol version whose formats the servers may write. 0 while this server's log contains
+    /// no membership.
     pub cluster_version: u16,
-    /// The `cp` leader, as far as this node knows. Null while the node cannot reach a majority.
+    /// The `cp` leader, as far as this server knows. Null while the server cannot reach a majority.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub leader: Option<NodeId>,
-    /// True if this node reaches a majority of the voters, directly or through the leader.
+    /// True if this server can reach a majority of the voters, directly or through the leader.
     pub quorum: bool,
-    /// The number of further voters that may fail before `cp` loses its quorum, as this node sees
-    /// them. Release 0.2.0 does not report it.
+    /// The number of additional voters that can fail without `cp` losing its quorum, as this server
+    /// sees them. Release 0.2.0 does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_tolerance: Option<u64>,
-    /// The reason for which this node serves neither mode, if it is a cluster of one whose seeds
-    /// may belong to another cluster.
+    /// The reason why this server serves neither mode. Present only in a single-server cluster
+    /// whose seeds may belong to another cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspended: Option<String>,
     pub term: u64,
@@ -49,12 +50,12 @@ impl ClusterStatus {
     }
 }
 
-/// Returns the smallest majority of so many voters.
+/// Returns the quorum size for the given number of voters.
 pub fn quorum_of(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The contents of the node's `cp` registry.
+/// The contents of the server's `cp` registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CpStatus {
@@ -68,7 +69,7 @@ pub struct CpStatus {
     pub snapshot_bytes: u64,
 }
 
-/// The contents of the node's `ap` registry.
+/// The contents of the server's `ap` registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ApStatus {
@@ -76,18 +77,19 @@ pub struct ApStatus {
     pub members: u64,
     /// The number of live leases. Hidden ones do not count.
     pub leases: u64,
-    /// False while the node reaches at most half of all servers, and for 10 s after that, after a
-    /// pause, or after a start without a sure peer. Its answers may then lack live entries.
+    /// False if the server's responses may omit live entries. That is the case while it can reach
+    /// at most half of all servers, and for 10 s after it regains a majority, resumes from a pause,
+    /// or starts without a sure peer.
     pub sure: bool,
-    /// Equal on two nodes that show the same owners and members.
+    /// A digest of the visible state. It is equal on servers that show the same owners and members.
     pub digest: String,
-    /// The run of this process.
+    /// The incarnation id of this process, which changes with each restart.
     pub run: String,
-    /// Conflict records that the node knows.
+    /// The number of conflict records on this server.
     pub conflicts: u64,
 }
 
-/// The disk that the node writes its Raft log to.
+/// The disk that holds the server's Raft log.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiskStatus {
@@ -98,23 +100,24 @@ pub struct DiskStatus {
     pub sync_ms_max: Option<f64>,
     pub free_bytes: u64,
     pub total_bytes: u64,
-    /// The size of the `cp` table, as in `memory.cp_table`, for which this disk has room. Commands
-    /// that add data get `registry_full` unless a majority of the voters is below its limit.
+    /// The largest `cp` table that fits on this disk, measured as in `memory.cp_table`. Writes that
+    /// add data are rejected with `registry_full` unless a majority of the voters are below their
+    /// limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub table_limit_bytes: Option<u64>,
-    /// True while `cp` stores nothing on this node, because the disk is full.
+    /// True while `cp` cannot store anything on this server because the disk is full.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub full: bool,
 }
 
-/// The node's memory budget, and its shares.
+/// The server's memory budget, and how it is divided.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemoryStatus {
-    /// The node's `--memory`.
+    /// The value of the server's `--memory`.
     pub budget_bytes: u64,
-    /// Entries and leases. From 80 % of the limit on, commands that add data may get
-    /// `registry_full`. The limit follows the smallest budget of any member.
+    /// Entries and leases. Once 80 % of the limit is used, writes that add data may be rejected
+    /// with `registry_full`. The limit is derived from the smallest budget of any server.
     pub cp_table: MemoryShare,
     pub ap_table: MemoryShare,
     /// The events from which a watch can resume. At the limit, the oldest are dropped.
@@ -128,7 +131,7 @@ pub struct MemoryStatus {
     pub ap_conflicts: MemoryShare,
 }
 
-/// One share of a node's memory budget.
+/// One share of a server's memory budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemoryShare {
@@ -155,34 +158,37 @@ pub fn without_reserve(limit_bytes: u64) -> u64 {
     limit_bytes - limit_bytes / 5
 }
 
-/// One node of the cluster.
+/// One server of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeStatus {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub id: NodeId,
-    /// Unique among the members. A node that replaces another has its name, and a new id.
+    /// The node name, which is unique in the cluster. A replacement server keeps the name but gets
+    /// a new id.
     pub name: String,
-    /// The release of its program. Null if the answering node has not heard from it.
+    /// The release that the server runs. Null if the responding server has not heard from it.
     pub release: Option<String>,
-    /// The highest protocol version that its program speaks. Null in the same case.
+    /// The highest protocol version that the server supports. Null if the responding server has not
+    /// heard from it.
     pub version: Option<u16>,
     /// The address for peers.
     pub peer: String,
     /// The address for clients, if known.
     pub http: Option<String>,
     pub role: Role,
-    /// As the answering node sees it by gossip.
+    /// The server's state, according to the responding server's gossip heartbeats.
     pub state: PeerState,
-    /// The node's own `ap.sure`. Null if it does not answer the answering node directly.
+    /// The server's own `ap.sure`. Null if the responding server has no direct contact with it.
     pub sure: Option<bool>,
-    /// How many log entries the node is behind. Null if the answering node is not the leader.
+    /// The number of log entries by which the server lags. Null if the responding server is not the
+    /// leader.
     pub behind: Option<u64>,
-    /// How long the node's disk has been busy with one write, if that is more than two election
-    /// timeouts. A disk that hangs shows only once something is written to `cp`.
+    /// How long the server's disk has been busy with one write, if longer than two election
+    /// timeouts. A hung disk is detected only when something is written to `cp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_stalled_ms: Option<u64>,
-    /// Why the last handshake with the node was refused, if it was.
+    /// The reason why the last handshake with the server was rejected, if it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
 }
@@ -200,13 +206,14 @@ pub enum Role {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum PeerState {
-    /// The answering node itself.
+    /// The responding server itself.
     Me,
     Alive,
-    /// Heard again, or restarted: the answering node is fetching what it has missed.
+    /// The peer has reconnected or restarted, and the responding server is fetching the changes
+    /// that it missed.
     CatchingUp,
     Down,
-    /// Not seen since the answering node started.
+    /// Not seen since the responding server started.
     Unknown,
 }
 
@@ -241,11 +248,11 @@ impl PeerState {
     }
 }
 
-/// Connections that the node has rejected at its peer address since it started.
+/// Connections that the server has rejected on its peer address since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RejectedStatus {
-    /// Connections from unknown nodes.
+    /// The number of connections from unknown servers.
     pub connections: u64,
     /// Why the last of these connections was rejected.
     pub last: Option<String>,

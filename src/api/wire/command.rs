@@ -1,7 +1,8 @@
-//! Commands as callers send them, alone or in a batch.
+//! Commands as clients send them, individually or in a batch.
 //!
-//! A single call has its key in the path and its condition in parameters and headers. A batch has
-//! both beside the fields of the body. Either way the same functions check them and make the
+//! A single request carries its key in the path, and its condition in parameters and headers. A
+//! batch carries both as fields of the body. In either case, the same functions validate them and
+//! build the
 //! [`Action`]: [`ConditionFields::parse`], [`RegisterBody::action`] and [`JoinBody::action`].
 
 use std::borrow::Cow;
@@ -13,7 +14,7 @@ use super::json::{is_false, raw};
 use crate::model::command::{Action, Condition};
 use crate::model::ident::{Group, IdentError, LeaseId, Member, Meta, Mode, Name, Revision, Token};
 
-/// Why a request is not a command.
+/// The reason why a request is not a valid command.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidCommand {
     #[error("{0}")]
@@ -31,20 +32,21 @@ pub enum InvalidCommand {
     TtlInBatch,
 }
 
-/// Why the fields of a registration are not a condition.
+/// The reason why the condition of a registration is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidCondition {
     #[error("{0}")]
     Token(IdentError),
     #[error("{0}")]
     IfMatch(IdentError),
-    #[error("if_none_match takes * alone")]
+    #[error("if_none_match accepts only *")]
     IfNoneMatch,
-    #[error("takeover, token, if_match and if_none_match exclude one another")]
+    #[error("takeover, token, if_match and if_none_match are mutually exclusive")]
     Several,
 }
 
-/// The condition of a registration as it was given: in a URL and headers, in a batch, or as flags.
+/// The unparsed condition of a registration, from a URL and headers, a batch, or command-line
+/// flags.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConditionFields<'a> {
     pub takeover: bool,
@@ -103,36 +105,36 @@ impl ConditionFields<'_> {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RegisterBody<'a> {
-    /// An opaque text of 1 to 512 bytes without control characters.
+    /// An opaque string of 1 to 512 bytes without control characters.
     #[serde(borrow)]
     pub owner: Cow<'a, str>,
-    /// A JSON object of at most 16 KiB. `{}` unless given.
+    /// Metadata: a JSON object of at most 16 KiB. Defaults to `{}`.
     #[serde(borrow, default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     pub meta: Option<&'a RawValue>,
     /// The lease to bind the entry to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Cow<'a, str>>,
-    /// Creates a lease with this ttl, and binds the entry to it. The response has the lease's id.
+    /// Creates a lease with this TTL and binds the entry to it. The response contains the lease id.
     /// Cannot be combined with `lease`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1_000, maximum = 86_400_000))]
     pub ttl_ms: Option<u64>,
 }
 
-/// The request to join a group. It may be omitted.
+/// The optional body of a request to join a group.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct JoinBody<'a> {
-    /// A JSON object of at most 16 KiB. `{}` unless given.
+    /// Metadata: a JSON object of at most 16 KiB. Defaults to `{}`.
     #[serde(borrow, default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     pub meta: Option<&'a RawValue>,
     /// The lease to bind the membership to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Cow<'a, str>>,
-    /// Creates a lease with this ttl, and binds the entry to it. The response has the lease's id.
+    /// Creates a lease with this TTL and binds the entry to it. The response contains the lease id.
     /// Cannot be combined with `lease`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1_000, maximum = 86_400_000))]
@@ -140,7 +142,7 @@ pub struct JoinBody<'a> {
 }
 
 impl RegisterBody<'_> {
-    /// Checks the fields, and returns the registration of a name with them.
+    /// Validates the fields, and returns the command that registers the name.
     pub fn action(self, name: Name, condition: Condition) -> Result<Action, InvalidCommand> {
         let owner = self.owner.parse()?;
         Ok(Action::Register {
@@ -154,7 +156,7 @@ impl RegisterBody<'_> {
 }
 
 impl JoinBody<'_> {
-    /// Checks the fields, and returns the command to join a group with them.
+    /// Validates the fields, and returns the command that joins the group.
     pub fn action(self, group: Group, member: Member) -> Result<Action, InvalidCommand> {
         Ok(Action::Join {
             group,
@@ -173,10 +175,11 @@ fn parse_lease(text: Option<Cow<str>>) -> Result<Option<LeaseId>, IdentError> {
     text.map(|text| text.parse()).transpose()
 }
 
-// These types list the fields of the bodies again. With `serde(flatten)` a struct can neither
-// refuse unknown fields nor keep a meta as it was sent.
+// These types repeat the fields of the bodies above, because with `serde(flatten)` a struct can
+// neither reject unknown fields nor preserve metadata as it was sent.
 
-/// One command of a batch: a single call with its path and parameters as fields.
+/// One command of a batch: the equivalent of a single request, with its path and parameters as
+/// fields.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -191,7 +194,7 @@ pub enum CommandBody<'a> {
     Leave(LeaveCommand<'a>),
 }
 
-/// As `PUT names/{name}`. Conditions exclude one another.
+/// Equivalent to `PUT names/{name}`. The conditions are mutually exclusive.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -200,7 +203,7 @@ pub struct RegisterCommand<'a> {
     pub name: Cow<'a, str>,
     #[serde(borrow)]
     pub owner: Cow<'a, str>,
-    /// A JSON object of at most 16 KiB. `{}` unless given.
+    /// Metadata: a JSON object of at most 16 KiB. Defaults to `{}`.
     #[serde(borrow, default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     pub meta: Option<&'a RawValue>,
@@ -210,31 +213,32 @@ pub struct RegisterCommand<'a> {
     /// Register even if somebody else holds the name.
     #[serde(default, skip_serializing_if = "is_false")]
     pub takeover: bool,
-    /// Register only if this is still the current grant. With another owner or lease, the name is
-    /// handed over.
+    /// Register only if the current grant has this fencing token. If the owner or lease differs,
+    /// the name is handed over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<Cow<'a, str>>,
-    /// A revision: only if the entry is unchanged since. `*`: only if there is an entry.
+    /// Register only if the entry has not changed since this revision or, with `*`, only if an
+    /// entry exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub if_match: Option<Cow<'a, str>>,
-    /// `*`: only if there is no entry.
+    /// With `*`, register only if no entry exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub if_none_match: Option<Cow<'a, str>>,
 }
 
-/// As `DELETE names/{name}`.
+/// Equivalent to `DELETE names/{name}`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UnregisterCommand<'a> {
     #[serde(borrow)]
     pub name: Cow<'a, str>,
-    /// The grant to end. Without a token: the current one.
+    /// The fencing token of the grant to delete. Defaults to the current grant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<Cow<'a, str>>,
 }
 
-/// As `PUT groups/{group}/members/{member}`.
+/// Equivalent to `PUT groups/{group}/members/{member}`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -243,7 +247,7 @@ pub struct JoinCommand<'a> {
     pub group: Cow<'a, str>,
     #[serde(borrow)]
     pub member: Cow<'a, str>,
-    /// A JSON object of at most 16 KiB. `{}` unless given.
+    /// Metadata: a JSON object of at most 16 KiB. Defaults to `{}`.
     #[serde(borrow, default)]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
     pub meta: Option<&'a RawValue>,
@@ -252,7 +256,7 @@ pub struct JoinCommand<'a> {
     pub lease: Option<Cow<'a, str>>,
 }
 
-/// As `DELETE groups/{group}/members/{member}`.
+/// Equivalent to `DELETE groups/{group}/members/{member}`.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -261,13 +265,13 @@ pub struct LeaveCommand<'a> {
     pub group: Cow<'a, str>,
     #[serde(borrow)]
     pub member: Cow<'a, str>,
-    /// The membership to end. Without a token: the current one.
+    /// The fencing token of the membership to delete. Defaults to the current membership.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<Cow<'a, str>>,
 }
 
 impl<'a> CommandBody<'a> {
-    /// Checks the fields, as for a single call.
+    /// Validates the fields in the same way as for a single request.
     pub(super) fn action(self, mode: Mode) -> Result<Action, InvalidCommand> {
         let parse_token =
             |text: Option<Cow<str>>| text.map(|text| Token::parse(mode, &text)).transpose();
@@ -305,7 +309,8 @@ impl<'a> CommandBody<'a> {
         }
     }
 
-    /// Returns the fields of a command. None if it is about a lease, which no batch takes.
+    /// Returns the fields of a command, or `None` for a lease command, which batches do not
+    /// support.
     pub(super) fn of(action: &'a Action) -> Option<Self> {
         let text = |token: &Token| Cow::Owned(token.to_string());
         Some(match action {

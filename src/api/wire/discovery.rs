@@ -1,4 +1,4 @@
-//! Groups as the HTTP service discovery of Prometheus reads them.
+//! Groups in the format of Prometheus's HTTP service discovery.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::model::ident::{Group, Meta};
 
 const GROUP_LABEL: &str = "__meta_quorate_group";
 const META_LABELS: &str = "__meta_quorate_meta_";
-/// The most bytes of JSON around a target, and around a target group.
+/// Maximum JSON overhead of a target and of a target group, in bytes.
 const TARGET_BYTES: usize = 3;
 const TARGET_GROUP_BYTES: usize = 64;
 
@@ -21,11 +21,11 @@ const TARGET_GROUP_BYTES: usize = 64;
 pub struct PrometheusTargetGroup {
     /// Members, as HOST:PORT.
     targets: Vec<String>,
-    /// `__meta_quorate_group`, and `__meta_quorate_meta_KEY` for each key of the members' metas.
+    /// `__meta_quorate_group`, and `__meta_quorate_meta_KEY` for each key of the members' metadata.
     labels: BTreeMap<String, String>,
 }
 
-/// The members of one group, gathered by their metas.
+/// The members of one group, grouped by their metadata.
 pub struct PrometheusTargets {
     group: Group,
     by_meta: BTreeMap<Meta, PrometheusTargetGroup>,
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metas_become_labels_with_valid_names_and_text_values() {
+    fn metadata_becomes_labels_with_valid_names_and_string_values() {
         let meta = concat!(
             r#"{"rack":"b2","size":12345678901234567890,"on call":true,"tags":["a","#,
             r#""b"],"no":null,"ä":"\"\n"}"#,

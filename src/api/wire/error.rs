@@ -1,8 +1,8 @@
-//! The error of every function that reads an answer.
+//! The error type of every function that parses a response.
 
 use crate::model::ident::IdentError;
 
-/// Why bytes are not an answer of this API.
+/// The reason why a response could not be decoded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
@@ -12,18 +12,18 @@ pub enum DecodeError {
     Ident(#[from] IdentError),
     #[error("{0}")]
     Time(#[from] jiff::Error),
-    #[error("status {0} does not answer such a call")]
+    #[error("unexpected status {0} for this request")]
     Status(u16),
-    #[error("the code {0:?} is none of ours")]
+    #[error("unknown error code {0:?}")]
     Code(String),
-    #[error("an entry is missing in the answer")]
+    #[error("the response lacks an entry")]
     NoEntry,
-    #[error("an entry has name, owner and registered_at, or group, member and joined_at")]
+    #[error("an entry must have name, owner and registered_at, or group, member and joined_at")]
     NoHolder,
-    #[error("{wanted} results are wanted, there are {found}")]
+    #[error("expected {wanted} results, found {found}")]
     Count { wanted: usize, found: usize },
-    #[error("a message is to one name or one group")]
+    #[error("a message must be addressed to exactly one name or group")]
     NoRecipient,
-    #[error("a change of an unknown kind: {0}")]
+    #[error("unknown kind of change: {0}")]
     Change(String),
 }

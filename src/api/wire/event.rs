@@ -15,18 +15,18 @@ use crate::model::entry::Entry;
 use crate::model::event::{Change, ChangeSet, EndReason, WatchEvent, WatchMessage};
 use crate::model::ident::{Mode, Position};
 
-/// `event: change`: all that changed at one revision.
+/// `event: change`: all changes made at one revision.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChangesBody<'a> {
-    /// `cp`: the revision. `ap`: opaque, and several changes may have the same one.
+    /// The revision of the changes. In `ap` it is opaque, and several events may share it.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub revision: NumberText<'a>,
     #[serde(borrow)]
     pub changes: Vec<ChangeBody<'a>>,
 }
 
-/// One thing that changed.
+/// One change.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChangeBody<'a> {
@@ -37,19 +37,19 @@ pub struct ChangeBody<'a> {
     /// `left`, `lease_expired` or `lease_revoked`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Cow<'a, str>>,
-    /// With the reason `conflict`: the token of the grant that won.
+    /// With the reason `conflict`: the fencing token of the winning grant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub winner: Option<NumberText<'a>>,
-    /// The entry as it is now; with `ended` and `left`, as it was. Missing with `lease_expired` and
-    /// `conflict`.
+    /// The entry after the change or, with `ended` and `left`, the deleted entry. Absent with
+    /// `lease_expired` and `conflict`.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub entry: Option<EntryBody<'a>>,
     /// With `registered` and `updated`: the entry before the change, if there was one.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<EntryBody<'a>>,
-    /// With `lease_expired`: the lease. Its entries end in the same message. `ap` splits a large
-    /// lease into several messages, which each name it.
+    /// With `lease_expired`: the lease id. The lease's entries are deleted in the same event. `ap`
+    /// splits a large lease into several events, each of which contains the id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Cow<'a, str>>,
     /// With `conflict`: who lost a name to whom.
@@ -65,28 +65,32 @@ pub struct StateBody<'a> {
     pub entries: Vec<EntryBody<'a>>,
 }
 
-/// `event: synced` (the state is complete), `progress` (all changes up to here were sent), `resync`
-/// (this node cannot continue from there: read the state again), `stalled` (`cp`: there is no
-/// leader), `sure` and `unsure` (`ap`: whether what follows may lack live entries) and `overflow`
-/// (this reader was too slow; nothing follows).
+/// The data of the following events:
+///
+/// - `synced`: the initial state is complete.
+/// - `progress`: all changes up to this point have been sent.
+/// - `resync`: the server cannot resume from the position, so read the state again.
+/// - `stalled` (`cp`): the server has lost contact with the leader, or cannot keep up.
+/// - `sure` and `unsure` (`ap`): events after `unsure` may omit live entries, until `sure`.
+/// - `overflow`: the client was too slow, and the stream ends.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PositionBody {
     /// The revision that the watch has reached, if known. To resume, use the `id` of the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
-    /// `cp`, with `progress`: whether the node reaches a majority of the cluster.
+    /// `cp`, with `progress`: whether the server can reach a majority of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quorum: Option<bool>,
 }
 
-/// Writes one message as it goes over the wire.
+/// Serialises one message as a server-sent event.
 pub fn message(message: &WatchMessage) -> Vec<u8> {
     let position = message.position.as_ref();
     sse::event(event_name(&message.event), position, &DataBody::of(&message.event, position))
 }
 
-/// Writes the `data:` of a message alone.
+/// Serialises only the `data:` field of a message.
 pub fn data(event: &WatchEvent, position: Option<&Position>) -> Vec<u8> {
     bytes(512, &DataBody::of(event, position))
 }
@@ -191,7 +195,8 @@ fn reason_text(reason: &EndReason, given: &'static str) -> &'static str {
     }
 }
 
-/// Reads a message from the fields of its event. None for an event of a later version.
+/// Parses a message from the fields of its event. Returns `None` for an unknown event type, which a
+/// later version may send.
 pub fn read_message(
     mode: Mode,
     event: &str,

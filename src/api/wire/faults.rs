@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ident::NodeId;
 
-/// The faults that are injected at a node: for each peer, and for its disk.
+/// The faults injected at a server: on the link to each peer, and on its disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -17,15 +17,15 @@ pub struct Faults {
     pub disk: DiskFault,
 }
 
-/// The fault of a node's disk. It holds back each sync of the log and the snapshots of `cp`.
+/// A fault on a server's disk. It delays each sync of the `cp` log and snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct DiskFault {
-    /// Makes each sync wait until the fault ends.
+    /// Blocks each sync until the fault is cleared.
     #[serde(default)]
     pub hang: bool,
-    /// At most 60,000.
+    /// The delay added to each sync, at most 60,000 ms.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(maximum = 60_000))]
     pub sync_delay_ms: u64,
@@ -37,7 +37,7 @@ impl DiskFault {
     }
 }
 
-/// The faults between a node and one peer.
+/// The faults between a server and one peer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -53,16 +53,16 @@ pub struct PeerFaults {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LinkFault {
-    /// Drops everything. Bytes of open streams arrive after the fault, as TCP would send them
-    /// again.
+    /// Drops all traffic. Data on open connections arrives once the fault is cleared, as if TCP had
+    /// retransmitted it.
     #[serde(default)]
     pub drop: bool,
-    /// At most 60,000.
+    /// The added latency, at most 60,000 ms.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(maximum = 60_000))]
     pub delay_ms: u64,
-    /// The share of lost frames, from 0 to 1. A lost frame arrives 200 ms late, as TCP would send
-    /// it again.
+    /// The fraction of frames that are lost, from 0 to 1. A lost frame arrives 200 ms late, as if
+    /// TCP had retransmitted it.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(minimum = 0, maximum = 1))]
     pub loss: f64,

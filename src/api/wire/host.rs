@@ -32,20 +32,20 @@ pub fn without_port(authority: &str) -> &str {
 
 /// Returns whether a request may name this host. `patterns` are the values of `--allow-host`.
 ///
-/// The owner of a web page may point the page's own name at this machine (DNS rebinding). The
-/// browser then sends no `Origin`, and lets the page read the answers.
+/// The owner of a web page can point the page's own host name at this machine (DNS rebinding). The
+/// browser then sends no `Origin`, and lets the page read the responses.
 pub fn is_allowed(host: &str, patterns: &[String]) -> bool {
     let host = host.trim_end_matches('.');
     is_local_name(host) || patterns.iter().any(|pattern| covers(pattern, host))
 }
 
-/// Compares two names as DNS does: without regard to case and to a final dot.
+/// Compares two names as DNS does, ignoring case and a trailing dot.
 pub fn is_same_name(one: &str, other: &str) -> bool {
     one.trim_end_matches('.').eq_ignore_ascii_case(other.trim_end_matches('.'))
 }
 
-/// Returns whether nobody else can have pointed a name at this machine: addresses, `localhost` and
-/// names of one word.
+/// Returns whether a host is safe from DNS rebinding: an IP address, `localhost`, or a single-label
+/// name.
 fn is_local_name(host: &str) -> bool {
     !host.contains('.')
         || host.parse::<Ipv4Addr>().is_ok()

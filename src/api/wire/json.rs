@@ -1,4 +1,4 @@
-//! The values that all JSON bodies share: tokens and revisions, times, metas.
+//! The values that all JSON bodies share: fencing tokens, revisions, times and metadata.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -10,7 +10,8 @@ use serde_json::value::RawValue;
 use crate::model::entry::UnixMillis;
 use crate::model::ident::{IdentError, Meta, Mode, Revision, Token};
 
-/// A token or a revision, which JSON has as a string. To write a number allocates nothing.
+/// A fencing token or revision, represented in JSON as a string. Serialising `Number` does not
+/// allocate.
 #[derive(Debug)]
 pub enum NumberText<'a> {
     Number(u64),
@@ -69,7 +70,7 @@ impl<'de> Deserialize<'de> for NumberText<'_> {
     }
 }
 
-/// Returns a time in RFC 3339, UTC. Times after the year 9999 are shown as its end.
+/// Formats a time in RFC 3339, UTC. Times after the year 9999 are clamped.
 pub fn time(at: UnixMillis) -> impl Display {
     let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
     Timestamp::from_millisecond(millis).unwrap_or(Timestamp::MAX)
@@ -78,11 +79,11 @@ pub fn time(at: UnixMillis) -> impl Display {
 /// Writes a value whose serialisation cannot fail.
 pub fn bytes(capacity: usize, value: &impl Serialize) -> Vec<u8> {
     let mut buffer = Vec::with_capacity(capacity);
-    serde_json::to_writer(&mut buffer, value).expect("a body has texts and numbers only");
+    serde_json::to_writer(&mut buffer, value).expect("a body has only strings and numbers");
     buffer
 }
 
-/// Parses a time in RFC 3339. Times before 1970 become its beginning.
+/// Parses a time in RFC 3339. Times before 1970 are clamped to the epoch.
 pub(super) fn parse_time(text: &str) -> Result<UnixMillis, jiff::Error> {
     let stamp: Timestamp = text.parse()?;
     Ok(UnixMillis(stamp.as_millisecond().try_into().unwrap_or(0)))
@@ -111,9 +112,9 @@ pub(super) mod rfc3339 {
     }
 }
 
-/// Returns the JSON of a meta as it is kept.
+/// Returns the metadata as raw JSON.
 pub(super) fn raw(meta: &Meta) -> &RawValue {
-    serde_json::from_str(meta.as_str()).expect("a meta is JSON")
+    serde_json::from_str(meta.as_str()).expect("metadata is JSON")
 }
 
 pub(super) fn is_false(flag: &bool) -> bool {

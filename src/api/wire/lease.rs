@@ -19,11 +19,11 @@ use crate::model::outcome::Refusal;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateLeaseBody {
-    /// How long the lease lives unless it is kept alive.
+    /// The TTL: the lease expires after this time without a keep-alive.
     #[cfg_attr(feature = "openapi", schema(minimum = 1_000, maximum = 86_400_000))]
     pub ttl_ms: u64,
-    /// The id of the lease: 1 to 128 visible ASCII characters, never used before. With an id, the
-    /// request can be repeated safely. Without one, the registry chooses it.
+    /// The lease id: 1 to 128 visible ASCII characters, never used before. Supplying an id makes
+    /// the request idempotent. If it is omitted, the registry chooses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<String>,
 }
@@ -34,7 +34,8 @@ pub struct CreateLeaseBody {
 pub struct LeaseBody {
     pub lease: String,
     pub ttl_ms: u64,
-    /// The time until the lease expires unless it is kept alive, from when the request was sent.
+    /// The time until the lease expires unless it is kept alive, measured from when the request was
+    /// sent.
     pub expires_in_ms: u64,
 }
 
@@ -50,7 +51,7 @@ pub struct LeasesBody<'a> {
     pub revision: NumberText<'a>,
 }
 
-/// A live lease, as a list shows it.
+/// A summary of a live lease, as used in lists.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeaseInfoBody<'a> {
@@ -70,8 +71,9 @@ pub struct LeaseStatusBody<'a> {
     pub ttl_ms: u64,
     /// The credential that created the lease, if the server requires one.
     pub credential: Option<Cow<'a, str>>,
-    /// The time until the lease expires unless it is kept alive. `ap`: exact only at the node that
-    /// took the last keep-alive. A node that took none gives an upper bound.
+    /// The time until the lease expires unless it is kept alive. In `ap` it is exact only on the
+    /// server that received the last keep-alive. A server that has received none reports an upper
+    /// bound.
     pub expires_in_ms: u64,
     /// One page of the entries bound to the lease: names first, then memberships.
     #[serde(borrow)]
@@ -82,13 +84,13 @@ pub struct LeaseStatusBody<'a> {
     pub revision: NumberText<'a>,
 }
 
-/// The request to keep a lease alive. It may be omitted.
+/// The optional body of a keep-alive request.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct KeepAliveBody {
-    /// Tokens that the caller believes the lease to hold. The answer lists those that it does not.
-    /// At most 1,000.
+    /// Up to 1,000 fencing tokens that the client believes the lease holds. The response lists
+    /// those that the lease does not hold.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(max_items = 1_000))]
     pub tokens: Vec<String>,
@@ -104,7 +106,7 @@ pub struct KeepAliveBody {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct KeepAliveEachBody {
-    /// 1 to 1,000 ids of leases.
+    /// 1 to 1,000 lease ids.
     #[cfg_attr(feature = "openapi", schema(min_items = 1, max_items = 1_000))]
     pub leases: Vec<String>,
     /// Ids of conflict records that their owners have seen. At most 1,000.
@@ -117,17 +119,18 @@ pub struct KeepAliveEachBody {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeptAliveBody {
-    /// The time until the lease expires unless it is kept alive again, from when the request was
-    /// sent.
+    /// The time until the lease expires unless it is kept alive again, measured from when the
+    /// request was sent.
     pub expires_in_ms: u64,
-    /// The digest of the tokens that the lease holds: the XOR of the first 8 bytes of the SHA-256
-    /// of each token, as 16 hexadecimal digits. If yours differs, send your `tokens`.
+    /// The digest of the fencing tokens that the lease holds: the XOR of the first 8 bytes of the
+    /// SHA-256 of each token, as 16 hexadecimal digits. If it differs from your own digest, send
+    /// your `tokens` to find out which are missing.
     pub digest: String,
     /// The `tokens` of the request that the lease no longer holds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ended: Vec<String>,
-    /// `ap`: the `tokens` of the request that this node neither shows nor has seen end. Register
-    /// them again.
+    /// `ap`: the `tokens` of the request whose entries are neither visible on this server nor known
+    /// to have been deleted. Register those entries again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unconfirmed: Vec<String>,
     /// `ap`: the conflicts that the lease has lost. Each is repeated until a keep-alive lists it as
@@ -148,29 +151,29 @@ pub struct KeptAliveEachBody {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeepAliveResultBody {
     pub lease: String,
-    /// The status that a keep-alive of this lease alone would have: 200, 403, 404 or 410.
+    /// The status that an individual keep-alive for this lease would return: 200, 403, 404 or 410.
     pub status: u16,
-    /// With 200.
+    /// The time until the lease expires. Present with status 200.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
-    /// With 200.
+    /// The digest of the lease's fencing tokens. Present with status 200.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
-    /// With 200, if there are any.
+    /// The conflicts that the lease has lost. Present with status 200, if there are any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<ConflictBody>,
-    /// With any other status: one of the codes of the status table.
+    /// The error code. Present unless the status is 200.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
-    /// With any other status.
+    /// A summary of the error. Present unless the status is 200.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
-    /// With any other status.
+    /// True if a retry may succeed. Present unless the status is 200.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retryable: Option<bool>,
 }
 
-/// Writes the answer to the creation of a lease.
+/// Writes the response to the creation of a lease.
 pub fn created(lease: &LeaseId, ttl_ms: u64, expires_in_ms: u64) -> Vec<u8> {
     bytes(128, &LeaseBody { lease: lease.to_string(), ttl_ms, expires_in_ms })
 }
@@ -227,7 +230,7 @@ fn texts(ids: &[impl ToString]) -> Vec<String> {
     ids.iter().map(ToString::to_string).collect()
 }
 
-/// Writes the answer to a keep-alive.
+/// Writes the response to a keep-alive.
 pub fn kept_alive(kept: &KeepAliveReply) -> Vec<u8> {
     let body = KeptAliveBody {
         expires_in_ms: kept.expires_in_ms,
@@ -239,7 +242,7 @@ pub fn kept_alive(kept: &KeepAliveReply) -> Vec<u8> {
     bytes(64, &body)
 }
 
-/// Writes the answer to a keep-alive of many leases. The results are in the order of the leases.
+/// Writes the response to a keep-alive of many leases. The results are in the order of the leases.
 pub fn kept_alive_each(
     mode: Mode,
     leases: &[LeaseId],
@@ -314,12 +317,12 @@ impl KeptAliveBody {
     }
 }
 
-/// Reads the answer to a keep-alive.
+/// Reads the response to a keep-alive.
 pub fn read_kept_alive(mode: Mode, body: &[u8]) -> Result<KeepAliveReply, DecodeError> {
     serde_json::from_slice::<KeptAliveBody>(body)?.read(mode)
 }
 
-/// Reads the answer to a keep-alive of these leases.
+/// Reads the response to a keep-alive of these leases.
 pub fn read_kept_alive_each(
     mode: Mode,
     leases: &[LeaseId],

@@ -18,11 +18,12 @@ pub struct MessageBody<'a> {
     pub message: &'a RawValue,
 }
 
-/// The answer to a message.
+/// The response to sending or publishing a message.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SentBody {
-    /// The number of inboxes that have the message, as far as the nodes answered in time.
+    /// The number of inboxes that received the message, counting only servers that responded in
+    /// time.
     pub receivers: u64,
 }
 
@@ -34,14 +35,14 @@ pub struct InboxMessageBody<'a> {
     pub name: Option<Cow<'a, str>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<Cow<'a, str>>,
-    /// The token of the grant that the message was sent to.
+    /// The fencing token of the grant that the message was sent to.
     pub token: String,
     #[serde(borrow)]
     #[cfg_attr(feature = "openapi", schema(value_type = serde_json::Value))]
     pub message: &'a RawValue,
 }
 
-/// `event: gap`: messages were lost here, as this reader was too slow.
+/// `event: gap`: messages were dropped at this point because the client read too slowly.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GapBody {
@@ -49,7 +50,7 @@ pub struct GapBody {
     pub lost: u64,
 }
 
-/// Reads how many inboxes have a message.
+/// Parses the number of inboxes that received a message.
 pub fn read_sent(body: &[u8]) -> Result<u64, DecodeError> {
     let SentBody { receivers } = serde_json::from_slice(body)?;
     Ok(receivers)

@@ -1,15 +1,16 @@
-//! The public HTTP API as bytes, for the server and the client. Nothing here does I/O.
+//! The wire format of the public HTTP API, shared by the server and the client. Nothing here does
+//! I/O.
 //!
 //! To follow a registration, read in this order:
 //!
 //! - [`command`]: the requests that change names and groups
-//! - [`body`]: the answers about names and groups
+//! - [`body`]: the responses for names and groups
 //! - [`json`]: the values that all bodies share
 //! - [`mod@write`]: from the model to bodies
 //! - [`read`]: from bodies back to the model, or to an [`error`]
-//! - [`status`]: error codes, their HTTP statuses, and when to repeat a request
+//! - [`status`]: error codes, their HTTP statuses, and when to retry a request
 //!
-//! The others are about one part of the API each:
+//! Each of the other modules covers one part of the API:
 //!
 //! - [`batch`], [`lease`], [`event`] (watches), [`message`], [`cluster`], [`cluster_status`],
 //!   [`faults`], [`usage`]: their JSON bodies
@@ -17,7 +18,7 @@
 //! - [`deletion`]: deletion by prefix
 //! - [`discovery`]: groups for Prometheus
 //! - [`sse`]: server-sent events
-//! - [`path`], [`header`], [`host`]: names in paths, names of headers, names of machines
+//! - [`path`], [`header`], [`host`]: percent-encoding, header names, host names
 
 pub mod batch;
 pub mod body;

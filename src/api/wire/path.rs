@@ -16,7 +16,7 @@ pub enum UnquoteError {
     Utf8,
 }
 
-/// Encodes a text for a path segment or a query parameter.
+/// Percent-encodes a string for a path segment or a query parameter.
 pub fn quote(text: &str) -> impl std::fmt::Display + '_ {
     utf8_percent_encode(text, &QUOTED)
 }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quoted_texts_are_decoded_to_the_same_texts() {
+    fn percent_encoding_round_trips() {
         for text in ["a/b", "50 % + 1?#", "\u{1F600}".repeat(128).as_str(), "..", "~a-b_c.d", ""] {
             let quoted = quote(text).to_string();
             assert!(quoted.bytes().all(|b| b.is_ascii_alphanumeric() || b"%-._~".contains(&b)));
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_escapes_and_broken_utf8_are_refused() {
+    fn invalid_escapes_and_invalid_utf8_are_rejected() {
         for broken in ["%", "a%2", "%zz", "%%41", "%+1"] {
             assert_eq!(unquote(broken), Err(UnquoteError::Escape), "{broken}");
         }

@@ -1,4 +1,4 @@
-//! Reads answers back into what the model has. A server's texts are checked like a client's.
+//! Parses responses into model types. Strings from a server are validated like those from a client.
 
 use super::body::{
     EndedBody, EntryBody, GroupBody, GroupsBody, MembersBody, NamesBody, ProblemBody, entries,
@@ -22,7 +22,7 @@ pub struct ReceivedProblem<'a> {
     current: Option<EntryBody<'a>>,
 }
 
-/// Reads a problem body, also that of a redirect to the leader.
+/// Parses a problem body, including the body of a redirect to the leader.
 pub fn problem(mode: Mode, body: &[u8]) -> Result<ReceivedProblem<'_>, DecodeError> {
     received(mode, serde_json::from_slice(body)?)
 }
@@ -41,12 +41,13 @@ pub(super) fn received(
     })
 }
 
-/// Returns the refusal that a problem stands for, if any.
+/// Converts a problem to the registry's reason for rejecting the request, if it is such a
+/// rejection.
 pub fn refusal(mode: Mode, problem: &ReceivedProblem) -> Result<Option<Refusal>, DecodeError> {
     code_refusal(problem.code, problem.current.as_ref().map(|entry| entry.entry(mode)).transpose()?)
 }
 
-/// Returns the outcome of a command whose answer has a status below 300.
+/// Parses the outcome of a command from a response with a status below 300.
 pub fn outcome(
     mode: Mode,
     action: &Action,
@@ -78,7 +79,7 @@ pub fn outcome(
     }
 }
 
-/// Returns the outcome of a registration or a joining that was not refused.
+/// Returns the outcome of a successful registration or join.
 pub(super) fn granted(mode: Mode, status: u16, body: &EntryBody) -> Result<Outcome, DecodeError> {
     let entry = body.entry(mode)?;
     match status {
@@ -88,7 +89,7 @@ pub(super) fn granted(mode: Mode, status: u16, body: &EntryBody) -> Result<Outco
     }
 }
 
-/// Returns the answer to a query whose status is 200.
+/// Parses the result of a query from a response with status 200.
 pub fn answer(mode: Mode, query: &Query, body: &[u8]) -> Result<Answer, DecodeError> {
     Ok(match query {
         Query::Whereis { .. } | Query::Membership { .. } => {

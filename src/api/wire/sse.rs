@@ -1,4 +1,4 @@
-//! Server-sent events, written and decoded.
+//! Encoding and decoding of server-sent events.
 
 use serde::Serialize;
 
@@ -15,7 +15,7 @@ pub fn event(name: &str, id: Option<&Position>, data: &(impl Serialize + ?Sized)
     }
     // JSON without white space has no line breaks, so that one `data:` line is enough.
     text.extend_from_slice(b"\ndata: ");
-    serde_json::to_writer(&mut text, data).expect("a body has texts and numbers only");
+    serde_json::to_writer(&mut text, data).expect("a body has only strings and numbers");
     text.extend_from_slice(b"\n\n");
     text
 }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_decoded_wherever_it_is_cut() {
+    fn a_stream_is_decoded_regardless_of_chunk_boundaries() {
         let stream = ": hello\r\nretry: 5\n\nevent: a\nid: 1\ndata: x\ndata:y\n\n\n:\n\ndata: é\n\n\
             event: c\n\nevent: d\ndata\n\n";
         let event = |event: &str, data: &str, has_id| SentEvent {

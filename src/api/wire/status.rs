@@ -1,5 +1,5 @@
-//! The table of error codes and their HTTP statuses. The server writes answers by it, and the
-//! client reads them by it.
+//! The table of error codes and their HTTP statuses. The server uses it to build responses, and the
+//! client to interpret them.
 
 use std::fmt::Write;
 
@@ -11,7 +11,7 @@ use crate::model::outcome::{Outcome, Refusal};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Code {
-    // Refusals by the registry.
+    // The registry rejected the request.
     NameTaken,
     NotFound,
     TokenStale,
@@ -31,7 +31,7 @@ pub enum Code {
     RevisionCompacted,
     Unsure,
     Full,
-    // Rejections before the request reached the registry.
+    // The request was rejected before it reached the registry.
     Malformed,
     Unauthorized,
     Forbidden,
@@ -54,7 +54,7 @@ pub enum Code {
     Internal,
 }
 
-/// The answer to "was it applied?" for a command without an outcome.
+/// What is known about whether a failed command was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Certainty {
     /// Not applied, and never will be.
@@ -79,17 +79,17 @@ impl Certainty {
     }
 }
 
-/// The answer to "can it be sent again?" for a request that got a code.
+/// The class of an error code, which determines whether the request can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CodeKind {
-    /// Refused by the registry. The answer stays the same until an entry changes.
+    /// The registry rejected the request. A retry gets the same response until an entry changes.
     Refusal,
-    /// Rejected before the registry. This request will never be accepted.
+    /// The request was rejected before it reached the registry, and will never be accepted.
     Rejection,
-    /// Refused for now. The same request can be sent again.
+    /// The request was rejected temporarily, and can be retried.
     Deferral,
-    /// No outcome. The same request can be sent again if it was not applied, or if the command is
-    /// safe to repeat.
+    /// The request produced no result. It can be retried if it was not applied, or if it is
+    /// idempotent.
     Failure,
 }
 
@@ -102,8 +102,8 @@ pub struct CodeRow {
     pub kind: CodeKind,
     /// The HTTP status of queries, and of commands that were not applied.
     pub status: u16,
-    /// The HTTP status of commands that may have been applied. None: this code always means "not
-    /// applied".
+    /// The HTTP status for commands that may have been applied, or `None` if this code always means
+    /// "not applied".
     pub unknown: Option<u16>,
     /// The `title` of a problem body.
     pub title: &'static str,
@@ -134,7 +134,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Refusal,
             412,
             None,
-            "The token does not match the current grant.",
+            "The fencing token does not match the current grant.",
         ),
         row(
             RevisionStale,
@@ -144,17 +144,24 @@ pub static CODE_TABLE: &[CodeRow] = {
             None,
             "The entry has changed since that revision.",
         ),
-        row(NameExists, "name_exists", Refusal, 412, None, "The name is registered already."),
+        row(NameExists, "name_exists", Refusal, 412, None, "The name is already registered."),
         row(LeaseUnknown, "lease_unknown", Refusal, 404, None, "There is no lease with that id."),
-        row(LeaseExpired, "lease_expired", Refusal, 410, None, "The lease has ended."),
+        row(
+            LeaseExpired,
+            "lease_expired",
+            Refusal,
+            410,
+            None,
+            "The lease has expired or was revoked.",
+        ),
         row(
             LeaseTaken,
             "lease_taken",
             Refusal,
             409,
             None,
-            "A lease with that id exists: with another ttl or credential, or beyond a partition. \
-             Choose another id.",
+            "That lease id is in use with another TTL or credential, or across a partition. Choose \
+             another id.",
         ),
         row(
             LeaseForeign,
@@ -180,7 +187,14 @@ pub static CODE_TABLE: &[CodeRow] = {
             None,
             "That node was removed. Its id cannot be used again.",
         ),
-        row(NodeUnfit, "node_unfit", Refusal, 409, None, "A node is not fit for this change."),
+        row(
+            NodeUnfit,
+            "node_unfit",
+            Refusal,
+            409,
+            None,
+            "A node does not meet the requirements for this change.",
+        ),
         row(
             NodeBehind,
             "node_behind",
@@ -195,7 +209,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Deferral,
             409,
             None,
-            "After this change too few voters could be reached.",
+            "This change would leave too few reachable voters for a quorum.",
         ),
         row(
             CannotLead,
@@ -203,7 +217,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Deferral,
             409,
             None,
-            "No voter that could lead is reachable and up to date.",
+            "No reachable, up-to-date voter can take over as leader.",
         ),
         row(
             ChangeUnderWay,
@@ -244,7 +258,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Rejection,
             401,
             None,
-            "This server requires a valid token.",
+            "This server requires a valid access token.",
         ),
         row(Forbidden, "forbidden", Rejection, 403, None, "Your credential does not allow this."),
         row(
@@ -261,7 +275,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Rejection,
             403,
             None,
-            "This server does not answer to that host name.",
+            "This server does not accept requests for that host name.",
         ),
         // A deferral, because another of the client's endpoints may be in the expected cluster.
         row(
@@ -321,7 +335,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Failure,
             503,
             Some(504),
-            "This node is starting and does not serve yet.",
+            "This node is starting and does not serve requests yet.",
         ),
         row(
             Behind,
@@ -376,10 +390,10 @@ impl Code {
         }
     }
 
-    /// Returns what an answer with this code and status proves. `claim` is the `outcome` of its
-    /// body.
+    /// Returns what a response with this code and status proves about a command. `claim` is the
+    /// `outcome` field of its body.
     ///
-    /// An answer that does not fit the table may be from a proxy, and proves nothing.
+    /// A response that does not match the table may come from a proxy, and proves nothing.
     pub fn certainty(self, status: u16, claim: Option<Certainty>) -> Certainty {
         let row = self.row();
         let fits = match claim {
@@ -392,19 +406,19 @@ impl Code {
     }
 
     /// Returns whether the same request is safe to retry and may succeed.
-    pub fn retryable(self, certainty: Certainty, repeating_is_safe: bool) -> bool {
+    pub fn retryable(self, certainty: Certainty, is_idempotent: bool) -> bool {
         match (self.row().kind, certainty) {
             (CodeKind::Refusal | CodeKind::Rejection, _) => false,
             (CodeKind::Deferral, _) | (CodeKind::Failure, Certainty::NotApplied) => true,
-            (CodeKind::Failure, Certainty::Unknown) => repeating_is_safe,
+            (CodeKind::Failure, Certainty::Unknown) => is_idempotent,
         }
     }
 }
 
-/// The status of a `not_leader` answer that redirects the caller to the leader.
+/// The status of a `not_leader` response that redirects the client to the leader.
 pub const REDIRECT_STATUS: u16 = 307;
 
-/// Returns the code of a refusal.
+/// Returns the error code for a rejection by the registry.
 pub fn refusal_code(refusal: &Refusal) -> Code {
     match refusal {
         Refusal::NameTaken { .. } => Code::NameTaken,
@@ -419,7 +433,7 @@ pub fn refusal_code(refusal: &Refusal) -> Code {
     }
 }
 
-/// Returns the refusal that a code stands for, if any.
+/// Converts an error code to the registry's reason for a rejection, if it denotes one.
 pub(super) fn code_refusal(
     code: Code,
     current: Option<Entry>,
@@ -485,7 +499,7 @@ pub fn format_code_table() -> String {
             None => "-".to_owned(),
         };
         let again = match row.kind {
-            CodeKind::Refusal | CodeKind::Rejection => "same answer",
+            CodeKind::Refusal | CodeKind::Rejection => "same result",
             CodeKind::Deferral => "safe",
             CodeKind::Failure => "safe / if safe",
         };
@@ -521,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_not_in_the_table_is_unknown() {
+    fn a_response_that_is_not_in_the_table_has_an_unknown_outcome() {
         assert_eq!(
             Code::NoLeader.certainty(503, Some(Certainty::NotApplied)),
             Certainty::NotApplied

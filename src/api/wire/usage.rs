@@ -17,7 +17,7 @@ pub struct UsageBody {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ConnectionUsage {
-    /// Null for all clients that have shown no access token.
+    /// Null for all clients that have not presented an access token.
     pub credential: Option<String>,
     /// The number of connections, including those that carry a stream.
     pub connections: u64,
@@ -35,7 +35,7 @@ pub struct RegistryUsage {
     pub limit_bytes: u64,
     /// The part of `used_bytes` that belongs to no lease, and so to no credential.
     pub unleased_bytes: u64,
-    /// Data that only waits to be forgotten. It is not a part of `used_bytes`.
+    /// Data that awaits garbage collection. It is not included in `used_bytes`.
     pub garbage_bytes: u64,
     /// The credentials that have live leases, largest first.
     pub credentials: Vec<CredentialUsage>,

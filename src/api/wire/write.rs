@@ -1,4 +1,4 @@
-//! Writes answers and requests as JSON, straight from what the model has.
+//! Serialises requests and responses as JSON, directly from model types.
 
 use super::body::{
     EndedBody, EntryBody, GroupBody, GroupsBody, MembersBody, NamesBody, ProblemBody,
@@ -11,12 +11,12 @@ use crate::model::ident::{Group, LeaseId, Meta, Mode, NodeId, Owner, Revision};
 use crate::model::outcome::{EndTime, HiddenOwner, Refusal};
 use crate::model::query::GroupCount;
 
-/// Writes an entry, as the answer to a registration, a joining or a lookup.
+/// Writes an entry as the response to a registration, join or lookup.
 pub fn entry(entry: &Entry, hides: Option<&HiddenOwner>) -> Vec<u8> {
     bytes(256 + entry.meta.size(), &EntryBody::granted(entry, hides))
 }
 
-/// Writes the answer to an unregistration or a leave.
+/// Writes the response to an unregistration or a leave.
 pub fn ended(ended: EndTime) -> Vec<u8> {
     bytes(20, &EndedBody { ended })
 }
@@ -67,7 +67,7 @@ pub fn join(meta: &Meta, lease: Option<&LeaseId>) -> Vec<u8> {
     bytes(64 + meta.size(), &body)
 }
 
-/// A server's description of a refused or failed call.
+/// A server's description of a rejected or failed request.
 #[derive(Clone, Debug)]
 pub struct Problem<'a> {
     pub code: Code,
@@ -101,7 +101,7 @@ impl<'a> Problem<'a> {
         }
     }
 
-    /// Returns the problem that stands for a refusal.
+    /// Returns the problem that describes a rejection by the registry.
     pub fn refused(refusal: &'a Refusal, outcome: Option<Certainty>) -> Self {
         let code = refusal_code(refusal);
         let current = match refusal {
@@ -122,11 +122,12 @@ impl<'a> Problem<'a> {
         }
     }
 
-    /// Returns the same problem as a registry of this mode means it.
+    /// Adjusts the problem to the semantics of the given mode.
     pub fn of_mode(self, mode: Mode) -> Self {
-        // A node of `ap` may know of the lease a moment later.
+        // In `ap`, the node may learn of the lease a moment later.
         if mode == Mode::Ap && self.code == Code::LeaseUnknown {
-            let detail = "it has ended, or this node has not heard of it yet";
+            let detail =
+                "the lease has expired or was revoked, or has not been replicated to this node yet";
             return Self { retryable: true, detail: self.detail.or(Some(detail)), ..self };
         }
         self

@@ -1,6 +1,5 @@
-//! Reads EDN (extensible data notation, github.com/edn-format/edn) as far as histories need it:
-//! everything but the meaning of tags, and what else Clojure prints. Texts are borrowed from the
-//! input where possible.
+//! Parses EDN (extensible data notation, github.com/edn-format/edn), plus the other forms that
+//! Clojure prints. Tags are not interpreted. Strings are borrowed from the input where possible.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,7 +14,7 @@ pub enum Edn<'a> {
     Number(&'a str),
     Text(Cow<'a, str>),
     Char(&'a str),
-    /// Without its colon.
+    /// A keyword, without its colon.
     Keyword(&'a str),
     Symbol(&'a str),
     /// List or vector.
@@ -32,9 +31,10 @@ pub struct EdnError {
     pub message: String,
 }
 
-/// Limit of nesting, so that a file of a million brackets does not overflow the stack.
+/// Maximum nesting depth, so that a file of a million brackets does not overflow the stack.
 const DEPTH_MAX: usize = 100;
-/// Limit of the parts of one element. In memory a part is up to 20 times as large as in the file.
+/// Maximum number of parts in one element. A part takes up to 20 times as much space in memory as
+/// in the file.
 const PARTS_MAX: usize = 2_000_000;
 
 /// A parser that returns the EDN values of a text one at a time.
@@ -49,7 +49,7 @@ impl<'a> EdnReader<'a> {
         Self { text, at: 0, parts: 0 }
     }
 
-    /// Returns the next element and the position of its first byte, or none at the end.
+    /// Returns the next element and the position of its first byte, or `None` at the end.
     pub fn next_element(&mut self) -> Result<Option<(usize, Edn<'a>)>, EdnError> {
         self.skip_space(0)?;
         if self.at == self.text.len() {
@@ -85,7 +85,7 @@ impl<'a> EdnReader<'a> {
         &self.text[self.at..]
     }
 
-    /// Creates an error at the present position.
+    /// Creates an error at the current position.
     fn error(&self, message: impl Into<String>) -> EdnError {
         EdnError { at: self.at, message: message.into() }
     }
@@ -281,17 +281,14 @@ impl<'a> EdnReader<'a> {
             "true" => Edn::Bool(true),
             "false" => Edn::Bool(false),
             "" => {
-                return Err(EdnError {
-                    at: start,
-                    message: "a character that begins no element".to_owned(),
-                });
+                return Err(EdnError { at: start, message: "unexpected character".to_owned() });
             }
             symbol => Edn::Symbol(symbol),
         })
     }
 }
 
-/// Returns the text of a string. An escape that stands for no character is kept as it is.
+/// Unescapes a string. Invalid escapes are kept verbatim.
 fn unescape(mut raw: &str) -> String {
     let mut text = String::with_capacity(raw.len());
     while let Some((before, after)) = raw.split_once('\\') {
@@ -322,8 +319,8 @@ impl<'a> Edn<'a> {
         }
     }
 
-    /// Returns whether the print does not show the value: it has the address of an object, a part
-    /// that the printer left out, or bytes that were not UTF-8.
+    /// Returns whether the printed form does not identify the value, because it contains an
+    /// object's address, an elided part or invalid UTF-8.
     pub fn is_opaque(&self) -> bool {
         match self {
             Edn::Nil | Edn::Bool(_) | Edn::Int(_) => false,
@@ -353,7 +350,7 @@ impl<'a> Edn<'a> {
 }
 
 impl fmt::Display for Edn<'_> {
-    /// Writes EDN in one spelling, so that equal elements have equal texts.
+    /// Writes canonical EDN, so that equal elements produce equal strings.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fn sorted(texts: impl Iterator<Item = String>, separator: &str) -> String {
             let mut texts: Vec<String> = texts.collect();

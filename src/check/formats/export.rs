@@ -1,12 +1,13 @@
-//! Writes the history of a name for checkers that know no names: as a compare-and-set register, in
-//! two formats.
+//! Exports the history of a name as that of a compare-and-set register, in two formats, for
+//! checkers that have no model of names.
 //!
-//! Each grant is a number, and nobody is 0, which is written first. A registration sets 0 to the
-//! grant's number, an end sets it back to 0, and a lookup is a read. A lease can end at any time
-//! after it is due.
+//! Each grant gets a number, and an initial write of 0 represents a free name. A registration swaps
+//! 0 for the grant's number, a deletion swaps it back, and a lookup is a read. A lease can expire
+//! at any time after its TTL.
 //!
-//! A register cannot express that tokens rise, or that an end without a token found an owner. So
-//! every linearizable name is a linearizable register, but not the other way round.
+//! A register cannot express that fencing tokens increase, or that a deletion without a fencing
+//! token found an owner. Every linearizable name is therefore a linearizable register, but the
+//! converse does not hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -23,7 +24,7 @@ type RegisterCall = Call<RegisterOp, RegisterRet>;
 /// Value of a name that nobody holds.
 const NOBODY: i64 = 0;
 
-/// Returns the calls of each name as [`register`] does.
+/// Converts the calls of each name with [`register`].
 pub fn registers(calls: &[NameCall]) -> BTreeMap<String, Vec<RegisterCall>> {
     let mut names = BTreeMap::<&String, Vec<&Call<NameOp, NameRet>>>::new();
     for NameCall { name, call } in calls {
@@ -44,11 +45,12 @@ pub fn all_registers(
     all
 }
 
-/// Returns the calls about a name as calls of a register that begins as nil. They are in the order
-/// of their invocations, after the write of 0.
+/// Converts the calls on a name to calls on a register that is initially nil. They follow the write
+/// of 0, in invocation order.
 pub fn register(calls: &NameHistory) -> Vec<RegisterCall> {
     let numbers = GrantNumbers::of(calls);
-    // All times move by two, so that the first write ends before anything else begins.
+    // All times are shifted by two, so that the initial write completes before anything else
+    // begins.
     let first = calls.iter().map(|call| call.process + 1).max().unwrap_or(0);
     let mut register = vec![Call {
         process: first,
@@ -61,7 +63,7 @@ pub fn register(calls: &NameHistory) -> Vec<RegisterCall> {
         .iter()
         .filter_map(|call| {
             let (op, result) = numbers.register_op(&call.op, call.result.as_ref())?;
-            // Of a lease's end, a register can only say that it is possible.
+            // A register can only express that a lease may have expired, so that call stays open.
             let ends = !matches!(call.op, NameOp::LeaseEnds { .. });
             let complete = call.complete.filter(|_| ends).map(|complete| complete + 2);
             Some(Call { process: call.process, op, invoke: call.invoke + 2, complete, result })
@@ -83,7 +85,7 @@ pub fn edn_of_many(registers: &BTreeMap<String, Vec<RegisterCall>>) -> String {
     registers.iter().map(|(key, calls)| write_edn(calls, Some(&edn_text(key)))).collect()
 }
 
-/// Writes a register's history as log lines of Jepsen in 2014, which porcupine reads.
+/// Writes a register's history in Jepsen's log format of 2014, which porcupine reads.
 pub fn log(calls: &[RegisterCall]) -> String {
     let mut text = String::new();
     for LogLine { call, kind } in log_lines(calls) {
@@ -121,7 +123,7 @@ struct LogLine<'a> {
     kind: &'static str,
 }
 
-/// Returns invocations and answers in order. Open calls end last.
+/// Returns invocations and responses in order. Open calls end last.
 fn log_lines(calls: &[RegisterCall]) -> Vec<LogLine<'_>> {
     let mut log_lines = Vec::with_capacity(2 * calls.len());
     for call in calls {
@@ -177,7 +179,8 @@ struct GrantNumbers<'a> {
     numbers: BTreeMap<(&'a str, Option<String>), i64>,
     /// Owners with a grant whose token is uncertain. All grants of such an owner have one number.
     ambiguous: BTreeSet<&'a str>,
-    /// Owners that an open call may have made a grant for, with its token if results showed it.
+    /// Owners for which an open call may have created a grant, with its fencing token if a result
+    /// revealed it.
     open: BTreeMap<&'a str, Option<&'a TokenValue>>,
     owners: BTreeMap<String, &'a Arc<str>>,
 }
@@ -246,19 +249,19 @@ impl<'a> GrantNumbers<'a> {
         Value::Int(self.numbers[&self.key(holder)])
     }
 
-    /// Returns the end of the owner's grant, or none if there never was one.
+    /// Returns the operation that deletes the owner's grant, or `None` if the owner never had one.
     fn lease_end(&self, owner: &'a Arc<str>) -> Option<RegisterOp> {
         let of_owner =
             |((holder, _), number): (&(&str, _), &i64)| (*holder == &**owner).then_some(*number);
         match self.numbers.iter().filter_map(of_owner).collect::<Vec<_>>()[..] {
             [] => None,
             [number] => Some(RegisterOp::Cas(Value::Int(number), Value::Int(NOBODY))),
-            // Any of several grants may be the present one.
+            // Any of several grants may be the current one.
             [..] => Some(RegisterOp::Write(Value::Int(NOBODY))),
         }
     }
 
-    /// Returns the register's operation for a call, or none if there is none.
+    /// Returns the register operation for a call, or `None` if the call has no equivalent.
     fn register_op(
         &self,
         op: &'a NameOp,
@@ -293,7 +296,7 @@ impl<'a> GrantNumbers<'a> {
                 NameOp::Unregister { token: Some(token) },
                 Some(NameRet::EndedBefore | NameRet::NeverIssued),
             ) => {
-                // If a number stands for several grants, another one may be the present one.
+                // If a number stands for several grants, another one may be the current one.
                 let owner = self
                     .owners
                     .get(&text(token))

@@ -91,7 +91,7 @@ fn line_of(text: &str, byte: usize) -> usize {
     1 + text.as_bytes()[..byte.min(text.len())].iter().filter(|&&byte| byte == b'\n').count()
 }
 
-/// Result for a history, and what its reader must know to trust it.
+/// The result for a history, with a caveat if it depends on an assumption.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckedHistory {
     pub result: CheckResult,

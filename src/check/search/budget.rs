@@ -2,13 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Memory for the states, steps and sets of open calls that one engine remembers.
+/// Memory limit for the states, steps and sets of open calls that one engine caches.
 pub(super) const REMEMBERED_BYTES_MAX: usize = 500_000_000;
-/// End of the reason for an unknown result that a larger budget may decide.
+/// The suffix of an unknown result's reason if a larger budget might give a verdict.
 pub const OUT_OF_BUDGET: &str = "the budget ran out";
-pub(super) const OUT_OF_MEMORY: &str = "the memory allowed for the search ran out";
+pub(super) const OUT_OF_MEMORY: &str = "the search reached its memory limit";
 
-/// Limit of a check. A clock, if there is one, is the caller's.
+/// A limit on the work of a check. The checker reads no clock, so the caller supplies any time
+/// limit.
 #[derive(Clone, Copy)]
 pub struct Budget<'a> {
     pub(super) stop: Option<&'a (dyn Fn() -> bool + Sync)>,
@@ -48,11 +49,11 @@ pub(super) struct StepCounter<'a> {
     look_at: u64,
 }
 
-const STEPS_BETWEEN_LOOKS: u64 = 4_096;
+const STEPS_BETWEEN_CHECKS: u64 = 4_096;
 
 impl<'a> StepCounter<'a> {
     pub fn new(budget: Budget<'a>, cancelled: Option<&'a AtomicBool>) -> Self {
-        Self { budget, cancelled, steps: 0, look_at: STEPS_BETWEEN_LOOKS.min(budget.steps) }
+        Self { budget, cancelled, steps: 0, look_at: STEPS_BETWEEN_CHECKS.min(budget.steps) }
     }
 
     /// Counts a step, and returns the reason if the engine must stop.
@@ -63,7 +64,7 @@ impl<'a> StepCounter<'a> {
 
     #[cold]
     fn look(&mut self) -> Option<&'static str> {
-        self.look_at = (self.steps + STEPS_BETWEEN_LOOKS).min(self.budget.steps);
+        self.look_at = (self.steps + STEPS_BETWEEN_CHECKS).min(self.budget.steps);
         if self.cancelled.is_some_and(|cancelled| cancelled.load(Ordering::Relaxed)) {
             Some("cancelled")
         } else if self.steps >= self.budget.steps || self.budget.stop.is_some_and(|stop| stop()) {

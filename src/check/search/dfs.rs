@@ -1,10 +1,10 @@
 //! Depth-first search for an order that explains a history.
 //!
-//! The search takes any call that was invoked before the earliest unexplained return, and goes back
-//! when it is stuck (Wing & Gong 1993, *Testing and verifying concurrent objects*, section 4).
-//! Positions that were searched before are skipped (Lowe 2017, *Testing for linearizability*,
-//! section 4). The set of taken calls is a Zobrist hash, so that a step costs the same however long
-//! the history is.
+//! The search linearizes ("takes") any call that was invoked before the earliest unexplained
+//! return, and backtracks when it is stuck (Wing & Gong 1993, *Testing and verifying concurrent
+//! objects*, section 4). Visited configurations are memoised and skipped (Lowe 2017, *Testing for
+//! linearizability*, section 4). The set of taken calls is a Zobrist hash, so that the cost of a
+//! step does not depend on the length of the history.
 
 use super::budget::{OUT_OF_MEMORY, REMEMBERED_BYTES_MAX, SearchOutcome, StepCounter};
 use super::cached_spec::{CachedSpec, Next};
@@ -13,9 +13,10 @@ use super::open_sets::{EMPTY, OpenSet, OpenSets, SmallestSets};
 use crate::hash::zobrist_key;
 use crate::spec::Spec;
 
-/// Number of positions that are remembered, at about 50 bytes each.
+/// Maximum number of memoised configurations, at about 50 bytes each.
 const MEMO_LEN_MAX: usize = 10_000_000;
-/// Reads are cheap to try, but thousands of pending ones must not outlast the budget.
+/// Reads are cheap to try, but they still count as steps, so that thousands of pending reads cannot
+/// overrun the budget.
 const READS_PER_STEP: u64 = 64;
 
 /// Search that can be stopped, and continued by calling [`run`](Dfs::run) again.
@@ -25,7 +26,7 @@ pub(super) struct Dfs<'p, 'a, S: Spec> {
     sets: OpenSets,
     seen: SmallestSets<[u64; 2]>,
     /// Initial states that have not been searched yet.
-    beginnings: Vec<u32>,
+    initial_states: Vec<u32>,
     /// Returned calls that are not taken, as a linked list in the order of their invocations. Index
     /// `calls.len()` is both its head and its end.
     after: Vec<u32>,
@@ -54,22 +55,22 @@ struct Decision {
     from: Node,
 }
 
-/// Place from which the search goes on at a node.
+/// The position at which the search resumes within a node of the search tree.
 #[derive(Clone, Copy)]
 enum Cursor {
-    /// Returned call, and which of its possible states.
+    /// A returned call, and the index of its next possible state.
     Returned(u32, u32),
-    /// Position in `opens`, and which of the call's possible states.
+    /// A position in `opens`, and the index of that call's next possible state.
     Open(u32, u32),
 }
 
 impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
     pub fn new(spec: &'p S, history: &'p ObjectHistory<'a, S>) -> Self {
         let mut spec_cache = CachedSpec::new(spec, history);
-        let mut beginnings: Vec<u32> =
+        let mut initial_states: Vec<u32> =
             spec.initial_states().into_iter().map(|state| spec_cache.number(state)).collect();
-        beginnings.reverse();
-        let first = beginnings.pop().expect("a specification has an initial state");
+        initial_states.reverse();
+        let first = initial_states.pop().expect("a specification has an initial state");
         let count = history.calls.len();
         let mut after = vec![NONE; count + 1];
         let mut before = vec![NONE; count + 1];
@@ -86,7 +87,7 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
             spec_cache,
             sets: OpenSets::new(history.opens.len()),
             seen: SmallestSets::new(),
-            beginnings,
+            initial_states,
             after,
             before,
             taken: vec![false; count],
@@ -125,7 +126,7 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
                 }
                 cursor = match self.undo() {
                     Some(cursor) => Some(cursor),
-                    None => match self.beginnings.pop() {
+                    None => match self.initial_states.pop() {
                         Some(state) => {
                             self.at.state = state;
                             break;
@@ -158,7 +159,8 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
         }
     }
 
-    /// Takes every read that fits the state, which can only help. Returns how many calls it tried.
+    /// Takes every read that matches the state, which never rules out a valid order. Returns the
+    /// number of calls tried.
     fn take_reads(&mut self) -> u64 {
         let mut tried = 0;
         let end = self.history.calls.len() as u32;
@@ -213,7 +215,7 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
                 counter.steps += 1;
                 let next = self.spec_cache.step(self.at.state, prepared.class);
                 while let Some(state) = self.spec_cache.choose(next, choice) {
-                    // An open call without effect is better left out.
+                    // Taking an open call that has no effect would only restrict later choices.
                     if state != self.at.state {
                         self.taken[call as usize] = true;
                         self.path.push(Decision { call, choice: Some(choice), from: self.at });
@@ -245,7 +247,7 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
         self.at.hash ^= zobrist_key(u64::from(call) * 2);
     }
 
-    /// Goes back to the last node with something left to try, and returns where to go on.
+    /// Backtracks to the last node with an untried choice, and returns where to resume.
     fn undo(&mut self) -> Option<Cursor> {
         while let Some(Decision { call, choice, from }) = self.path.pop() {
             self.at = from;

@@ -15,9 +15,9 @@ use super::open_sets::{EMPTY, OpenSet, OpenSets, SmallestSets};
 use crate::hash::FastHash;
 use crate::spec::Spec;
 
-/// Number of configurations that are tried for one return, at about 60 bytes each.
+/// Maximum number of configurations tried for one return, at about 60 bytes each.
 const CONFIGURATIONS_MAX: usize = 6_000_000;
-/// Number of returning calls that may overlap: the bits of [`Slots`].
+/// Maximum number of concurrent calls that return, which is the number of bits in [`Slots`].
 const SLOT_COUNT: usize = 128;
 /// Size of new states that counts as one step when a ghost creates them. A ghost that appends to
 /// a list creates longer and longer states, whose cost would otherwise be quadratic in the steps.
@@ -122,7 +122,7 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
                     self.admit_open(invoked as u32, opened);
                     opened += 1;
                 } else if !self.admit(invoked as u32) {
-                    return SearchOutcome::Stopped("more than 128 calls overlap");
+                    return SearchOutcome::Stopped("more than 128 operations overlap");
                 }
                 invoked += 1;
             }

@@ -38,7 +38,7 @@ pub(super) struct ObjectHistory<'a, S: Spec> {
     pub opens: Vec<u32>,
 }
 
-/// Number of earlier calls of the same class that a call is compared with.
+/// Maximum number of earlier calls of the same class that a call is compared with.
 const TWINS_LOOKED_AT_MAX: usize = 16;
 
 impl<'a, S: Spec> ObjectHistory<'a, S> {

@@ -11,10 +11,10 @@
 //! - The calls that returned before the first remaining one are replaced by any state that the
 //!   search reached.
 //!
-//! Within these rules, calls are left out in ever smaller pieces while the contradiction remains
-//! (Zeller & Hildebrandt 2002, *Simplifying and isolating failure-inducing input*). Tests are
-//! limited by steps, not by time, so the result is the same on every machine, though not always
-//! the smallest.
+//! Within these rules, delta debugging removes ever smaller chunks of calls as long as the
+//! contradiction remains (Zeller & Hildebrandt 2002, *Simplifying and isolating failure-inducing
+//! input*). Tests are limited by steps, not by time, so the result is the same on every machine,
+//! though not always minimal.
 
 use super::STATES_SHOWN_MAX;
 use super::budget::{Budget, SearchOutcome, StepCounter};
@@ -31,20 +31,22 @@ pub(super) struct Explanation {
     pub from_any_state: bool,
 }
 
-/// Steps for finding the states before the event. If they do not suffice, the explanation has none.
+/// Step limit for finding the states before the violation. If it is exceeded, the explanation lists
+/// no states.
 const STATES_STEPS_MAX: u64 = 3_000_000;
-/// Steps for all tests together.
+/// Step limit for all tests together.
 const TESTS_STEPS_MAX: u64 = 500_000;
 const TESTS_STEPS_PER_STATE: u64 = 20;
-/// Steps for one test. Ghosts with ever new states, as appends have, must not use up everything.
+/// Base step limit for one test, so that ghosts that keep creating states, such as appends, cannot
+/// use the whole budget.
 const TEST_STEPS_LEAST: u64 = 2_000;
 const TEST_STEPS_PER_CALL: u64 = 100;
 const TEST_STEPS_PER_STATE: u64 = 10;
 
 /// Explains why no order explains the return of `found`. `known` comes from the frontier search.
 ///
-/// A specification with shortcuts can fail before the event that the earlier calls alone make
-/// impossible. The explanation is about that later event if the search finds it.
+/// Shortcuts use knowledge of later calls, so a specification with shortcuts can fail earlier than
+/// one without. The explanation uses the later, plain failure if the search finds it.
 pub(super) fn explain<S: Spec>(
     spec: &S,
     history: &ObjectHistory<'_, S>,
@@ -79,7 +81,8 @@ pub(super) fn explain<S: Spec>(
     }
 }
 
-/// Returns the first unexplained return and the search's end, or none if the search took too long.
+/// Returns the first unexplained return and the search's end, or `None` if the search took too
+/// long.
 fn first_event<S: Spec>(
     spec: &S,
     history: &ObjectHistory<'_, S>,
@@ -130,8 +133,8 @@ impl<S: Spec> Search<'_, '_, S> {
         (kept, from.is_some())
     }
 
-    /// Returns the last calls before the culprit's return that contradict each other from any
-    /// state, and when they begin. Returns all calls if there are no such calls.
+    /// Returns a suffix of the calls up to the culprit's return that is contradictory from any
+    /// state, together with its start time. Returns all calls if there is no such suffix.
     fn window(&mut self, whole: &[u32]) -> (Vec<u32>, Option<u64>) {
         let position = whole.binary_search(&self.culprit).expect("the culprit is in the history");
         let mut size = 1;
@@ -150,7 +153,8 @@ impl<S: Spec> Search<'_, '_, S> {
         (whole.to_vec(), None)
     }
 
-    /// Returns whether no order explains the kept calls with all others as ghosts, if known.
+    /// Returns whether the kept calls are provably contradictory when all other calls become
+    /// ghosts.
     fn contradicts(&mut self, kept: &[u32], from: Option<u64>) -> bool {
         let end = self.history.call(self.culprit).complete;
         let start = from.unwrap_or(0);

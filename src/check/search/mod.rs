@@ -11,7 +11,7 @@
 //!   stops them
 //! - `dfs`, the engine that explains linearizable histories quickly
 //! - `frontier`, the engine that refutes others quickly
-//! - `open_sets`: what the engines use to remember where they were
+//! - `open_sets`: the data structures with which the engines memoise visited configurations
 //! - `minimise`: reduces a violation to a few calls
 
 mod budget;
@@ -110,13 +110,13 @@ pub fn check_with<S: Spec>(
     engines: Engines,
 ) -> CheckResult {
     if calls.is_empty() {
-        return CheckResult::Unknown("there are no calls to check".to_owned());
+        return CheckResult::Unknown("there are no operations to check".to_owned());
     }
     let calls: Vec<&Call<S::Op, S::Ret>> = calls.iter().collect();
     race::check_object(spec, &calls, budget, engines)
 }
 
-/// Checks a history of many objects, each by itself, on all threads of the current rayon pool.
+/// Checks a history of many objects, each separately, on all threads of the current rayon pool.
 ///
 /// `split` returns the key and call of an item. `spec` receives a key with its calls, and returns
 /// the model of that object. The earliest violation is returned.
@@ -136,7 +136,7 @@ where
     M: Fn(&K, &[&Call<S::Op, S::Ret>]) -> S + Sync,
 {
     if history.is_empty() {
-        return CheckResult::Unknown("there are no calls to check".to_owned());
+        return CheckResult::Unknown("there are no operations to check".to_owned());
     }
     let mut parts: BTreeMap<K, Part<'h, S>> = BTreeMap::new();
     for (index, item) in history.iter().enumerate() {

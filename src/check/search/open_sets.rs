@@ -1,14 +1,14 @@
-//! Sets of open calls that a search has taken, each set numbered once.
+//! Interns the sets of open calls that a search has taken.
 //!
-//! An open call can be left out for ever. So if two searches reach the same state with the same
-//! returned calls, the one that took fewer open calls can do all that the other one can, and the
-//! other one is dropped. This keeps histories with many timed-out calls tractable.
+//! An open call never has to take effect. If two paths reach the same state with the same returned
+//! calls, and one took a subset of the other's open calls, it dominates the other, which is pruned.
+//! This keeps histories with many timed-out calls tractable.
 
 use std::collections::HashMap;
 
 use crate::hash::FastHash;
 
-/// Number of a set. The empty set is 0.
+/// The id of an interned set. The empty set is 0.
 pub(super) type OpenSet = u32;
 pub(super) const EMPTY: OpenSet = 0;
 
@@ -68,7 +68,7 @@ impl OpenSets {
     }
 }
 
-/// Smallest sets that each key was reached with. None is a subset of another.
+/// The minimal sets with which each key was reached. No set is a subset of another.
 pub(super) struct SmallestSets<K> {
     first: HashMap<K, u32, FastHash>,
     links: Vec<Link>,

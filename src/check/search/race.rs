@@ -1,4 +1,4 @@
-//! Decides about one object with two engines.
+//! Checks one object by racing two search engines.
 //!
 //! Both engines are sound and complete, so the result does not depend on which one is faster. The
 //! depth-first search begins alone, because most histories are linearizable and it explains those
@@ -123,7 +123,7 @@ fn describe<S: Spec>(
         None => "returned".to_owned(),
     };
     let states = match &explanation.states_before[..] {
-        [] => "no order of the calls explains it".to_owned(),
+        [] => "no order of the operations explains it".to_owned(),
         [state] => format!("the state can only have been {state}"),
         states if explanation.states_complete => {
             format!("the state can only have been one of {}", states.join(", "))

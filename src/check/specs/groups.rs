@@ -1,4 +1,4 @@
-//! Specification of a group: a set of members, with a token for each membership.
+//! Specification of a group: a set of members, with a fencing token for each membership.
 //!
 //! Each group is an object of its own. If results show the registry's revision, it is part of the
 //! state, as in etcd's robustness tests: every change takes a higher revision, and a list at
@@ -28,25 +28,26 @@ pub enum GroupOp {
     Join {
         member: Arc<str>,
     },
-    /// Ends the membership with this token, or any membership if there is no token.
+    /// Deletes the membership with this fencing token, or any membership if there is no token.
     Leave {
         member: Arc<str>,
         token: Option<TokenValue>,
     },
     Members,
-    /// End of the lease that all memberships of this member belong to, as for names.
+    /// The expiry or revocation of the lease that holds all memberships of this member, as for
+    /// names.
     LeaseEnds {
         member: Arc<str>,
     },
 }
 
-/// Result of a call. `token` is none if the result did not show it.
+/// Result of a call. `token` is `None` if the result did not show it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum GroupRet {
     Joined {
         token: Option<TokenValue>,
     },
-    /// The caller was a member already.
+    /// The client was a member already.
     Held {
         token: Option<TokenValue>,
     },
@@ -63,7 +64,7 @@ pub enum GroupRet {
     LeaseOver,
 }
 
-/// Checks the calls about all groups. The result for no calls is `Unknown`.
+/// Checks the calls on all groups. The result for no calls is `Unknown`.
 pub fn check_groups(calls: &[GroupCall], budget: &Budget) -> CheckResult {
     check_keys(calls, |call| (&call.group, &call.call), |_, calls| GroupSpec::of(calls), budget)
 }
@@ -72,9 +73,9 @@ pub fn check_groups(calls: &[GroupCall], budget: &Budget) -> CheckResult {
 #[derive(Clone, Debug)]
 pub struct GroupSpec {
     tokens: KnownTokens,
-    /// Whether lists show revisions. Tokens of memberships are revisions then.
+    /// Whether member lists include revisions. If so, fencing tokens are revisions too.
     versioned: bool,
-    /// Revisions of all lists. Explanations do without them.
+    /// The revisions of all member lists. This shortcut is disabled when a counterexample is built.
     lists: BTreeSet<u64>,
 }
 
@@ -151,8 +152,8 @@ impl GroupState {
 }
 
 impl GroupSpec {
-    /// Returns the revision after a change with this token, if it is known. None: the revision has
-    /// passed, or another call must come before it.
+    /// Returns the revision after a change with this fencing token, which may be unknown. Returns
+    /// `None` if that revision has passed, or another call must come first.
     fn advance(&self, state: &GroupState, token: Option<&TokenValue>) -> Option<u64> {
         match token {
             _ if !self.versioned => Some(state.revision),
@@ -168,8 +169,8 @@ impl GroupSpec {
         }
     }
 
-    /// Returns the revision after a list at `revision`. None: the revision has passed, or another
-    /// call must come before it.
+    /// Returns the revision after a list at `revision`. `None` if the revision has passed, or
+    /// another call must come before it.
     fn list_at(&self, state: &GroupState, revision: u64) -> Option<u64> {
         let order = &self.tokens.numbers;
         let in_order = revision == state.revision
@@ -249,7 +250,7 @@ impl GroupSpec {
                     false => Some(state.clone()),
                 }
             }
-            // Results that the operation does not have.
+            // The operation cannot return any other result.
             (
                 GroupOp::Join { .. }
                 | GroupOp::Leave { .. }
@@ -279,13 +280,13 @@ impl Spec for GroupSpec {
     ) {
         match ret {
             Some(ret) => next.extend(self.apply(state, op, ret)),
-            // The end of a lease that nobody needs is left out.
+            // An unconfirmed expiry is only taken if it removes a member.
             None if matches!(op, GroupOp::LeaseEnds { .. }) => {
                 if let GroupOp::LeaseEnds { member } = op {
                     next.extend(self.leave(state, member, None));
                 }
             }
-            // The call had its effect, or it was refused.
+            // The call either took effect or was rejected.
             None => {
                 next.push(state.clone());
                 next.extend(match op {

@@ -1,12 +1,12 @@
-//! Specification of a text in a key-value store, with get, put and append. The text begins empty.
+//! Specification of one string in a key-value store, with get, put and append. The string is
+//! initially empty.
 //!
-//! Texts that grow by appends get long, and a search compares states all the time. So texts are
-//! compared by length and a 128-bit fingerprint, and their characters are a linked list of appended
-//! parts.
+//! Appends make strings long, and the search compares states constantly. Strings are therefore
+//! compared by length and a 128-bit fingerprint, and stored as a linked list of appended parts.
 //!
-//! Appends between two gets can come in very many orders. But if no get returned a text, or a
-//! longer one that begins with it, no get can show it until the next put. All such texts are one
-//! state, [`KvState::Unseen`].
+//! The appends between two gets can have very many orders. However, a string that is not a prefix
+//! of any get's result cannot be observed before the next put, so all such strings share one state,
+//! [`KvState::Unseen`].
 
 use std::collections::HashSet;
 use std::fmt;
@@ -17,8 +17,8 @@ use crate::call::Call;
 use crate::hash::FastHash;
 use crate::spec::Spec;
 
-/// Text that is cheap to compare and to append to. Among `n` different texts, two are taken for
-/// equal with odds of about n² / 2¹²⁷.
+/// A string that is cheap to compare and to append to. Among `n` distinct strings, the probability
+/// of a collision is about n² / 2¹²⁷.
 #[derive(Clone)]
 pub struct Text {
     fingerprint: u128,
@@ -124,7 +124,7 @@ pub enum KvRet {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum KvState {
     Text(Text),
-    /// Some text that no text returned by a get begins with.
+    /// Any string that is not a prefix of a get's result.
     Unseen,
 }
 
@@ -132,9 +132,7 @@ impl fmt::Debug for KvState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             KvState::Text(text) => write!(f, "{text:?}"),
-            KvState::Unseen => {
-                f.write_str("a text that no get returned, nor one that begins with it")
-            }
+            KvState::Unseen => f.write_str("a string that is not a prefix of any result of a get"),
         }
     }
 }
@@ -142,7 +140,7 @@ impl fmt::Debug for KvState {
 /// Specification of one key of a key-value store, whose text is initially empty.
 #[derive(Clone, Debug, Default)]
 pub struct KvSpec {
-    /// Fingerprints of all texts that gets returned, and of all their beginnings.
+    /// Fingerprints of all prefixes of the strings that gets returned.
     seen: HashSet<u128, FastHash>,
 }
 
@@ -189,7 +187,7 @@ impl Spec for KvSpec {
                 Some(self.state(text.append(more)))
             }
             (KvOp::Append(_), Some(KvRet::Done) | None, KvState::Unseen) => Some(KvState::Unseen),
-            // Results that the operation does not have.
+            // The operation cannot return these results.
             (KvOp::Get, Some(KvRet::Done), _)
             | (KvOp::Put(_) | KvOp::Append(_), Some(KvRet::Got(_)), _) => None,
         };

@@ -1,8 +1,8 @@
-//! Specification of a name: at most one owner, and a token for every grant.
+//! Specification of a name: at most one owner, and a fencing token for every grant.
 //!
-//! Each name is an object of its own. The end of a lease is a call by nobody,
+//! Each name is an independent object. The expiry or revocation of a lease is a synthetic call,
 //! [`NameOp::LeaseEnds`]. It is invoked at the earliest time at which the lease can end, and never
-//! returns unless a result showed that the lease has ended.
+//! returns unless a result showed that the lease is gone.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -28,25 +28,26 @@ pub enum NameOp {
     Register {
         owner: Arc<str>,
     },
-    /// Ends the grant with this token, or any grant if there is no token.
+    /// Deletes the grant with this fencing token, or any grant if there is no token.
     Unregister {
         token: Option<TokenValue>,
     },
     Whereis,
-    /// End of the lease that all grants to this owner belong to. Without a result it needs such a
-    /// grant; with [`NameRet::LeaseOver`] it has happened, and the owner holds nothing.
+    /// The expiry or revocation of the lease that holds all grants of this owner. Without a result,
+    /// it can only take effect while the owner holds the name. With [`NameRet::LeaseOver`], it has
+    /// definitely happened, and the owner holds nothing afterwards.
     LeaseEnds {
         owner: Arc<str>,
     },
 }
 
-/// Result of a call. `token` is none if the result did not show it.
+/// Result of a call. `token` is `None` if the result did not show it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum NameRet {
     Granted {
         token: Option<TokenValue>,
     },
-    /// The caller held the name already.
+    /// The client held the name already.
     Held {
         token: Option<TokenValue>,
     },
@@ -67,7 +68,7 @@ pub enum NameRet {
     LeaseOver,
 }
 
-/// Checks the calls about all names. The result for no calls is `Unknown`.
+/// Checks the calls on all names. The result for no calls is `Unknown`.
 pub fn check_names(calls: &[NameCall], budget: &Budget) -> CheckResult {
     check_keys(calls, |call| (&call.name, &call.call), |_, calls| NameSpec::of(calls), budget)
 }
@@ -109,14 +110,14 @@ pub struct NameState {
     holder: Option<Holder>,
     /// Highest number known to be issued.
     floor: u64,
-    /// Whether a grant ended whose token no result showed.
+    /// Whether a grant was deleted before any result revealed its fencing token.
     unseen_ended: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Holder {
     owner: Arc<str>,
-    /// None: the token is unknown.
+    /// `None` if the token is unknown.
     token: Option<TokenValue>,
 }
 
@@ -125,7 +126,7 @@ impl fmt::Debug for NameState {
         match &self.holder {
             None => f.write_str("nobody"),
             Some(Holder { owner, token: Some(token) }) => write!(f, "{owner} (token {token:?})"),
-            Some(Holder { owner, token: None }) => write!(f, "{owner} (some token)"),
+            Some(Holder { owner, token: None }) => write!(f, "{owner} (unknown token)"),
         }
     }
 }
@@ -181,13 +182,14 @@ impl NameSpec {
     fn may_be_issued(&self, state: &NameState, token: &TokenValue) -> bool {
         let in_order = match token {
             TokenValue::Number(number) => *number <= state.floor,
-            // Words have no order, so the time of their grants is not known.
+            // Opaque fencing tokens are unordered, so it is unknown when they were issued.
             TokenValue::Word(_) => true,
         };
         if self.tokens.is_granted(token) {
             in_order
         } else {
-            // The grant was not acknowledged: its token was shown before it ended, or never.
+            // The grant was not acknowledged, so its fencing token was either observed before the
+            // deletion or never observed.
             self.tokens.has_unknown() && (in_order || state.unseen_ended)
         }
     }
@@ -264,7 +266,7 @@ impl Spec for NameSpec {
             (NameOp::LeaseEnds { .. }, Some(NameRet::LeaseOver)) => Some(state.clone()),
             (NameOp::Whereis | NameOp::LeaseEnds { .. }, Some(_))
             | (NameOp::LeaseEnds { .. }, None) => None,
-            // The call had its effect, or it was refused.
+            // The call either took effect or was rejected.
             (NameOp::Register { owner }, None) if state.holder.is_none() => {
                 self.grant(state, owner, None)
             }

@@ -31,7 +31,7 @@ pub fn check_registers(history: &[KeyedRegisterCall], budget: &Budget) -> CheckR
 pub enum Value {
     Nil,
     Int(i64),
-    /// Any other value, in one spelling of EDN. A string has its quotes.
+    /// Any other value, as canonical EDN. A string includes its quotes.
     Text(Arc<str>),
 }
 
@@ -79,8 +79,8 @@ impl fmt::Debug for RegisterState {
     }
 }
 
-/// Specification of a register. Values that no call read or compared with explain nothing, so all
-/// of them are one state.
+/// Specification of a register. Values that no call read or compared with are indistinguishable, so
+/// they share one state.
 #[derive(Clone, Debug)]
 pub struct RegisterSpec {
     /// Values that calls read or compared with.
@@ -121,7 +121,7 @@ impl RegisterSpec {
 
     /// Lets the register begin with any one of these values.
     pub fn beginning_with(mut self, initial: Vec<Value>) -> Self {
-        // Explanations then show them by name.
+        // Mark the values as seen, so that counterexamples can name them.
         self.seen.extend(initial.iter().cloned());
         Self { initial, ..self }
     }
@@ -168,7 +168,7 @@ impl Spec for RegisterSpec {
             (RegisterOp::Cas(old, new), None) => {
                 Some(if holds(old) { self.state(new) } else { state.clone() })
             }
-            // Results that the operation does not have.
+            // The operation cannot return these results.
             (RegisterOp::Read, Some(RegisterRet::Done | RegisterRet::Mismatch))
             | (RegisterOp::Write(_), Some(RegisterRet::Read(_) | RegisterRet::Mismatch))
             | (RegisterOp::Cas(..), Some(RegisterRet::Read(_))) => None,
@@ -202,7 +202,7 @@ impl Spec for RegisterSpec {
 /// Read or write of one register in a transaction.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum TxnPart {
-    /// None: the value that was read is unknown.
+    /// `None` if the value that was read is unknown.
     Read(Value, Option<Value>),
     Write(Value, Value),
 }
@@ -211,10 +211,10 @@ pub enum TxnPart {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Txn(pub Vec<TxnPart>);
 
-/// State of all registers. Those that were never written hold the value that all began with.
+/// The state of all registers. Registers that were never written hold the common initial value.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Registers {
-    /// None: it is unknown, and fits every read.
+    /// The initial value, or `None` if it is unknown and matches every read.
     beginning: Option<Value>,
     written: Arc<BTreeMap<Value, Value>>,
 }
@@ -228,7 +228,8 @@ impl fmt::Debug for Registers {
     }
 }
 
-/// Specification of several registers. A transaction reads and writes all of its parts at once.
+/// Specification of several registers. A transaction performs all of its reads and writes
+/// atomically.
 #[derive(Clone, Debug)]
 pub struct MultiRegisterSpec {
     initial: Registers,

@@ -3,8 +3,8 @@
 //! A call that never returned may have been granted a token that no result showed yet. The state
 //! then holds an unknown token, until a later result shows which one it is.
 //!
-//! Tokens that are numbers rise from grant to grant. So an order that takes a grant before one with
-//! a lower token leads nowhere, and the search drops it.
+//! Numeric fencing tokens increase with each grant, so the search prunes any order that takes a
+//! grant before one with a lower fencing token.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use crate::hash::FastHash;
 
-/// Token as a result shows it. Numbers of one key rise from grant to grant; words, of systems
-/// without an order, are only equal or not.
+/// A fencing token in a result. Numeric tokens increase with each grant of a key. Systems without a
+/// total order issue opaque words, which can only be compared for equality.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum TokenValue {
     Number(u64),
@@ -22,7 +22,7 @@ pub enum TokenValue {
 }
 
 impl TokenValue {
-    /// Reads a token. The empty text is no token.
+    /// Parses a fencing token. Returns `None` for an empty string.
     pub fn parse(text: &str) -> Option<Self> {
         if text.is_empty() {
             return None;
@@ -44,14 +44,15 @@ impl fmt::Debug for TokenValue {
 #[derive(Clone, Debug, Default)]
 pub(super) struct KnownTokens {
     granted: HashSet<TokenValue, FastHash>,
-    /// Tokens of acknowledged grants that are numbers. Explanations do without them.
+    /// The numeric fencing tokens of acknowledged grants. This shortcut is disabled when a
+    /// counterexample is built.
     pub numbers: BTreeSet<u64>,
     /// Holders that may have been granted a token that no result showed.
     unknown_holders: HashSet<Arc<str>, FastHash>,
 }
 
 impl KnownTokens {
-    /// Records a grant to `holder`. `token` is none if no result showed it.
+    /// Records a grant to `holder`. `token` is `None` if no result showed it.
     pub fn record(&mut self, holder: &Arc<str>, token: Option<&TokenValue>) {
         match token {
             Some(token) => {
@@ -75,15 +76,14 @@ impl KnownTokens {
         !self.unknown_holders.is_empty()
     }
 
-    /// Returns whether a result with this holder and token never adds to what is known.
+    /// Returns whether a result with this holder and fencing token can reveal nothing new.
     pub fn is_known(&self, holder: &Arc<str>, token: Option<&TokenValue>) -> bool {
         token.is_none_or(|token| self.granted.contains(token))
             || !self.unknown_holders.contains(holder)
     }
 
-    /// Compares a grant's token, none if unknown, with the one that a result shows. Returns the
-    /// token and the highest issued number as they are known afterwards, or none if the result is
-    /// impossible.
+    /// Compares a grant's fencing token (`None` if unknown) with the one in a result. Returns the
+    /// updated token and highest issued number, or `None` if the result is impossible.
     ///
     /// `floor` is the highest number known to be issued before.
     pub fn compare_shown(
@@ -102,8 +102,8 @@ impl KnownTokens {
         }
     }
 
-    /// Returns the highest issued number after `token` is granted. None: the token does not rise,
-    /// or skips one that must still be granted.
+    /// Returns the highest issued number after `token` is granted. `None` if the token does not
+    /// rise, or skips one that must still be granted.
     pub fn raise(&self, floor: u64, token: &TokenValue) -> Option<u64> {
         match token {
             TokenValue::Number(number) => (*number > floor

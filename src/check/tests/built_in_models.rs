@@ -1,4 +1,5 @@
-//! The checker compared with brute force, its engines with each other, and flaws that it must find.
+//! Compares the checker with brute force and its engines with each other, and checks that it
+//! detects injected bugs.
 
 use quorate_check::models::{
     GroupSpec, KvSpec, MultiRegisterSpec, MutexSpec, NameCall, NameOp, NameRet, NameSpec,
@@ -12,7 +13,7 @@ use crate::generated_histories::{
 };
 
 #[test]
-fn registers_are_judged_as_brute_force_judges_them() {
+fn registers_get_the_same_verdicts_as_with_brute_force() {
     agree_with_brute_force(
         |rng| ToyRegister::new(1 + rng.below(4), true),
         |calls| calls,
@@ -21,17 +22,17 @@ fn registers_are_judged_as_brute_force_judges_them() {
 }
 
 #[test]
-fn mutexes_are_judged_as_brute_force_judges_them() {
+fn mutexes_get_the_same_verdicts_as_with_brute_force() {
     agree_with_brute_force(|_| ToyMutex::default(), |calls| calls, |_| MutexSpec);
 }
 
 #[test]
-fn kv_stores_are_judged_as_brute_force_judges_them() {
+fn kv_stores_get_the_same_verdicts_as_with_brute_force() {
     agree_with_brute_force(|_| ToyKv::new(100), |calls| calls, KvSpec::of);
 }
 
 #[test]
-fn transactions_are_judged_as_brute_force_judges_them() {
+fn transactions_get_the_same_verdicts_as_with_brute_force() {
     agree_with_brute_force(
         |_| ToyRegisters::default(),
         generated_histories::as_txns,
@@ -40,13 +41,13 @@ fn transactions_are_judged_as_brute_force_judges_them() {
 }
 
 #[test]
-fn names_are_judged_as_brute_force_judges_them() {
+fn names_get_the_same_verdicts_as_with_brute_force() {
     let toy = |rng: &mut SeededRng| ToyName::new(2 + rng.below(3));
     agree_with_brute_force(toy, |calls| calls, NameSpec::of);
 }
 
 #[test]
-fn groups_are_judged_as_brute_force_judges_them() {
+fn groups_get_the_same_verdicts_as_with_brute_force() {
     let toy = |rng: &mut SeededRng| ToyGroup::new(rng.percent(60));
     agree_with_brute_force(toy, |calls| calls, GroupSpec::of);
 }
@@ -80,7 +81,7 @@ fn long_correct_histories_are_linearizable() {
 
 /// Reads an overwritten value late in a long history.
 #[test]
-fn a_stale_read_in_a_long_history_is_convicted_and_shown_in_a_few_calls() {
+fn a_stale_read_in_a_long_history_gets_a_short_counterexample() {
     for seed in 0..5 {
         let shape = Shape { calls: 2_000, processes: 5, open_percent: 0, flaw: None };
         let mut calls =
@@ -129,7 +130,7 @@ fn names(calls: &[NameCall]) -> CheckResult {
 }
 
 #[test]
-fn a_name_granted_twice_at_once_is_a_violation() {
+fn two_simultaneous_owners_of_a_name_are_a_violation() {
     let register = |process, owner: &str, invoke, number| {
         let op = NameOp::Register { owner: owner.into() };
         name_call(
@@ -151,7 +152,7 @@ fn a_name_granted_twice_at_once_is_a_violation() {
 }
 
 #[test]
-fn a_token_that_does_not_rise_is_a_violation() {
+fn a_fencing_token_that_does_not_increase_is_a_violation() {
     let calls = |second| {
         let granted = |number| Some(NameRet::Granted { token: token(number) });
         let register = || NameOp::Register { owner: "a".into() };
@@ -173,7 +174,7 @@ fn a_token_that_does_not_rise_is_a_violation() {
 }
 
 #[test]
-fn an_open_register_explains_one_token_and_no_second() {
+fn an_open_registration_explains_at_most_one_fencing_token() {
     let open = || name_call(1, NameOp::Register { owner: "a".into() }, 0, None, None);
     let found = |invoke, number| {
         let ret = NameRet::Found { owner: "a".into(), token: token(number) };
@@ -188,7 +189,7 @@ fn an_open_register_explains_one_token_and_no_second() {
 }
 
 #[test]
-fn a_grant_seen_only_after_it_was_ended_by_its_token_had_been_issued() {
+fn a_fencing_token_first_seen_in_its_deletion_counts_as_issued() {
     let end = |invoke, ret| {
         name_call(2, NameOp::Unregister { token: token(7) }, invoke, Some(invoke + 1), Some(ret))
     };
@@ -213,7 +214,7 @@ fn a_history_without_calls_is_unknown() {
 }
 
 #[test]
-fn a_budget_that_runs_out_is_unknown() {
+fn an_exhausted_budget_gives_an_unknown_result() {
     // Many overlapping writes of few values, and a read of a value that nobody wrote. Only a
     // complete search can decide.
     let op = |value| RegisterOp::Write(Value::Int(value));

@@ -15,7 +15,7 @@ struct VerdictCounts {
 }
 
 /// Compares both engines, and the race between them, with brute force on small histories with and
-/// without flaws. Each reported violation must be real.
+/// without injected bugs. Each reported violation must be real.
 pub fn agree_with_brute_force<T: Toy, S: Spec>(
     toy: impl Fn(&mut SeededRng) -> T,
     convert: impl Fn(Vec<Call<T::Op, T::Ret>>) -> Vec<Call<S::Op, S::Ret>>,

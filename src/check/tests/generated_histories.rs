@@ -1,6 +1,6 @@
 //! Generates histories for testing the checker. A seeded generator runs a toy (a simple sequential
-//! object), applies each call at one instant, and logs overlapping calls. A planted flaw makes the
-//! toy answer wrongly once. Toys share no code with the checker's specifications.
+//! object), applies each call at one instant, and logs overlapping calls. An injected bug makes the
+//! toy respond incorrectly once. Toys share no code with the checker's specifications.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -34,8 +34,8 @@ impl SeededRng {
     }
 }
 
-/// A sequential object that takes one call at a time. A refused call has no result, and a log would
-/// show it as a failure.
+/// A sequential object that takes one call at a time. A rejected call has no result, and a log
+/// would show it as a failure.
 pub trait Toy: Clone {
     type Op: Clone + Debug;
     type Ret: Clone + Debug + PartialEq;
@@ -50,7 +50,7 @@ pub struct Shape {
     pub processes: usize,
     /// Percentage of calls that never return.
     pub open_percent: usize,
-    /// The call at which the object misbehaves, and how. None: it is correct.
+    /// The call at which the object misbehaves, and how. `None` if it is correct.
     pub flaw: Option<(usize, Flaw)>,
 }
 
@@ -58,11 +58,11 @@ pub struct Shape {
 pub enum Flaw {
     /// The call is acknowledged, but has no effect.
     DroppedEffect,
-    /// The call is answered from an earlier state, and has no effect.
+    /// The call is served from an earlier state, and has no effect.
     Stale,
-    /// The call and the one before it exchange their answers, if both are of the same kind.
+    /// The call and the one before it exchange their responses, if both are of the same kind.
     Swapped,
-    /// The object forgets its last change before it takes the call, and so counts the same number
+    /// The object forgets its last change before it applies the call, and so issues the same number
     /// twice.
     Repeated,
 }
@@ -140,7 +140,8 @@ pub fn run<T: Toy>(mut toy: T, shape: Shape, rng: &mut SeededRng) -> Vec<Call<T:
     }
     if let Some((at, Flaw::Swapped)) = shape.flaw {
         let find = |number: usize| calls.iter().position(|(taken, _)| *taken == number);
-        // Only answers of the same kind of operation, because others could not be written.
+        // Only swap results of the same kind of operation, because a history could not represent
+        // other combinations.
         let kind = |call: usize| std::mem::discriminant(&calls[call].1.op);
         if let (Some(one), Some(other)) = (find(at + 1), find(at))
             && kind(one) == kind(other)
@@ -297,7 +298,7 @@ impl ToyRegisters {
     }
 }
 
-/// For each part of a transaction, the key and the value to write, or none for a read.
+/// For each part of a transaction, the key and the value to write, or `None` for a read.
 pub type ToyTxn = Vec<(usize, Option<usize>)>;
 
 impl Toy for ToyRegisters {
@@ -344,7 +345,7 @@ pub fn as_txns(calls: Vec<Call<ToyTxn, Txn>>) -> Vec<Call<Txn, ()>> {
     calls.into_iter().map(call).collect()
 }
 
-/// One name. Its tokens rise in uneven steps, like revisions that are shared with other names.
+/// One name. Its tokens increase in uneven steps, like revisions that are shared with other names.
 #[derive(Clone, Default)]
 pub struct ToyName {
     holder: Option<(Arc<str>, u64)>,

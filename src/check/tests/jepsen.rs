@@ -25,7 +25,7 @@ fn verdict(text: &str) -> &'static str {
     }
 }
 
-fn all_get_their_verdicts(cases: &[(&str, &str)]) {
+fn assert_verdicts(cases: &[(&str, &str)]) {
     for (short, expected) in cases {
         assert_eq!(verdict(&calls(short)), *expected, "{short}: {:?}", result_of(&calls(short)));
     }
@@ -49,7 +49,7 @@ fn every_process_but_the_nemesis_is_a_client() {
 
 #[test]
 fn values_are_equal_as_they_are_in_clojure() {
-    all_get_their_verdicts(&[
+    assert_verdicts(&[
         ("write #{1 2}; read nil => #{2 1}", GOOD),
         ("write {:a 1 :b 2}; read nil => {:b 2, :a 1}", GOOD),
         ("write [1 2]; cas [[1 2] [3 4]]; read nil => (3 4)", GOOD),
@@ -62,7 +62,7 @@ fn values_are_equal_as_they_are_in_clojure() {
 
 #[test]
 fn independent_keys_are_checked_separately() {
-    all_get_their_verdicts(&[
+    assert_verdicts(&[
         ("write [1 5]; read [2 nil]; cas [1 [5 6]]; read [1 nil] => [1 6]", GOOD),
         ("write [1 5]; write [2 6]; read [1 nil] => [1 6]", BAD),
         ("cas [1 [nil 5]]; cas [2 [nil 5]]", GOOD),
@@ -76,8 +76,8 @@ fn independent_keys_are_checked_separately() {
 }
 
 #[test]
-fn where_values_may_name_keys_a_verdict_needs_both_readings() {
-    all_get_their_verdicts(&[
+fn both_interpretations_must_agree_if_values_may_be_keys() {
+    assert_verdicts(&[
         ("write [1 1]; write [2 2]; read nil => [1 1]", UNKNOWN),
         ("write [1 1]; write [2 2]; read nil => info; read nil => [1 1]", UNKNOWN),
         ("write [1 1]; write [2 2]; read nil => [2 2]", GOOD),
@@ -111,7 +111,7 @@ fn an_explanation_names_the_values_and_the_lines_that_wrote_them() {
 }
 
 #[test]
-fn a_log_does_not_pass_because_the_line_that_convicts_it_is_damaged() {
+fn a_damaged_line_cannot_hide_a_violation() {
     let prefix = "2020-01-01 10:00:00,123{GMT}\tINFO\t[jepsen worker 1] jepsen.util: ";
     let log = |fourth: &str, end: &str| {
         let events = ["0\t:invoke\t:write\t1", "0\t:ok\t:write\t1", "1\t:invoke\t:read\tnil"];
@@ -145,7 +145,7 @@ fn a_log_does_not_pass_because_the_line_that_convicts_it_is_damaged() {
 
 #[test]
 fn a_transaction_may_be_called_read_or_write() {
-    all_get_their_verdicts(&[
+    assert_verdicts(&[
         ("write [[:w 1 5] [:w 2 6]]; read [[:r 1 nil] [:r 2 nil]] => [[:r 1 5] [:r 2 6]]", GOOD),
         ("write [[:w 1 5] [:w 2 6]]; read [[:r 1 nil] [:r 2 nil]] => [[:r 1 5] [:r 2 nil]]", BAD),
     ]);
@@ -153,7 +153,7 @@ fn a_transaction_may_be_called_read_or_write() {
 
 #[test]
 fn a_verdict_does_not_rest_on_a_guessed_initial_value() {
-    all_get_their_verdicts(&[
+    assert_verdicts(&[
         ("read nil => 0; write 1; read nil => 1", GOOD),
         ("write 0 => fail; cas [0 1]", GOOD),
         ("read nil => 7; write 1; read nil => 1", UNKNOWN),
@@ -185,7 +185,7 @@ fn a_failed_cas_shows_another_value_only_in_an_old_log_without_other_failures() 
 }
 
 #[test]
-fn whatever_cannot_be_used_makes_the_verdict_unknown_and_names_the_line() {
+fn an_unusable_event_gives_an_unknown_verdict_with_its_line_number() {
     let edn = |more: &str| calls("write 12") + more;
     let table = |more: &str| format!("0\t:invoke\t:write\t12\n0\t:ok\t:write\t12\n{more}");
     let log = |more: &str| {

@@ -78,7 +78,7 @@ fn random_call(rng: &mut SeededRng) -> Call<usize, usize> {
 }
 
 #[test]
-fn random_state_machines_are_judged_as_brute_force_judges_them() {
+fn random_state_machines_get_the_same_verdicts_as_with_brute_force() {
     const ROUNDS: u64 = 10_000;
     let mut linearizable = 0;
     for seed in 0..ROUNDS {
@@ -145,7 +145,7 @@ fn check_queue(calls: &[Call<QueueOp, Option<usize>>]) -> CheckResult {
 }
 
 #[test]
-fn queues_are_judged_as_brute_force_judges_them() {
+fn queues_get_the_same_verdicts_as_with_brute_force() {
     agree_with_brute_force(|_| Queue::default(), |calls| calls, |_| Queue::default());
 }
 

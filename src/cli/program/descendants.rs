@@ -1,7 +1,8 @@
 //! The descendants of this process: how they are found, reaped and killed.
 //!
-//! On Linux an orphan becomes a child of this process. So no descendant can leave the tree, and
-//! this process has descendants exactly as long as it has children. Elsewhere orphans get away.
+//! On Linux, this process is a subreaper, so orphans become its children. No descendant can leave
+//! the tree, and this process has descendants exactly as long as it has children. On other systems,
+//! orphans escape.
 
 use std::ffi::c_int;
 use std::io;
@@ -16,15 +17,16 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
 use super::signals;
 
-/// If no process has ended for this long after SIGKILL, the others cannot be killed.
+/// If no process has exited for this long after SIGKILL, the remaining ones are considered
+/// unkillable.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 const KILL_PAUSE: Duration = Duration::from_millis(2);
 /// How many children are reaped between two searches for descendants.
 const REAPED_MAX: usize = 1_000;
-/// How many ids after that of an ended child are tried as its successor.
+/// How many process ids after that of an exited child are checked for its successor.
 const SUCCESSORS: pid_t = 64;
 
-/// The result of asking for news of the children.
+/// The result of polling the children for a state change.
 pub enum ChildEvent {
     Changed(pid_t, ExitStatus),
     NoChange,
@@ -38,13 +40,15 @@ pub fn adopt_orphans() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the group of a process, or with 0 of this one. A group from outside the namespace is 0.
+/// Returns the process group of `pid`, or of this process if `pid` is 0. A group outside the PID
+/// namespace is reported as 0.
 pub fn group_of(pid: pid_t) -> pid_t {
     // SAFETY: the call touches no memory.
     unsafe { libc::getpgid(pid) }
 }
 
-/// Reaps a child that has ended, without waiting. The flags of `waitpid` add other changes.
+/// Reaps an exited child without blocking. `flags` asks `waitpid` to report other state changes
+/// too.
 pub fn next_event(flags: c_int) -> ChildEvent {
     let mut status = 0;
     // SAFETY: the call only writes the status.
@@ -67,8 +71,8 @@ fn has_child(id: WaitId<'_>) -> bool {
     waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok()
 }
 
-/// Kills and reaps all descendants but the spared ones and theirs. Returns false if some cannot be
-/// killed.
+/// Kills and reaps all descendants, except the `spared` processes and their descendants. Returns
+/// false if some cannot be killed.
 pub fn kill_all(spared: &mut Vec<pid_t>) -> bool {
     let mut last_end = Instant::now();
     while last_end.elapsed() < KILL_TIMEOUT {
@@ -96,8 +100,9 @@ pub fn kill_all(spared: &mut Vec<pid_t>) -> bool {
     false
 }
 
-/// Kills the children that were started just after an ended one. A process that forks and exits in
-/// a loop has a new id before any list is complete, but that id is among the next ones.
+/// Kills the children that were started just after a child that has exited. A process that forks
+/// and exits in a loop changes its id faster than descendants can be listed, but its new id is
+/// among the next few.
 fn kill_successors(ended: pid_t, spared: &[pid_t]) {
     for pid in (ended + 1..=ended + SUCCESSORS).filter(|pid| !spared.contains(pid)) {
         if is_child(pid) {

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use rustix::io::{FdFlags, fcntl_setfd};
 
-/// Lets one child inherit a descriptor, under the number that it has here.
+/// Lets one child inherit a descriptor under the same number.
 pub fn pass_on(process: &mut Command, descriptor: OwnedFd) {
     // SAFETY: between fork and exec the closure makes one system call.
     unsafe {
@@ -17,9 +17,9 @@ pub fn pass_on(process: &mut Command, descriptor: OwnedFd) {
     };
 }
 
-/// Closes this process's copies of what the command has inherited: these standard streams, and all
-/// other descriptors. Otherwise the other end of a pipe would not notice when the command closes
-/// it.
+/// Closes this process's copies of the descriptors that the command has inherited: the given
+/// standard streams, and all descriptors above them. Otherwise the other end of a pipe would not
+/// notice when the command closes it.
 pub fn close_inherited(streams: &[RawFd]) {
     if let Ok(nothing) = File::options().read(true).write(true).open("/dev/null") {
         for stream in streams {
@@ -35,7 +35,8 @@ pub fn close_inherited(streams: &[RawFd]) {
     let open =
         listed.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect::<Vec<RawFd>>();
     for descriptor in open.into_iter().filter(|descriptor| *descriptor > libc::STDERR_FILENO) {
-        // SAFETY: all that this process opens itself has FD_CLOEXEC, so nothing owns the others.
+        // SAFETY: every descriptor that this process opens has FD_CLOEXEC, so no Rust value owns
+        // the others.
         unsafe {
             if libc::fcntl(descriptor, libc::F_GETFD) == 0 {
                 libc::close(descriptor);

@@ -1,5 +1,5 @@
-//! The guard: the parent of the command, which ends it in time whatever happens to `quorate`
-//! (protocol H3).
+//! The guard: the command's parent process. It stops the command by the deadline, regardless of
+//! what happens to `quorate` (protocol H3).
 
 use std::ffi::{OsString, c_int};
 use std::io::{self, BufRead, BufReader, ErrorKind, PipeWriter, Read, Write};
@@ -23,9 +23,11 @@ use super::terminal::{self, JobTerminal};
 pub const NAME: &str = "program-guard";
 /// The time between SIGTERM and SIGKILL for processes that the command has left behind.
 const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same after [`Order::Stop`]. It is short, because somebody else may be working already.
+/// The time between SIGTERM and SIGKILL after [`Order::Stop`]. It is short, because another holder
+/// may already be working.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the guard looks at the terminal. No event says that a command has made a group.
+/// How often the guard polls the terminal. No event reports that a command has created a process
+/// group.
 const TERMINAL_PERIOD: Duration = Duration::from_millis(100);
 
 /// The instants at which the command and its descendants get SIGTERM and SIGKILL. They are
@@ -46,7 +48,7 @@ pub struct Setup {
     pub gets_terminal: bool,
 }
 
-/// A further message to the guard.
+/// A message to the guard after [`Setup`].
 #[derive(Serialize, Deserialize)]
 pub enum Order {
     Start,
@@ -63,7 +65,7 @@ pub enum Report {
     Ended(ProgramEnd),
 }
 
-/// The end of a command and its descendants.
+/// How a command and its descendants exited.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ProgramEnd {
     status: Option<c_int>,
@@ -72,7 +74,7 @@ pub struct ProgramEnd {
 }
 
 impl ProgramEnd {
-    /// Returns the status of the command, or none if the guard has stopped it.
+    /// Returns the command's exit status, or `None` if the guard stopped it.
     pub fn status(self) -> Option<ExitStatus> {
         self.status.map(ExitStatus::from_raw)
     }
@@ -124,8 +126,8 @@ pub fn run() -> io::Result<()> {
     sent
 }
 
-/// Makes the process of the command. It runs the command after a byte was written to the pipe, so
-/// that the guard can leave the process group first.
+/// Forks the command's process. The child executes the command only after a byte is written to the
+/// returned pipe, so that the guard can leave the process group first.
 fn fork_command(setup: &Setup, parent: u32) -> io::Result<(pid_t, PipeWriter)> {
     let (mut started, start) = io::pipe()?;
     // SAFETY: this process has one thread, so the child may do anything.
@@ -139,7 +141,7 @@ fn fork_command(setup: &Setup, parent: u32) -> io::Result<(pid_t, PipeWriter)> {
     }
     let mut command = Command::new(&setup.command[0]);
     command.args(&setup.command[1..]);
-    // With this variable systemd says for which process it has opened sockets.
+    // systemd's socket activation uses this variable to name the process that the sockets are for.
     if std::env::var("LISTEN_PID").is_ok_and(|pid| pid == parent.to_string()) {
         command.env("LISTEN_PID", process::id().to_string());
     }
@@ -159,21 +161,22 @@ fn fork_command(setup: &Setup, parent: u32) -> io::Result<(pid_t, PipeWriter)> {
     process::exit(if error.kind() == ErrorKind::NotFound { 127 } else { 126 })
 }
 
-/// The state of the guard. Always true:
+/// The state of the guard. Invariants:
 ///
-/// - The guard waits for nothing but its alarm. It prints nothing, and its socket does not block.
-/// - Once SIGTERM was sent, `kill_at` only moves closer: the command may have acted on the signal.
-/// - `quorate` is suspended while the command is. So a shell sees Ctrl-Z take effect, and a command
-///   that does not work does not keep its name.
+/// - The guard blocks only on its alarm. It prints nothing, and its socket is non-blocking.
+/// - After SIGTERM, `kill_at` can only move earlier, because the command may have acted on the
+///   signal.
+/// - `quorate` is suspended whenever the command is. A shell therefore sees Ctrl-Z take effect, and
+///   a suspended command does not keep its name.
 struct Guard<'s> {
     orders: BufReader<&'s UnixStream>,
-    /// The part of an order that has arrived.
+    /// A partially received order.
     line: Vec<u8>,
     parent: u32,
     /// The process group of `quorate`.
     group: pid_t,
     terminal: Option<JobTerminal>,
-    /// None once the command is reaped, because its id may then be another process's.
+    /// `None` once the command is reaped, because its process id may then be reused.
     command: Option<pid_t>,
     start: Option<PipeWriter>,
     is_suspended: bool,
@@ -181,12 +184,13 @@ struct Guard<'s> {
     kill_at: Option<BootInstant>,
     /// True once SIGTERM was sent.
     is_ending: bool,
-    /// The status of a command that has ended by itself.
+    /// The exit status, if the command exited on its own.
     status: Option<c_int>,
 }
 
 impl Guard<'_> {
-    /// Waits until all descendants have ended, or kills them. Returns false if some remain.
+    /// Waits until all descendants have exited, or kills them at the deadline. Returns false if
+    /// some remain.
     fn watch(&mut self, alarm: &alarm::Alarm) -> bool {
         loop {
             self.read_orders();
@@ -224,7 +228,7 @@ impl Guard<'_> {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 _ => match serde_json::from_slice(&std::mem::take(&mut self.line)) {
                     Ok(order) => self.on_order(order),
-                    // `quorate` was killed, and the command shares its fate.
+                    // `quorate` was killed, so kill the command too.
                     Err(_) => return self.kill_within(Duration::ZERO),
                 },
             }
@@ -235,7 +239,7 @@ impl Guard<'_> {
         match order {
             Order::Start => {
                 if let Some(mut start) = self.start.take().filter(|_| !is_due(self.terminate_at)) {
-                    // This fails if the process was killed, which its status will say.
+                    // This fails if the process was killed, which its exit status will show.
                     let _ = start.write_all(&[0]);
                 }
             }
@@ -253,7 +257,8 @@ impl Guard<'_> {
     }
 
     fn pass_on(&self, number: c_int, reached_group: bool) {
-        // `quorate` also gets SIGCONT from the guard, after the command has got its own.
+        // Do not forward the SIGCONT that the guard itself sends to `quorate` after the command has
+        // resumed.
         let Some(command) = self.command.filter(|_| number != libc::SIGCONT || self.is_suspended)
         else {
             return;
@@ -263,7 +268,8 @@ impl Guard<'_> {
         }
         match descendants::group_of(command) {
             group if reached_group && group == self.group => {}
-            // The command has made a group of its own, as `timeout` does. Ctrl-Z stops all of it.
+            // The command has created its own process group, as `timeout` does. Ctrl-Z must stop
+            // that whole group.
             group if group == command && (reached_group || number == libc::SIGCONT) => {
                 signals::send(-group, number)
             }
@@ -271,8 +277,8 @@ impl Guard<'_> {
         }
     }
 
-    /// Lets the terminal follow the command into a group of its own, and continues what was stopped
-    /// for using it too early. Returns false if there is nothing to do.
+    /// Hands the terminal to the command's own process group, and resumes any process that was
+    /// stopped for using the terminal too early. Returns false if there is nothing to do.
     fn continue_in_foreground(&self) -> bool {
         let (Some(terminal), Some(command), false) = (&self.terminal, self.command, self.is_ending)
         else {
@@ -345,10 +351,11 @@ mod alarm {
     /// The timer repeats at this period, in case the guard is stopped just after it has fired.
     const REPEAT_PERIOD: Duration = Duration::from_millis(20);
 
-    /// A wait for an order, a change of a child, or an instant. Each of them sends a signal.
+    /// Waits for an order, a child's state change, or a deadline. Each of these events raises a
+    /// signal.
     ///
-    /// The timer counts the time that the machine sleeps. Its signal is SIGCONT, so it also wakes a
-    /// guard that was stopped.
+    /// The timer keeps counting while the machine is suspended. Its signal is SIGCONT, so it also
+    /// wakes a guard that was stopped.
     pub struct Alarm(libc::timer_t);
 
     impl Alarm {
@@ -389,7 +396,7 @@ mod alarm {
 mod alarm {
     use super::{BootInstant, Duration, UnixStream, io};
 
-    /// A short sleep, after which the guard looks at everything again.
+    /// A short sleep, after which the guard polls again.
     pub struct Alarm;
 
     impl Alarm {

@@ -5,15 +5,15 @@
 //!          └─ signal-probe
 //! ```
 //!
-//! The command stays in the process group of `quorate`. So the terminal, pipelines and job control
-//! need no help. Only the guard leaves the group, and survives whatever is done to it.
+//! The command stays in the process group of `quorate`, so the terminal, pipelines and job control
+//! work as usual. Only the guard leaves the group, so that signals to the group do not affect it.
 //!
-//! - this file: the side of `quorate`
-//! - [`guard`]: the process that knows the deadline, and ends the command
+//! - this file: the part that runs in the `quorate` process
+//! - [`guard`]: the process that stops the command at the deadline
 //! - [`descendants`]: finds, reaps and kills processes
 //! - [`relay`]: receives the signals for the command
-//! - [`probe`]: the process that finds out whether the command has a signal already
-//! - [`terminal`]: helps a command that leaves the group by itself
+//! - [`probe`]: the process that detects whether the command has already received a signal
+//! - [`terminal`]: hands the terminal to a command that creates its own process group
 //! - [`signals`], [`descriptors`]: system calls, and what the command inherits
 
 #![deny(clippy::print_stderr, clippy::print_stdout)]
@@ -46,13 +46,13 @@ use self::guard::{Order, Report, Setup};
 pub use self::relay::{ReceivedSignal, SignalRelay};
 use super::Exit;
 
-/// The variables with which the command could act as this program.
+/// The environment variables that would let the command authenticate as this program.
 const SECRETS: [&str; 3] = ["QUORATE_CREDENTIAL", "QUORATE_TLS_KEY", "QUORATE_TLS_CERT"];
 
 /// A running command. If this value is dropped, the guard kills the command.
 pub struct ChildProgram {
     reports: Lines<BufReader<UnixStream>>,
-    /// The same socket. It does not block.
+    /// The same socket as `reports`. It is non-blocking.
     orders: std::os::unix::net::UnixStream,
     children: relay::Children,
     /// The terminal, if this process was in its foreground at the start.
@@ -60,15 +60,15 @@ pub struct ChildProgram {
 }
 
 impl ChildProgram {
-    /// Starts a command with one more variable, if given. A command that cannot be run says so
-    /// itself, and ends with the code that a shell has for it.
+    /// Starts a command, optionally with an additional environment variable. If the command cannot
+    /// be executed, its process prints the reason and exits with 126 or 127, as in a shell.
     pub async fn start(
         command: &[OsString],
         variable: Option<(&str, String)>,
         deadline: Option<Deadline>,
         relay: &SignalRelay,
     ) -> anyhow::Result<Self> {
-        // If the guard is killed, its descendants come to this process.
+        // If the guard is killed, its descendants are reparented to this process.
         descendants::adopt_orphans()?;
         relay.children().note_inherited();
         let mut process = helper(guard::NAME);
@@ -81,7 +81,7 @@ impl ChildProgram {
         };
         let (mut program, _) = Self::prepare(process, &setup, relay.children()).await?;
 
-        // Standard error stays, for this program's own lines.
+        // Standard error stays open for this program's own messages.
         descriptors::close_inherited(&[libc::STDIN_FILENO, libc::STDOUT_FILENO]);
         // The command's process exists by now, so it gets every signal that the probe gets.
         let (questions, theirs) = std::os::unix::net::UnixStream::pair()?;
@@ -116,7 +116,7 @@ impl ChildProgram {
         Ok((program, pid))
     }
 
-    /// Waits until the command and all its descendants have ended. May be cancelled.
+    /// Waits until the command and all its descendants have exited. Cancel-safe.
     pub async fn ended(&mut self) -> anyhow::Result<ProgramEnd> {
         let end = match self.report().await {
             Some(Report::Ended(end)) => {
@@ -131,34 +131,34 @@ impl ChildProgram {
         self.reclaim_terminal();
         if end.as_ref().is_ok_and(|end| end.has_survivors) {
             STDERR.line(
-                "quorate: some processes of the command cannot be killed: another user's, or hung \
-                 in I/O",
+                "quorate: some processes of the command cannot be killed: they belong to another \
+                 user, or are blocked in I/O",
             );
         }
         end
     }
 
-    /// Passes a signal on, unless the command has got it already.
+    /// Forwards a signal, unless the command has already received it.
     pub fn signal(&mut self, signal: ReceivedSignal) {
         self.order(&Order::Signal { number: signal.number, reached_group: signal.reached_group });
     }
 
-    /// Moves the deadline. That does not save a command that has got SIGTERM already.
+    /// Extends the deadline. This has no effect once the guard has sent SIGTERM.
     pub fn extend(&mut self, deadline: Deadline) {
         self.order(&Order::Extend(deadline));
     }
 
-    /// Ends the command and its descendants now.
+    /// Stops the command and its descendants now.
     pub fn stop(&mut self) {
         self.order(&Order::Stop);
     }
 
     fn order(&mut self, order: &Order) {
-        // `ended` notices a guard that is gone. One that does not read keeps its earlier deadline.
+        // `ended` detects a dead guard. A guard that does not read keeps its earlier deadline.
         let _ = guard::send(&mut self.orders, order);
     }
 
-    /// Returns none if the guard is gone.
+    /// Returns the next report, or `None` if the guard has exited.
     async fn report(&mut self) -> Option<Report> {
         serde_json::from_str(&self.reports.next_line().await.ok()??).ok()
     }
@@ -204,7 +204,7 @@ impl SideShell {
     }
 }
 
-/// Returns none if the group's leader is outside of this process's namespace.
+/// Returns this process's group, or `None` if its leader is outside the PID namespace.
 fn own_group() -> Option<Pid> {
     Pid::from_raw(descendants::group_of(0))
 }
@@ -247,8 +247,8 @@ pub fn run_helper() -> Option<ExitCode> {
     Some(if run().is_ok() { Exit::Yes } else { Exit::NotDone }.into())
 }
 
-/// Ends this process as the command has ended. A shell leaves a loop after Ctrl-C, and systemd
-/// takes a stop for clean, only if the signal itself has ended the process.
+/// Exits in the same way as the command. A shell leaves a loop after Ctrl-C, and systemd considers
+/// a stop clean, only if the process was killed by the signal itself.
 pub fn exit_as(status: ExitStatus) -> ExitCode {
     if let Some(signal) = status.signal() {
         STDERR.flush(LogQueue::EXIT_TIMEOUT);

@@ -1,9 +1,10 @@
-//! The signal probe: a process that says whether a signal went to `quorate` alone.
+//! The signal probe: a process that detects whether a signal was sent only to `quorate`.
 //!
-//! Ctrl-C, `kill %1` and systemd signal many processes at once, the command among them. Passed on,
-//! such a signal would arrive twice, and many programs take a second one as an order to end without
-//! cleanup. A signal does not say to whom else it went. But nobody signals the probe by its id, and
-//! it is in the same group: a signal that it has got has also reached the command.
+//! Ctrl-C, `kill %1` and systemd signal many processes, including the command. If `quorate`
+//! forwarded such a signal, the command would receive it twice, and many programs exit without
+//! cleanup on a second signal. A signal does not reveal its other recipients. However, the probe is
+//! in the same process group and nobody signals it individually, so any signal that reaches the
+//! probe has also reached the command.
 
 use std::ffi::c_int;
 use std::io::{self, ErrorKind, Read, Write};
@@ -15,14 +16,14 @@ use std::time::{Duration, Instant};
 use super::signals::{self, SignalSet};
 
 pub const NAME: &str = "signal-probe";
-/// The time for a sender that signals one process after the other, as systemd does.
+/// How long to wait for a sender that signals processes one at a time, as systemd does.
 const SENDER_TIME: Duration = Duration::from_millis(20);
-/// A probe that does not answer in this time is taken to be stopped.
+/// A probe that does not respond within this time is assumed to be stopped.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// A signal that nobody has asked about for this long must not hide a later one.
+/// How long the probe remembers a signal. An older signal must not be mistaken for a new one.
 const MEMORY: Duration = Duration::from_secs(1);
 
-/// The connection to a probe. A question is the number of a signal, and the answer is 1 or 0.
+/// The connection to a probe. A request is a signal number, and the response is 1 or 0.
 pub struct Probe {
     pid: libc::pid_t,
     socket: UnixStream,
@@ -33,8 +34,8 @@ impl Probe {
         Self { pid, socket }
     }
 
-    /// Returns whether the probe has got a signal that this process has just got.
-    pub fn has_got(&self, number: c_int) -> bool {
+    /// Returns whether the probe also received a signal that this process has just received.
+    pub fn has_received(&self, number: c_int) -> bool {
         let ask = || self.ask(number).unwrap_or(false);
         ask() || {
             sleep(SENDER_TIME);
@@ -61,7 +62,7 @@ impl Probe {
     }
 }
 
-/// Answers questions on standard input, until it is closed.
+/// Serves requests on standard input until it is closed.
 pub fn run() -> io::Result<()> {
     let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_read_timeout(Some(MEMORY))?;

@@ -14,9 +14,10 @@ use super::descendants::{self, ChildEvent};
 use super::probe::Probe;
 use super::signals::{self, InheritedSignals, STOPS, SignalSet};
 
-/// Further signals wait in the kernel.
+/// The capacity of the signal queue. Further signals stay pending in the kernel.
 const QUEUED_MAX: usize = 64;
-/// The kernel merges pending signals with the same number, up to this one. It counts the others.
+/// The highest standard signal. The kernel merges pending standard signals with the same number,
+/// but queues real-time signals.
 const MERGED_MAX: c_int = 31;
 
 /// A signal that this process has received.
@@ -40,7 +41,7 @@ impl ReceivedSignal {
         !self.is_ignored && !is_harmless && !STOPS.contains(&self.number)
     }
 
-    /// Does what the signal does to any process, for the time before there is a command.
+    /// Performs the signal's default action. This is used before the command has started.
     pub fn take_default_action(self) {
         if self.is_fatal() {
             signals::die_of(self.number);
@@ -50,7 +51,7 @@ impl ReceivedSignal {
     }
 }
 
-/// The signals that come to this process.
+/// The stream of signals that this process receives.
 pub struct SignalRelay {
     received: mpsc::Receiver<ReceivedSignal>,
     inherited: InheritedSignals,
@@ -75,9 +76,10 @@ impl SignalRelay {
                 if number == libc::SIGCHLD {
                     continue;
                 }
-                let reached_group = probe.get().is_some_and(|probe| probe.has_got(number));
+                let reached_group = probe.get().is_some_and(|probe| probe.has_received(number));
                 if reached_group && number <= MERGED_MAX {
-                    // The probe has got a quick repetition as one signal.
+                    // The probe received a quick repetition as one merged signal, so discard the
+                    // repetition here.
                     SignalSet::of(&[number]).take();
                 }
                 let signal =
@@ -107,7 +109,7 @@ impl SignalRelay {
     }
 }
 
-/// Returns whether a later signal has undone this one. A Ctrl-Z that is passed on only after `fg`
+/// Returns whether a later signal has undone this one. A Ctrl-Z that is forwarded only after `fg`
 /// would stop the command again.
 fn is_cancelled(number: c_int) -> bool {
     let pending = SignalSet::pending();
@@ -122,7 +124,8 @@ fn is_cancelled(number: c_int) -> bool {
 #[derive(Clone, Default)]
 pub struct Children {
     helpers: Arc<Mutex<Vec<pid_t>>>,
-    /// The children of a script that has ended with `exec quorate`. They are not the command's.
+    /// The children inherited from a script that ran `exec quorate`. They do not belong to the
+    /// command.
     inherited: Arc<Mutex<Vec<pid_t>>>,
 }
 
@@ -135,7 +138,7 @@ impl Children {
         self.inherited.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the children that exist before the command does.
+    /// Records the children that exist before the command starts.
     pub fn note_inherited(&self) {
         let _no_reaping = self.helpers();
         *self.inherited() = descendants::children();
@@ -153,7 +156,7 @@ impl Children {
         self.helpers().retain(|helper| *helper != pid);
     }
 
-    /// Ends the helpers, so that this process leaves no orphans.
+    /// Kills the helpers, so that this process leaves no orphans.
     pub fn end_helpers(&self) {
         for pid in self.helpers().drain(..) {
             signals::send(pid, libc::SIGKILL);

@@ -1,7 +1,8 @@
 //! Sets of signals, and the signal settings that a command inherits.
 //!
-//! `quorate`, the guard and the probe block every signal and install no handler. So no signal ends
-//! them, process 1 receives signals too, and what `nohup` has ignored stays ignored.
+//! `quorate`, the guard and the probe block every signal and install no handler. As a result, no
+//! blockable signal kills them, they receive signals even as process 1, and signals that `nohup`
+//! ignored stay ignored.
 
 use std::ffi::c_int;
 use std::mem::zeroed;
@@ -14,14 +15,14 @@ use serde::{Deserialize, Serialize};
 
 /// The numbers that a signal can have on any system.
 const NUMBERS: RangeInclusive<c_int> = 1..=128;
-/// The number that a shell adds to a signal's.
+/// A shell reports death by signal N as this number plus N.
 const SIGNALLED: c_int = 128;
 /// The signals that stop a process, unless it handles them.
 pub const STOPS: [c_int; 3] = [libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
 
 static WAS_SIGPIPE_IGNORED: AtomicBool = AtomicBool::new(false);
 
-/// Runs before `main`, for which Rust ignores SIGPIPE.
+/// Records the inherited SIGPIPE setting before `main`, because the Rust runtime overrides it.
 #[cfg(target_os = "linux")]
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -35,7 +36,7 @@ static NOTE_SIGPIPE: extern "C" fn() = {
 /// A set of signals.
 pub struct SignalSet(libc::sigset_t);
 
-// SAFETY, for all calls: each pointer is null where that is allowed, or leads to an initialised
+// SAFETY, for all calls: each pointer is null where that is allowed, or points to an initialised
 // set.
 impl SignalSet {
     pub fn of(numbers: &[c_int]) -> Self {
@@ -53,7 +54,7 @@ impl SignalSet {
         set
     }
 
-    /// Returns the signals that wait for this thread.
+    /// Returns the signals that are pending for this thread.
     pub fn pending() -> Self {
         let mut set = Self::of(&[]);
         unsafe { libc::sigpending(&mut set.0) };
@@ -111,7 +112,7 @@ impl InheritedSignals {
             number => is_ignored(number),
         };
         let ignored = NUMBERS.filter(was_ignored).collect();
-        // While this one is ignored, nobody can wait for a child.
+        // A process that ignores SIGCHLD cannot wait for its children.
         set_ignored(libc::SIGCHLD, false);
         Self { blocked: NUMBERS.filter(|number| before.contains(*number)).collect(), ignored }
     }
@@ -143,7 +144,8 @@ fn set_ignored(number: c_int, is_ignored: bool) {
     unsafe { libc::signal(number, if is_ignored { libc::SIG_IGN } else { libc::SIG_DFL }) };
 }
 
-/// Sends a signal to a process, or to a group if the id is negative. One that has ended needs none.
+/// Sends a signal to a process, or to a group if the id is negative. Errors are ignored, because
+/// the process may have exited.
 pub fn send(to: libc::pid_t, number: c_int) {
     assert!(!matches!(to, 0 | -1), "these ids stand for many processes");
     // SAFETY: the call touches no memory.
@@ -159,13 +161,13 @@ pub fn raise(number: c_int) {
     SignalSet::of(&others).block().block();
 }
 
-/// Ends this process by a signal.
+/// Kills this process with a signal.
 pub fn die_of(number: c_int) -> ! {
     // A core file of this process would replace that of the command.
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     raise(number);
-    // No signal of its own ends process 1.
+    // Process 1 cannot kill itself with a signal.
     std::process::exit(SIGNALLED + number)
 }

@@ -1,7 +1,8 @@
-//! The terminal, for a command that makes a process group of its own, as `timeout` does.
+//! Terminal handling for a command that creates its own process group, as `timeout` does.
 //!
-//! Alone, such a command would lead its job already, and so stay in the foreground. Here it leaves
-//! the group that the shell knows, so the guard lets the terminal follow it.
+//! Started directly from a shell, such a command would already lead its job and stay in the
+//! foreground. Under `quorate` it leaves the group that the shell knows, so the guard hands the
+//! terminal to the new group.
 
 use std::fs::File;
 use std::io;
@@ -15,14 +16,15 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
 use super::descendants::group_of;
 
-/// The terminal of a job that is `quorate` alone.
+/// The terminal of a job that consists only of `quorate`.
 pub struct JobTerminal {
     file: File,
     job: Pid,
 }
 
 impl JobTerminal {
-    /// Gives the foreground to a command that leads a group, if the job has it. Returns true if so.
+    /// Moves the command to the foreground, if it leads a process group and the job is in the
+    /// foreground. Returns true on success.
     pub fn hand_to(&self, command: pid_t) -> bool {
         group_of(command) == command
             && tcgetpgrp(&self.file) == Ok(self.job)
@@ -32,11 +34,12 @@ impl JobTerminal {
 
 /// Takes the guard out of the group of `quorate`. Returns the terminal if the command may have it.
 ///
-/// The terminal stops a group only if it has a parent elsewhere in the session. So the guard stays
-/// in the session where a shell can continue the job, and leaves it where nobody would.
+/// The terminal stops a process group only if one of its members has a parent elsewhere in the
+/// session. The guard therefore stays in the session if a shell can resume the job, and leaves the
+/// session otherwise.
 pub fn leave_group() -> io::Result<Option<JobTerminal>> {
-    // SAFETY: the call touches no memory.
     let group = group_of(0);
+    // SAFETY: the call touches no memory.
     let session = unsafe { libc::getsid(0) };
     let (Ok(file), Some(job), true) =
         (File::open("/dev/tty"), Pid::from_raw(group), group != session)
@@ -52,7 +55,7 @@ pub fn leave_group() -> io::Result<Option<JobTerminal>> {
     Ok(is_alone.then_some(JobTerminal { file, job }))
 }
 
-/// Counts a socket as a pipe, because some shells make their pipelines of sockets.
+/// Treats a socket as a pipe, because some shells build pipelines from sockets.
 fn is_pipe(stream: BorrowedFd<'_>) -> bool {
     let metadata = stream.try_clone_to_owned().and_then(|stream| File::from(stream).metadata());
     metadata

@@ -1,4 +1,4 @@
-//! `quorate check`: judges a saved run again, or checks whether histories are linearizable.
+//! `quorate check`: rechecks a saved run, or checks whether histories are linearizable.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,27 +14,28 @@ use rayon::prelude::*;
 use super::compare::print_report;
 use crate::cli::Exit;
 
-/// Judges a saved run again, or checks whether histories are linearizable.
+/// Rechecks a saved run, or checks whether histories are linearizable.
 ///
-/// For the directory of a comparison, or of one system in it: judges every promise from the
-/// histories, prints the table and writes the page again. The exit code is that of compare.
+/// Given the directory of a comparison, or of one system in it, this command checks every guarantee
+/// against the saved histories, prints the table and rewrites the HTML report. The exit codes are
+/// the same as for compare.
 ///
-/// For files: prints a line for each, with FILE, a tab, and linearizable, not-linearizable or
-/// unknown.
+/// Given files, it prints one line per file: the file name, a tab, and linearizable,
+/// not-linearizable or unknown.
 ///
-/// Reads Quorate's ndjson, and Jepsen's history.edn, history.txt and jepsen.log, whatever the files
-/// are called. Exit codes: 0 all linearizable (with --expect: all as expected), 1 some not, 2
-/// cannot tell, 3 a file could not be read.
+/// It reads Quorate's ndjson and Jepsen's history.edn, history.txt and jepsen.log, and detects the
+/// format from the contents. Exit codes: 0 all are linearizable (with --expect: all are as
+/// expected), 1 at least one is not, 2 unknown, 3 a file could not be read.
 #[derive(Debug, clap::Args)]
 pub struct CheckArgs {
-    /// The kind of object, if the file does not say: names, groups, register, cas-register,
-    /// multi-register, kv, mutex
+    /// The model to check against, if it cannot be inferred from the file: names, groups, register,
+    /// cas-register, multi-register, kv, mutex
     #[arg(long, value_parser = |text: &str| text.parse::<HistoryModel>())]
     model: Option<HistoryModel>,
-    /// Check only the calls on this name, group or key
+    /// Check only the operations on this name, group or key
     #[arg(long, value_name = "KEY", conflicts_with = "expect")]
     key: Option<String>,
-    /// The value that registers begin with, as the history writes it [default: nil or 0]
+    /// The initial value of registers, in the history's notation [default: nil or 0]
     #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
     initial: Option<InitialValue>,
     /// Give up on a file after this many seconds; its verdict is then unknown
@@ -43,18 +44,19 @@ pub struct CheckArgs {
     /// Number of threads [default: one for each processor]
     #[arg(long, value_name = "N", value_parser = number::<u16>(1..=u64::MAX))]
     jobs: Option<u16>,
-    /// Write the page and report.json of a run into this directory [default: the run's]
+    /// Write the HTML report and report.json to this directory [default: the run's directory]
     #[arg(long, value_name = "DIR", conflicts_with_all = ["expect", "model", "key"])]
     out: Option<PathBuf>,
-    /// Explain on standard error why a history is not linearizable, or what each promise of a run
-    /// has found
+    /// Explain on standard error why a history is not linearizable, or give the result for each
+    /// guarantee of a run
     #[arg(long)]
     explain: bool,
-    /// A list of expected verdicts (tab-separated: name, expected, perhaps model); prints how many
-    /// are right, wrong and unknown
+    /// Compare with a list of expected verdicts (tab-separated columns: name, expected and
+    /// optionally model), and print how many are right, wrong and unknown
     #[arg(long, value_name = "VERDICTS.TSV", requires = "paths")]
     expect: Option<PathBuf>,
-    /// The directory of a run, or histories; with --expect, the directory of those in the list
+    /// The directory of a run, or history files; with --expect, the directory that contains the
+    /// listed files
     #[arg(value_name = "RUN|FILE", required = true)]
     paths: Vec<PathBuf>,
 }
@@ -76,7 +78,7 @@ pub(super) fn run(args: &CheckArgs) -> Exit {
         {
             Ok(pool) => pool,
             Err(error) => {
-                eprintln!("quorate: no threads to check with: {error}");
+                eprintln!("quorate: cannot start the checker's threads: {error}");
                 return Exit::NotDone;
             }
         };
@@ -98,21 +100,19 @@ pub(super) fn run(args: &CheckArgs) -> Exit {
                     dir.join("SYSTEM/history.ndjson").display()
                 ))
             }
-            [dir] if dir.is_dir() => {
-                judge_again(dir, args.out.as_deref().unwrap_or(dir), args.explain)
-            }
+            [dir] if dir.is_dir() => recheck(dir, args.out.as_deref().unwrap_or(dir), args.explain),
             paths if paths.iter().any(|path| path.is_dir()) => {
-                crate::cli::usage("name one run's directory, or only files")
+                crate::cli::usage("pass either the directory of one run, or history files")
             }
-            _ if args.out.is_some() => {
-                crate::cli::usage("--out is for the directory of a run: a file has no page")
-            }
+            _ if args.out.is_some() => crate::cli::usage(
+                "--out requires the directory of a run: checking a file does not produce a page",
+            ),
             paths => files(paths, &options, args.explain),
         },
     })
 }
 
-fn judge_again(dir: &Path, out: &Path, explain: bool) -> Exit {
+fn recheck(dir: &Path, out: &Path, explain: bool) -> Exit {
     let judged = match read_runs(dir) {
         Ok(runs) => judge(runs),
         Err(error) => {
@@ -123,7 +123,7 @@ fn judge_again(dir: &Path, out: &Path, explain: bool) -> Exit {
     for found in judged.findings.iter().filter(|_| explain) {
         for promise in &found.promises {
             let verdict = promise.verdict.as_str();
-            let not = if promise.promised { "" } else { " (not promised)" };
+            let not = if promise.promised { "" } else { " (not claimed)" };
             eprintln!("{}: {}: {verdict}{not}: {}", found.system, promise.id, promise.detail);
             promise
                 .evidence()
@@ -147,7 +147,7 @@ fn judge_again(dir: &Path, out: &Path, explain: bool) -> Exit {
 
 fn files(paths: &[PathBuf], options: &CheckOptions, explain: bool) -> Exit {
     let mut worst = Exit::Yes;
-    // One file after the other, because the check of one file uses all threads.
+    // Files are checked sequentially, because each check already uses all threads.
     for path in paths {
         let code = match check_file(path, options) {
             Ok(CheckedHistory { result: verdict, note }) => {
@@ -174,7 +174,8 @@ fn files(paths: &[PathBuf], options: &CheckOptions, explain: bool) -> Exit {
     worst
 }
 
-/// Ranks exit codes. A file that could not be read comes first, then a violation, then a doubt.
+/// Ranks exit codes. An unreadable file is the most severe, followed by a violation and then an
+/// unknown result.
 fn severity(code: Exit) -> u8 {
     match code {
         Exit::Yes => 0,

@@ -1,4 +1,4 @@
-//! `quorate clean`: removes the data that a killed comparison has left.
+//! `quorate clean`: removes the data left behind by a comparison that was killed.
 
 use std::path::PathBuf;
 
@@ -6,8 +6,8 @@ use quorate_referee::{CleanError, leftovers};
 
 use crate::cli::Exit;
 
-/// Removes the data of nodes that a comparison left when it was killed; histories, reports and
-/// logs stay
+/// Removes the server data left behind by a comparison that was killed, but keeps histories,
+/// reports and logs
 #[derive(clap::Args, Clone, Debug)]
 pub struct CleanArgs {
     /// The directory of the run (its --out)

@@ -1,4 +1,5 @@
-//! `quorate compare`: one workload, one schedule of faults, several systems, one page.
+//! `quorate compare`: runs the same workload and fault schedule on several systems, and writes a
+//! report.
 
 use std::convert::Infallible;
 use std::fs;
@@ -24,20 +25,19 @@ use tokio::sync::watch;
 use crate::cli::{Exit, usage};
 
 const DEFAULT_SECONDS: u64 = 20;
-/// Shortest stall of the machine that is worth a line in the terminal.
+/// Minimum length of a machine stall that is reported in the terminal.
 const STALL_SHOWN_MS: f64 = 250.0;
 
 #[derive(Args, Clone, Debug)]
 pub struct CompareArgs {
-    /// The systems to compare, separated by commas. Ours: cp, ap, cp-stale, ap-quorum, cp-agent.
-    /// Yours: maelstrom:COMMAND (a node for Maelstrom's lin-kv), maelstrom-broadcast:COMMAND,
+    /// The systems to compare, separated by commas. Quorate: cp, ap, cp-stale, ap-quorum, cp-agent.
+    /// Your own: maelstrom:COMMAND (a node for Maelstrom's lin-kv), maelstrom-broadcast:COMMAND,
     /// FILE.toml (a real server, see docs/your-system.md). Other software: etcd, etcd-stale,
-    /// zookeeper, consul, erlang-global, erlang-pg, postgresql. Teaching models: caspaxos (a
-    /// majority decides, nobody leads), 2pc (all vote, and wait for the outcome), 3pc (nobody
-    /// waits, so both sides of a partition decide)
+    /// zookeeper, consul, erlang-global, erlang-pg, postgresql. Teaching models: caspaxos
+    /// (leaderless Paxos), 2pc (two-phase commit), 3pc (three-phase commit)
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "cp,ap")]
     pub systems: Vec<String>,
-    /// Nodes of each system
+    /// Number of servers in each system
     #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=15))]
     pub nodes: u16,
     /// How long each system runs [default: 20, or as long as the faults and the systems need]
@@ -55,18 +55,19 @@ pub struct CompareArgs {
         conflicts_with_all = ["faults", "seed", "nodes", "seconds_per_system"]
     )]
     pub schedule: Option<PathBuf>,
-    /// How links are cut: loopback (by the nodes themselves), or netns (by the kernel, between
-    /// network namespaces; Linux, root)
+    /// How partitions are created: loopback (by the servers themselves), or netns (by the kernel,
+    /// between network namespaces; needs Linux and root)
     #[arg(long, value_name = "NET", default_value = "loopback", value_parser = parse_net)]
     pub net: Net,
-    /// Calls per second to each system, all clients together [default: 200, or 20 beside
-    /// a Maelstrom node, except for lin-kv under --faults stress]. For lin-kv it is an upper limit
+    /// Total requests per second to each system [default: 200, or 20 if a Maelstrom node takes
+    /// part, except for lin-kv under --faults stress]. For lin-kv, this is an upper limit
     #[arg(long, value_name = "OPS", value_parser = number::<u32>(1..=5_000))]
     pub rate: Option<u32>,
-    /// The directory for the results; on a real disk [default: quorate-runs/TIME-SEED]
+    /// The directory for the results, which must be on a real disk [default:
+    /// quorate-runs/TIME-SEED]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
-    /// Open the page in the browser
+    /// Open the HTML report in a browser
     #[arg(long)]
     pub open: bool,
 }
@@ -74,18 +75,18 @@ pub struct CompareArgs {
 fn faults_help() -> String {
     let kinds = FaultKind::ALL.map(FaultKind::as_str).join(", ");
     format!(
-        "Kinds of fault that take turns, separated by commas, or none: {kinds}. Or stress: many \
-         short faults that look for bugs in consensus [default: halves, or stress beside \
-         maelstrom:COMMAND]"
+        "Comma-separated kinds of fault, which are injected in turn: {kinds}. Use none for no \
+         faults, or stress for many short faults that target consensus bugs [default: halves, or \
+         stress with maelstrom:COMMAND]"
     )
 }
 
-/// The way in which links are cut.
+/// The mechanism that creates network partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Net {
-    /// The nodes themselves.
+    /// The nodes drop the traffic themselves.
     Loopback,
-    /// The kernel, between network namespaces.
+    /// The kernel drops packets between network namespaces.
     Netns,
 }
 
@@ -128,12 +129,13 @@ pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     }
     if is_in_memory(&out) {
         return Ok(usage(&format!(
-            "{} is in memory, where nothing is durable: choose --out on a disk",
+            "{} is in memory, so writes would not be durable: use --out to choose a directory on a \
+             disk",
             out.display()
         )));
     }
     let made = !out.exists();
-    fs::create_dir_all(&out).with_context(|| format!("cannot make {}", out.display()))?;
+    fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
     let done = run_in(&args, plan, entrants, &out, started);
     if made && matches!(&done, Ok(Exit::NotDone)) {
         fs::remove_dir_all(&out).with_context(|| format!("cannot remove {}", out.display()))?;
@@ -141,7 +143,8 @@ pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     done
 }
 
-/// `out` exists. `NotDone`: interrupted, with nothing worth keeping.
+/// Runs the comparison in the existing directory `out`. Returns `NotDone` if it was interrupted and
+/// produced nothing worth keeping.
 fn run_in(
     args: &CompareArgs,
     plan: FaultPlan,
@@ -176,13 +179,13 @@ fn run_in(
             never = progress.tick() => match never {},
         }
     });
-    // A judgement that was interrupted is not waited for.
+    // Do not wait for an analysis that was interrupted.
     runtime.shutdown_background();
     let judged = match judged {
         Ok(judged) => judged,
         Err(CompareError::Runner(RunnerError::Interrupted)) => {
             progress.finish();
-            eprintln!("quorate: interrupted; everything that was started is stopped");
+            eprintln!("quorate: interrupted; all started processes have been stopped");
             return Ok(Exit::NotDone);
         }
         Err(why) => {
@@ -217,12 +220,12 @@ pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
                 plural(found.stalls_ms.len(), "time")
             );
             eprintln!(
-                "quorate: {}: {stalls}; no promise is broken by what was late for that",
+                "quorate: {}: {stalls}; delays caused by a stall do not count as violations",
                 found.system
             );
         }
     }
-    println!("The timeline, and every promise, figure and call, are in this page:");
+    println!("The full report, with the timeline and every guarantee and figure:");
     println!("{}", std::path::absolute(page).as_deref().unwrap_or(page).display());
     match judged.verdict() {
         // Nothing ran, so nothing is known.
@@ -233,7 +236,7 @@ pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
     }
 }
 
-/// Returns the faults that the run will meet.
+/// Returns the faults to inject.
 fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
     if let Some(path) = &args.schedule {
         let text = fs::read_to_string(path)
@@ -272,12 +275,13 @@ fn fault_choice(args: &CompareArgs, systems: &[Entrant]) -> FaultChoice {
         .unwrap_or_else(|| FaultChoice::Turns(FaultKinds(vec![FaultKind::Halves])))
 }
 
-/// Returns the systems only to ask what they can do, or what is wrong with one of them.
+/// Creates the systems without running them, to validate their names and query their capabilities.
 fn describe(systems: &[String]) -> Result<Vec<Entrant>, String> {
     entrants(systems, &TestEnvironment::new(PathBuf::new(), PathBuf::new()))
 }
 
-/// Refuses faults that a deciding system cannot get: its verdict would be unknown at best.
+/// Rejects faults that are unsupported by a system that affects the exit code, because its verdict
+/// would be unknown at best.
 fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
     for Entrant { system, .. } in systems.iter().filter(|entrant| entrant.decides) {
         let why_not = |kind: &FaultKind| {
@@ -290,7 +294,7 @@ fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<()
                 FaultKind::ALL.into_iter().filter(|kind| why_not(kind).is_none()).collect(),
             );
             return Err(format!(
-                "{} cannot get the fault {kind} ({why}). Choose --faults from {possible}",
+                "{} does not support the fault {kind} ({why}). Choose --faults from {possible}",
                 system.name()
             ));
         }
@@ -306,23 +310,23 @@ fn rate(chosen: Option<u32>, pace: Pace) -> u32 {
     chosen.or(pace.rate).unwrap_or(Settings::default().rate)
 }
 
-/// Systems write below `out`.
+/// Creates an environment in which systems store their data under `out`.
 fn place(out: &Path) -> anyhow::Result<TestEnvironment> {
     let program = std::env::current_exe().context("cannot find the quorate executable")?;
     Ok(TestEnvironment::new(program, out.to_owned()))
 }
 
-/// The machine, the disk under `out`, and what cuts links.
+/// Describes the machine, the disk under `out`, and how partitions are created.
 fn facts(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
     let facts = machine_facts(out);
     let mut facts =
         facts.with_context(|| format!("cannot measure the disk under {}", out.display()))?;
     let cutter = match net {
         Net::Loopback => {
-            "in Quorate by the servers themselves, below gossip, Raft and forwarding alike"
+            "in Quorate, by the servers' transport layer, which gossip, Raft and forwarding all use"
         }
         Net::Netns => {
-            "by the kernel: each server in a network namespace of its own, its packets dropped at \
+            "by the kernel: each server has its own network namespace, and packets are dropped at \
              the receiver"
         }
     };
@@ -349,7 +353,7 @@ fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, S
     for name in names {
         let system = system_named(name, place).map_err(|why| why.to_string())?;
         if entrants.iter().any(|other| other.system.name() == system.name()) {
-            let advice = "a system of your own gets another name by NAME= before it";
+            let advice = "to rename one of your own systems, prefix it with NAME=";
             return Err(format!("{} is given twice; {advice}", system.name()));
         }
         entrants.push(Entrant { system, decides: decides(name) });
@@ -374,7 +378,7 @@ fn command(args: &CompareArgs, plan: &FaultPlan, choice: &FaultChoice, rate: u32
     )
 }
 
-/// Becomes true at SIGINT or SIGTERM.
+/// Returns a channel whose value becomes true on SIGINT or SIGTERM.
 fn interrupted() -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
@@ -385,14 +389,14 @@ fn interrupted() -> watch::Receiver<bool> {
     receiver
 }
 
-/// Returns the columns of the terminal; elsewhere there is no limit but a reader's.
+/// Returns the width of the terminal, or a readable default if the output is not a terminal.
 fn width() -> u16 {
     let asked = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
     let terminal = || rustix::termios::tcgetwinsize(std::io::stdout()).ok().map(|size| size.ws_col);
     asked.or_else(terminal).filter(|columns| *columns > 0).unwrap_or(100)
 }
 
-/// A browser that cannot be started is no reason to fail: the path has been printed.
+/// Opens the report in a browser. A failure is not fatal, because the path has been printed.
 fn open(page: &Path) {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let quiet = Command::new(opener)
@@ -406,7 +410,7 @@ fn open(page: &Path) {
     }
 }
 
-/// A bar on a terminal; elsewhere one line a phase.
+/// A progress bar on a terminal, or one line per phase otherwise.
 struct Progress {
     bar: ProgressBar,
     length_ms: u64,
@@ -415,9 +419,9 @@ struct Progress {
 
 #[derive(Default)]
 struct State {
-    /// Runs that are behind us.
+    /// Number of completed runs.
     done: u64,
-    /// When the present one made its first call.
+    /// When the current run sent its first request.
     began: Option<Instant>,
 }
 

@@ -37,16 +37,17 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
     let shown = args.history.display();
     let text = fs::read_to_string(&args.history).with_context(|| format!("cannot read {shown}"))?;
     let recorded =
-        read_history(&text, None).with_context(|| format!("{shown} is no history of names"))?;
+        read_history(&text, None).with_context(|| format!("{shown} is not a history of names"))?;
     let (registers, noun) = match recorded {
         History::Own { names, registers, .. } => (
             export::all_registers(&names, &registers),
             if registers.is_empty() { "name" } else { "key" },
         ),
         History::Incomplete(error) => bail!("{shown}: {error}"),
-        History::Jepsen(_) => bail!("{shown} is no history of names"),
+        History::Jepsen(_) => bail!("{shown} is not a history of names"),
     };
-    fs::create_dir_all(&args.out).with_context(|| format!("cannot make {}", args.out.display()))?;
+    fs::create_dir_all(&args.out)
+        .with_context(|| format!("cannot create {}", args.out.display()))?;
     for (name, calls) in &registers {
         let (text, ending) = match args.form {
             ExportFormat::Edn => (export::edn(calls), "edn"),

@@ -1,4 +1,4 @@
-//! The commands of the referee, one in each file.
+//! The referee's subcommands, one per file.
 
 mod check;
 mod clean;
@@ -13,13 +13,13 @@ use super::Exit;
 
 #[derive(Subcommand)]
 pub enum RefereeCommand {
-    /// Runs several systems through the same partitions, and shows which promises each kept
+    /// Runs several systems through the same partitions, and reports which guarantees held
     Compare(compare::CompareArgs),
-    /// Judges a saved run again, or checks whether histories are linearizable
+    /// Rechecks a saved run, or checks whether histories are linearizable
     Check(check::CheckArgs),
     /// Exports a recorded history for Knossos or porcupine to check
     Export(export::ExportArgs),
-    /// Removes the data that a killed comparison has left
+    /// Removes the data left behind by a comparison that was killed
     Clean(clean::CleanArgs),
 }
 
@@ -32,7 +32,7 @@ pub fn run(command: RefereeCommand) -> anyhow::Result<Exit> {
     }
 }
 
-/// Returns the values that a shell offers for a flag of these commands.
+/// Returns the shell completions for a flag of these commands.
 pub fn values_of(flag: &str) -> Option<Vec<&'static str>> {
     match flag {
         "systems" => Some(system_names().collect()),

@@ -1,4 +1,4 @@
-//! Shared configuration: the meta of a name, which is updated with compare-and-set.
+//! Shared configuration: the metadata of a name, which is updated with compare-and-set.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::{Client, Entry, Error, Filter, IntoIdent, LocalCopy, Meta, Name};
 
 /// The time after which an update begins no further attempt.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The bounds of the longest pause after a conflict, which doubles with each conflict.
+/// The bounds of the maximum backoff after a conflict, which doubles with each conflict.
 const BACKOFF_MS_MIN: u64 = 4;
 const BACKOFF_MS_MAX: u64 = 250;
 
@@ -52,6 +52,7 @@ impl<T: DeserializeOwned> SharedConfig<T> {
     /// writer is faster, the function is called again. Fields that `T` lacks are removed.
     ///
     /// # Errors
+    ///
     /// After [`Error::Unknown`] the update may have been applied once. After any other error it was
     /// not applied. Fails with [`RecipeError::Contended`] after 10 s of conflicts.
     pub async fn update(&self, mut change: impl FnMut(Option<T>) -> T) -> Result<T, RecipeError>
@@ -103,6 +104,7 @@ impl<T: DeserializeOwned> ConfigCopy<T> {
     /// Returns the newest value that has arrived, or `None` if the name does not exist.
     ///
     /// # Errors
+    ///
     /// Fails if the value does not fit `T`, or if a server has rejected the watch.
     pub fn get(&self) -> Result<Option<T>, RecipeError> {
         decode(&self.name, self.copy.entries()?.unwrap_or_default().first())

@@ -13,7 +13,7 @@ pub enum RecipeError {
     NeedsCp { what: &'static str },
     #[error("{what} must be at least 1")]
     Zero { what: &'static str },
-    /// The oldest member of the recipe's group has another limit, or another number of shards.
+    /// The oldest member of the recipe's group uses a different limit or number of shards.
     #[error(
         "{setting} is {ours} here, but the earlier member {member} of {group} has {theirs}; \
          use the same value everywhere, and stop all members before you change it"
@@ -31,7 +31,7 @@ pub enum RecipeError {
     /// An update has lost every race until its deadline. It was not applied.
     #[error("{name} was not updated, because other writers kept changing it; try again")]
     Contended { name: Name },
-    /// A configuration does not fit the caller's type, or is not a valid meta.
+    /// A configuration does not match the caller's type, or is not valid metadata.
     #[error("cannot convert the value of {name} to or from a JSON object")]
     Json { name: Name, source: serde_json::Error },
 }

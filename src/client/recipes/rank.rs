@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::error::RecipeError;
 use crate::{Entry, GroupName, Holder};
 
-/// A number that every member of a group carries in its meta.
+/// A number that every member of a group carries in its metadata.
 #[derive(Clone, Debug)]
 pub(super) struct SharedSetting {
     pub group: GroupName,
@@ -17,10 +17,12 @@ pub(super) struct SharedSetting {
 pub(super) struct Rank {
     /// The number of earlier members, except those that are leaving a pool.
     pub ahead: usize,
-    /// The number of members that have the same setting and are not leaving, and this one.
+    /// The number of members that have the same setting and are not leaving, always including this
+    /// member.
     pub members: usize,
-    /// An earlier member has another setting. It normally fails and leaves, but its setting applies
-    /// if it becomes the oldest first. So this member may not acquire anything meanwhile.
+    /// True if an earlier member has a different setting. That member normally fails and leaves,
+    /// but its setting wins if it becomes the oldest first. Until then, this member must not
+    /// acquire anything.
     pub is_disputed: bool,
 }
 
@@ -36,6 +38,7 @@ impl SharedSetting {
     /// Returns the rank of the caller's own member, if the entries include it.
     ///
     /// # Errors
+    ///
     /// [`RecipeError::Mismatch`] if the oldest member has another setting.
     pub fn rank(
         &self,

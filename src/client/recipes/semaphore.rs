@@ -18,11 +18,11 @@ use crate::{
     LocalCopy, Name, Owner, Token,
 };
 
-/// The pause after a failed attempt to join the queue.
+/// The delay after a failed attempt to join the queue.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How long a waiter that gives up waits for the registry to confirm that it has left the queue.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many more waiters than permits one value puts into the shared queue. Each of them watches
+/// How many waiters beyond the limit one `Semaphore` adds to the shared queue. Each waiter watches
 /// all the others, so hundreds of them would overload their process.
 const EXTRA_WAITERS_MAX: usize = 16;
 
@@ -46,7 +46,7 @@ pub struct Semaphore {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WaitReason {
-    /// So many holders and waiters have come earlier.
+    /// This many holders and waiters are ahead in the queue.
     Queued { ahead: usize },
     /// Other tasks of this process fill its places in the queue.
     QueuedLocally,
@@ -58,8 +58,8 @@ pub enum WaitReason {
     PlaceLost(HeldEntryLoss),
 }
 
-/// The right to work. Dropping a permit releases it in the background, which the exit of the
-/// process cancels. Call [`Permit::release`] before that.
+/// The right to work. Dropping a permit releases it in the background. Call [`Permit::release`]
+/// before the process exits, because exiting cancels a background release.
 #[derive(Debug)]
 #[must_use = "dropping a permit releases it"]
 pub struct Permit {
@@ -88,6 +88,7 @@ impl Semaphore {
     /// Refers to a semaphore with `limit` permits. `owner` tells operators who holds or waits.
     ///
     /// # Errors
+    ///
     /// Fails if the limit is 0, if a name is invalid, or if the client's mode is not `cp`.
     pub fn new(
         client: &Client,
@@ -125,6 +126,7 @@ impl Semaphore {
     /// Waits for a permit, even through an outage. Use [`tokio::time::timeout`] to limit the wait.
     ///
     /// # Errors
+    ///
     /// Fails if waiting cannot help: a server rejects the requests, the semaphore is in use with
     /// another limit, or the limit is above 1 and a plain lock has the name.
     pub async fn acquire(&self) -> Result<Permit, RecipeError> {
@@ -135,6 +137,7 @@ impl Semaphore {
     /// Returns a permit if one is available without waiting.
     ///
     /// # Errors
+    ///
     /// Fails like [`Semaphore::acquire`], and also if no server can apply a request.
     pub async fn try_acquire(&self) -> Result<Option<Permit>, RecipeError> {
         let has_to_wait = Notify::new();
@@ -208,7 +211,8 @@ impl Semaphore {
         }
     }
 
-    /// Waits until a place is among the first. Returns a permit that still lacks that place.
+    /// Waits until `place` is among the first `limit` in the queue. The caller adds `place` to the
+    /// returned permit.
     async fn wait_for_turn(
         &self,
         place: &HeldEntry,
@@ -314,7 +318,7 @@ impl Permit {
         }
     }
 
-    /// Passes the permit on to the next waiter. If this fails, the permit expires after its ttl.
+    /// Passes the permit on to the next waiter. If this fails, the permit expires after its TTL.
     pub async fn release(self) -> Result<(), Error> {
         let results = join_all(self.entries.into_iter().map(HeldEntry::resign)).await;
         results.into_iter().try_for_each(|result| result.map(drop))

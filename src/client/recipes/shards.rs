@@ -1,7 +1,8 @@
 //! A pool of workers that divide shards among themselves (protocol H6).
 //!
-//! Each shard is the name of an election, so it has one owner whatever the workers believe about
-//! each other. The group of workers only tells each worker how many shards it should claim.
+//! Each shard is the name of an election, so it has one owner regardless of what the workers
+//! believe about each other. The group of workers only tells each worker how many shards it should
+//! claim.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -22,7 +23,7 @@ use crate::{
     Name, Owner, Refusal, Token,
 };
 
-/// The pause after a failed request, and before a handler that has returned is started again.
+/// The delay after a failed request, and before a handler that has returned is started again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The time that the local copy gets to catch up when another worker has claimed a shard first.
 const RACE_PAUSE: Duration = Duration::from_millis(50);
@@ -60,9 +61,10 @@ struct Claim {
 }
 
 impl Shards {
-    /// Makes a worker for a pool of `count` shards. `worker` tells operators who owns a shard.
+    /// Creates a worker for a pool of `count` shards. `worker` tells operators who owns a shard.
     ///
     /// # Errors
+    ///
     /// Fails if the count is 0, if a name is invalid, or if the client's mode is not `cp`.
     pub fn new(
         client: &Client,
@@ -100,9 +102,10 @@ impl Shards {
     /// Each handler runs as a task, and should return once [`Shard::is_active`] is false. A shard
     /// is released only after that. If a shard is lost, its handler is cancelled. A handler that
     /// returns early or panics is started again after a second. Dropping this future cancels all
-    /// handlers, and their shards expire after the ttl.
+    /// handlers, and their shards expire after the TTL.
     ///
     /// # Errors
+    ///
     /// Fails if a server rejects the requests, or if the pool has another number of shards. An
     /// outage is not an error.
     pub async fn run<F>(
@@ -291,7 +294,7 @@ impl Shards {
                 tracing::warn!(
                     index,
                     ?result,
-                    "a handler has ended by itself, and will be started again"
+                    "a handler has exited unexpectedly, and will be restarted"
                 );
             },
             () = report_slow_stop => {}
@@ -316,7 +319,8 @@ impl Shard {
         self.token
     }
 
-    /// Returns whether the handler should keep working: the shard is held, and is not to move.
+    /// Returns whether the handler should keep working: the shard is held, and is not being handed
+    /// over.
     pub fn is_active(&self) -> bool {
         !self.stop.initialized() && self.is_held()
     }

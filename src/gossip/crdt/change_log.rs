@@ -1,4 +1,4 @@
-//! The keys whose entries may have changed since events were last made.
+//! The keys whose entries may have changed since events were last produced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,19 +7,20 @@ use quorate_api::{Entry, Holder};
 use super::operation::GrantKey;
 use super::version_vector::OpId;
 
-/// The changes since the log was last taken. Without watchers it notes only that there are some.
+/// The changes since the log was last drained. Without watchers, it records only whether there were
+/// any.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeLog {
     is_watched: bool,
     has_changes: bool,
-    /// Each key with the entry that it showed before its first change.
+    /// Each changed key, with its visible entry before the first change.
     pub keys: BTreeMap<GrantKey, Option<Entry>>,
     /// The losers of new conflict records.
     pub losers: BTreeSet<OpId>,
 }
 
 impl ChangeLog {
-    /// Notes keys and records from now on.
+    /// Starts tracking keys and conflict records.
     pub fn watch(&mut self) {
         self.is_watched = true;
     }
@@ -44,7 +45,7 @@ impl ChangeLog {
         self.losers.extend(self.is_watched.then_some(loser));
     }
 
-    /// Returns the changes, if there are any, but for the keys that wait.
+    /// Drains the changes, if there are any. Keys for which `waits` returns true stay in the log.
     pub(super) fn take(&mut self, waits: impl Fn(&GrantKey) -> bool) -> Option<Self> {
         if !self.has_changes {
             return None;

@@ -1,7 +1,7 @@
-//! The memory that each credential takes at this node, and the garbage (protocol M2).
+//! The memory used on this node by each credential, and by garbage (protocol M2).
 //!
-//! Garbage is kept for the sake of peers, and callers can neither see nor delete it: leases that
-//! are hidden or have ended, with their grants.
+//! Garbage consists of hidden and ended leases and their grants. It is kept because peers may still
+//! need it, and clients can neither see nor delete it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use quorate_api::{CredentialName, LeaseId};
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant};
 
-/// The approximate memory of a grant beside its texts.
+/// The approximate memory of a grant, excluding its strings.
 const GRANT_BYTES: usize = 512;
 /// The approximate memory of a group.
 pub const GROUP_BYTES: usize = 1_024;
@@ -19,9 +19,9 @@ pub const GROUP_BYTES: usize = 1_024;
 /// while it is empty, because moving an entry to another lease is admitted as adding nothing.
 pub const LEASE_BYTES: usize = 2_048;
 
-/// Returns the approximate memory of a grant whose texts have this length.
+/// Returns the approximate memory of a grant whose strings have this total length.
 pub fn grant_bytes(text_len: usize) -> usize {
-    // Texts count a quarter more, for the sizes that the allocator rounds up.
+    // Add a quarter to the strings, because the allocator rounds sizes up.
     GRANT_BYTES + text_len * 5 / 4
 }
 
@@ -69,8 +69,8 @@ impl MapCharges {
         self.change_bytes(held.grant.lease.as_ref(), |sum| change(sum, charged));
     }
 
-    /// Moves the charge for a group from the grant that has paid for it to another one. A group
-    /// without a payer does not exist.
+    /// Moves the charge for a group from one grant to another. `None` means that the group did not
+    /// exist before, or no longer exists.
     pub fn move_group(&mut self, from: Option<&Grant>, to: Option<&Grant>) {
         if from.map(|payer| &payer.lease) == to.map(|payer| &payer.lease) {
             return;

@@ -12,16 +12,16 @@ use super::visibility::Visibility;
 #[derive(Clone, Debug, Default)]
 pub struct GrantSlot {
     pub(super) held: Vec<CurrentGrant>,
-    /// The entry that totals and watchers know. It lags behind lookups while a large lease is
-    /// recounted.
+    /// The entry that totals and watch events currently reflect. It lags behind lookups while a
+    /// large lease is being recounted.
     counted: Option<CountedEntry>,
 }
 
-/// The places in a slot of the grants that an entry is made of.
+/// The indexes, within a slot, of the grants that make up an entry.
 #[derive(Clone, Copy, Debug)]
 struct CountedEntry {
     best: u32,
-    /// The grant that has the latest meta.
+    /// The grant that has the latest metadata.
     newest: u32,
 }
 
@@ -30,11 +30,11 @@ impl GrantSlot {
         &self.held
     }
 
-    /// Returns the best-ranked grant that counts.
+    /// Returns the best-ranked active grant.
     pub fn shown(&self, visibility: &Visibility) -> Option<&CurrentGrant> {
         match &self.held[..] {
-            [only] => visibility.counts(&only.grant).then_some(only),
-            all => visibility.best(all.iter().filter(|held| visibility.counts(&held.grant))),
+            [only] => visibility.is_active(&only.grant).then_some(only),
+            all => visibility.best(all.iter().filter(|held| visibility.is_active(&held.grant))),
         }
     }
 
@@ -49,26 +49,27 @@ impl GrantSlot {
         Some(&self.held[self.counted?.best as usize])
     }
 
-    /// Returns the entry that the events so far have led to.
+    /// Returns the entry as the events so far describe it.
     pub fn counted_entry(&self) -> Option<Entry> {
         let CountedEntry { best, newest } = self.counted?;
         Some(entry(&self.held[best as usize], &self.held[newest as usize]))
     }
 
-    /// Makes the entry that is shown now the counted one.
+    /// Updates the counted entry to the currently visible one.
     pub(super) fn recount(&mut self, visibility: &Visibility) {
         let place = |grant: &CurrentGrant| {
             self.held
                 .iter()
                 .position(|held| held.grant.id == grant.grant.id)
-                .expect("it is of this slot") as u32
+                .expect("the grant is in this slot") as u32
         };
         let shown = ShownEntry::of(self, visibility);
         self.counted = shown
             .map(|shown| CountedEntry { best: place(shown.best), newest: place(shown.newest()) });
     }
 
-    /// Returns the grants with a lease, but for those behind another holder's counted grant.
+    /// Returns the grants that have a lease, except those outranked by another holder's counted
+    /// grant.
     pub(super) fn unbeaten(&self) -> Vec<Arc<Grant>> {
         let winner = self.counted().map(|held| &held.grant.holder);
         let leased = self.held.iter().map(|held| &held.grant).filter(|grant| grant.lease.is_some());
@@ -86,11 +87,11 @@ impl GrantSlot {
 
 /// The entry that a node shows for a key, and the grants that it is made of.
 pub struct ShownEntry<'a> {
-    /// The best-ranked grant that counts.
+    /// The best-ranked active grant.
     pub best: &'a CurrentGrant,
-    /// All grants of the same holder that count: one holder twice is no conflict (protocol A7).
+    /// All active grants of the same holder. They do not conflict with each other (protocol A7).
     pub siblings: Vec<&'a CurrentGrant>,
-    /// True if the entry is shown only to callers that ask for hidden ones.
+    /// True if the entry is visible only to clients that ask for hidden entries.
     pub hidden: bool,
 }
 
@@ -98,7 +99,7 @@ impl<'a> ShownEntry<'a> {
     pub fn of(slot: &'a GrantSlot, visibility: &Visibility) -> Option<Self> {
         let best = slot.shown(visibility)?;
         let is_sibling = |held: &&CurrentGrant| {
-            held.grant.holder == best.grant.holder && visibility.counts(&held.grant)
+            held.grant.holder == best.grant.holder && visibility.is_active(&held.grant)
         };
         let siblings = match slot.all() {
             [only] => vec![only],
@@ -107,7 +108,7 @@ impl<'a> ShownEntry<'a> {
         Some(Self { best, siblings, hidden: false })
     }
 
-    /// Returns the best-ranked hidden grant, with the others of its holder.
+    /// Returns the best-ranked hidden grant, along with its holder's other hidden grants.
     pub fn of_hidden(slot: &'a GrantSlot, visibility: &Visibility) -> Option<Self> {
         let hidden = || slot.all().iter().filter(|held| visibility.hides(&held.grant));
         let best = visibility.best(hidden())?;
@@ -133,20 +134,20 @@ impl<'a> ShownEntry<'a> {
         self.siblings.iter().any(|held| held.grant.token() == *token)
     }
 
-    /// Returns whether one of the holder's grants took over the grant of this token: a retried
-    /// hand-over still names that one.
+    /// Returns whether one of the holder's grants took over the grant with this fencing token. A
+    /// retried handover still carries the old token.
     pub fn has_taken(&self, token: &ApToken) -> bool {
         let id = OpId::of(token);
         self.siblings.iter().any(|held| held.grant.takes.contains(&id))
     }
 }
 
-/// Returns a grant as an entry, whatever else its key has.
+/// Converts a grant to an entry, ignoring any other grants of its key.
 pub fn of_grant(held: &CurrentGrant) -> Entry {
     entry(held, held)
 }
 
-/// Returns the entry of a grant, with the meta of the newest grant of its holder.
+/// Returns the entry of a grant, with the metadata of its holder's most recently changed grant.
 fn entry(CurrentGrant { grant, .. }: &CurrentGrant, newest: &CurrentGrant) -> Entry {
     Entry {
         holder: grant.holder.clone(),

@@ -1,7 +1,8 @@
-//! The current grants, by key, run and lease, and how much of them this node shows.
+//! The current grants, indexed by key, incarnation and lease, with totals of the visible entries.
 //!
-//! Adding or removing one grant costs the same however many there are. When a lease ends,
-//! is hidden or returns, lookups follow at once. Totals and events follow in slices.
+//! Adding or removing a grant never scans the table. When a lease ends, is hidden or reappears,
+//! lookups reflect that immediately. Totals and events catch up in batches, which is called
+//! recounting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -17,12 +18,12 @@ use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
 use super::version_vector::{Fingerprint, OpId, Run};
 use super::visibility::Visibility;
 
-/// How much is shown.
+/// Totals of the visible entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShownTotals {
     pub names: u64,
     pub members: u64,
-    /// The sum of the fingerprints of all that is shown.
+    /// The sum of the fingerprints of all visible entries.
     pub digest: u128,
 }
 
@@ -45,27 +46,27 @@ impl GroupMembers {
 struct BoundGrants {
     /// In the order in which they are listed.
     all: BTreeSet<(Holder, OpId)>,
-    /// The digest of those that are not behind another holder's grant. These are the ones that this
-    /// node shows while the lease lives.
+    /// The digest of the grants that are not outranked by another holder's grant. These are visible
+    /// on this node while the lease is live.
     digest: TokenDigest,
 }
 
-/// The grants that have not ended.
+/// The grants that have not been removed.
 ///
-/// Always true between two steps ([`GrantTable::assert_invariants`]):
-/// - The indexes by key, by run and by lease have the same grants, and no empty part. An empty part
-///   would stay for ever.
-/// - `orphaned` has exactly the leases with grants and without timers, so garbage collection misses
-///   none and takes no live one. `revoked` has only such leases.
-/// - A key's counted entry is the one that lookups show, unless a lease is stale. Events are made
-///   of counted entries, so watchers have what the node shows.
-/// - The totals and the digest of each lease are those of a fresh count. They are kept up to date
-///   change by change, and a wrong digest would hide a loss from its holder.
+/// Invariants between steps ([`GrantTable::assert_invariants`]):
+/// - The indexes by key, incarnation and lease contain the same grants, and no empty collections,
+///   which would leak.
+/// - `orphaned` contains exactly the leases that have grants but no timers, so garbage collection
+///   neither misses a lease nor collects a live one. `revoked` is a subset of it.
+/// - A key's counted entry is the one that lookups return, unless a lease is stale. Events are
+///   derived from counted entries, so watchers see the same state as lookups.
+/// - The totals and each lease's digest equal the result of a full recount. They are updated
+///   incrementally, and a wrong digest would hide a lost entry from its holder.
 #[derive(Clone, Debug, Default)]
 pub struct GrantTable {
     pub visibility: Visibility,
     pub change_log: ChangeLog,
-    /// Rises with each operation or merge, and whenever other grants count here.
+    /// Incremented by each operation or merge, and whenever the set of active grants changes.
     pub changes: u64,
     names: BTreeMap<Name, GrantSlot>,
     groups: BTreeMap<Group, GroupMembers>,
@@ -81,8 +82,8 @@ pub struct GrantTable {
     pub revoked: BTreeMap<LeaseId, Run>,
     /// Leases whose state has changed, with the last grant that was recounted since.
     stale_leases: BTreeMap<LeaseId, Bound<(Holder, OpId)>>,
-    /// How many more grants may be recounted before the next [`GrantTable::limit_recounts`]. None:
-    /// all.
+    /// How many more grants may be recounted before the next [`GrantTable::limit_recounts`]. `None`
+    /// means no limit.
     budget: Option<usize>,
 }
 
@@ -126,7 +127,7 @@ impl GrantTable {
         self.by_run.get(&id.run)?.get(&id.number)
     }
 
-    /// Returns a grant with its latest meta change.
+    /// Returns a grant with its latest metadata change.
     pub fn current(&self, id: OpId) -> Option<&CurrentGrant> {
         let grant = self.get(id)?;
         self.slot(&grant.holder)?.held.iter().find(|held| held.grant.id == id)
@@ -166,12 +167,12 @@ impl GrantTable {
         &self.orphaned
     }
 
-    /// Returns whether totals and events have yet to follow what lookups show.
+    /// Returns whether totals and events lag behind lookups.
     pub fn is_stale(&self) -> bool {
         !self.stale_leases.is_empty()
     }
 
-    /// Adds a grant, which must not be there.
+    /// Adds a grant, which must not already exist.
     pub fn insert(&mut self, held: CurrentGrant) {
         let grant = Arc::clone(&held.grant);
         let former = self
@@ -192,7 +193,7 @@ impl GrantTable {
         }
         self.change_slot(&grant.holder, |slot, charges| {
             charges.add_grant(&held);
-            // Nearly every slot has one grant for all its life: no room for four.
+            // Nearly every slot only ever has one grant, so avoid `Vec`'s initial capacity of four.
             slot.held.reserve_exact(1);
             slot.held.push(held);
         });
@@ -223,7 +224,8 @@ impl GrantTable {
         true
     }
 
-    /// Changes a grant's meta, unless it has a later change. Returns whether there is such a grant.
+    /// Changes a grant's metadata, unless it already has a later change. Returns whether the grant
+    /// exists.
     pub fn set_meta(&mut self, id: OpId, change: MetaChange) -> bool {
         let Some(current) = self.current(id) else { return false };
         if change.stamp <= current.changed() {
@@ -243,7 +245,7 @@ impl GrantTable {
         true
     }
 
-    /// Sets whether the grants that are bound to a lease count.
+    /// Sets the state of a lease, which determines whether its grants are active.
     pub(super) fn set_lease(&mut self, lease: &LeaseId, state: LeaseState) {
         if self.visibility.lease(lease) == state {
             return;
@@ -261,12 +263,13 @@ impl GrantTable {
         }
     }
 
-    /// Lets only so many grants be recounted from now on, so that a large lease blocks nobody.
+    /// Limits the number of grants recounted from now on, so that a large lease does not block
+    /// other work.
     pub fn limit_recounts(&mut self, len_max: usize) {
         self.budget = Some(len_max);
     }
 
-    /// Lets totals and events follow what the keys of stale leases show, up to the limit.
+    /// Recounts the keys of stale leases, up to the limit, so that totals and events catch up.
     pub fn recount_some(&mut self) {
         while self.budget != Some(0)
             && let Some((lease, after)) = self.stale_leases.pop_first()
@@ -282,8 +285,9 @@ impl GrantTable {
         }
     }
 
-    /// Takes the changes of the log. Names with several owners are left in it until the end of the
-    /// step: a rival that comes and goes within one step was never shown, and ends nobody.
+    /// Drains the change log. Names with several owners stay in it until the end of the step,
+    /// because a competing grant that comes and goes within one step was never visible, and must
+    /// not appear to displace the owner.
     pub fn take_changes(&mut self, is_end_of_step: bool) -> Option<ChangeLog> {
         self.change_log.take(|key| match key {
             GrantKey::Name(name) => {
@@ -293,18 +297,18 @@ impl GrantTable {
         })
     }
 
-    /// Returns some of the contested names that have changed, each once.
+    /// Removes and returns up to `len_max` contested names that have changed.
     pub fn take_contested(&mut self, len_max: usize) -> Vec<Name> {
         std::iter::from_fn(|| self.changed_contested.pop_first()).take(len_max).collect()
     }
 
-    /// Returns whether contested names have changed that nobody has taken.
+    /// Returns whether any changed contested names are waiting to be resolved.
     pub fn has_changed_contested(&self) -> bool {
         !self.changed_contested.is_empty()
     }
 
-    /// Changes the slot of a key, and with it the totals, the digests and the contested names. No
-    /// entry changes anywhere else, so the change log misses nothing (protocol A10).
+    /// Changes the slot of a key, and updates the totals, digests and contested names. All entry
+    /// changes go through this function, so the change log misses nothing (protocol A10).
     fn change_slot(
         &mut self,
         holder: &Holder,
@@ -357,7 +361,8 @@ impl GrantTable {
         self.groups.get(group)?.payer().cloned()
     }
 
-    /// Notes a change of a key, by the fingerprints of what the key showed before and after.
+    /// Updates the totals, given the fingerprints of a key's visible entry before and after a
+    /// change.
     fn count(
         &mut self,
         key: &Holder,
@@ -395,18 +400,18 @@ impl GrantTable {
         self.names.values().chain(self.groups.values().flat_map(|members| members.slots.values()))
     }
 
-    /// Panics if a rule that is listed above the type is broken. Visits every grant.
+    /// Panics if one of the type's documented invariants is violated. Visits every grant.
     pub(super) fn assert_invariants(&self) {
         let grants = || self.slots().flat_map(GrantSlot::all).map(|held| &held.grant);
         let is_indexed =
             |grant: &Arc<Grant>| self.get(grant.id).is_some_and(|known| Arc::ptr_eq(known, grant));
         assert!(
             grants().count() == self.len() && grants().all(is_indexed),
-            "keys and runs have the same grants"
+            "the key and incarnation indexes have the same grants"
         );
         let mut changed =
             self.slots().flat_map(GrantSlot::all).filter(|held| held.change.is_some());
-        assert!(changed.all(|held| held.grant.meta == Meta::empty()), "a replaced meta is freed");
+        assert!(changed.all(|held| held.grant.meta == Meta::empty()), "replaced metadata is freed");
         let leased = grants()
             .filter_map(|grant| Some((grant.lease.as_ref()?, grant.id)))
             .collect::<BTreeSet<_>>();
@@ -455,7 +460,7 @@ impl GrantTable {
                 .map(fingerprint)
                 .fold(0, u128::wrapping_add),
         };
-        assert_eq!(self.totals, totals, "the totals are those of a fresh count");
+        assert_eq!(self.totals, totals, "the totals match a full recount");
         let unbeaten = self
             .slots()
             .flat_map(GrantSlot::unbeaten)
@@ -467,7 +472,7 @@ impl GrantTable {
                 .filter(|id| unbeaten.contains(id))
                 .filter_map(|id| self.get(id));
             let digest = held.map(|grant| Token::Ap(grant.token())).collect::<TokenDigest>();
-            assert_eq!(bound.digest, digest, "the digest of a lease is that of a fresh count");
+            assert_eq!(bound.digest, digest, "the digest of a lease matches a full recount");
         }
     }
 }

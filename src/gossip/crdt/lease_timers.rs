@@ -1,8 +1,8 @@
-//! Lease timers: a lease lives while at least one node's timer for it counts (protocol A1).
+//! Lease timers. A lease is live while at least one node's timer for it is active (protocol A1).
 //!
-//! A timer counts or is hidden, depending on its process and its ttl. When a process goes silent,
-//! its timers are hidden in order of ttl, shortest first. So one threshold per process is enough to
-//! hide 10,000 timers.
+//! A timer is either active or hidden, depending on its process and its TTL. When a process goes
+//! silent, its timers are hidden in order of TTL, shortest first. So one threshold per process is
+//! enough to hide 10,000 timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
@@ -41,14 +41,14 @@ impl LeaseTimer {
     }
 }
 
-/// The answer to "is this lease alive?" at one node (protocol A1).
+/// The state of a lease, as one node sees it (protocol A1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseState {
-    /// One of its timers counts. Only then are its entries shown, and can it be kept alive.
+    /// The lease has an active timer. Its entries are visible, and it can be kept alive.
     Live,
-    /// It has timers, but their processes have been silent for longer than its ttl.
+    /// The lease has timers, but their processes have been silent for longer than its TTL.
     Hidden,
-    /// It has no timer: it has ended, or has not arrived.
+    /// The lease has no timer, because it has ended or has not been replicated here yet.
     Absent,
 }
 
@@ -62,8 +62,8 @@ pub struct TimerTable {
     by_run: BTreeMap<Run, TimersOfRun>,
     /// The leases of each credential, with how many timers each has.
     by_credential: BTreeMap<CredentialName, BTreeMap<LeaseId, usize>>,
-    /// For each process, the ttl and number up to which its timers do not count here. None counts
-    /// of a process that is not listed: its timers may have run out long ago.
+    /// For each process, the TTL and timer number up to which its timers are hidden. All timers of
+    /// an unlisted process are hidden, because they may have expired long ago.
     hidden_upto: BTreeMap<Run, (u64, u64)>,
 }
 
@@ -125,7 +125,7 @@ impl TimerTable {
         self.by_lease.get(lease).map_or(&[], |timers| timers)
     }
 
-    /// Returns the timer that defines the lease's ttl and credential. If two sides of a partition
+    /// Returns the timer that defines the lease's TTL and credential. If two sides of a partition
     /// created leases with the same id, the earlier lease wins.
     pub fn terms(&self, lease: &LeaseId) -> Option<&Arc<LeaseTimer>> {
         self.of(lease).iter().min_by_key(|timer| timer.origin)
@@ -172,7 +172,7 @@ impl TimerTable {
         timers.flat_map(|timers| timers.by_ttl.iter().map(|(_, number)| &timers.by_number[number]))
     }
 
-    pub fn counts(&self, timer: &LeaseTimer) -> bool {
+    pub fn is_active(&self, timer: &LeaseTimer) -> bool {
         (timer.ttl_ms, timer.id.number) > self.threshold(timer.id.run)
     }
 
@@ -183,17 +183,17 @@ impl TimerTable {
     pub fn state(&self, lease: &LeaseId) -> LeaseState {
         match self.of(lease) {
             [] => LeaseState::Absent,
-            timers if timers.iter().any(|timer| self.counts(timer)) => LeaseState::Live,
+            timers if timers.iter().any(|timer| self.is_active(timer)) => LeaseState::Live,
             _ => LeaseState::Hidden,
         }
     }
 
-    /// Returns the ttl up to which the timers of a process do not count here.
+    /// Returns the TTL up to which the timers of a process are hidden.
     pub fn hidden_ttl(&self, run: Run) -> u64 {
         self.threshold(run).0
     }
 
-    /// Moves the threshold of a process towards a ttl, which hides or shows a batch of timers.
+    /// Moves the threshold of a process towards a TTL, which hides or shows a batch of timers.
     /// Returns the leases of these timers, and whether this was the last batch.
     pub fn set_hidden_ttl(&mut self, run: Run, ttl_ms: u64) -> (Vec<LeaseId>, bool) {
         let former = self.threshold(run);
@@ -201,7 +201,7 @@ impl TimerTable {
         if former == wanted {
             return (Vec::new(), true);
         }
-        // The threshold is set without timers too, for those that arrive later.
+        // Set the threshold even if there are no timers, because some may arrive later.
         let none = TimersOfRun::default();
         let timers = self.by_run.get(&run).unwrap_or(&none);
         let between = timers
@@ -222,7 +222,7 @@ impl TimerTable {
         (leases, next == wanted)
     }
 
-    /// Forgets the credentials that have no timers, and such processes unless they are heard of.
+    /// Forgets credentials without timers, and processes that have neither timers nor heartbeats.
     pub fn forget_idle(&mut self, is_heard_of: impl Fn(Run) -> bool) {
         self.hidden_upto.retain(|run, _| self.by_run.contains_key(run) || is_heard_of(*run));
         self.by_credential.retain(|_, leases| !leases.is_empty());

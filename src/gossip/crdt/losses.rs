@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::operation::Defeat;
 use super::version_vector::{OpId, Stamp, VersionVector};
 
-/// Records that a node keeps, at most. Above it the oldest go, acknowledged or not.
+/// Maximum number of records on a node. Beyond it the oldest are dropped, even if unacknowledged.
 pub const RECORDS_MAX: usize = 100_000;
-/// The approximate memory of a record beside its texts.
+/// The approximate memory of a record, excluding its strings.
 const RECORD_BYTES: usize = 384;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,8 +53,8 @@ impl LossRecord {
         !receiver.covers(self.stamp.id) || self.acknowledged.is_some_and(|by| !receiver.covers(by))
     }
 
-    /// Returns the record as callers see it. All nodes agree on its id, which names the losing
-    /// grant.
+    /// Returns the record as clients see it. Its id is that of the losing grant, so all nodes agree
+    /// on it.
     pub fn shown(&self) -> ConflictRecord {
         let contender = |(owner, token): &(Owner, ApToken)| Contender {
             owner: owner.clone(),
@@ -76,7 +76,7 @@ impl LossRecord {
 pub struct LossRecords {
     by_loser: BTreeMap<OpId, LossRecord>,
     by_age: BTreeSet<(Stamp, OpId)>,
-    /// The losers that the keep-alives of each lease report: those that nobody has acknowledged.
+    /// The unacknowledged losers of each lease, which keep-alive responses report.
     by_lease: BTreeMap<LeaseId, BTreeSet<OpId>>,
     pub(super) early_acks: BTreeMap<OpId, EarlyAck>,
     new_acks: Vec<OpId>,
@@ -107,14 +107,15 @@ impl LossRecords {
         self.by_lease.get(lease).into_iter().flatten().map(|loser| &self.by_loser[loser])
     }
 
-    /// Returns the records after this loser's, oldest first. An unknown loser gives all.
+    /// Returns the records after this loser's record, oldest first. Returns all records if the
+    /// loser is unknown.
     pub fn after(&self, loser: Option<OpId>) -> impl Iterator<Item = &LossRecord> {
         let last = loser.and_then(|loser| self.by_loser.get(&loser));
         let start = last.map_or(Unbounded, |record| Excluded((record.stamp, record.loser())));
         self.by_age.range((start, Unbounded)).map(|(_, loser)| &self.by_loser[loser])
     }
 
-    /// Adds a record, or what is new in it.
+    /// Adds a record, or merges it with the existing record for the same loser.
     pub fn add(&mut self, mut record: LossRecord) {
         let loser = record.loser();
         let early = self.early_acks.remove(&loser).map(|ack| ack.by);
@@ -125,7 +126,7 @@ impl LossRecords {
             record.acknowledged = earliest(record.acknowledged, known.acknowledged);
             self.by_age.remove(&(known.stamp, loser));
             self.bytes -= known.bytes();
-            // The two may name different leases.
+            // The two records may refer to different leases.
             self.stop_reporting(&known);
             if known.stamp < record.stamp {
                 record.stamp = known.stamp;
@@ -181,7 +182,7 @@ impl LossRecords {
                 self.stop_reporting(&known);
             }
             Some(known) => known.acknowledged = earliest(known.acknowledged, Some(by)),
-            // The record was here, and was forgotten.
+            // This node had the record, and has since dropped it.
             None if version.covers(record) => {}
             None => {
                 let ack = self.early_acks.entry(loser).or_insert(EarlyAck { loser, record, by });
@@ -191,7 +192,7 @@ impl LossRecords {
         }
     }
 
-    /// Adds the records of another node, but for those that were here and were forgotten.
+    /// Adds another node's records, except those that this node has already dropped.
     pub fn merge(
         &mut self,
         records: Vec<LossRecord>,

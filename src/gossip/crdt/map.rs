@@ -18,19 +18,20 @@ use super::operation::{
 use super::version_vector::{ClosedRuns, OpId, Run, VersionVector};
 use super::visibility::Visibility;
 
-/// A larger map is not checked: a debug build would be too slow for a test with many entries.
+/// Maximum size of a map whose invariants are checked. Without a limit, tests with many entries
+/// would be too slow in debug builds.
 const CHECKED_LEN_MAX: usize = 100;
 
-/// The grants, timers and records that the applied operations have led to.
+/// The grants, timers and conflict records that result from the applied operations.
 ///
-/// Always true between two steps ([`ReplicatedMap::assert_invariants`]), whatever peers send:
-/// - The rules of [`GrantTable`].
-/// - The grants see each lease in the state that its timers give it. So a lease that can be kept
-///   alive is one whose entries are shown.
-/// - Something is kept early only for an operation that the version vector does not cover. Nothing
-///   else would ever drop it.
-/// - A grant that was removed before it arrived is not in the map, whether a page or its own
-///   operation has brought it.
+/// Invariants between steps ([`ReplicatedMap::assert_invariants`]), regardless of what peers send:
+/// - The invariants of [`GrantTable`].
+/// - The grant table's state for each lease matches the lease's timers. So a lease can be kept
+///   alive exactly when its entries are visible.
+/// - The `early_*` fields refer only to operations that the version vector does not cover. Any
+///   other item in them would never be dropped.
+/// - A grant that was removed before it arrived is not in the map, whether it arrived in a state
+///   transfer or in its own operation.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicatedMap {
     /// The operations that were applied.
@@ -41,14 +42,15 @@ pub struct ReplicatedMap {
     pub(crate) closed: ClosedRuns,
     /// The version of the state whose pages are being merged.
     pub(super) merging: VersionVector,
-    /// The leases after this one are in pages that are still to be merged. None: there are none.
+    /// Leases after this one are in pages that have not been merged yet. `None` if there are no
+    /// such leases.
     pub(super) unmerged_after: Option<LeaseId>,
-    /// Grants and timers that were removed before they arrived. Each goes when its operation
-    /// arrives.
+    /// Grants and timers that were removed before they arrived. Each id is dropped when its
+    /// operation arrives.
     pub(super) early_removes: BTreeSet<OpId>,
-    /// Grants that were ended by their tokens before they arrived.
+    /// Grants that were removed by fencing token before they arrived.
     pub(super) early_unseen: BTreeMap<OpId, BTreeSet<UnseenGrant>>,
-    /// Meta changes of grants that have not arrived.
+    /// Metadata changes for grants that have not arrived.
     pub(super) early_metas: BTreeMap<OpId, MetaChange>,
 }
 
@@ -56,9 +58,9 @@ pub struct ReplicatedMap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApplyResult {
     Now,
-    /// It had been applied before.
+    /// The operation had already been applied.
     Before,
-    /// An earlier operation of its run has not arrived yet.
+    /// An earlier operation of the same incarnation has not arrived yet.
     Gap,
 }
 
@@ -67,7 +69,7 @@ impl ReplicatedMap {
         Self { grants: GrantTable::new(visibility), ..Self::default() }
     }
 
-    /// Panics if a rule that is listed above the type is broken. Checks only a small map.
+    /// Panics if one of the type's documented invariants is violated. Large maps are not checked.
     pub(crate) fn assert_invariants(&self) {
         let leases = self.timers.leases();
         let visibility = &self.grants.visibility;
@@ -86,7 +88,7 @@ impl ReplicatedMap {
         assert_eq!(
             visibility.live_count(),
             live.count(),
-            "the number of live leases is that of a fresh count"
+            "the number of live leases matches a full recount"
         );
         assert!(
             self.awaited().all(|id| !self.version.covers(id)),
@@ -105,7 +107,7 @@ impl ReplicatedMap {
         for lease in leases.keys() {
             charges.set_lease(lease, self.timers.state(lease), self.timers.credential(lease));
         }
-        assert_eq!(self.grants.charges, charges, "the charges are those of a fresh count");
+        assert_eq!(self.grants.charges, charges, "the charges match a full recount");
     }
 
     /// Returns about how much memory the map takes, in bytes. Conflict records are not included,
@@ -140,23 +142,22 @@ impl ReplicatedMap {
         self.version.covers(id) && self.grants.get(id).is_none()
     }
 
-    /// Returns an operation that a revision's version vector stands for and that this map lacks.
+    /// Returns an operation that a revision's version vector covers but this map lacks, if any.
     pub fn first_missing(&self, wanted: &VersionVector) -> Option<OpId> {
         let of_closed = || self.version.first_missing(&self.closed.expand(wanted));
         self.version.first_missing(wanted).or_else(of_closed)
     }
 
-    /// Returns what was applied, for callers.
+    /// Returns the version vector as a revision for clients.
     pub(crate) fn revision(&self) -> Revision {
         self.version.revision(&self.closed)
     }
 
-    /// Applies an operation once, after all earlier ones of its run.
+    /// Applies an operation exactly once, and only after all earlier operations of its incarnation.
     pub(crate) fn apply(&mut self, operation: &Operation) -> ApplyResult {
         let id = operation.id();
         let last = self.version.get(id.run);
-        // What a page has removed must not come back by an operation before the last page is
-        // merged.
+        // During a merge, a late operation must not restore a grant that a page has removed.
         if id.number <= last || self.merging.covers(id) {
             return ApplyResult::Before;
         }
@@ -223,7 +224,7 @@ impl ReplicatedMap {
         ApplyResult::Now
     }
 
-    /// Removes a grant or timer, or sees to it that it is not added when it arrives.
+    /// Removes a grant or timer, or ensures that it is not added when it arrives.
     pub(super) fn remove(&mut self, id: OpId) {
         self.take_out(id);
         if !self.version.covers(id) {
@@ -234,7 +235,7 @@ impl ReplicatedMap {
 
     pub(super) fn remove_unseen(&mut self, unseen: UnseenGrant) {
         let id = unseen.id;
-        // A page of a state brings a grant before the version vector covers it.
+        // A state transfer can deliver a grant before the version vector covers it.
         if self.grants.get(id).is_some_and(|grant| unseen.is(grant)) {
             self.grants.remove(id);
         }
@@ -251,7 +252,8 @@ impl ReplicatedMap {
             || self.timers.get(id).is_some()
     }
 
-    /// Returns the operations that have not arrived, and that others have ended or changed.
+    /// Returns the operations that have not arrived, but whose grants or timers other operations
+    /// have already removed or changed.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = OpId> {
         self.early_removes
             .iter()
@@ -260,14 +262,14 @@ impl ReplicatedMap {
             .copied()
     }
 
-    /// Forgets what waits for an operation that will never arrive.
+    /// Discards the pending changes for an operation that will never arrive.
     pub(crate) fn stop_waiting(&mut self, id: OpId) {
         self.early_removes.remove(&id);
         self.early_unseen.remove(&id);
         self.early_metas.remove(&id);
     }
 
-    /// Returns how many grants were ended by their tokens, and have not arrived.
+    /// Returns the number of grants that were removed by fencing token and have not arrived.
     pub(crate) fn unseen_len(&self) -> usize {
         self.early_unseen.values().map(BTreeSet::len).sum()
     }
@@ -291,7 +293,8 @@ impl ReplicatedMap {
 
     /// Adds a timer whose own operation may not have arrived yet, unless it is known to have ended.
     pub(super) fn add_early_timer(&mut self, timer: Arc<LeaseTimer>) {
-        // A merged page that lacks the timer has ended it. A page that is still to come will do so.
+        // If the lease's page was merged without this timer, the timer has ended. If the page is
+        // still to come, it will remove an ended timer itself.
         let is_page_merged = self.unmerged_after.as_ref().is_none_or(|last| timer.lease <= *last);
         let has_arrived =
             self.version.covers(timer.id) || (is_page_merged && self.merging.covers(timer.id));
@@ -306,8 +309,8 @@ impl ReplicatedMap {
         self.grants.set_lease(lease, state);
     }
 
-    /// Hides some more of the timers of a process up to this ttl, or shows some more of the others.
-    /// Returns whether these were the last.
+    /// Updates one batch of a process's timers, hiding those up to this TTL and activating the
+    /// others. Returns whether this was the last batch.
     pub(crate) fn hide_timers(&mut self, run: Run, ttl_ms: u64) -> bool {
         let (leases, is_done) = self.timers.set_hidden_ttl(run, ttl_ms);
         leases.iter().for_each(|lease| self.update_lease(lease));
@@ -325,7 +328,7 @@ impl ReplicatedMap {
 
     pub(super) fn add_grant(&mut self, grant: Arc<Grant>, change: Option<MetaChange>) {
         let id = grant.id;
-        // A peer's state that names a grant twice is the peer's mistake.
+        // A faulty peer's state may contain a grant twice.
         if self.grants.get(id).is_some() {
             return;
         }

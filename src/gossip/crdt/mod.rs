@@ -1,16 +1,16 @@
-//! The replicated state of `ap`: knows no peers and no time.
+//! The replicated state of `ap`. This module knows nothing about peers or time.
 //!
-//! An add-wins observed-remove map. Its content depends only on the set of operations that were
-//! applied, whichever way and in whichever order they came. In reading order:
+//! The state is an add-wins observed-remove map. Its content depends only on the set of applied
+//! operations, regardless of their route and order of arrival. In reading order:
 //!
-//! - [`version_vector`]: runs, numbered operations, and how much of them was applied
+//! - [`version_vector`]: incarnations, operation ids and version vectors
 //! - [`operation`]: the changes that nodes send each other
 //! - [`map`]: applies operations
-//! - [`state`]: how one node gets another's state
-//! - [`grants`], [`lease_timers`], [`losses`]: what the map consists of
+//! - [`state`]: state transfer between nodes
+//! - [`grants`], [`lease_timers`], [`losses`]: the tables of the map
 //! - [`visibility`], [`rank`]: which of several grants a node shows
-//! - [`entries`], [`queries`]: what callers see of it
-//! - [`change_log`]: which keys were changed, for those who watch
+//! - [`entries`], [`queries`]: the map as clients see it
+//! - [`change_log`]: the changed keys, for watchers
 //! - [`charges`]: the memory that each credential takes
 
 pub mod change_log;

@@ -1,4 +1,5 @@
-//! Operations: every node applies each once, in the order of its run.
+//! Operations. Every node applies each operation once, in the order in which its incarnation
+//! created them.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::lease_timers::LeaseTimer;
 use super::version_vector::{ID_LEN, OpId, Stamp, VersionVector};
 
-/// A removal counts as so many bytes, so that a batch holds 500 of them at most.
+/// The nominal size of a removal in bytes, which limits a batch to 500 removals.
 const REMOVAL_COST: usize = 250;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,9 +24,10 @@ pub enum Operation {
         grants: Vec<OpId>,
         reason: RemoveReason,
     },
-    /// The node that made this operation hears the keep-alives of a lease from now on.
+    /// The issuing node has created a lease or received a keep-alive for it, and runs a timer from
+    /// now on.
     StartTimer(Arc<LeaseTimer>),
-    /// Timers end, and with the last one of a lease the lease.
+    /// Ends timers. A lease ends with its last timer.
     EndTimers {
         stamp: Stamp,
         timers: Vec<OpId>,
@@ -38,20 +40,20 @@ pub enum Operation {
         loser: OpId,
         record: OpId,
     },
-    /// Ends a grant that the node which made this operation had not applied, if there is such a
-    /// grant.
+    /// Removes a grant that the issuing node had not received yet, if such a grant exists.
     RemoveUnseen {
         stamp: Stamp,
         grant: UnseenGrant,
     },
-    /// These runs have ended at these numbers: revisions leave them out (protocol A14).
+    /// Lists the final operation numbers of closed incarnations, so that revisions can omit them
+    /// (protocol A14).
     CloseRuns {
         stamp: Stamp,
         runs: Arc<VersionVector>,
     },
 }
 
-/// One registration or membership, from its beginning to its end.
+/// One registration or membership, from its creation to its removal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     pub id: OpId,
@@ -59,22 +61,21 @@ pub struct Grant {
     /// Set if the grant took over others.
     pub lineage: Option<Lineage>,
     pub holder: Holder,
-    /// The lease that the grant ends with.
+    /// The lease that the grant is bound to.
     pub lease: Option<LeaseId>,
-    /// The meta that the grant began with, until a [`CurrentGrant`] drops it. No other field ever
-    /// changes.
+    /// The initial metadata, until a [`CurrentGrant`] drops it. No other field ever changes.
     pub meta: Meta,
-    /// By the wall clock of the node that made the grant.
+    /// The creation time, by the wall clock of the node that made the grant.
     pub since: UnixMillis,
-    /// The grants that end with this operation: a takeover is one operation, so that nobody takes
-    /// the two grants for a conflict.
+    /// The grants that this operation removes. A takeover is a single operation, so that no node
+    /// mistakes the old and new grants for a conflict.
     pub takes: Vec<OpId>,
 }
 
-/// A grant with its latest meta change.
+/// A grant with its latest metadata change.
 ///
-/// A grant that has a change no longer has its first meta, so that an overwrite takes no more room
-/// (protocol M2). Such a grant must therefore never be sent without its change.
+/// A changed grant drops its initial metadata, so that an overwrite needs no extra memory (protocol
+/// M2). Such a grant must therefore never be sent without its change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CurrentGrant {
     pub grant: Arc<Grant>,
@@ -82,7 +83,7 @@ pub struct CurrentGrant {
 }
 
 impl CurrentGrant {
-    /// Combines a grant with its latest change, and drops the meta that the change replaces.
+    /// Combines a grant with its latest change, and drops the metadata that the change replaces.
     pub fn new(mut grant: Arc<Grant>, change: Option<MetaChange>) -> Self {
         if change.is_some() && grant.meta != Meta::empty() {
             // The log of operations may share the grant, and has to keep the original.
@@ -113,9 +114,9 @@ impl CurrentGrant {
 /// The chain of takeovers that a grant belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
-    /// The time of the first grant of the line.
+    /// The timestamp of the first grant in the chain.
     pub root: u64,
-    /// How many takeovers there were since.
+    /// The number of takeovers since the first grant.
     pub takeovers: u32,
 }
 
@@ -126,8 +127,8 @@ pub enum GrantKey {
     Member(Group, Member),
 }
 
-/// A grant that was ended by its token before it arrived. Callers can make tokens up: another grant
-/// with the same number must not end (protocol T5).
+/// A grant that was removed by fencing token before it arrived. Clients can forge tokens, so all
+/// fields must match. Otherwise another grant with the same number could be removed (protocol T5).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UnseenGrant {
     pub id: OpId,
@@ -135,7 +136,7 @@ pub struct UnseenGrant {
     pub key: GrantKey,
 }
 
-/// A new meta of a grant. The latest one counts.
+/// New metadata for a grant. The last writer wins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaChange {
     pub stamp: Stamp,
@@ -154,10 +155,10 @@ pub enum RemoveReason {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TimerEnd {
-    /// The timers ran out. Other timers of the same leases travel along: no node is ever without
-    /// all of them, whichever operation reaches it first.
+    /// The timers expired. The operation includes the other timers of the same leases, so that no
+    /// node sees a live lease without a timer, regardless of which operation arrives first.
     Expired { others: Vec<Arc<LeaseTimer>> },
-    /// The lease was revoked. These grants, all that were known to be bound to it, end too.
+    /// The lease was revoked. These grants, which were known to be bound to it, are removed too.
     Revoked { grants: Vec<OpId> },
 }
 
@@ -169,7 +170,7 @@ pub struct Defeat {
     /// The lease of the losing grant: its keep-alives report the loss.
     pub lease: Option<LeaseId>,
     pub winner: (Owner, ApToken),
-    /// By the wall clock of the node that withdrew the loser.
+    /// The time of the resolution, by the wall clock of the node that removed the loser.
     pub at: UnixMillis,
 }
 
@@ -214,7 +215,7 @@ impl GrantKey {
 }
 
 impl UnseenGrant {
-    /// Returns whether this is the grant that was meant.
+    /// Returns whether `grant` is the grant that the removal refers to.
     pub fn is(&self, grant: &Grant) -> bool {
         self.id == grant.id && self.hlc == grant.hlc && self.key == GrantKey::of(&grant.holder)
     }
@@ -247,7 +248,8 @@ impl Operation {
         }
     }
 
-    /// Returns how much of a batch the operation fills. A removal is short, and much work.
+    /// Returns how much of a batch's capacity the operation uses. Removals cost extra, because they
+    /// are small on the wire but expensive to apply.
     pub fn cost(&self) -> usize {
         let removed = match self {
             Operation::Remove { grants, .. } => grants.len(),

@@ -1,4 +1,4 @@
-//! Answers queries: entries and lists as this node shows them.
+//! Evaluates queries against the entries that are visible on this node.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use quorate_api::{Answer, Entry, Group, GroupCount, Query, Refusal, Token, cut_p
 use super::entries::ShownEntry;
 use super::grants::GrantTable;
 
-/// Answers a query from these grants. Queries for leases are answered elsewhere.
+/// Evaluates a query against these grants. Lease queries are handled elsewhere.
 pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> Answer {
     let shown = |slot| {
         let hidden =

@@ -37,12 +37,12 @@ impl FromStr for RankPolicy {
         match text {
             "oldest" => Ok(RankPolicy::Oldest),
             "newest" => Ok(RankPolicy::Newest),
-            _ => Err(format!("{text:?} is no conflict policy: expected oldest or newest")),
+            _ => Err(format!("{text:?} is not a conflict policy: expected oldest or newest")),
         }
     }
 }
 
-/// A grant's rank. The smallest is the best, and no two grants have the same.
+/// A grant's rank. Smaller is better, and no two grants have the same rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank(u64, u32, u64, OpId);
 
@@ -51,11 +51,13 @@ impl Rank {
         match policy {
             RankPolicy::Oldest => {
                 let line = grant.lineage();
-                // A takeover inherits its victim's root and counts one more. So it ranks above its
-                // victim on every node, and below any grant that is older than the chain.
+                // A takeover inherits the root of the grant that it replaces, and increments the
+                // count. So on every node it ranks above that grant, and below any grant that is
+                // older than the chain.
                 Rank(line.root, u32::MAX - line.takeovers, grant.hlc, grant.id)
             }
-            // A takeover has a later time than all that its node knew, its victim included.
+            // A takeover has a later timestamp than every grant that its node knew, including the
+            // one that it replaces.
             RankPolicy::Newest => Rank(u64::MAX - grant.hlc, 0, 0, grant.id),
         }
     }

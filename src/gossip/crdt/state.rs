@@ -17,10 +17,12 @@ use super::map::ReplicatedMap;
 use super::operation::{CurrentGrant, Grant, MetaChange, UnseenGrant};
 use super::version_vector::{OpId, Run, Stamp, VersionVector};
 
-/// About how many bytes a key takes in memory and in a page, beside what is new for the receiver.
+/// The approximate size of a key in memory and in a page, excluding data that is new to the
+/// receiver.
 const KEY_BYTES: usize = 50;
 
-/// A place in a state. Leases come first, so that entries which are bound to them count at once.
+/// A position in a state transfer. Leases come first, so that the entries bound to them are active
+/// as soon as they are merged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StateKey {
     Lease(LeaseId),
@@ -43,9 +45,9 @@ pub struct MapDelta {
     pub version: VersionVector,
     /// The receiver's version vector when it asked.
     pub receiver: VersionVector,
-    /// The page has the keys after this one. None: it begins with the first.
+    /// The page contains the keys after this one. `None` for the first page.
     pub after: Option<StateKey>,
-    /// The last key of the page. None: the state ends here.
+    /// The last key of the page. `None` for the last page.
     pub upto: Option<StateKey>,
     /// Grants that the receiver had not applied.
     pub fresh: Vec<(Arc<Grant>, Option<MetaChange>)>,
@@ -55,10 +57,10 @@ pub struct MapDelta {
     pub known: Vec<(Run, Vec<u64>)>,
     /// Timers that the sender has not applied: they arrived with the end of another timer.
     pub early_timers: Vec<Arc<LeaseTimer>>,
-    /// Meta changes of known grants that the receiver had not applied.
+    /// Metadata changes that the receiver had not applied, for grants that it knows.
     pub metas: Vec<(OpId, MetaChange)>,
     pub records: Vec<LossRecord>,
-    /// These have no key, so they are in the first page.
+    /// This field and the following ones have no key, so they are sent in the first page.
     pub early_removes: Vec<OpId>,
     pub early_unseen: Vec<UnseenGrant>,
     pub early_metas: Vec<(OpId, MetaChange)>,
@@ -83,7 +85,7 @@ impl ReplicatedMap {
         &self,
         after: Option<&StateKey>,
     ) -> impl Iterator<Item = (StateKey, StateItem<'_>)> {
-        // None: the table comes before the place.
+        // `None` means that the whole table precedes `after`.
         let leases = match after {
             None => Some(Unbounded),
             Some(StateKey::Lease(lease)) => Some(Excluded(lease)),
@@ -133,8 +135,8 @@ impl ReplicatedMap {
         leases.chain(losers).chain(names).chain(members)
     }
 
-    /// Returns a page of the state for a node with this version vector: the keys after this one,
-    /// about so many bytes of them.
+    /// Returns one page of the state for a receiver with this version vector. The page starts after
+    /// the key `after`, and has about `bytes_max` bytes.
     pub(crate) fn page_for(
         &self,
         receiver: &VersionVector,
@@ -175,7 +177,8 @@ impl ReplicatedMap {
                         page.records.push(record.clone());
                     }
                 }
-                // A grant that this node has not applied is of a state that it is merging now.
+                // Skip grants that the version vector does not cover. They come from a state that
+                // this node is still merging.
                 StateItem::Grants(held) => {
                     held.iter().filter(|held| self.version.covers(held.grant.id)).for_each(|held| {
                         let id = held.grant.id;
@@ -216,7 +219,7 @@ impl ReplicatedMap {
 
 /// Receiving.
 impl ReplicatedMap {
-    /// Merges a whole state that was made for a version vector which this node's covers.
+    /// Merges a whole state. This node must cover the version vector that the state was built for.
     #[cfg(test)]
     pub(crate) fn merge(&mut self, state: MapDelta) {
         let version = state.version.clone();
@@ -225,7 +228,7 @@ impl ReplicatedMap {
     }
 
     /// Splits off the end of a page if this node has too many keys in its range for one step. A
-    /// short page can stand for a million keys that its sender lacks.
+    /// short page can imply the removal of a million keys that its sender lacks.
     pub(crate) fn split_page(&self, page: &mut MapDelta, bytes_max: usize) -> Option<MapDelta> {
         let (last, _) = self.items_after(page.after.as_ref()).nth(bytes_max / KEY_BYTES / 2)?;
         if page.upto.as_ref().is_some_and(|upto| *upto <= last) {
@@ -258,8 +261,8 @@ impl ReplicatedMap {
     /// Merges a page. The state counts as applied after
     /// [`finish_merge`](Self::finish_merge), which must follow the last page.
     ///
-    /// A grant that the other vector covers and the page lacks was removed there. A grant that this
-    /// node's vector does not cover is new.
+    /// A grant that the sender's vector covers but the page lacks was removed on the sender. A
+    /// grant that this node's vector does not cover is new.
     pub(crate) fn merge_page(&mut self, page: MapDelta) {
         let MapDelta {
             version, receiver: _, after, upto, fresh, timers, known, early_timers, ..
@@ -288,7 +291,8 @@ impl ReplicatedMap {
         let gone =
             ours.filter(|id| version.covers(*id) && !theirs.contains(id)).collect::<Vec<_>>();
 
-        // New timers first: a lease that moved to another node is never without one on the way.
+        // Add new timers first, so that a lease that moved to another node is never left without
+        // one.
         let timers = timers.into_iter().filter(|timer| version.covers(timer.id));
         timers.chain(early_timers).for_each(|timer| self.add_early_timer(timer));
         if after.is_none() {
@@ -332,7 +336,7 @@ impl ReplicatedMap {
         self.early_removes.contains(&grant.id) || unseen.any(|unseen| unseen.is(grant))
     }
 
-    /// Notes that everything that this vector covers is here.
+    /// Records that every operation covered by this vector has been applied.
     pub(crate) fn finish_merge(&mut self, version: &VersionVector) {
         self.version.merge(version);
         self.merging = VersionVector::default();

@@ -1,4 +1,4 @@
-//! Runs, numbered operations, and version vectors.
+//! Incarnations, operation ids, and version vectors.
 //!
 //! After Bieniusa et al. 2012, *An optimized conflict-free replicated set*, and Almeida, Shoker,
 //! Baquero 2018, *Delta state replicated data types*.
@@ -13,11 +13,13 @@ use serde::{Deserialize, Serialize};
 
 /// About how many bytes an encoded id or stamp has.
 pub const ID_LEN: usize = 20;
-/// Runs in a list of closed ones, and lists that are kept, at most. Together they fit a frame.
+/// Maximum number of incarnations in a list of closed ones, and maximum number of lists retained.
+/// Together they fit in one frame.
 pub const CLOSED_RUNS_MAX: usize = 20_000;
 const CLOSED_LISTS_MAX: usize = 16;
 
-/// One life of a node's process. Runs have no order in time.
+/// An incarnation: one lifetime of a node's process. The ordering of incarnations is arbitrary, not
+/// chronological.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Run {
     pub node: NodeId,
@@ -31,8 +33,8 @@ impl fmt::Display for Run {
     }
 }
 
-/// The id of an operation, numbered from 1 within its run. A grant has the id of the operation that
-/// added it.
+/// The id of an operation, numbered from 1 within its incarnation. A grant has the id of the
+/// operation that added it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId {
     pub run: Run,
@@ -40,7 +42,7 @@ pub struct OpId {
 }
 
 impl OpId {
-    /// Returns the token of the grant with this id, which was made at this time.
+    /// Returns the fencing token of the grant with this id and timestamp.
     pub fn token(self, hlc: u64) -> ApToken {
         ApToken { hlc, node: self.run.node, run: self.run.bits, number: self.number }
     }
@@ -65,20 +67,20 @@ impl fmt::Display for OpId {
     }
 }
 
-/// A place in the order of all operations, the same on every node.
+/// A position in the total order of operations, which is the same on every node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Stamp {
-    /// By the hybrid clock of the node that made the operation.
+    /// The timestamp from the hybrid clock of the node that created the operation.
     pub hlc: u64,
     pub id: OpId,
 }
 
-/// How much was applied: of each run, all operations up to a number.
+/// A set of operations: for each incarnation, all operations up to a number.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct VersionVector {
     runs: BTreeMap<Run, u64>,
-    /// The vector as text, until it changes: every answer has it in a header.
+    /// The cached text form, which every response carries in a header.
     #[serde(skip)]
     text: OnceLock<Revision>,
 }
@@ -92,7 +94,7 @@ impl PartialEq for VersionVector {
 impl Eq for VersionVector {}
 
 impl VersionVector {
-    /// Returns the highest number of a run, or 0.
+    /// Returns the highest operation number of an incarnation, or 0.
     pub fn get(&self, run: Run) -> u64 {
         self.runs.get(&run).copied().unwrap_or(0)
     }
@@ -101,7 +103,7 @@ impl VersionVector {
         self.runs.is_empty()
     }
 
-    /// Returns how many runs the vector has.
+    /// Returns the number of incarnations in the vector.
     pub fn len(&self) -> usize {
         self.runs.len()
     }
@@ -114,7 +116,8 @@ impl VersionVector {
         other.runs.iter().all(|(run, number)| *number <= self.get(*run))
     }
 
-    /// Returns the last operation of a run that the other vector covers and this one does not.
+    /// Finds the first incarnation in which `other` is ahead, and returns its last operation in
+    /// `other`.
     pub fn first_missing(&self, other: &VersionVector) -> Option<OpId> {
         let mut missing = other.iter().filter(|(run, number)| *number > self.get(*run));
         missing.next().map(|(run, number)| OpId { run, number })
@@ -125,12 +128,12 @@ impl VersionVector {
         &mut self.runs
     }
 
-    /// Raises each run to the greater number of the two vectors.
+    /// Sets this vector to the element-wise maximum of the two.
     pub fn merge(&mut self, other: &VersionVector) {
         other.iter().for_each(|(run, number)| self.raise(run, number));
     }
 
-    /// Raises one run to at least this number.
+    /// Raises the number of one incarnation to at least `number`.
     pub fn raise(&mut self, run: Run, number: u64) {
         let mine = self.runs_mut().entry(run).or_insert(0);
         *mine = (*mine).max(number);
@@ -151,7 +154,7 @@ impl VersionVector {
         hash.finish() as u64
     }
 
-    /// Returns the vector as a revision, which callers cannot read.
+    /// Returns the vector as a revision, which is opaque to clients.
     pub(crate) fn revision(&self, closed: &ClosedRuns) -> Revision {
         let write = || {
             let short = closed.last_in(self).map(|closed| self.differences_from(closed));
@@ -162,7 +165,7 @@ impl VersionVector {
         self.text.get_or_init(write).clone()
     }
 
-    /// Returns the runs whose number differs from the other vector's, including those at 0.
+    /// Returns the incarnations whose number differs from the other vector's, including those at 0.
     fn differences_from(&self, other: &VersionVector) -> Self {
         let mut differences = Self::default();
         let mut theirs = other.iter().peekable();
@@ -196,8 +199,9 @@ impl FromIterator<(Run, u64)> for VersionVector {
     }
 }
 
-/// The latest lists of closed runs, by the operations that made them (protocol A14). A revision
-/// that covers such an operation names only the runs in which it differs from the list.
+/// The latest lists of closed incarnations, keyed by the operations that published them (protocol
+/// A14). A revision that covers such an operation contains only the incarnations in which it
+/// differs from the list.
 #[derive(Clone, Debug, Default)]
 pub struct ClosedRuns(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
 
@@ -214,7 +218,7 @@ impl ClosedRuns {
         self.0.iter().rev().find(|(stamp, _)| version.covers(stamp.id)).map(|(_, runs)| &**runs)
     }
 
-    /// Returns the whole vector that a revision stands for, once this node covers the revision.
+    /// Expands a shortened revision to the full vector. This node must cover the revision.
     pub fn expand(&self, short: &VersionVector) -> VersionVector {
         let mut whole = self.last_in(short).cloned().unwrap_or_default();
         whole.runs_mut().extend(short.iter());
@@ -222,8 +226,8 @@ impl ClosedRuns {
     }
 }
 
-/// FNV-1a of 128 bits over parts with their lengths, the same on every node and in every release.
-/// It is mixed at the end, so that sums of fingerprints stay well spread.
+/// A 128-bit FNV-1a hash of length-prefixed parts, which is the same on every node and in every
+/// release. A final mixing step keeps sums of fingerprints well distributed.
 #[derive(Clone, Copy)]
 pub struct Fingerprint(u128);
 
@@ -253,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_vector_survives_its_text() {
+    fn a_version_vector_round_trips_through_text() {
         let version: VersionVector =
             [(Run { node: 1, bits: u64::MAX }, 7), (Run { node: 300, bits: 0 }, u64::MAX)]
                 .into_iter()
@@ -269,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_id_survives_its_text() {
+    fn an_operation_id_round_trips_through_text() {
         let id = OpId { run: Run { node: 3, bits: 0xabc }, number: 12 };
         assert_eq!(OpId::parse(&id.to_string()), Some(id));
         for text in ["", "1.2", "1.2.3.4", "01.2.3", "+1.2.3", "x.2.3"] {

@@ -1,4 +1,5 @@
-//! The grants that count at this node. This view is local, and never sent to other nodes.
+//! Determines which grants are active on this node. This view is local, and is never sent to other
+//! nodes.
 
 use quorate_api::LeaseId;
 
@@ -23,12 +24,13 @@ impl Visibility {
         Self { policy, ..Self::default() }
     }
 
-    /// Returns whether a grant counts: without a lease always, with one while the lease is live.
-    pub fn counts(&self, grant: &Grant) -> bool {
+    /// Returns whether a grant is active, which means that it has no lease or its lease is live.
+    pub fn is_active(&self, grant: &Grant) -> bool {
         grant.lease.as_ref().is_none_or(|lease| self.lease(lease) == LeaseState::Live)
     }
 
-    /// Returns whether a grant does not count here, and may count beyond a partition.
+    /// Returns whether a grant is inactive here, but may be active on the other side of a
+    /// partition.
     pub fn hides(&self, grant: &Grant) -> bool {
         grant.lease.as_ref().is_some_and(|lease| self.lease(lease) == LeaseState::Hidden)
     }

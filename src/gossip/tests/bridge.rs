@@ -21,7 +21,7 @@ fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let through = |round: u64| 1 + (seed + round * (1 + seed % 3)) % 5;
     for round in 0..20 {
         match round {
-            2 => world.cut_but_for(3, &[&[1, 2], &[3], &[4, 5]]),
+            2 => world.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]),
             14 => world.heal(),
             _ => {}
         }
@@ -55,7 +55,7 @@ fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
     let flawed = flickers(Some(LeaseFlaw::GoesStraight));
     assert!(
         flawed.iter().any(|flicker| flicker.contains("hidden")),
-        "a planted flaw is seen: {flawed:?}"
+        "the injected bug is detected: {flawed:?}"
     );
 }
 
@@ -63,7 +63,7 @@ fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
 fn bridge_of_three(seed: u64, flaw: Option<LeaseFlaw>) -> World {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
     let mut world = World::new(seed, 3, SimConfig { flaws, ..SimConfig::default() });
-    world.cut_but_for(3, &[&[1], &[2], &[3]]);
+    world.cut_with_bridge(3, &[&[1], &[2], &[3]]);
     world.run(2_000 + seed * 17);
     world
 }
@@ -74,7 +74,7 @@ fn a6_a_conflict_with_a_restarted_peer_is_decided_across_a_bridge() {
         let mut world = bridge_of_three(seed, None);
         world.restart(1);
         world.run(3_000);
-        // Both within the time that an operation takes over the bridge.
+        // Both registrations happen before an operation can cross the bridge.
         let first = world.lease(1, 60_000);
         granted(world.register_with(1, "x", "first", &first));
         world.run(1);
@@ -88,7 +88,7 @@ fn a6_a_conflict_with_a_restarted_peer_is_decided_across_a_bridge() {
 }
 
 #[test]
-fn a5_the_lease_of_a_former_process_wins_nothing_across_a_bridge() {
+fn a5_the_lease_of_a_previous_incarnation_wins_no_conflict_across_a_bridge() {
     let losers = |seed, flaw| {
         let mut world = bridge_of_three(seed, flaw);
         let lease = world.lease(1, 2_000);
@@ -105,26 +105,26 @@ fn a5_the_lease_of_a_former_process_wins_nothing_across_a_bridge() {
     assert!((0..5).all(|seed| losers(seed, None).is_empty()));
     assert!(
         (0..5).any(|seed| losers(seed, Some(LeaseFlaw::KeepsFormerRun)) == ["new"]),
-        "a planted flaw is seen"
+        "the injected bug is detected"
     );
 }
 
 #[test]
-fn a1_the_leases_of_a_restarted_peer_are_shown_across_a_bridge_after_a_full_cut() {
+fn a1_the_leases_of_a_restarted_peer_are_shown_across_a_bridge_after_a_full_partition() {
     let owners = |flaw| {
         let mut world = bridge_of_three(1, flaw);
         world.restart(1);
         world.run(3_000);
         let lease = world.lease(1, 2_000);
         granted(world.register_with(1, "x", "o", &lease));
-        world.cut_but_for(1, &[&[1], &[2], &[3]]);
+        world.cut_with_bridge(1, &[&[1], &[2], &[3]]);
         [(1, 2), (2, 1)].into_iter().for_each(|(from, to)| world.cut_one_way(from, to));
         world.run_keeping(4_000, 1, &lease);
         assert_eq!(world.owner(2, "x"), None);
-        world.cut_but_for(3, &[&[1], &[2], &[3]]);
+        world.cut_with_bridge(3, &[&[1], &[2], &[3]]);
         world.run_keeping(2_000, 1, &lease);
         world.owners("x")
     };
     assert_eq!(owners(None), vec![Some("o".to_owned()); 3]);
-    assert_eq!(owners(Some(LeaseFlaw::KeepsFormerRun))[1], None, "a planted flaw is seen");
+    assert_eq!(owners(Some(LeaseFlaw::KeepsFormerRun))[1], None, "the injected bug is detected");
 }

@@ -1,4 +1,4 @@
-//! A node's certainty that it knows of the entries that are alive (protocol A15).
+//! Tests of when a node is sure that it knows all live entries (protocol A15).
 
 use quorate_api::NodeId;
 
@@ -33,7 +33,7 @@ fn a15_a_single_node_is_sure_after_ten_seconds() {
 }
 
 #[test]
-fn a15_a_node_that_is_cut_off_is_unsure_while_the_leases_that_have_moved_away_end_there() {
+fn a15_a_partitioned_node_is_unsure_while_leases_that_failed_over_expire_there() {
     let mut world = sure(3);
     let lease = bound_lease(&mut world, 3_000, 1);
     world.run(50);
@@ -78,7 +78,7 @@ fn a15_a_node_is_unsure_before_it_hides_even_the_shortest_lease() {
 }
 
 #[test]
-fn a15_after_a_restart_of_all_nodes_the_first_member_that_is_back_makes_no_node_sure() {
+fn a15_after_a_restart_of_all_nodes_the_first_registration_does_not_make_them_sure() {
     let mut world = sure(3);
     (1..=3).for_each(|node| world.restart(node));
     stay(&mut world, 1_000, &[1, 2, 3], false);

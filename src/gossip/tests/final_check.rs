@@ -80,7 +80,7 @@ impl World {
             if let Some((grant, _)) =
                 snapshot.fresh.iter().find(|(grant, change)| is_wrong(grant.id, change.as_ref()))
             {
-                return Err(format!("node {node} lacks the latest meta of {}", grant.id));
+                return Err(format!("node {node} lacks the latest metadata of {}", grant.id));
             }
             let ids = core
                 .conflicts(None, 100_000)
@@ -116,13 +116,14 @@ impl World {
         slots.filter_map(|slot| grants.entry(&slot.all()[0].grant.holder)).collect()
     }
 
-    /// Checks that every conflict is resolved. A grant whose lease is not live is in no conflict.
+    /// Checks that every conflict is resolved. A grant whose lease is not live cannot be in
+    /// conflict.
     fn has_one_owner_for_each_name(&self) -> Result<(), String> {
         for (node, core) in &self.nodes {
             let grants = &core.map().grants;
             for slot in grants.names().values() {
                 let counted =
-                    slot.all().iter().filter(|held| grants.visibility.counts(&held.grant));
+                    slot.all().iter().filter(|held| grants.visibility.is_active(&held.grant));
                 let owners = counted.map(|held| &held.grant.holder).collect::<BTreeSet<_>>();
                 if owners.len() > 1 {
                     return Err(format!("node {node} has several owners: {owners:?}"));

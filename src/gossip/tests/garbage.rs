@@ -1,4 +1,4 @@
-//! State stays bounded while a member is away, across restarts, and with forged tokens.
+//! State stays bounded while a member is down, across restarts, and with forged fencing tokens.
 
 use proptest::prelude::*;
 use quorate_api::{LeaseId, NodeId, Outcome, Refusal, Token};
@@ -11,9 +11,9 @@ pub fn stored_names(world: &World, node: NodeId) -> usize {
     world.nodes[&node].map().grants.names().len()
 }
 
-/// Returns a cluster with node 3 cut off, and a lease with one name that node 1 created after the
-/// cut.
-fn lease_after_a_cut() -> (World, LeaseId) {
+/// Returns a cluster with node 3 partitioned, and a lease with one name. Node 1 created the lease
+/// during the partition.
+fn lease_created_in_a_partition() -> (World, LeaseId) {
     let mut world = World::new(1, 3, SimConfig::default());
     world.cut(&[&[1, 2], &[3]]);
     world.run(4_000);
@@ -25,7 +25,7 @@ fn lease_after_a_cut() -> (World, LeaseId) {
 
 #[test]
 fn a3_entries_of_a_lease_that_an_absent_member_cannot_know_are_removed() {
-    let (mut world, lease) = lease_after_a_cut();
+    let (mut world, lease) = lease_created_in_a_partition();
     world.run(1_000);
     world.keep(2, &lease).unwrap();
     world.run(5_000);
@@ -36,9 +36,9 @@ fn a3_entries_of_a_lease_that_an_absent_member_cannot_know_are_removed() {
 }
 
 #[test]
-fn a3_entries_stay_if_any_node_has_answered_the_absent_member_or_was_restarted() {
+fn a3_entries_stay_if_any_node_has_responded_to_the_absent_member_or_was_restarted() {
     for restarts in [false, true] {
-        let (mut world, _) = lease_after_a_cut();
+        let (mut world, _) = lease_created_in_a_partition();
         world.run(100);
         let pull =
             Message::Pull { id: 1, version: VersionVector::default(), part: PullPart::Beginning };
@@ -81,7 +81,7 @@ fn a3_only_a_node_with_entries_to_remove_asks_its_peers() {
 
 #[test]
 fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
-    // A restarted node gets the closed runs as a part of the state.
+    // A restarted node receives the closed incarnations as part of the state.
     let mut world = World::new(1, 3, SimConfig { kept_operations: 4, ..SimConfig::default() });
     for round in 0..30 {
         world.restart(1 + round % 3);
@@ -105,7 +105,7 @@ fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
 }
 
 #[test]
-fn a14_removals_of_grants_that_never_arrive_are_bounded_and_dropped_with_their_run() {
+fn a14_removals_of_grants_that_never_arrive_are_bounded_and_dropped_with_their_incarnation() {
     let mut world = World::new(1, 3, SimConfig::default());
     let run = world.nodes[&1].run();
     let end =
@@ -152,7 +152,7 @@ fn vectors() -> impl Strategy<Value = VersionVector> {
 
 proptest! {
     #[test]
-    fn a_revision_expands_to_its_version_vector_whichever_runs_are_closed(
+    fn a_revision_expands_to_its_version_vector_for_any_closed_incarnations(
         mut version in vectors(),
         list in vectors(),
         last in 0..2u64,

@@ -194,7 +194,7 @@ impl Liar<'_> {
             }),
         };
         if self.rng.random_bool(0.8) {
-            // A self-consistent one.
+            // Make the state self-consistent.
             let MapDelta { version, fresh, timers, early_timers, early_removes, .. } = &mut state;
             fresh.retain(|(grant, _)| version.covers(grant.id));
             timers.retain(|timer| version.covers(timer.id));
@@ -287,7 +287,7 @@ fn lie(world: &mut World, rng: &mut StdRng, to: NodeId) {
     world.with(to, |core, now, effects| core.receive(LIAR, envelope, now, effects));
 }
 
-/// Returns whether the node still serves calls.
+/// Asserts that the node still serves requests.
 fn works(world: &mut World, node: NodeId, round: u64) {
     let name = format!("fresh-{node}-{round}");
     let lease = world.lease(node, 5_000);
@@ -340,7 +340,7 @@ fn t2_a_lying_member_cannot_keep_a_node_from_starting() {
 }
 
 #[test]
-fn t2_a_state_made_for_a_newer_version_vector_is_refused() {
+fn t2_a_state_built_for_a_newer_version_vector_is_rejected() {
     // The log keeps too few operations for a push, so a peer that lags further gets a state
     // transfer.
     let mut world = World::new(1, 2, SimConfig { kept_operations: 1, ..SimConfig::default() });
@@ -357,8 +357,8 @@ fn t2_a_state_made_for_a_newer_version_vector_is_refused() {
         world.run(1);
     }
     // A node that had applied all of this would know x. To this node, x would look removed.
-    let giver = &world.nodes[&1];
-    let state = giver.map().page_for(giver.version(), None, usize::MAX);
+    let sender = &world.nodes[&1];
+    let state = sender.map().page_for(sender.version(), None, usize::MAX);
     let id = world.pulls[&(2, 1)];
     let state = Message::State(StatePage { id, delta: Box::new(state), hlc: 0 });
     world.with(2, |core, now, effects| core.handle(1, None, state, now, effects));
@@ -370,7 +370,7 @@ fn t2_a_state_made_for_a_newer_version_vector_is_refused() {
 }
 
 #[test]
-fn a8_a_process_that_is_still_starting_answers_no_quorum_read() {
+fn a8_a_process_that_is_still_starting_ignores_quorum_reads() {
     let mut world = World::new(1, 2, SimConfig::default());
     let ask = || Message::AskApplied { read: Some(1) };
     let answers = |world: &mut World| {

@@ -16,14 +16,15 @@ use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 
 const RUNS: usize = 3;
 
-/// Returns a map in which the timers of all runs count.
+/// Returns a map in which the timers of all incarnations are active.
 fn empty_map() -> ReplicatedMap {
     let mut map = ReplicatedMap::new(Default::default());
     (1..=RUNS as u64).for_each(|node| _ = map.hide_timers(Run { node, bits: 9 }, 0));
     map
 }
 
-/// Generates operations of a few runs. Each may refer to any earlier operation of any run.
+/// Generates operations of a few incarnations. Each may refer to any earlier operation of any
+/// incarnation.
 fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
     let mut made: Vec<Operation> = Vec::new();
     let mut numbers = [0; RUNS];
@@ -151,8 +152,7 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
     made
 }
 
-/// Returns a map that has applied a prefix of each run's operations, with the runs interleaved at
-/// random.
+/// Returns a map that has applied a prefix of each incarnation's operations, interleaved at random.
 fn partial_map(operations: &[Operation], rng: &mut StdRng) -> ReplicatedMap {
     let mut map = empty_map();
     let parts = [(); RUNS].map(|()| rng.random_range(0..=operations.len() as u64));
@@ -183,18 +183,18 @@ fn applied_in_order(operations: &[Operation], version: &VersionVector) -> MapDel
     map.snapshot()
 }
 
-/// Merges the giver's state into the receiver, in pages of one key. The state is made for the
+/// Merges the sender's state into the receiver, in pages of one key. The state is made for the
 /// receiver's version.
-fn merged(receiver: &ReplicatedMap, giver: &ReplicatedMap) -> ReplicatedMap {
+fn merged(receiver: &ReplicatedMap, sender: &ReplicatedMap) -> ReplicatedMap {
     let mut merged = receiver.clone();
     let mut after = None;
     loop {
-        let page = giver.page_for(&receiver.version, after, 1);
+        let page = sender.page_for(&receiver.version, after, 1);
         let page = postcard::from_bytes::<MapDelta>(&postcard::to_stdvec(&page).unwrap()).unwrap();
         after = page.upto.clone();
         merged.merge_page(page);
         if after.is_none() {
-            merged.finish_merge(&giver.version);
+            merged.finish_merge(&sender.version);
             return merged;
         }
     }
@@ -228,17 +228,17 @@ fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to
         };
     let mut receiver = empty_map();
     old.iter().for_each(|timer| _ = receiver.apply(&Operation::StartTimer(Arc::clone(timer))));
-    let mut giver = receiver.clone();
-    new.iter().for_each(|timer| _ = giver.apply(&Operation::StartTimer(Arc::clone(timer))));
-    giver.apply(&end(stamp(2, 3), &new[..1], &old[..1]));
+    let mut sender = receiver.clone();
+    new.iter().for_each(|timer| _ = sender.apply(&Operation::StartTimer(Arc::clone(timer))));
+    sender.apply(&end(stamp(2, 3), &new[..1], &old[..1]));
 
-    let first = giver.page_for(&receiver.version, None, 1);
-    let rest = giver.page_for(&receiver.version, first.upto.clone(), usize::MAX);
+    let first = sender.page_for(&receiver.version, None, 1);
+    let rest = sender.page_for(&receiver.version, first.upto.clone(), usize::MAX);
     receiver.merge_page(first);
     assert_eq!(receiver.apply(&end(stamp(1, 3), &old, &new)), ApplyResult::Now);
     assert_eq!(receiver.timers.of(&new[1].lease), &new[1..], "b is never without a timer");
     receiver.merge_page(rest);
-    receiver.finish_merge(&giver.version);
+    receiver.finish_merge(&sender.version);
     assert_eq!(
         receiver.timers.leases().values().flatten().collect::<Vec<_>>(),
         [&new[1]],
@@ -272,7 +272,7 @@ proptest! {
         prop_assert_eq!(
             ab.snapshot(),
             applied_in_order(&operations, &ab.version),
-            "nor does the way"
+            "the route does not matter"
         );
         prop_assert_eq!(ab.snapshot(), merged(&b, &a).snapshot(), "commutative");
         prop_assert_eq!(
@@ -284,7 +284,7 @@ proptest! {
         let totals = ab.grants.totals();
         let mut afresh = empty_map();
         afresh.merge(ab.snapshot());
-        prop_assert_eq!(afresh.grants.totals(), totals, "the sums are those of a fresh count");
+        prop_assert_eq!(afresh.grants.totals(), totals, "the sums match a full recount");
     }
 
     #[test]
@@ -316,18 +316,18 @@ proptest! {
         let operations = operations(&choices);
         let rng = &mut StdRng::seed_from_u64(seed);
         let mut receiver = partial_map(&operations, rng);
-        let mut giver = partial_map(&operations, rng);
-        let first = giver.version.clone();
+        let mut sender = partial_map(&operations, rng);
+        let first = sender.version.clone();
         let asked = receiver.version.clone();
         let mut pages = Vec::new();
         let mut since = Vec::new();
         let mut after = None;
         loop {
-            let page = giver.page_for(&asked, after, page_bytes);
+            let page = sender.page_for(&asked, after, page_bytes);
             after = page.upto.clone();
             pages.push(page);
             for operation in &operations {
-                if rng.random_bool(0.1) && giver.apply(operation) == ApplyResult::Now {
+                if rng.random_bool(0.1) && sender.apply(operation) == ApplyResult::Now {
                     since.push(operation);
                 }
                 if rng.random_bool(0.1) {
@@ -350,7 +350,7 @@ proptest! {
         for operation in since {
             prop_assert_ne!(receiver.apply(operation), ApplyResult::Gap);
         }
-        prop_assert!(receiver.version.covers_all(&giver.version));
+        prop_assert!(receiver.version.covers_all(&sender.version));
         prop_assert_eq!(receiver.snapshot(), applied_in_order(&operations, &receiver.version));
     }
 }

@@ -1,4 +1,4 @@
-//! The lease scenarios of docs/protocol.md. Each also runs with the planted flaw that it should
+//! The lease scenarios of docs/protocol.md. Some also run with an injected bug that they must
 //! detect.
 
 use quorate_api::{
@@ -10,7 +10,7 @@ use crate::contacts::Liveness;
 use crate::crdt::lease_timers::LeaseState;
 use crate::flaws::{GossipFlaws, LeaseFlaw};
 
-fn calm(size: u64, flaw: Option<LeaseFlaw>) -> World {
+fn healthy_cluster(size: u64, flaw: Option<LeaseFlaw>) -> World {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
     World::new(1, size, SimConfig { flaws, ..SimConfig::default() })
 }
@@ -54,7 +54,7 @@ fn timers(world: &World, node: NodeId, lease: &LeaseId) -> Vec<NodeId> {
 
 #[test]
 fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     let lease = bound_lease(&mut world, 3_000, 2);
     world.run(1_000);
     world.kill(1);
@@ -67,7 +67,7 @@ fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
     assert_eq!(
         differs_within(&mut world, 3_000, &[2, 3], "x", Some("o")),
         None,
-        "its full time after the last one"
+        "the lease lives a full TTL after the last keep-alive"
     );
     world.run(1_000);
     assert_eq!(world.owners("x"), [None, None]);
@@ -78,9 +78,10 @@ fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
     world.holds();
 }
 
-/// One stray keep-alive reaches the other side of a cut, while the lease's own side keeps it alive.
+/// One stray keep-alive reaches the other side of a partition, while the lease's own side keeps it
+/// alive.
 fn stray(flaw: Option<LeaseFlaw>) -> Option<u64> {
-    let mut world = calm(3, flaw);
+    let mut world = healthy_cluster(3, flaw);
     let lease = bound_lease(&mut world, 4_000, 1);
     world.run(50);
     world.cut(&[&[1], &[2, 3]]);
@@ -90,7 +91,7 @@ fn stray(flaw: Option<LeaseFlaw>) -> Option<u64> {
     let mut differs = None;
     for at in 0..10 {
         world.keep(1, &lease).unwrap_or_else(|refusal| panic!("{refusal:?}"));
-        // The other side's timer expires during this. Then the cut heals.
+        // The other side's timer expires during this loop. Then the partition heals.
         if at == 8 {
             world.heal();
         }
@@ -113,7 +114,7 @@ fn a2_one_stray_keep_alive_does_not_end_a_lease_that_its_own_side_keeps_alive() 
 
 #[test]
 fn a2_two_timers_of_one_lease_expire_independently() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     let lease = bound_lease(&mut world, 6_000, 1);
     world.run(50);
     world.cut(&[&[1], &[2, 3]]);
@@ -125,18 +126,19 @@ fn a2_two_timers_of_one_lease_expire_independently() {
     assert_eq!(
         differs_within(&mut world, 5_990, &[1, 2, 3], "x", Some("o")),
         None,
-        "its full time after the last one"
+        "the lease lives a full TTL after the last keep-alive"
     );
-    assert_eq!(timers(&world, 3, &lease), [1], "the other one has dropped its own");
+    assert_eq!(timers(&world, 3, &lease), [1], "node 2's timer has expired");
     world.run(1_100);
     assert_eq!(world.owners("x"), [None, None, None]);
     world.run(10_000);
     world.holds();
 }
 
-/// One side of a cut keeps a lease alive that has expired on the side with its timer.
-fn kept_alive_across_a_cut(flaw: Option<LeaseFlaw>) -> Option<String> {
-    let mut world = calm(3, flaw);
+/// One side of a partition keeps a lease alive that has expired on the side with its original
+/// timer.
+fn kept_alive_across_a_partition(flaw: Option<LeaseFlaw>) -> Option<String> {
+    let mut world = healthy_cluster(3, flaw);
     let lease = bound_lease(&mut world, 3_000, 1);
     world.run(50);
     world.cut(&[&[1], &[2, 3]]);
@@ -156,7 +158,7 @@ fn kept_alive_across_a_cut(flaw: Option<LeaseFlaw>) -> Option<String> {
         world.run(1_000);
     }
     if bound(&world, 2, &lease) == 0 {
-        return Some("what its other side kept alive was removed".into());
+        return Some("an entry that the other side kept alive was removed".into());
     }
     assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3]);
     world.run(6_000);
@@ -169,14 +171,14 @@ fn kept_alive_across_a_cut(flaw: Option<LeaseFlaw>) -> Option<String> {
 }
 
 #[test]
-fn a3_nothing_is_removed_while_an_away_member_may_keep_the_lease_alive() {
-    assert_eq!(kept_alive_across_a_cut(None), None);
+fn a3_nothing_is_removed_while_an_unreachable_member_may_keep_the_lease_alive() {
+    assert_eq!(kept_alive_across_a_partition(None), None);
     assert!(
-        kept_alive_across_a_cut(Some(LeaseFlaw::CollectsAtOnce)).is_some(),
-        "a planted flaw is seen"
+        kept_alive_across_a_partition(Some(LeaseFlaw::CollectsAtOnce)).is_some(),
+        "the injected bug is detected"
     );
     assert!(
-        kept_alive_across_a_cut(Some(LeaseFlaw::ExpiryEndsAll)).is_none(),
+        kept_alive_across_a_partition(Some(LeaseFlaw::ExpiryEndsAll)).is_none(),
         "the other side's timer was not known here"
     );
 }
@@ -184,7 +186,7 @@ fn a3_nothing_is_removed_while_an_away_member_may_keep_the_lease_alive() {
 /// One side keeps a lease alive. A second timer, from the other side, expires where both timers are
 /// known.
 fn expiry_of_one_of_two(flaw: Option<LeaseFlaw>) -> bool {
-    let mut world = calm(3, flaw);
+    let mut world = healthy_cluster(3, flaw);
     let lease = bound_lease(&mut world, 4_000, 1);
     world.run(50);
     world.cut(&[&[1], &[2, 3]]);
@@ -205,12 +207,12 @@ fn expiry_of_one_of_two(flaw: Option<LeaseFlaw>) -> bool {
 #[test]
 fn a2_an_expiring_timer_ends_no_other_timer() {
     assert!(expiry_of_one_of_two(None));
-    assert!(!expiry_of_one_of_two(Some(LeaseFlaw::ExpiryEndsAll)), "a planted flaw is seen");
+    assert!(!expiry_of_one_of_two(Some(LeaseFlaw::ExpiryEndsAll)), "the injected bug is detected");
 }
 
-/// The node with the timer is down at node 4, which hears of it only through two others.
+/// Node 4 considers the node with the timer down, and hears of it only through two other nodes.
 fn chained(flaw: Option<LeaseFlaw>) -> Option<u64> {
-    let mut world = calm(4, flaw);
+    let mut world = healthy_cluster(4, flaw);
     let lease = bound_lease(&mut world, 2_000, 1);
     world.run(50);
     world.cut_to_chain();
@@ -225,12 +227,12 @@ fn chained(flaw: Option<LeaseFlaw>) -> Option<u64> {
 #[test]
 fn a1_a_timer_is_not_hidden_while_its_node_is_heard_by_any_route() {
     assert_eq!(chained(None), None);
-    assert!(chained(Some(LeaseFlaw::HidesWithContact)).is_some(), "a planted flaw is seen");
+    assert!(chained(Some(LeaseFlaw::HidesWithContact)).is_some(), "the injected bug is detected");
     // A bridge between the sides.
-    let mut world = calm(5, None);
+    let mut world = healthy_cluster(5, None);
     let lease = bound_lease(&mut world, 8_000, 1);
     world.run(50);
-    world.cut_but_for(3, &[&[1, 2], &[3], &[4, 5]]);
+    world.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
     for through in [1, 5, 3, 4, 2, 5, 1, 4, 5, 3] {
         world.keep(through, &lease).unwrap();
         assert_eq!(differs_within(&mut world, 1_000, &[1, 2, 3, 4, 5], "x", Some("o")), None);
@@ -239,7 +241,7 @@ fn a1_a_timer_is_not_hidden_while_its_node_is_heard_by_any_route() {
 
 #[test]
 fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_heal() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     let lease = bound_lease(&mut world, 3_000, 2);
     world.run(1_000);
     world.keep(1, &lease).unwrap();
@@ -267,7 +269,7 @@ fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_h
         world.keep(1, &lease).unwrap();
         world.run(100);
     }
-    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3], "who was there first keeps it");
+    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3], "the older grant wins");
     assert_eq!(world.losers(2), ["next"]);
     world.holds();
 }
@@ -276,7 +278,7 @@ fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_h
 /// entries that were alive all along.
 #[test]
 fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     let lease = bound_lease(&mut world, 3_000, 1);
     granted(world.register(1, "free", "o"));
     world.run(200);
@@ -307,8 +309,8 @@ fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
     world.holds();
 }
 
-/// A lease is kept alive on its own side of a cut, and revoked there just before the heal. The
-/// other side has granted its name again.
+/// A lease is kept alive on its own side of a partition, and revoked there just before the
+/// partition heals. Meanwhile, the other side has granted its name to another owner.
 fn revoked_across(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
     let mut world =
@@ -330,22 +332,22 @@ fn revoked_across(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     world.verdict()?;
     match (world.losers(2).len(), world.owners("x") == vec![Some("c2".to_owned()); 2]) {
         (0, true) => Ok(()),
-        found => Err(format!("seed {seed}: {found:?}: withdrawn for what had ended")),
+        found => Err(format!("seed {seed}: {found:?}: lost to a revoked lease")),
     }
 }
 
 #[test]
-fn a5_a_lease_that_was_revoked_on_its_side_wins_nothing_at_the_heal() {
+fn a5_a_lease_revoked_during_a_partition_wins_no_conflict_afterwards() {
     for seed in 0..20 {
         revoked_across(seed, None).unwrap();
     }
     let hasty = |seed| revoked_across(seed, Some(LeaseFlaw::CountsOnContact)).is_err();
-    assert!((0..20).any(hasty), "a planted flaw is seen");
+    assert!((0..20).any(hasty), "the injected bug is detected");
 }
 
 #[test]
 fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     let first = world.lease(1, 20_000);
     let second = world.lease(2, 20_000);
     world.run(50);
@@ -372,13 +374,13 @@ fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
 }
 
 #[test]
-fn a13_a_restart_revives_no_lease_that_had_run_out() {
-    let mut world = calm(3, None);
+fn a13_a_restart_does_not_revive_an_expired_lease() {
+    let mut world = healthy_cluster(3, None);
     let lease = bound_lease(&mut world, 2_000, 2);
     world.run(1_000);
     world.kill(1);
     world.run(6_000);
-    assert_eq!(world.owners("x"), [None, None], "it has run out");
+    assert_eq!(world.owners("x"), [None, None], "the lease has expired");
     world.restart(1);
     assert_eq!(differs_within(&mut world, 4_000, &[1, 2, 3], "x", None), None);
     assert_eq!(world.keep(2, &lease), Err(Refusal::LeaseExpired));
@@ -388,12 +390,13 @@ fn a13_a_restart_revives_no_lease_that_had_run_out() {
 
 #[test]
 fn a13_a_node_in_a_crash_loop_keeps_no_lease_alive() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     bound_lease(&mut world, 3_000, 1);
     for restarts in 1..10 {
         world.run(700);
         world.restart(1);
-        // The first process has died at the first restart, and its timer counts for four seconds.
+        // The first incarnation died at the first restart, and its timer stays active for four
+        // seconds.
         assert_eq!(
             world.owner(2, "x").is_some(),
             (restarts - 1) * 700 < 3_800,
@@ -403,8 +406,8 @@ fn a13_a_node_in_a_crash_loop_keeps_no_lease_alive() {
 }
 
 #[test]
-fn a13_a_restart_in_time_keeps_its_leases() {
-    let mut world = calm(3, None);
+fn a13_leases_survive_a_restart_within_their_ttl() {
+    let mut world = healthy_cluster(3, None);
     let lease = bound_lease(&mut world, 5_000, 1);
     world.run(1_000);
     world.keep(1, &lease).unwrap();
@@ -417,7 +420,7 @@ fn a13_a_restart_in_time_keeps_its_leases() {
         assert!(world.keep(through, &lease).is_ok());
         assert_eq!(differs_within(&mut world, 4_000, &[1, 2, 3], "x", Some("o")), None);
     }
-    assert_eq!(timers(&world, 2, &lease), [3], "who heard the last keep-alive");
+    assert_eq!(timers(&world, 2, &lease), [3], "node 3 received the last keep-alive");
     world.run(6_000);
     assert_eq!(world.owners("x"), [None, None, None]);
     world.holds();
@@ -425,7 +428,7 @@ fn a13_a_restart_in_time_keeps_its_leases() {
 
 #[test]
 fn a_removed_member_does_not_block_garbage_collection() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     let mine = world.lease(1, 2_000);
     let other = world.lease(3, 2_000);
     world.run(50);
@@ -454,36 +457,36 @@ fn a_removed_member_does_not_block_garbage_collection() {
     );
 }
 
-/// Returns a cluster in which node 2 has hidden `o`'s name, and granted it to `rival`.
-fn hidden_behind_a_rival() -> (World, LeaseId) {
-    let mut world = calm(3, None);
+/// Returns a cluster in which node 2 has hidden `o`'s name, and granted it to `competitor`.
+fn hidden_behind_a_competitor() -> (World, LeaseId) {
+    let mut world = healthy_cluster(3, None);
     let lease = bound_lease(&mut world, 4_000, 1);
     world.run(50);
     world.cut(&[&[1], &[2, 3]]);
     world.run_keeping(6_000, 1, &lease);
-    granted(world.register(2, "x", "rival"));
+    granted(world.register(2, "x", "competitor"));
     world.run(50);
     (world, lease)
 }
 
 #[test]
 fn a2_a_hidden_lease_is_not_kept_alive_or_bound_to_until_the_heal_shows_that_it_lives() {
-    let (mut world, lease) = hidden_behind_a_rival();
+    let (mut world, lease) = hidden_behind_a_competitor();
     assert_eq!(world.keep(2, &lease), Err(Refusal::LeaseUnknown));
     assert_eq!(world.register_with(3, "y", "o", &lease), Outcome::Refused(Refusal::LeaseUnknown));
-    assert_eq!(differs_within(&mut world, 500, &[2, 3], "x", Some("rival")), None);
+    assert_eq!(differs_within(&mut world, 500, &[2, 3], "x", Some("competitor")), None);
     world.heal();
     world.run(500);
     world.keep(2, &lease).unwrap();
     assert_eq!(
         (world.owners("x"), world.losers(2)),
-        (vec![Some("o".to_owned()); 3], vec!["rival".to_owned()])
+        (vec![Some("o".to_owned()); 3], vec!["competitor".to_owned()])
     );
 }
 
 #[test]
 fn a1_the_status_counts_a_lease_only_while_it_is_live() {
-    let (mut world, _) = hidden_behind_a_rival();
+    let (mut world, _) = hidden_behind_a_competitor();
     assert_eq!([1, 2].map(|node| world.status(node).leases), [1, 0]);
     world.heal();
     world.run(500);
@@ -491,22 +494,22 @@ fn a1_the_status_counts_a_lease_only_while_it_is_live() {
 }
 
 #[test]
-fn a5_a_hidden_name_that_its_owner_has_given_up_does_not_come_back() {
-    let (mut world, _) = hidden_behind_a_rival();
+fn a5_a_hidden_name_that_its_owner_has_released_does_not_reappear() {
+    let (mut world, _) = hidden_behind_a_competitor();
     world.execute(1, unregister("x", None));
     world.heal();
-    assert_eq!(differs_within(&mut world, 2_000, &[2, 3], "x", Some("rival")), None);
+    assert_eq!(differs_within(&mut world, 2_000, &[2, 3], "x", Some("competitor")), None);
     assert_eq!(world.losers(2), Vec::<String>::new());
     world.holds();
 }
 
 #[test]
-fn a5_a_lease_that_has_run_out_beyond_a_cut_does_not_come_back_with_its_old_operations() {
+fn a5_a_lease_that_expired_across_a_partition_is_not_revived_by_its_old_operations() {
     let mut world = World::new(1, 3, SimConfig { page_bytes: 1, ..SimConfig::default() });
     world.cut(&[&[1], &[2, 3]]);
     let lease = bound_lease(&mut world, 2_000, 1);
     world.run(5_000);
-    granted(world.register(2, "x", "rival"));
+    granted(world.register(2, "x", "competitor"));
     world.events.get_mut(&2).unwrap().clear();
     world.heal();
     for _ in 0..1_000 {
@@ -518,14 +521,14 @@ fn a5_a_lease_that_has_run_out_beyond_a_cut_does_not_come_back_with_its_old_oper
 }
 
 #[test]
-fn a2_a_catch_up_that_is_broken_off_between_the_start_and_the_end_of_a_timer_revives_no_lease() {
+fn a2_a_catch_up_interrupted_between_the_start_and_end_of_a_timer_revives_no_lease() {
     // Node 4 gets no pushes from node 1, and one operation with each pull.
     let mut world =
         World::new(1, 4, SimConfig { page_bytes: 1, delay_ms_max: 50, ..SimConfig::default() });
     let write = |world: &mut World, names: std::ops::Range<u32>| {
         names.for_each(|name| _ = granted(world.register(1, &format!("n{name}"), "o")));
     };
-    // Heartbeats go further than one node only for a process that has timers.
+    // Heartbeats are passed on beyond one hop only for a process that has timers.
     world.lease(1, 60_000);
     world.cut_to_chain();
     world.cut(&[&[1, 2, 3], &[4]]);
@@ -550,22 +553,22 @@ fn a2_a_catch_up_that_is_broken_off_between_the_start_and_the_end_of_a_timer_rev
 
 #[test]
 fn a5_the_empty_state_of_a_new_process_does_not_count_as_a_catch_up_with_the_former_one() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     bound_lease(&mut world, 2_000, 1);
     world.run(50);
     world.cut(&[&[1, 3], &[2]]);
     world.run(4_000);
     world.events.get_mut(&2).unwrap().clear();
     world.restart(1);
-    world.cut_but_for(3, &[&[1], &[2], &[3]]);
-    // Before its next ping, node 3 still says that the former process answers.
+    world.cut_with_bridge(3, &[&[1], &[2], &[3]]);
+    // Until its next ping, node 3 still reports that the previous incarnation responds.
     world.with(2, |core, now, effects| core.connected(3, now, effects));
     world.run(2_000);
     assert_eq!((&world.events[&2], world.liveness(2, 1)), (&vec![], Liveness::Alive));
 }
 
 #[test]
-fn a13_a_new_process_that_serves_before_it_has_caught_up_shows_no_lease_that_has_run_out() {
+fn a13_a_new_process_that_serves_before_it_has_caught_up_shows_no_expired_lease() {
     let mut world = World::new(1, 2, SimConfig { page_bytes: 1, ..SimConfig::default() });
     world.kill(2);
     bound_lease(&mut world, 1_000, 1);
@@ -583,7 +586,8 @@ fn a13_a_new_process_that_serves_before_it_has_caught_up_shows_no_lease_that_has
     assert_eq!((&world.events[&2], world.liveness(2, 1)), (&vec![], Liveness::Alive));
 }
 
-/// Returns whether a node says of a token that it has ended, and that it is unconfirmed.
+/// Returns whether a node reports a fencing token as ended, and whether it reports it as
+/// unconfirmed.
 fn ask_about(world: &mut World, node: NodeId, lease: &LeaseId, token: Token) -> (bool, bool) {
     let keep =
         KeepAlive { leases: vec![lease.clone()], tokens: vec![token], ..KeepAlive::default() };
@@ -594,7 +598,7 @@ fn ask_about(world: &mut World, node: NodeId, lease: &LeaseId, token: Token) -> 
 
 #[test]
 fn h1_a_write_that_died_with_its_node_is_unconfirmed_and_not_ended() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     let lease = world.lease(1, 10_000);
     world.run(50);
     world.cut(&[&[1], &[2, 3]]);
@@ -610,16 +614,16 @@ fn h1_a_write_that_died_with_its_node_is_unconfirmed_and_not_ended() {
 }
 
 #[test]
-fn a6_an_owner_whose_home_stays_dead_wins_at_the_heal_and_the_rival_is_notified() {
-    let mut world = calm(3, None);
+fn a6_an_owner_whose_home_stays_dead_wins_after_a_partition_and_the_loser_is_notified() {
+    let mut world = healthy_cluster(3, None);
     let lease = world.lease(1, 3_000);
     let token = granted(world.register_with(1, "x", "a", &lease)).token;
     world.run(50);
     world.kill(1);
     world.cut(&[&[2], &[3]]);
     world.run_keeping(5_000, 2, &lease);
-    let rival = world.lease(3, 3_000);
-    let rivals_token = granted(world.register_with(3, "x", "b", &rival)).token;
+    let competitor = world.lease(3, 3_000);
+    let competitors_token = granted(world.register_with(3, "x", "b", &competitor)).token;
     world.heal();
     world.run_keeping(1_000, 2, &lease);
     world.holds();
@@ -628,12 +632,12 @@ fn a6_an_owner_whose_home_stays_dead_wins_at_the_heal_and_the_rival_is_notified(
         (vec![Some("a".to_owned()); 2], vec!["b".to_owned()])
     );
     assert_eq!(ask_about(&mut world, 2, &lease, token), (false, false));
-    assert_eq!(ask_about(&mut world, 3, &rival, rivals_token), (true, false));
+    assert_eq!(ask_about(&mut world, 3, &competitor, competitors_token), (true, false));
 }
 
 #[test]
 fn h1_a_grant_behind_a_winner_that_may_have_ended_is_unconfirmed_until_that_is_known() {
-    let mut world = calm(3, None);
+    let mut world = healthy_cluster(3, None);
     world.cut(&[&[1, 2], &[3]]);
     bound_lease(&mut world, 6_000, 1);
     world.run(50);

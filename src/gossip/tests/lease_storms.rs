@@ -1,8 +1,9 @@
 //! Seeded fault simulations with leases. Clients renew through any node, or stop. A storm may end
 //! with a node still dead, or with a bridge still in place.
 //!
-//! All the time: a lease that has run out wins nothing and does not come back. At the end: live
-//! leases are shown everywhere, each owner is shown or notified, and the nodes match the model.
+//! Checked throughout: an expired lease never wins a conflict or reappears. Checked at the end:
+//! live leases are visible on all nodes, each owner is either visible or notified of its loss, and
+//! the nodes match the model.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use quorate_api::{
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::simulation::{cut_at_random, find_seed, pick, restart_dead, rough, seeds};
+use super::simulation::{cut_at_random, find_seed, lossy_config, pick, restart_dead, seeds};
 use super::world::{SimConfig, World};
 use crate::crdt::lease_timers::LeaseState;
 use crate::crdt::rank::RankPolicy;
@@ -20,9 +21,9 @@ use crate::crdt::version_vector::{OpId, Run};
 use crate::flaws::{GossipFlaws, LeaseFlaw};
 
 const TTL_MS_MAX: u64 = 3_000;
-/// A timer ends half a second after its deadline, and a peer that is cut off just then needs a
-/// second and a half to notice. The rest is for messages that are lost.
-const RUN_OUT_EXTRA_MS: u64 = 3_000;
+/// A timer ends half a second after its deadline, and a peer that is partitioned at that moment
+/// needs a second and a half to notice. The remainder allows for lost messages.
+const EXPIRY_MARGIN_MS: u64 = 3_000;
 
 struct Client {
     lease: LeaseId,
@@ -35,23 +36,24 @@ struct Client {
     is_revoked: bool,
     /// The entries that the client believes it has.
     entries: Vec<Entry>,
-    /// The nodes that counted the lease at the last check.
+    /// The nodes on which the lease was live at the last check.
     live_at: BTreeSet<NodeId>,
-    /// The processes that have had a timer of the lease. To others it may come late, with the old
-    /// operations of a node that they hear but cannot ask.
+    /// The processes that have seen a timer of the lease. Other processes may receive one late,
+    /// among the old operations of a node that they hear of but cannot pull from.
     known_at: BTreeSet<Run>,
 }
 
 impl Client {
-    fn has_run_out(&self, now_ms: u64) -> bool {
-        now_ms > self.kept_ms + self.ttl_ms + RUN_OUT_EXTRA_MS
+    fn has_expired(&self, now_ms: u64) -> bool {
+        now_ms > self.kept_ms + self.ttl_ms + EXPIRY_MARGIN_MS
     }
 
-    /// Returns whether no node may begin to count the lease any more. A node that is cut off just
-    /// before a timer ends counts that timer for another ttl, and may pass it on. A revoked lease
-    /// has not ended at a node that the revocation has yet to reach.
-    fn must_stay_away(&self, now_ms: u64) -> bool {
-        self.has_run_out(now_ms.saturating_sub(self.ttl_ms)) && !self.is_revoked
+    /// Returns whether the lease must no longer become live on any node. A node that is partitioned
+    /// just before a timer ends keeps that timer active for another TTL, and may pass it on.
+    /// Revoked leases are exempt, because they stay live on nodes that the revocation has not
+    /// reached.
+    fn must_not_reappear(&self, now_ms: u64) -> bool {
+        self.has_expired(now_ms.saturating_sub(self.ttl_ms)) && !self.is_revoked
     }
 }
 
@@ -60,7 +62,7 @@ struct Storm {
     size: u64,
     rng: StdRng,
     clients: Vec<Client>,
-    /// The share of keep-alives that go to another node than the last one.
+    /// The fraction of keep-alives that go to a different node than the previous one.
     moves: f64,
     /// The conflict records that were checked.
     losers: BTreeSet<OpId>,
@@ -117,7 +119,8 @@ impl Storm {
         self.write(self.clients.len() - 1);
     }
 
-    /// Registers a name or joins a group, which changes the meta of an entry that the client has.
+    /// Registers a name or joins a group. If the client already has the entry, this changes its
+    /// metadata.
     fn write(&mut self, at: usize) {
         let client = &mut self.clients[at];
         let rng = &mut self.rng;
@@ -147,7 +150,8 @@ impl Storm {
         }
     }
 
-    /// Sends a keep-alive. Returns the entries of which the answer says nothing bad.
+    /// Sends a keep-alive. Returns the entries that the response does not report as lost, ended or
+    /// unconfirmed.
     fn keep(&mut self, at: usize, node: NodeId) -> Vec<Entry> {
         let client = &mut self.clients[at];
         let tokens = client.entries.iter().map(|entry| entry.token).collect();
@@ -158,7 +162,7 @@ impl Storm {
                 Ok(reply) => reply,
                 Err(refusal) => {
                     client.is_renewing &=
-                        refusal == Refusal::LeaseUnknown && !client.has_run_out(self.world.now_ms);
+                        refusal == Refusal::LeaseUnknown && !client.has_expired(self.world.now_ms);
                     return Vec::new();
                 }
             };
@@ -178,11 +182,11 @@ impl Storm {
             .collect()
     }
 
-    /// Advances time a little, and lets the clients renew whose turn it is.
+    /// Advances time a little, and sends the keep-alives that are due.
     fn step(&mut self) {
         let served = self.world.serving();
         self.world.run(self.rng.random_range(1..150));
-        self.check_leases_that_ran_out(&served);
+        self.check_expired_leases(&served);
         let serving = self.world.serving();
         for at in 0..self.clients.len() {
             let client = &self.clients[at];
@@ -208,8 +212,9 @@ impl Storm {
 
 /// Checks.
 impl Storm {
-    /// Checks the events and records of the last step. `served`: the nodes that served before it.
-    fn check_leases_that_ran_out(&mut self, served: &[NodeId]) {
+    /// Checks the events and records of the last step. `served` lists the nodes that were serving
+    /// before it.
+    fn check_expired_leases(&mut self, served: &[NodeId]) {
         let now_ms = self.world.now_ms;
         for (node, core) in &self.world.nodes {
             let events = std::mem::take(self.world.events.get_mut(node).unwrap());
@@ -224,7 +229,7 @@ impl Storm {
                     .unwrap();
                 let was_gone =
                     client.known_at.contains(&core.run()) && !client.live_at.contains(node);
-                if served.contains(node) && was_gone && client.must_stay_away(now_ms) {
+                if served.contains(node) && was_gone && client.must_not_reappear(now_ms) {
                     self.violations
                         .push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
                 }
@@ -238,9 +243,9 @@ impl Storm {
             {
                 let winner =
                     &self.clients[record.defeat.winner.0.as_str()[1..].parse::<usize>().unwrap()];
-                if winner.has_run_out(now_ms) {
+                if winner.has_expired(now_ms) {
                     self.violations
-                        .push(format!("{now_ms} ms: {} had run out and won a name", winner.lease));
+                        .push(format!("{now_ms} ms: {} had expired and won a name", winner.lease));
                 }
             }
         }
@@ -357,12 +362,15 @@ impl Storm {
     }
 }
 
-/// Runs a storm, and returns all that went wrong.
+/// Runs a storm, and returns all violations.
 fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> Vec<String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
-    let world =
-        World::new(seed, size, SimConfig { kept_operations, ..rough(RankPolicy::Oldest, flaws) });
+    let world = World::new(
+        seed,
+        size,
+        SimConfig { kept_operations, ..lossy_config(RankPolicy::Oldest, flaws) },
+    );
     let moves = if rng.random_bool(0.5) { 0.02 } else { 0.3 };
     let mut storm = Storm {
         world,
@@ -423,7 +431,7 @@ fn leases_survive_a_very_short_operation_log() {
     assert_storms_hold(seeds(4_000, 20), true, 40);
 }
 
-fn assert_convicted(first_seed: u64, flaws: GossipFlaws, symptom: &str) {
+fn assert_detected(first_seed: u64, flaws: GossipFlaws, symptom: &str) {
     find_seed(first_seed, |seed| {
         storm(seed, true, 10_000, flaws).iter().any(|violation| violation.contains(symptom))
     });
@@ -434,8 +442,8 @@ fn with(flaw: LeaseFlaw) -> GossipFlaws {
 }
 
 #[test]
-fn a_node_that_forgets_an_undecided_conflict_is_convicted() {
-    assert_convicted(
+fn a_node_that_forgets_an_undecided_conflict_is_detected() {
+    assert_detected(
         0,
         GossipFlaws { forget_undecided: true, ..GossipFlaws::default() },
         "several owners",
@@ -443,16 +451,16 @@ fn a_node_that_forgets_an_undecided_conflict_is_convicted() {
 }
 
 #[test]
-fn two_owners_that_go_on_while_a_node_stays_dead_are_found() {
-    assert_convicted(0, with(LeaseFlaw::DoubtsAbsentHome), "neither shown nor notified");
+fn a_split_brain_that_persists_while_a_node_stays_dead_is_detected() {
+    assert_detected(0, with(LeaseFlaw::DoubtsAbsentHome), "neither shown nor notified");
 }
 
 #[test]
-fn a_former_process_whose_lease_wins_across_a_bridge_is_found() {
-    assert_convicted(74, with(LeaseFlaw::KeepsFormerRun), "had run out and won");
+fn a_previous_incarnation_whose_lease_wins_across_a_bridge_is_detected() {
+    assert_detected(74, with(LeaseFlaw::KeepsFormerRun), "had expired and won");
 }
 
 #[test]
-fn a_restarted_process_whose_leases_stay_hidden_across_a_bridge_is_found() {
-    assert_convicted(35, with(LeaseFlaw::KeepsFormerRun), "lives, and is shown only");
+fn a_restarted_process_whose_leases_stay_hidden_across_a_bridge_is_detected() {
+    assert_detected(35, with(LeaseFlaw::KeepsFormerRun), "lives, and is shown only");
 }

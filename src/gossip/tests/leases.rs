@@ -9,7 +9,7 @@ use test_kit::allocations::largest_allocation;
 use super::world::{SimConfig, World, granted, unregister};
 use crate::crdt::operation::{Operation, TimerEnd};
 
-fn calm(size: u64) -> World {
+fn healthy_cluster(size: u64) -> World {
     World::new(1, size, SimConfig::default())
 }
 
@@ -32,7 +32,7 @@ fn status(world: &World, node: u64, lease: &LeaseId) -> Result<LeaseStatus, Refu
 #[test]
 fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
     for kept_at in [1, 2] {
-        let mut world = calm(3);
+        let mut world = healthy_cluster(3);
         let lease = world.lease(1, 3_000);
         world.run(50);
         // An entry can be bound at any node.
@@ -68,7 +68,7 @@ fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
 
 #[test]
 fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_elsewhere() {
-    let mut world = calm(3);
+    let mut world = healthy_cluster(3);
     let lease = world.lease(1, 30_000);
     let left = |world: &World, node| status(world, node, &lease).unwrap().expires_in_ms;
     world.run(10_000);
@@ -78,7 +78,7 @@ fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_el
     world.run(5_000);
     assert!(
         (25_000..=26_000).contains(&left(&world, 2)),
-        "it counts here so long: {}",
+        "remaining time at node 2: {}",
         left(&world, 2)
     );
     world.keep(3, &lease).unwrap();
@@ -87,8 +87,8 @@ fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_el
 }
 
 #[test]
-fn a_revoked_lease_takes_everything_with_it_in_one_operation() {
-    let mut world = calm(3);
+fn revoking_a_lease_deletes_all_its_entries_in_one_operation() {
+    let mut world = healthy_cluster(3);
     let lease = world.lease(1, 60_000);
     world.run(50);
     granted(world.register_with(2, "x", "o", &lease));
@@ -118,7 +118,7 @@ fn a_revoked_lease_takes_everything_with_it_in_one_operation() {
 
 #[test]
 fn creating_a_lease_with_a_chosen_id_is_idempotent() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let create = |id: &str, ttl_ms| Action::CreateLease {
         lease: Some(id.parse().unwrap()),
         ttl_ms,
@@ -140,8 +140,8 @@ fn creating_a_lease_with_a_chosen_id_is_idempotent() {
 }
 
 #[test]
-fn a_new_lease_under_an_old_id_brings_nothing_back() {
-    let mut world = calm(3);
+fn reusing_a_lease_id_does_not_revive_old_entries() {
+    let mut world = healthy_cluster(3);
     let id: LeaseId = "worker-7".parse().unwrap();
     let create = Action::CreateLease { lease: Some(id.clone()), ttl_ms: 1_000, credential: None };
     world.execute(1, create.clone());
@@ -159,7 +159,7 @@ fn a_new_lease_under_an_old_id_brings_nothing_back() {
 fn a_node_without_a_majority_does_not_reuse_the_id_of_a_lease_that_may_live_on() {
     // The lease is hidden at node 1, or its timer has ended there.
     for created_at in [2, 1] {
-        let mut world = calm(3);
+        let mut world = healthy_cluster(3);
         let id: LeaseId = "worker-7".parse().unwrap();
         let create =
             Action::CreateLease { lease: Some(id.clone()), ttl_ms: 2_000, credential: None };
@@ -184,7 +184,7 @@ fn a_node_without_a_majority_does_not_reuse_the_id_of_a_lease_that_may_live_on()
 #[test]
 fn the_id_of_a_hidden_lease_gives_a_new_and_empty_lease_but_not_to_another_credential() {
     for ttl_ms in [2_000, 9_000] {
-        let mut world = calm(3);
+        let mut world = healthy_cluster(3);
         let id: LeaseId = "worker-7".parse().unwrap();
         let create = |ttl_ms, by: &str| Action::CreateLease {
             lease: Some(id.clone()),
@@ -214,7 +214,7 @@ fn the_id_of_a_hidden_lease_gives_a_new_and_empty_lease_but_not_to_another_crede
 
 #[test]
 fn a_hidden_lease_with_a_generated_id_is_not_reported_as_held() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let lease = world.lease(1, 1_000);
     world.run(50);
     world.kill(1);
@@ -225,7 +225,7 @@ fn a_hidden_lease_with_a_generated_id_is_not_reported_as_held() {
 
 #[test]
 fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     for _ in 0..200 {
         let lease = world.lease(1, 86_400_000);
         world.execute(1, Action::RevokeLease { lease, by: None });
@@ -247,7 +247,7 @@ fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
 
 #[test]
 fn only_a_leases_owner_can_renew_or_revoke_it() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let name = |text: &str| Some(text.parse::<CredentialName>().unwrap());
     let create = Action::CreateLease { lease: None, ttl_ms: 5_000, credential: name("a") };
     let Outcome::LeaseCreated { lease, .. } = world.execute(1, create) else { panic!() };
@@ -281,7 +281,7 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
         }
         other => panic!("{other:?}"),
     };
-    assert_eq!(list(name("a")), (vec![lease.clone()], None), "nothing tells of other leases");
+    assert_eq!(list(name("a")), (vec![lease.clone()], None), "other leases are not revealed");
     assert_eq!(list(name("b")), (Vec::new(), None));
     let revoke = Action::RevokeLease { lease, by: name("a") };
     assert_eq!(world.execute(2, revoke), Outcome::Ended(EndTime::Now));
@@ -326,7 +326,7 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
 
 #[test]
 fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let lease = world.lease(1, 60_000);
     world.run(50);
     for at in 0..5 {
@@ -364,7 +364,7 @@ fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
 }
 
 #[test]
-fn a_large_lease_ends_at_once_for_lookups_and_in_slices_for_watchers() {
+fn a_large_lease_ends_immediately_for_lookups_and_in_batches_for_watchers() {
     use quorate_api::{Change, EndReason};
     for reason in [EndReason::LeaseExpired, EndReason::LeaseRevoked] {
         let mut world = World::new(1, 2, SimConfig::default());

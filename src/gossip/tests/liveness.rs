@@ -6,13 +6,13 @@ use super::lease_scenarios::{bound_lease, differs_within};
 use super::world::{SimConfig, World, granted};
 use crate::contacts::Liveness;
 
-fn calm(size: u64) -> World {
+fn healthy_cluster(size: u64) -> World {
     World::new(1, size, SimConfig::default())
 }
 
 #[test]
 fn a1_a_dead_process_is_down_within_the_timeout_however_many_peers_pass_its_heartbeat_on() {
-    let mut world = calm(5);
+    let mut world = healthy_cluster(5);
     world.kill(5);
     world.run(1_200);
     assert!((1..=4).all(|node| world.liveness(node, 5) == Liveness::Alive));
@@ -22,7 +22,7 @@ fn a1_a_dead_process_is_down_within_the_timeout_however_many_peers_pass_its_hear
 
 #[test]
 fn a1_a_node_that_was_paused_revives_no_lease_and_catches_up_before_it_counts_a_peer() {
-    let mut world = calm(3);
+    let mut world = healthy_cluster(3);
     let lease = bound_lease(&mut world, 2_000, 1);
     world.run(50);
     world.pause(1);
@@ -39,7 +39,7 @@ fn a1_a_node_that_was_paused_revives_no_lease_and_catches_up_before_it_counts_a_
 
 #[test]
 fn a1_pongs_that_have_waited_for_a_paused_node_do_not_make_a_dead_process_alive() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     world.with(1, |core, now, effects| core.connected(2, now, effects));
     world.pause(1);
     world.run(4_000);
@@ -54,7 +54,7 @@ fn a1_pongs_that_have_waited_for_a_paused_node_do_not_make_a_dead_process_alive(
 
 #[test]
 fn a2_a_lease_that_moves_away_from_a_paused_node_never_goes_missing() {
-    let mut world = calm(3);
+    let mut world = healthy_cluster(3);
     let lease = bound_lease(&mut world, 2_000, 1);
     world.run(50);
     world.pause(1);
@@ -71,7 +71,7 @@ fn a2_a_lease_that_moves_away_from_a_paused_node_never_goes_missing() {
 #[test]
 fn a1_a_link_that_works_in_one_direction_is_bypassed() {
     for (from, to) in [(1, 2), (2, 1)] {
-        let mut world = calm(3);
+        let mut world = healthy_cluster(3);
         let lease = bound_lease(&mut world, 1_000, 1);
         world.cut_one_way(from, to);
         world.run_keeping(1_000, 1, &lease);
@@ -92,7 +92,7 @@ fn a1_a_link_that_works_in_one_direction_is_bypassed() {
 #[test]
 fn a1_a_node_that_only_sends_or_only_receives_is_down_and_knows_it() {
     for links in [[(1, 2), (1, 3)], [(2, 1), (3, 1)]] {
-        let mut world = calm(3);
+        let mut world = healthy_cluster(3);
         links.into_iter().for_each(|(from, to)| world.cut_one_way(from, to));
         world.run(2_000);
         assert_eq!(
@@ -104,9 +104,9 @@ fn a1_a_node_that_only_sends_or_only_receives_is_down_and_knows_it() {
 
 #[test]
 fn a1_a_heartbeat_that_overtakes_the_end_of_a_timer_does_not_bring_its_lease_back() {
-    let mut world = calm(4);
+    let mut world = healthy_cluster(4);
     bound_lease(&mut world, 2_000, 1);
-    // Heartbeats go further than one node only for a process that has timers.
+    // Heartbeats are passed on beyond one hop only for a process that has timers.
     world.lease(1, 60_000);
     world.run(50);
     world.cut_to_chain();
@@ -119,7 +119,7 @@ fn a1_a_heartbeat_that_overtakes_the_end_of_a_timer_does_not_bring_its_lease_bac
 
 #[test]
 fn a1_the_ends_of_a_chain_of_four_get_each_others_entries_and_their_expiry() {
-    let mut world = calm(4);
+    let mut world = healthy_cluster(4);
     world.cut_to_chain();
     world.run(3_000);
     assert_eq!((world.liveness(1, 3), world.liveness(1, 4)), (Liveness::Alive, Liveness::Down));

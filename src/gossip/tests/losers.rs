@@ -10,14 +10,14 @@ use crate::crdt::losses::{LossRecord, LossRecords, RECORDS_MAX};
 use crate::crdt::operation::Defeat;
 use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
 
-fn calm(size: u64) -> World {
+fn healthy_cluster(size: u64) -> World {
     World::new(1, size, SimConfig::default())
 }
 
 /// Returns two nodes after a healed and resolved conflict. `x` was registered first on the left,
 /// then on the right with the returned lease.
 fn conflict() -> (World, LeaseId) {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let lease = world.lease(2, 60_000);
     world.run(100);
     world.cut(&[&[1], &[2]]);
@@ -43,7 +43,7 @@ fn a6_a_loser_is_notified_with_each_keep_alive_until_it_acknowledges() {
     let records = lost(&mut world, 2, &lease, &[]);
     assert_eq!(records.len(), 1);
     assert_eq!((records[0].name.as_str(), records[0].loser.owner.as_str()), ("x", "right"));
-    // The answer may have been lost, so the loss is reported again, through any node.
+    // The response may have been lost, so every node reports the loss again.
     assert_eq!(lost(&mut world, 2, &lease, &[]), records);
     assert_eq!(lost(&mut world, 1, &lease, &[]), records);
     // The id of another record does not acknowledge this one.
@@ -99,7 +99,7 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
 
 #[test]
 fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_lease() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let lease = world.lease(2, 60_000);
     world.cut(&[&[1], &[2]]);
     (0..1_200).for_each(|number| _ = granted(world.register(1, &format!("n{number}"), "left")));
@@ -122,7 +122,7 @@ fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_
 
 #[test]
 fn a6_the_winner_is_not_notified() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let left = world.lease(1, 60_000);
     let right = world.lease(2, 60_000);
     world.run(100);
@@ -139,7 +139,7 @@ fn a6_the_winner_is_not_notified() {
 
 #[test]
 fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let lease = world.lease(1, 2_000);
     let first = granted(world.register_with(1, "x", "away", &lease));
     world.run(100);
@@ -157,7 +157,7 @@ fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
 
 #[test]
 fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let lease = world.lease(1, 2_000);
     let first = granted(world.register_with(1, "x", "away", &lease));
     let group = "g".parse().unwrap();
@@ -191,7 +191,7 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
 
 #[test]
 fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let left = world.lease(1, 60_000);
     let right = world.lease(2, 2_000);
     world.run(100);
@@ -231,7 +231,7 @@ fn records_are_bounded_and_the_oldest_go_first() {
     }
     assert_eq!(records.count(), RECORDS_MAX);
     let lease = "l".parse().unwrap();
-    assert_eq!(records.lost(&lease).count(), RECORDS_MAX, "nor are those forgotten ones reported");
+    assert_eq!(records.lost(&lease).count(), RECORDS_MAX, "dropped records are not reported");
     assert!(records.get(record(10, 10).loser()).is_none());
     assert!(records.get(record(11, 11).loser()).is_some());
 }
@@ -269,6 +269,6 @@ fn one_grant_that_two_nodes_withdraw_has_one_record() {
     assert_eq!(
         (records.count(), records.lost(&lease).count()),
         (1, 0),
-        "acknowledged is acknowledged"
+        "the record stays acknowledged"
     );
 }

@@ -9,7 +9,7 @@ use super::world::{SimConfig, World, granted, unregister};
 use crate::crdt::lease_timers::LeaseState;
 use crate::flaws::{GossipFlaws, LeaseFlaw};
 
-fn calm(size: u64) -> World {
+fn healthy_cluster(size: u64) -> World {
     World::new(1, size, SimConfig::default())
 }
 
@@ -24,13 +24,13 @@ fn remain(world: &mut World, members: &[NodeId], removed: &[NodeId]) {
 
 #[test]
 fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
-    let mut world = calm(3);
+    let mut world = healthy_cluster(3);
     granted(world.register(1, "x", "a"));
     world.kill(3);
     world.run(100);
     world.cut(&[&[1, 2], &[3]]);
     world.start(3, true);
-    // Its peers may refuse it, and waiting does not make it a member.
+    // Its peers may reject it, and waiting does not make it a member.
     world.with(3, |core, _, _| [1, 2].into_iter().for_each(|peer| core.stop_waiting_for(peer)));
     world.run(10_000);
     assert!(!world.nodes[&3].is_serving(), "it would show an empty registry");
@@ -60,9 +60,9 @@ fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
 }
 
 #[test]
-fn a3_a_removed_node_takes_only_the_leases_with_it_that_nobody_keeps_alive() {
+fn a3_removing_a_node_deletes_only_the_leases_that_nobody_keeps_alive() {
     removed_home(None).unwrap();
-    removed_home(Some(LeaseFlaw::KeepsRemoved)).expect_err("a planted flaw is seen");
+    removed_home(Some(LeaseFlaw::KeepsRemoved)).expect_err("the injected bug is detected");
 }
 
 /// Node 4 is removed. Some of its operations reach nodes 1 and 2 only after that.
@@ -109,7 +109,7 @@ fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
 
 #[test]
 fn a_node_that_is_not_known_as_a_member_yet_loses_nothing() {
-    let mut world = calm(3);
+    let mut world = healthy_cluster(3);
     world.run(50);
     // Node 1 has node 3's operations, but does not know yet that node 3 is a member.
     remain(&mut world, &[1, 2], &[]);

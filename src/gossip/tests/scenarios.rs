@@ -12,7 +12,7 @@ use crate::crdt::rank::{Rank, RankPolicy};
 use crate::crdt::version_vector::OpId;
 use crate::message::Message;
 
-fn calm(size: u64) -> World {
+fn healthy_cluster(size: u64) -> World {
     World::new(1, size, SimConfig::default())
 }
 
@@ -32,12 +32,12 @@ fn run_until_catching_up(world: &mut World, node: u64, peer: u64) {
 
 #[test]
 fn a4_of_three_sides_that_grant_a_name_the_best_ranked_one_keeps_it() {
-    let mut world = calm(3);
+    let mut world = healthy_cluster(3);
     let lease = world.lease(1, 2_000);
     let g1 = granted(world.register_with(1, "x", "one", &lease));
     world.run(100);
     world.cut(&[&[1], &[2], &[3]]);
-    // Node 3 still counts node 1 and takes its grant over. Node 2 has hidden the grant, and grants
+    // Node 3 still sees node 1's grant, and takes it over. Node 2 later hides the grant, and grants
     // the name again.
     world.run(1_000);
     let taken = granted(world.execute(3, register("x", "three", Condition::Takeover)));
@@ -72,8 +72,8 @@ fn a4_under_the_newest_policy_a_takeover_outranks_the_grant_it_replaced() {
 }
 
 #[test]
-fn a5_a_rival_is_not_withdrawn_for_a_grant_that_has_ended_already() {
-    let mut world = calm(2);
+fn a5_a_deleted_grant_does_not_win_a_conflict() {
+    let mut world = healthy_cluster(2);
     let lease = world.lease(1, 2_000);
     let c1 = granted(world.register_with(1, "x", "c1", &lease));
     world.run(100);
@@ -90,7 +90,7 @@ fn a5_a_rival_is_not_withdrawn_for_a_grant_that_has_ended_already() {
 
 #[test]
 fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() {
-    let mut world = calm(5);
+    let mut world = healthy_cluster(5);
     let c1 = granted(world.register(1, "x", "c1"));
     world.run(100);
     world.cut(&[&[1, 3], &[2, 4, 5]]);
@@ -119,7 +119,7 @@ fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() 
 
 #[test]
 fn a5_a_returning_peer_is_counted_only_after_catching_up() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let lease = world.lease(1, 2_000);
     granted(world.register_with(1, "x", "c1", &lease));
     world.run(100);
@@ -135,8 +135,8 @@ fn a5_a_returning_peer_is_counted_only_after_catching_up() {
 }
 
 #[test]
-fn a6_a_hidden_owner_who_was_there_first_wins_at_the_heal() {
-    let mut world = calm(3);
+fn a6_an_older_hidden_owner_wins_when_the_partition_heals() {
+    let mut world = healthy_cluster(3);
     let lease = world.lease(1, 2_000);
     granted(world.register_with(1, "x", "established", &lease));
     world.run(100);
@@ -155,7 +155,7 @@ fn a6_a_hidden_owner_who_was_there_first_wins_at_the_heal() {
 }
 
 #[test]
-fn a6_the_lowest_live_node_withdraws_for_a_home_that_is_away() {
+fn a6_the_lowest_live_node_removes_a_loser_whose_home_is_down() {
     let mut world = World::new(2, 4, SimConfig::default());
     world.cut(&[&[1, 2, 3], &[4]]);
     granted(world.register(2, "x", "first"));
@@ -177,7 +177,7 @@ fn a6_the_lowest_live_node_withdraws_for_a_home_that_is_away() {
 
 #[test]
 fn an_entry_without_a_lease_outlives_its_node_and_a_restart_brings_no_former_owner_back() {
-    let mut world = calm(3);
+    let mut world = healthy_cluster(3);
     granted(world.register(3, "db", "old"));
     let group = "g".parse().unwrap();
     let member = "old:80".parse().unwrap();
@@ -206,7 +206,7 @@ fn an_entry_without_a_lease_outlives_its_node_and_a_restart_brings_no_former_own
 
 #[test]
 fn a6_an_acknowledged_record_is_acknowledged_everywhere() {
-    let mut world = calm(3);
+    let mut world = healthy_cluster(3);
     world.cut(&[&[1], &[2, 3]]);
     granted(world.register(1, "x", "a"));
     granted(world.register(2, "x", "b"));
@@ -225,8 +225,8 @@ fn a6_an_acknowledged_record_is_acknowledged_everywhere() {
 }
 
 #[test]
-fn a7_the_same_owner_on_both_sides_is_no_conflict() {
-    let mut world = calm(2);
+fn a7_the_same_owner_on_both_sides_is_not_a_conflict() {
+    let mut world = healthy_cluster(2);
     world.cut(&[&[1], &[2]]);
     let left = granted(world.register(1, "x", "same"));
     world.run(10);
@@ -273,8 +273,8 @@ fn a_remove_that_overtakes_its_add_is_remembered() {
 }
 
 #[test]
-fn a_token_that_was_never_issued_is_refused() {
-    let mut world = calm(2);
+fn a_fencing_token_that_was_never_issued_is_rejected() {
+    let mut world = healthy_cluster(2);
     let entry = granted(world.register(1, "x", "a"));
     world.run(100);
     let Token::Ap(token) = entry.token else { panic!() };
@@ -301,16 +301,16 @@ fn next_token(entry: &Entry) -> Token {
 }
 
 #[test]
-fn t5_a_token_that_is_not_issued_yet_ends_nothing() {
-    let mut world = calm(3);
+fn t5_a_fencing_token_that_is_not_issued_yet_deletes_nothing() {
+    let mut world = healthy_cluster(3);
     for (at, leased) in [false, true].into_iter().enumerate() {
         let entry = granted(world.register(1, &format!("x{at}"), "a"));
         world.run(100);
         world.execute(2, unregister("anything", Some(next_token(&entry))));
         world.run(100);
-        // That number is the next one of node 1.
+        // The forged token has node 1's next operation number.
         let lease = leased.then(|| world.lease(1, 60_000));
-        let name = format!("stranger-{at}");
+        let name = format!("unrelated-{at}");
         granted(match &lease {
             Some(lease) => world.register_with(1, &name, "s", lease),
             None => world.register(1, &name, "s"),
@@ -323,13 +323,13 @@ fn t5_a_token_that_is_not_issued_yet_ends_nothing() {
 
 #[test]
 fn t5_a_forged_token_does_not_end_a_grant_in_flight_with_the_same_number() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     let entry = granted(world.register(1, "x", "a"));
     world.run(100);
     world.cut(&[&[1], &[2]]);
-    let stranger = granted(world.register(1, "stranger", "s"));
+    let unrelated = granted(world.register(1, "unrelated", "s"));
     for (name, token) in
-        [("x", next_token(&entry)), ("stranger", next_token(&entry)), ("x", stranger.token)]
+        [("x", next_token(&entry)), ("unrelated", next_token(&entry)), ("x", unrelated.token)]
     {
         assert_eq!(world.execute(2, unregister(name, Some(token))), Outcome::Ended(EndTime::Now));
     }
@@ -337,12 +337,12 @@ fn t5_a_forged_token_does_not_end_a_grant_in_flight_with_the_same_number() {
     world.heal();
     world.run(3_000);
     world.holds();
-    assert_eq!(world.owners("stranger"), all("s", 2), "neither its stamp nor its name was right");
+    assert_eq!(world.owners("unrelated"), all("s", 2), "neither its stamp nor its name was right");
     assert_eq!(world.owners("x"), all("a", 2));
 }
 
 #[test]
-fn a_node_away_for_long_brings_nothing_back() {
+fn a_long_partitioned_node_does_not_revive_deleted_names() {
     let mut world = World::new(5, 3, SimConfig { kept_operations: 4, ..SimConfig::default() });
     for at in 0..30 {
         granted(world.register(1, &format!("n{at}"), "a"));
@@ -363,8 +363,8 @@ fn a_node_away_for_long_brings_nothing_back() {
 }
 
 #[test]
-fn a_clock_that_jumps_stalls_nothing_and_undoes_no_order() {
-    let mut world = calm(2);
+fn a_clock_jump_neither_stalls_nor_reorders_operations() {
+    let mut world = healthy_cluster(2);
     world.skew(1, 3_600_000);
     granted(world.register(1, "x", "from-the-future"));
     world.run(100);
@@ -379,7 +379,7 @@ fn a_clock_that_jumps_stalls_nothing_and_undoes_no_order() {
 
 #[test]
 fn conditions_are_checked_in_the_contracts_order() {
-    let mut world = calm(1);
+    let mut world = healthy_cluster(1);
     let first = granted(world.execute(1, register("x", "a", Condition::Absent)));
     let exists = world.execute(1, register("x", "a", Condition::Absent));
     assert!(matches!(exists, Outcome::Refused(Refusal::NameExists { .. })));
@@ -432,7 +432,7 @@ fn conditions_are_checked_in_the_contracts_order() {
 
 #[test]
 fn a_bridge_keeps_every_node_working() {
-    let mut world = calm(5);
+    let mut world = healthy_cluster(5);
     // When a bridge forms, no node is declared down. When a bridge joins separate sides, all nodes
     // find each other again.
     for split_first in [false, true] {
@@ -440,7 +440,7 @@ fn a_bridge_keeps_every_node_working() {
             world.cut(&[&[1, 2], &[3], &[4, 5]]);
             world.run(8_000);
         }
-        world.cut_but_for(3, &[&[1, 2], &[3], &[4, 5]]);
+        world.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
         world.run(8_000);
         let name = format!("x-{split_first}");
         granted(world.register(1, &name, "a"));
@@ -477,12 +477,12 @@ fn a13_a_node_waits_for_a_slow_state_transfer_while_it_makes_progress() {
         world.run(10);
     }
     assert_eq!(world.status(2).names, 100);
-    assert!(world.now_ms > began_ms + 5_000, "it would have come in time anyway");
+    assert!(world.now_ms > began_ms + 5_000, "the transfer was too fast for this test");
 }
 
 #[test]
 fn a1_after_a_clock_jump_a_busy_nodes_grant_does_not_look_newer() {
-    let mut world = calm(2);
+    let mut world = healthy_cluster(2);
     world.skew(1, 86_400_000);
     granted(world.register(1, "future", "o"));
     world.run(100);
@@ -503,7 +503,7 @@ fn a1_after_a_clock_jump_a_busy_nodes_grant_does_not_look_newer() {
 
 #[test]
 fn a13_a_new_process_serves_once_it_has_asked_its_peers() {
-    let mut world = calm(3);
+    let mut world = healthy_cluster(3);
     granted(world.register(1, "x", "a"));
     world.run(100);
     world.kill(3);
@@ -513,8 +513,8 @@ fn a13_a_new_process_serves_once_it_has_asked_its_peers() {
         world.run(1);
     }
     assert_eq!(world.owners("x"), all("a", 3));
-    // If it is alone, it knows at once that no peer answers. If it cannot know, it waits two
-    // seconds.
+    // A node with silent peers waits two seconds. If it knows that no peer will respond, it serves
+    // immediately.
     world.cut(&[&[1, 2], &[3]]);
     world.kill(3);
     world.restart(3);
@@ -590,7 +590,7 @@ fn a_state_whose_sender_is_restarted_between_two_pages_is_dropped() {
 }
 
 #[test]
-fn t5_a_token_ends_a_grant_that_has_come_in_a_page_of_an_unfinished_state() {
+fn t5_a_fencing_token_deletes_a_grant_from_an_unfinished_state_transfer() {
     let mut world = World::new(1, 2, SimConfig::default());
     world.cut(&[&[1], &[2]]);
     let token = granted(world.register(1, "x", "o")).token;

@@ -8,7 +8,7 @@ use super::world::{SimConfig, World, register, unregister, whereis};
 use crate::crdt::rank::RankPolicy;
 use crate::flaws::GossipFlaws;
 
-/// Replaces the faults of the network by a random one. Returns the bridge, if there is one.
+/// Replaces the current network faults with a random one. Returns the bridge node, if there is one.
 pub fn cut_at_random(world: &mut World, size: u64, rng: &mut StdRng) -> Option<NodeId> {
     let alone = (1..=size).map(|node| [node]).collect::<Vec<_>>();
     let alone = alone.iter().map(|side| &side[..]).collect::<Vec<_>>();
@@ -23,7 +23,7 @@ pub fn cut_at_random(world: &mut World, size: u64, rng: &mut StdRng) -> Option<N
         3 => world.cut(&alone),
         4 | 5 => {
             let bridge = rng.random_range(1..=size);
-            world.cut_but_for(bridge, &alone);
+            world.cut_with_bridge(bridge, &alone);
             return Some(bridge);
         }
         6 => (0..size).for_each(|_| {
@@ -78,7 +78,7 @@ fn storm(seed: u64, config: SimConfig, kills: bool) -> World {
     }
     restart_dead(&mut world, size, 0.5, &mut rng);
     world.heal();
-    // Once for the operations, and once for the conflicts that they bring.
+    // Wait once for the operations, and once more for the conflicts that they cause.
     for ms in [3_000, 1_000] {
         world.run(ms);
         world.run_until_all_have_caught_up();
@@ -137,7 +137,7 @@ pub fn command(
     }
 }
 
-pub fn rough(policy: RankPolicy, flaws: GossipFlaws) -> SimConfig {
+pub fn lossy_config(policy: RankPolicy, flaws: GossipFlaws) -> SimConfig {
     SimConfig {
         policy,
         loss: 0.05,
@@ -160,10 +160,12 @@ pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
     first..first + setting("QUORATE_SEEDS", usual)
 }
 
-/// Searches for a storm that finds a planted flaw. `first` is the seed that found it last time.
-/// After a change of the protocol the search takes longer, until the printed seed is put there.
+/// Searches for a storm that detects an injected bug. `first` is the seed that detected it last
+/// time. If a protocol change makes the search slow, update `first` to the printed seed.
 pub fn find_seed(first: u64, finds: impl Fn(u64) -> bool) {
-    let seed = (first..first + 1_000).find(|seed| finds(*seed)).expect("no storm finds the flaw");
+    let seed = (first..first + 1_000)
+        .find(|seed| finds(*seed))
+        .expect("no storm detects the injected bug");
     println!("found with seed {seed}");
 }
 
@@ -171,15 +173,17 @@ pub fn find_seed(first: u64, finds: impl Fn(u64) -> bool) {
 fn after_any_storm_all_nodes_agree_on_the_live_entries() {
     for seed in seeds(0, 50) {
         let policy = if seed % 3 == 0 { RankPolicy::Newest } else { RankPolicy::Oldest };
-        storm(seed, rough(policy, GossipFlaws::default()), false).holds();
+        storm(seed, lossy_config(policy, GossipFlaws::default()), false).holds();
     }
 }
 
 #[test]
 fn nodes_converge_with_a_very_short_operation_log() {
     for seed in seeds(1_000, 30) {
-        let config =
-            SimConfig { kept_operations: 12, ..rough(RankPolicy::Oldest, GossipFlaws::default()) };
+        let config = SimConfig {
+            kept_operations: 12,
+            ..lossy_config(RankPolicy::Oldest, GossipFlaws::default())
+        };
         // The simulation reads a command's operations from the log. Twelve are enough for that, but
         // seldom for a peer.
         storm(seed, config, false).holds();
@@ -187,12 +191,15 @@ fn nodes_converge_with_a_very_short_operation_log() {
 }
 
 #[test]
-fn nodes_that_lose_their_state_take_it_back() {
+fn nodes_that_lose_their_state_recover_it_from_peers() {
     for seed in seeds(2_000, 50) {
         let kept_operations = if seed % 2 == 0 { 10_000 } else { 12 };
         storm(
             seed,
-            SimConfig { kept_operations, ..rough(RankPolicy::Oldest, GossipFlaws::default()) },
+            SimConfig {
+                kept_operations,
+                ..lossy_config(RankPolicy::Oldest, GossipFlaws::default())
+            },
             true,
         )
         .holds();
@@ -202,7 +209,7 @@ fn nodes_that_lose_their_state_take_it_back() {
 #[test]
 fn one_seed_gives_one_run() {
     let run = || {
-        let world = storm(7, rough(RankPolicy::Oldest, GossipFlaws::default()), true);
+        let world = storm(7, lossy_config(RankPolicy::Oldest, GossipFlaws::default()), true);
         world
             .nodes
             .iter()
@@ -213,26 +220,29 @@ fn one_seed_gives_one_run() {
 }
 
 #[test]
-fn a_node_that_never_resolves_is_convicted() {
+fn a_node_that_never_resolves_conflicts_is_detected() {
     let flaws = GossipFlaws { never_resolve: true, ..GossipFlaws::default() };
-    let convicted = (0..10)
-        .filter(|seed| storm(*seed, rough(RankPolicy::Oldest, flaws), false).verdict().is_err());
-    assert!(convicted.count() > 5);
+    let detected = (0..10).filter(|seed| {
+        storm(*seed, lossy_config(RankPolicy::Oldest, flaws), false).verdict().is_err()
+    });
+    assert!(detected.count() > 5);
 }
 
 #[test]
-fn a_state_transfer_without_a_version_vector_is_convicted() {
+fn a_state_transfer_without_a_version_vector_is_detected() {
     let flaws = GossipFlaws { transfer_without_version: true, ..GossipFlaws::default() };
-    let convicted = (0..10)
-        .filter_map(|seed| storm(seed, rough(RankPolicy::Oldest, flaws), false).verdict().err());
-    let returned = convicted.filter(|wrong| wrong.contains("has ended")).count();
+    let detected = (0..10).filter_map(|seed| {
+        storm(seed, lossy_config(RankPolicy::Oldest, flaws), false).verdict().err()
+    });
+    let returned = detected.filter(|wrong| wrong.contains("has ended")).count();
     assert!(returned > 5, "{returned}");
 }
 
 #[test]
-fn a_state_of_pages_from_different_transfers_is_convicted() {
+fn mixing_pages_from_different_state_transfers_is_detected() {
     let flaws = GossipFlaws { mix_pages: true, ..GossipFlaws::default() };
-    let config = SimConfig { kept_operations: 12, twice: 0.3, ..rough(RankPolicy::Oldest, flaws) };
+    let config =
+        SimConfig { kept_operations: 12, twice: 0.3, ..lossy_config(RankPolicy::Oldest, flaws) };
     find_seed(34, |seed| {
         storm(seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost"))
     });
@@ -249,11 +259,11 @@ fn in_use(size: u64) -> World {
     world
 }
 
-/// Advances time by a second, and takes the count of the messages and bytes that were sent.
+/// Advances time by a second, then returns and resets the numbers of messages and bytes sent.
 fn traffic(world: &mut World, runs_in_message: u64) -> (usize, usize) {
     // A frame's own header, TCP with timestamps, and IP.
     const HEADERS: usize = 8 + 32 + 20;
-    // A real run id takes ten bytes, and a simulated one takes one.
+    // A real incarnation id takes ten bytes, whereas a simulated one takes one.
     const RUN: usize = 9;
     world.run(1_000);
     let (messages, bytes) = std::mem::take(&mut world.sent);
@@ -288,7 +298,7 @@ fn an_idle_node_sends_less_than_5_kb_a_second_in_a_cluster_of_five_and_30_kb_in_
     for (size, bytes_max) in [(5, 5_000), (15, 30_000)] {
         let mut world = in_use(size);
         world.sent = (0, 0);
-        // A ping has one run, and its pong has that one and one for each node.
+        // A ping contains one incarnation id. Its pong contains that id, and one for each node.
         let bytes = traffic(&mut world, (size + 2).div_ceil(2)).1 / size as usize;
         println!("{size} nodes: {bytes} bytes a second");
         assert!(bytes < bytes_max, "{size} nodes: {bytes} bytes a second");

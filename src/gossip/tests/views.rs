@@ -1,5 +1,5 @@
-//! Simulated watchers (protocol A10). They know no rule of `ap`: they set and delete keys as the
-//! events say. After each step they must have what their node shows.
+//! Simulated watchers (protocol A10). They know nothing about `ap`, and only set and delete keys as
+//! the events say. After each step, they must have their node's visible state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +8,11 @@ use test_kit::view::{View, kind};
 
 use crate::{Core, Now, Run};
 
-/// One watcher of each process, from its start.
+/// One watcher for each process, which has watched since the process started.
 #[derive(Default)]
 pub struct Watchers {
     views: BTreeMap<Run, View>,
-    /// The conflict records that each watcher has got.
+    /// The conflict records that each watcher has received.
     records: BTreeMap<Run, BTreeSet<RecordId>>,
     /// The kinds of changes that have occurred.
     pub kinds: BTreeSet<String>,
@@ -21,7 +21,7 @@ pub struct Watchers {
 }
 
 impl Watchers {
-    /// Takes the events of one step, and compares.
+    /// Applies the events of one step, and compares the result with the node's state.
     pub fn follow(&mut self, core: &Core, events: &[ChangeSet], now: Now) {
         if self.wrong.is_none() {
             let checked = self.check(core, events, now);

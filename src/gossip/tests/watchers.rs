@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use test_kit::text;
 use test_kit::view::kind;
 
-use super::simulation::{rough, seeds};
+use super::simulation::{lossy_config, seeds};
 use super::views::{Watchers, listed};
 use super::world::{SimConfig, World, granted, unregister};
 use crate::crdt::operation::Operation;
@@ -17,15 +17,15 @@ use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::OpId;
 use crate::flaws::GossipFlaws;
 
-/// Callers that fight over a few keys, so that entries meet on both sides of a cut.
-struct Callers {
+/// Clients that contend for a few keys, so that both sides of a partition write the same keys.
+struct Clients {
     rng: StdRng,
     /// The leases that are kept alive, each with its node.
     leases: Vec<(LeaseId, NodeId)>,
     tokens: Vec<(String, Token)>,
 }
 
-impl Callers {
+impl Clients {
     fn call(&mut self, world: &mut World, node: NodeId) {
         let rng = &mut self.rng;
         let name = format!("n{}", rng.random_range(0..3));
@@ -69,7 +69,7 @@ impl Callers {
         }
     }
 
-    /// Makes calls for about three seconds.
+    /// Sends requests for about three seconds.
     fn run(&mut self, world: &mut World) {
         for _ in 0..self.rng.random_range(5..40) {
             world.run(self.rng.random_range(1..250));
@@ -88,25 +88,27 @@ impl Callers {
     }
 }
 
-/// Runs calls through cuts, bridges and restarts. With odd seeds, peers catch up by state transfer.
+/// Runs requests under partitions, bridges and restarts. With odd seeds, peers catch up by state
+/// transfer.
 fn watched_storm(seed: u64, flaws: GossipFlaws) -> Watchers {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=4);
     let policy = if seed.is_multiple_of(3) { RankPolicy::Newest } else { RankPolicy::Oldest };
     let kept_operations = if seed.is_multiple_of(2) { 10_000 } else { 12 };
-    let mut world = World::new(seed, size, SimConfig { kept_operations, ..rough(policy, flaws) });
+    let mut world =
+        World::new(seed, size, SimConfig { kept_operations, ..lossy_config(policy, flaws) });
     world.watchers = Some(Watchers::default());
-    let mut callers =
-        Callers { rng: StdRng::seed_from_u64(!seed), leases: Vec::new(), tokens: Vec::new() };
+    let mut clients =
+        Clients { rng: StdRng::seed_from_u64(!seed), leases: Vec::new(), tokens: Vec::new() };
     for _ in 0..8 {
-        callers.run(&mut world);
+        clients.run(&mut world);
         let node = rng.random_range(1..=size);
         let left = rng.random_range(1..(1u64 << size) - 1);
         let (a, b): (Vec<NodeId>, Vec<NodeId>) =
             (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
         match rng.random_range(0..9) {
             0..=2 => world.cut(&[&a, &b]),
-            3 => world.cut_but_for(node, &[&a, &b]),
+            3 => world.cut_with_bridge(node, &[&a, &b]),
             4 => world.kill(node),
             5 => world
                 .restart((1..=size).find(|node| !world.nodes.contains_key(node)).unwrap_or(node)),
@@ -140,13 +142,13 @@ fn a10_after_every_step_of_a_storm_a_watcher_has_what_its_node_shows() {
 fn first_error(flaws: GossipFlaws) -> String {
     let (seed, wrong) = (0..30)
         .find_map(|seed| Some((seed, watched_storm(seed, flaws).wrong?)))
-        .expect("none finds it");
+        .expect("no storm detects the injected bug");
     println!("found with seed {seed}: {wrong}");
     wrong
 }
 
 #[test]
-fn a_member_that_stays_for_ever_at_a_watcher_is_convicted() {
+fn a_watcher_that_keeps_a_departed_member_forever_is_detected() {
     let wrong = first_error(GossipFlaws { leaves_once: true, ..GossipFlaws::default() });
     assert!(wrong.contains("Member") && wrong.ends_with("its node shows None"), "{wrong}");
 }
@@ -211,7 +213,7 @@ fn an_entry_that_ends_with_its_lease_has_one_end_event() {
 }
 
 #[test]
-fn a_withdrawal_without_a_record_is_found_out() {
+fn removing_a_loser_without_a_conflict_record_is_detected() {
     let records = |flaws| {
         let mut world = watched(2, flaws);
         world.cut(&[&[1], &[2]]);
@@ -228,8 +230,8 @@ fn a_withdrawal_without_a_record_is_found_out() {
     assert_eq!(records(GossipFlaws { forget_records: true, ..GossipFlaws::default() }), 0);
 }
 
-/// Lists are ahead of the events while a long lease is recounted. If the lease returns meanwhile,
-/// the members that were not recounted have no events at all.
+/// Lists are ahead of the events while a large lease is being recounted. If the lease reappears in
+/// the meantime, the members that were not recounted get no events at all.
 #[test]
 fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
     let mut world = World::new(1, 2, SimConfig::default());

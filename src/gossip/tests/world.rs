@@ -27,13 +27,13 @@ use crate::message::{BATCH_BYTES_MAX, Envelope, Message};
 #[derive(Clone, Debug)]
 pub struct SimConfig {
     pub policy: RankPolicy,
-    /// The shares of messages that are lost, and that arrive twice.
+    /// The fractions of messages that are lost and that are duplicated.
     pub loss: f64,
     pub twice: f64,
     pub delay_ms_max: u64,
     pub kept_operations: usize,
     pub page_bytes: usize,
-    /// The share of messages that wait at a cut link until it heals, as in a socket's buffer.
+    /// The fraction of messages that wait at a broken link until it heals, as in a socket's buffer.
     pub blocked: f64,
     pub flaws: GossipFlaws,
 }
@@ -77,7 +77,7 @@ pub struct World {
     size: u64,
     due: BTreeMap<(u64, u64), SimEvent>,
     side: BTreeMap<NodeId, usize>,
-    /// A node that stays connected to all sides of a cut.
+    /// A node that stays connected to all sides of a partition.
     bridge: Option<NodeId>,
     /// Single links that are cut in one direction: from, to.
     cut_links: BTreeSet<(NodeId, NodeId)>,
@@ -97,7 +97,7 @@ pub struct World {
     pub made: BTreeMap<OpId, Operation>,
     /// The events that each node's current process has made for watchers.
     pub events: BTreeMap<NodeId, Vec<ChangeSet>>,
-    /// If set, they follow every process, and are compared with it after each step.
+    /// If set, a watcher follows each process, and is compared with it after each step.
     pub watchers: Option<Watchers>,
     /// The last pull for each pair of nodes.
     pub pulls: BTreeMap<(NodeId, NodeId), u64>,
@@ -191,7 +191,8 @@ impl World {
         self.nodes.remove(&node);
     }
 
-    /// Stops a process until [`World::resume`]. Its clock goes on, and messages wait for it.
+    /// Pauses a process until [`World::resume`]. Its clock keeps running, and its messages queue
+    /// up.
     pub fn pause(&mut self, node: NodeId) {
         self.paused.insert(node);
     }
@@ -203,7 +204,7 @@ impl World {
         }
     }
 
-    /// Returns the nodes that answer clients.
+    /// Returns the nodes that serve clients.
     pub fn serving(&self) -> Vec<NodeId> {
         (1..=self.size)
             .filter(|node| self.is_running(*node) && self.nodes[node].is_serving())
@@ -214,7 +215,7 @@ impl World {
         self.nodes.contains_key(&node) && !self.paused.contains(&node)
     }
 
-    /// Ends the loss of messages, after which every step of the protocol takes a bounded time.
+    /// Stops dropping messages, after which every step of the protocol takes a bounded time.
     pub fn stop_losing(&mut self) {
         self.config.loss = 0.0;
     }
@@ -224,7 +225,7 @@ impl World {
         self.cut_links.insert((from, to));
     }
 
-    /// Cuts all links but those between nodes whose ids follow each other.
+    /// Cuts all links except those between nodes with consecutive ids.
     pub fn cut_to_chain(&mut self) {
         let links = (1..=self.size).flat_map(|from| (1..=self.size).map(move |to| (from, to)));
         self.cut_links = links.filter(|(from, to)| from.abs_diff(*to) > 1).collect();
@@ -241,7 +242,7 @@ impl World {
     }
 
     /// Cuts all links between nodes of different sides, except those of the bridge.
-    pub fn cut_but_for(&mut self, bridge: NodeId, sides: &[&[NodeId]]) {
+    pub fn cut_with_bridge(&mut self, bridge: NodeId, sides: &[&[NodeId]]) {
         self.bridge = Some(bridge);
         self.cut(sides);
     }
@@ -263,7 +264,7 @@ impl World {
             || self.bridge == Some(peer))
     }
 
-    /// Sends the messages again that have waited at a cut link.
+    /// Resends the messages that were waiting at a broken link.
     fn release_blocked(&mut self) {
         for (from, to, envelope) in std::mem::take(&mut self.blocked) {
             let after = self.rng.random_range(1..1_000);
@@ -350,10 +351,9 @@ impl World {
                     let loser = rank(&defeat.loser.1);
                     let winner = rank(&defeat.winner.1);
                     if loser.is_none() || winner.is_none() {
-                        self.wrong
-                            .push(format!("{id}: somebody was withdrawn who was never there"));
+                        self.wrong.push(format!("{id}: a conflict refers to an unknown grant"));
                     } else if loser < winner {
-                        self.wrong.push(format!("{id}: the better one was withdrawn"));
+                        self.wrong.push(format!("{id}: the better-ranked grant was removed"));
                     }
                 }
                 self.made.insert(id, operation);

@@ -1,9 +1,11 @@
-//! Takes the place of the crate `base2histogram`, and records nothing.
+//! A no-op replacement for the crate `base2histogram`.
 //!
-//! openraft always keeps statistics in such histograms, and Quorate never reads them. With the
-//! first histogram, the real crate builds tables for all of its sixteen precisions: 26 MB that each
-//! node would keep for ever. This crate has only the names that openraft uses. It can go once the
-//! real one builds its tables on demand. A build without it works the same, with more memory.
+//! openraft always records statistics in these histograms, but Quorate never reads them. When the
+//! first histogram is created, the real crate builds tables for all sixteen of its precisions,
+//! which permanently costs each node 26 MB.
+//!
+//! This crate defines only the items that openraft uses. It can be removed once the real crate
+//! builds its tables on demand. A build without this patch behaves the same, but uses more memory.
 
 use std::marker::PhantomData;
 

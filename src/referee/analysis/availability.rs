@@ -1,7 +1,7 @@
-//! Availability: how calls ended, on each side of a cut and second by second.
+//! Availability: the outcomes of operations, per side of a partition and per second.
 //!
-//! Always true: every call is in exactly one [`Period`], and has exactly one [`ClientOutcome`]. So
-//! the counts add up to the calls of the run.
+//! Every operation belongs to exactly one [`Period`] and has exactly one [`ClientOutcome`], so the
+//! counts add up to the run's total.
 
 use std::collections::BTreeMap;
 
@@ -15,30 +15,32 @@ use crate::run::history::{ANSWER_DROPPED, ObjectKey, Operation, Side};
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Availability {
-    /// Only periods in which there were calls.
+    /// Only periods in which there were operations.
     pub periods: BTreeMap<Period, PeriodCounts>,
-    /// Calls whose answers the referee dropped. They are among those that are not counted.
+    /// Number of operations whose responses the referee dropped. They belong to
+    /// [`Period::NotCounted`].
     pub dropped: usize,
-    /// Calls of each second by their invocations, without those that are not counted.
+    /// Outcomes by the second of invocation, excluding [`Period::NotCounted`].
     pub seconds: Vec<Second>,
     /// Longest time between two acknowledged writes around each fault.
     pub write_gaps: Vec<WriteGap>,
 }
 
-/// State of the cluster, and of a call's node, from the call's invocation to its end.
+/// State of the cluster, and of an operation's node, from the operation's invocation to its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Period {
     NoFault,
-    /// A cut was certainly in force, and the node could not reach a majority.
+    /// A partition was definitely active, and the node could not reach a majority.
     SmallSide,
-    /// A cut with a small side was certainly in force, and the node could reach a majority.
+    /// A partition that isolates a minority was definitely active, and the node could reach a
+    /// majority.
     LargeSide,
-    /// A fault without a small side was certainly in force, such as a kill or a ring.
+    /// A fault that isolates no minority was definitely active, such as a kill or a ring.
     OtherFault,
-    /// A fault began or ended, or may not have taken hold. Nobody knows which links worked.
+    /// A fault began or ended, or may not have taken effect, so the state of the links is unknown.
     Changing,
-    /// The node was stopped, or the referee dropped the answer. No system can help that.
+    /// The node was stopped, or the referee dropped the response. Neither is the system's fault.
     NotCounted,
 }
 
@@ -67,7 +69,7 @@ impl Period {
     }
 }
 
-/// Returns the nodes that a fault's cut leaves without a majority that they reach both ways.
+/// Returns the nodes that cannot reach a majority in both directions during the fault.
 pub fn small_side(fault: &RecordedFault, nodes: &[NodeId]) -> Vec<NodeId> {
     let is_cut = |a: NodeId, b: NodeId| fault.cut.contains(&(a, b)) || fault.cut.contains(&(b, a));
     let reached = |node: NodeId| nodes.iter().filter(|peer| !is_cut(node, **peer)).count();
@@ -96,8 +98,8 @@ impl OutcomeCount {
         self.answered + self.refused + self.unknown + self.no_answer
     }
 
-    /// Returns whether there were calls, and none of them was answered.
-    pub fn is_none_of_some(&self) -> bool {
+    /// Returns whether there were operations, and none of them was acknowledged.
+    pub fn all_failed(&self) -> bool {
         self.answered == 0 && self.all() > 0
     }
 }
@@ -105,13 +107,15 @@ impl OutcomeCount {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PeriodCounts {
     pub calls: OutcomeCount,
-    /// Writes, without those that found nothing to change: "taken" needs no agreement.
+    /// Writes, excluding those that changed nothing, because a response such as "taken" needs no
+    /// agreement.
     pub writes: OutcomeCount,
     /// Reads of a group's members.
     pub member_reads: OutcomeCount,
-    /// Cuts in which this side was asked to write. Zero for a period that is no side.
+    /// Number of partitions in which this side received a write. Zero if the period is not a side.
     pub cuts: usize,
-    /// Those in which it acknowledged nothing. Blocked clients make few calls, so sums hide these.
+    /// Number of those partitions in which no write was acknowledged. Blocked clients send few
+    /// requests, so the totals would hide such outages.
     pub cuts_without_ack: usize,
 }
 
@@ -134,10 +138,10 @@ impl Availability {
         self.periods.get(&period).copied().unwrap_or_default()
     }
 
-    /// Returns whether the small side failed every read of members, or every call of any kind.
+    /// Returns whether the minority failed every read of members, or every operation of any kind.
     pub fn small_side_serves_no_list(&self) -> bool {
         let small = self.of(Period::SmallSide);
-        small.member_reads.is_none_of_some() || small.calls.is_none_of_some()
+        small.member_reads.all_failed() || small.calls.all_failed()
     }
 }
 
@@ -184,7 +188,8 @@ pub fn is_write(op: &ClientOp) -> bool {
     op.writes() && (op.outcome != OpOutcome::Ok || op.changes() || op.key() == ObjectKey::Other)
 }
 
-/// Returns whether the call's node was there to answer.
+/// Returns whether the operation counts towards availability: its node was running, and the referee
+/// did not drop the response.
 pub fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
     if op.side == Some(Side::Stopped) || op.error == Some(ANSWER_DROPPED) {
         return false;
@@ -197,7 +202,7 @@ pub fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
 fn write_gaps(timeline: &Timeline) -> Vec<WriteGap> {
     let mut acks: Vec<u64> =
         timeline.ops.iter().filter(|op| is_write(op)).filter_map(ClientOp::acked).collect();
-    // If writes never go on, the gap lasts until the last one was tried.
+    // If writes never resume, the gap lasts until the last attempt.
     acks.extend(
         timeline
             .ops

@@ -1,4 +1,5 @@
-//! How far the nodes' views differ over time, and how soon they agree after each heal.
+//! Measures how far the nodes' views diverge over time, and how quickly they converge after each
+//! fault.
 //!
 //! Views are taken one after another while clients write. So a name or group is only compared if no
 //! client wrote to it shortly before the oldest of the views.
@@ -16,7 +17,7 @@ use crate::run::history::ObjectKey;
 const QUIET_NS: u64 = 1_000_000_000;
 /// Age after which a view says nothing about its node's present state.
 const FRESH_NS: u64 = 2_000_000_000;
-/// Names listed for a heal without agreement.
+/// Maximum number of keys listed when the nodes did not converge after a fault.
 const SHOWN_MAX: usize = 10;
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -33,9 +34,10 @@ pub struct Heal {
     pub fault: u64,
     pub kind: String,
     pub at_ms: f64,
-    /// Time from the heal until all nodes agreed for good. None: they did not.
+    /// Time from the heal until all nodes agreed and stayed in agreement, or `None` if they never
+    /// did.
     pub agreed_after_ms: Option<f64>,
-    /// Time from the heal until the nodes were last seen to differ. None: they never were.
+    /// Time from the heal until the nodes were last seen to differ. `None` if they never were.
     pub differed_until_ms: Option<f64>,
     /// Time from the heal until the next fault or the end of the run.
     pub watched_ms: f64,
@@ -191,7 +193,7 @@ fn compare(
         column(name, classes(views.iter().map(|seen| seen.view.names.get(name)).collect()));
     }
     for group in groups.into_iter().filter(|group| counts(ObjectKey::Group(group))) {
-        // A group without members is as good as none.
+        // An empty group is equivalent to a missing one.
         let members = views
             .iter()
             .map(|seen| seen.view.groups.get(group).filter(|members| !members.is_empty()));
@@ -223,7 +225,7 @@ fn differing_at_end(timeline: &Timeline) -> Vec<String> {
 }
 
 impl Convergence {
-    /// Returns the longest time that a heal took to end in agreement.
+    /// Returns the longest convergence time after any fault.
     pub fn slowest_ms(&self) -> Option<f64> {
         self.heals.iter().filter_map(|heal| heal.agreed_after_ms).max_by(f64::total_cmp)
     }

@@ -1,5 +1,5 @@
-//! Reasons why a run proves less than it should. They are about the referee's work, and no promise
-//! of the system. With any of them the run's verdict is at best unknown.
+//! Reasons why a run is inconclusive. They concern the referee's test coverage, not the system's
+//! guarantees. If any applies, the run's verdict is at best unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     doubts.extend(timeline.run.required.iter().filter_map(|kind| never_in_force(timeline, kind)));
     let doubtful = timeline.faults.all.iter().filter(|fault| fault.is_doubtful()).count();
     if doubtful > 0 {
-        doubts.push(format!("it is not certain that {} took hold", plural(doubtful, "fault")));
+        doubts.push(format!("it is not certain that {} took effect", plural(doubtful, "fault")));
     }
     for fault in timeline.faults.felt() {
         // A server that stays down never shows what it has lost.
@@ -32,7 +32,7 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     }
     if let Some(at) = failed_probe(timeline) {
         doubts.push(format!(
-            "the probe at {} found links that were not as the schedule wants them",
+            "the probe at {} found links whose state did not match the fault schedule",
             seconds(at)
         ));
     }
@@ -42,14 +42,11 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
         doubts.push("the machine stalled for more than half of the run".to_owned());
     }
     if timeline.ops.is_empty() {
-        doubts.push("no client called".to_owned());
+        doubts.push("no client sent a request".to_owned());
     }
     let unanswered = never_answered_in_faults(timeline);
     if !unanswered.is_empty() {
-        doubts.push(format!(
-            "no call of the kind {} was answered during a fault",
-            unanswered.join(" or ")
-        ));
+        doubts.push(format!("no {} request was served during a fault", unanswered.join(" or ")));
     }
     let unread = unread_at_end(timeline);
     if let Some(key) = unread.first() {
@@ -98,14 +95,16 @@ fn failed_probe(timeline: &Timeline) -> Option<u64> {
     matches!(last.operation, Operation::Probe { as_intended: false, .. }).then_some(last.time)
 }
 
-/// Returns the kinds of call that were made, but never answered while a fault was in force.
+/// Returns the kinds of operation that were attempted, but never succeeded while a fault was
+/// active.
 fn never_answered_in_faults(timeline: &Timeline) -> Vec<&'static str> {
-    if !timeline.faults.leave_somebody(timeline.run.header.nodes.len()) {
+    if !timeline.faults.leave_a_node_running(timeline.run.header.nodes.len()) {
         return Vec::new();
     }
     let Promises { majority, available, quorum_writes, .. } = timeline.run.promises;
     let in_fault = |op: &&ClientOp| op.side.is_some_and(|side| side != Side::Whole);
-    // A single server owes no answer while it is down. What it answers afterwards tests it.
+    // A single-server system need not respond while it is down, so its responses after the fault
+    // count instead.
     let counts = |op: &&ClientOp| {
         op.outcome == OpOutcome::Ok && (in_fault(op) || !(majority || available || quorum_writes))
     };

@@ -1,4 +1,4 @@
-//! Time until watchers learn of a new name, and of the end of a lease.
+//! Measures how long watchers take to learn of a new name or a lease expiry.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,9 +11,10 @@ use crate::run::watched::{ChangeKind, WatcherEvent};
 
 #[derive(Clone, Debug, Serialize)]
 pub struct WatchDelays {
-    /// From the acknowledgement of a name until a watcher first has it, if that is by an event.
+    /// Time from the acknowledgement of a name until a watcher first receives it, unless it arrives
+    /// as part of a full state.
     pub registration: Option<Quantiles>,
-    /// From a lease's earliest possible end until the first watcher's event.
+    /// Time from a lease's earliest possible expiry until the first watch event.
     pub expiry: Option<Quantiles>,
 }
 
@@ -24,7 +25,7 @@ pub fn find(timeline: &Timeline) -> WatchDelays {
     let mut registrations = Vec::new();
     let mut expiries = Vec::new();
     let mut reported = HashSet::new();
-    // Without one order an entry can end at a node, and come back with its token.
+    // Without consensus, an entry can disappear from a node and return with the same fencing token.
     let mut had = HashSet::new();
     for event in &timeline.run.events {
         if let Operation::Watched(WatcherEvent::State { entries, .. }) = &event.operation {
@@ -48,7 +49,8 @@ pub fn find(timeline: &Timeline) -> WatchDelays {
                     else {
                         continue;
                     };
-                    // An earlier event is of a node that a cut has kept from the keep-alives.
+                    // An earlier event comes from a node that missed the keep-alives because of a
+                    // partition.
                     let ran_out = !lease.proofs.is_empty()
                         && lease.revoked.is_none()
                         && event.time >= lease.due();

@@ -1,5 +1,5 @@
-//! The faults of a run as its history shows them: when each was surely in force, and what it cut or
-//! stopped.
+//! The faults recorded in a history: when each was definitely active, and which links or nodes it
+//! affected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::run::faults::actions::{ActionName, NodeEffect};
 use crate::run::faults::active::audience;
 use crate::run::history::{FaultEvent, FaultState, HistoryEvent, Operation};
 
-/// Time after which clients have certainly tried a write on each side of a cut.
+/// Time after which clients have definitely tried a write on each side of a partition.
 pub const TRIED_NS: u64 = 1_000_000_000;
 
 /// A period, in nanoseconds since the run began.
@@ -52,28 +52,29 @@ pub struct RecordedFault {
     pub action: ActionName,
     pub cut: Vec<(NodeId, NodeId)>,
     pub nodes: Vec<NodeId>,
-    /// Node that led just before the fault, if the system has a leader and it was found.
+    /// The leader just before the fault, if the system has one and it was found.
     pub leader: Option<NodeId>,
     /// Whether the fault was meant to outlast the run.
     pub lasts: bool,
     pub state: FaultState,
     pub detail: String,
-    /// From the first event of the beginning until the fault was in force everywhere.
+    /// The period from the start of the injection until the fault was active everywhere.
     pub begin: Span,
-    /// From the first event of the end until no node felt the fault. None if it never ended.
+    /// The period from the start of healing until no node was affected, or `None` if the fault was
+    /// never healed.
     pub end: Option<Span>,
     pub end_state: FaultState,
     pub end_detail: String,
 }
 
 impl RecordedFault {
-    /// Returns the time in which the fault was surely in force everywhere.
+    /// Returns the period in which the fault was definitely active everywhere.
     pub fn in_force(&self, run_end: u64) -> Option<Span> {
         let span = Span { from: self.begin.to, to: self.end.map_or(run_end, |end| end.from) };
         (self.state == FaultState::Installed && !span.is_empty()).then_some(span)
     }
 
-    /// Returns the time in which the fault may have been in force somewhere.
+    /// Returns the period in which the fault may have been active somewhere.
     pub fn felt(&self, run_end: u64) -> Span {
         Span { from: self.begin.from, to: self.end.map_or(run_end, |end| end.to) }
     }
@@ -103,12 +104,12 @@ impl RecordedFault {
         self.action.effect() >= NodeEffect::Removes
     }
 
-    /// Returns whether the nodes answered nobody.
+    /// Returns whether the fault made its nodes unresponsive.
     pub fn stops(&self) -> bool {
         self.action.effect() >= NodeEffect::Pauses
     }
 
-    /// Returns whether some node could not learn what another one did, not even from others.
+    /// Returns whether some node could not receive another node's writes, even indirectly.
     pub fn separates(&self, nodes: &[NodeId]) -> bool {
         let heard_by = |from: NodeId| -> BTreeSet<NodeId> {
             nodes.iter().copied().filter(|to| !self.cut.contains(&(from, *to))).collect()
@@ -152,18 +153,18 @@ impl RecordedFaults {
         self.run_end
     }
 
-    /// Returns the faults that were not skipped, so that nodes may have felt them.
+    /// Returns the faults that were not skipped, and so may have affected nodes.
     pub fn felt(&self) -> impl Iterator<Item = &RecordedFault> {
         self.all.iter().filter(|fault| fault.state != FaultState::Skipped)
     }
 
-    /// Returns whether some fault left nodes up that could have answered.
-    pub fn leave_somebody(&self, nodes: usize) -> bool {
+    /// Returns whether any fault left at least one node running.
+    pub fn leave_a_node_running(&self, nodes: usize) -> bool {
         self.felt().any(|fault| !fault.stops() || fault.nodes.len() < nodes)
     }
 
-    /// Returns whether the fault was in force for longer than `ns` while no other fault began or
-    /// ended, or may have been.
+    /// Returns whether the fault was, or may have been, active for longer than `ns` while no other
+    /// fault began or ended.
     pub fn is_steady_for(&self, fault: &RecordedFault, ns: u64) -> bool {
         match fault.state {
             FaultState::Installed => {
@@ -174,7 +175,7 @@ impl RecordedFaults {
         }
     }
 
-    /// Returns whether some fault was in force, beginning or ending at that time.
+    /// Returns whether some fault was active, beginning or ending at that time.
     pub fn during(&self, at: u64) -> bool {
         self.felt().any(|fault| fault.felt(self.run_end).touches(Span { from: at, to: at }))
     }
@@ -205,7 +206,7 @@ impl RecordedFaults {
         self.felt().any(|fault| fault.stops_node(node) && fault.felt(self.run_end).touches(span))
     }
 
-    /// Returns whether messages surely passed from one node to the other at that time.
+    /// Returns whether messages definitely passed from one node to the other at that time.
     pub fn passes(&self, from: NodeId, to: NodeId, at: u64) -> bool {
         let now = Span { from: at, to: at };
         self.felt().filter(|fault| fault.felt(self.run_end).touches(now)).all(|fault| {
@@ -213,8 +214,8 @@ impl RecordedFaults {
         })
     }
 
-    /// Returns the time of the last change: the end of a fault, or the beginning of a lasting one.
-    /// None if a fault did not end that should have ended.
+    /// Returns when the last fault was healed or the last permanent fault began, whichever is
+    /// later. Returns `None` if a temporary fault was never healed.
     pub fn last_heal(&self) -> Option<u64> {
         self.felt().try_fold(0, |last, fault| {
             let change = if fault.lasts { fault.begin } else { fault.end? };
@@ -222,7 +223,8 @@ impl RecordedFaults {
         })
     }
 
-    /// Returns the nodes that are up and in reach of a majority at the end of the run.
+    /// Returns the *core* nodes: those that are running and can reach a majority at the end of the
+    /// run.
     pub fn core(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         let lasting = self.felt().filter(|fault| fault.lasts).collect::<Vec<_>>();
         let is_stopped = |node: NodeId| lasting.iter().any(|fault| fault.stops_node(node));
@@ -270,7 +272,7 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
         end_state: FaultState::Installed,
         end_detail: String::new(),
     });
-    // The last event knows how the beginning went.
+    // The last event holds the outcome of the injection.
     fault.begin.to = time;
     fault.state = event.state;
     fault.cut.clone_from(&event.cut);

@@ -1,4 +1,5 @@
-//! The grants of names and groups, and the requests that may have ended them.
+//! The grants of names and groups, and the requests that may have deleted them. A *grant* is one
+//! registration or membership, from its creation to its deletion.
 //!
 //! This is the only place that reads either from the history, and [`GrantEnd::may_end`] is the only
 //! rule that connects them. [`knowledge`](super::knowledge) adds when each server can have known.
@@ -24,7 +25,7 @@ pub struct GrantRequest<'a> {
     /// Index of the request in the timeline's `ops`.
     pub call: usize,
     pub home: NodeId,
-    /// Time in which the grant was created, if it was.
+    /// Period in which the grant was created, if it was.
     pub span: Span,
     pub is_acked: bool,
 }
@@ -37,34 +38,34 @@ pub struct AckedGrant<'a> {
     pub owner: &'a str,
     pub token: &'a str,
     pub node: Option<NodeId>,
-    /// Index of the call in the timeline's `ops`.
+    /// Index of the operation in the timeline's `ops`.
     pub op: usize,
     pub invoked: u64,
     pub acked: u64,
-    /// False: the caller held the name already, from a call that was never answered.
+    /// False if the client already held the name, from an earlier request that got no response.
     pub fresh: bool,
     pub lease: Option<&'a str>,
     /// Earliest time at which the grant may have ended with its lease, within the run.
     pub lease_ends: Option<u64>,
 }
 
-/// A request that ended a grant, or may have.
+/// A request that deleted a grant, or may have.
 #[derive(Clone, Debug)]
 pub struct GrantEnd<'a> {
     pub key: &'a str,
     /// None for a name.
     pub member: Option<&'a str>,
     pub target: EndTarget<'a>,
-    /// Whether the result says that the token's grant had ended before. The call ended nothing
-    /// then, and no later grant either.
+    /// Whether the response says that the grant was already deleted. If so, the request deleted
+    /// nothing, not even a later grant.
     pub came_late: bool,
     pub node: NodeId,
     pub call: usize,
-    /// Time in which the request took effect, if it did.
+    /// Period in which the request took effect, if it did.
     pub span: Span,
     pub acked: Option<u64>,
-    /// Without consensus, grants of one owner coexist, and any of their fencing tokens ends all
-    /// that the server knows (protocol A7).
+    /// Without consensus, several grants of one owner can coexist, and a deletion with any of their
+    /// fencing tokens removes all that the server knows (protocol A7).
     ends_siblings: bool,
     /// The owner that a response has shown with the target's fencing token.
     token_owner: Option<&'a str>,
@@ -72,7 +73,7 @@ pub struct GrantEnd<'a> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndTarget<'a> {
-    /// Whomever the node shows.
+    /// The current holder according to the node.
     Holder,
     Token(&'a str),
     Lease(&'a str),
@@ -111,9 +112,9 @@ impl<'a> GrantEnd<'a> {
         }
     }
 
-    /// Returns whether the request may have ended a grant of its key. `token` is none if it is
-    /// unknown. The grant existed from `requested` at the earliest, and this request's server can
-    /// have known of it from `known`.
+    /// Returns whether the request may have deleted a grant of its key. `token` is `None` if it is
+    /// unknown. The grant cannot have existed before `requested`, and this request's server cannot
+    /// have known of it before `known`.
     pub fn may_end(&self, owner: &str, token: Option<&str>, requested: u64, known: u64) -> bool {
         let may_know = known <= self.span.to;
         match self.target {
@@ -178,18 +179,18 @@ impl<'a> GrantIndex<'a> {
         self.requests.get(key).into_iter().flatten().filter(|request| !request.is_acked)
     }
 
-    /// Returns the earliest time at which a client or the lease may have ended the grant. None:
-    /// nothing can have ended it within the run.
+    /// Returns the earliest time at which a client or the lease may have deleted the grant. `None`
+    /// if nothing can have deleted it within the run.
     pub fn may_end_at(&self, grant: &AckedGrant) -> Option<u64> {
         self.given_up_at(grant).into_iter().chain(grant.lease_ends).min()
     }
 
-    /// Returns the earliest time at which a client may have ended the grant by a call.
+    /// Returns the earliest time at which a client request may have deleted the grant.
     pub fn given_up_at(&self, grant: &AckedGrant) -> Option<u64> {
         self.endings_of(grant).map(|end| end.span.from.max(grant.invoked)).min()
     }
 
-    /// Returns the calls that ended the grant, or may have.
+    /// Returns the operations that deleted the grant, or may have.
     pub fn endings_of<'s>(
         &'s self,
         grant: &'s AckedGrant<'a>,
@@ -199,7 +200,7 @@ impl<'a> GrantIndex<'a> {
         })
     }
 
-    /// Returns the acknowledged calls that ended exactly this grant, by its token.
+    /// Returns the acknowledged operations that deleted exactly this grant, by its fencing token.
     pub fn ended_by<'s>(
         &'s self,
         grant: &'s AckedGrant<'a>,
@@ -207,13 +208,13 @@ impl<'a> GrantIndex<'a> {
         self.endings_of(grant).filter(|end| end.acked.is_some() && end.token() == Some(grant.token))
     }
 
-    /// Returns the time in which the owner certainly held the grant, as far as the clients know. It
-    /// may be empty.
+    /// Returns the period in which the owner definitely held the grant, as far as the clients know.
+    /// It may be empty.
     pub fn surely_held(&self, grant: &AckedGrant, run_end: u64) -> Span {
         Span { from: grant.acked, to: self.may_end_at(grant).unwrap_or(run_end).min(run_end) }
     }
 
-    /// Adds a request that has created a grant with this token, or that has no response.
+    /// Adds a request that has created a grant with this fencing token, or that has no response.
     fn add_request(
         &mut self,
         op: &ClientOp<'a>,
@@ -264,7 +265,7 @@ impl<'a> GrantIndex<'a> {
             lease_ends: None,
         };
         let of_key = self.granted.entry(key).or_default();
-        // Without tokens, each answer may be about another grant.
+        // Without fencing tokens, each response may refer to a different grant.
         match of_key
             .iter_mut()
             .find(|known| !token.is_empty() && known.token == token && known.owner == owner)
@@ -287,7 +288,7 @@ impl<'a> GrantIndex<'a> {
         }
     }
 
-    /// Adds the ends of leases to the grants that belong to them.
+    /// Records lease expiries and revocations on the grants attached to those leases.
     fn end_with_leases(
         &mut self,
         ops: &[ClientOp<'a>],
@@ -391,8 +392,8 @@ fn shown_owner(operation: &Operation) -> Option<((&str, &str), &str)> {
     }
 }
 
-/// Returns the time in which a call can have taken effect. Without an answer that is for ever,
-/// unless the referee itself has dropped the answer.
+/// Returns the period in which an operation can have taken effect. Without a response the period is
+/// unbounded, unless the referee itself dropped the response.
 fn effect_span(op: &ClientOp) -> Span {
     let is_over = op.acked().is_some() || op.error == Some(ANSWER_DROPPED);
     if is_over { op.span() } else { Span { from: op.invoked, to: u64::MAX } }

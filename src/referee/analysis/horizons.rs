@@ -1,8 +1,8 @@
-//! Each node's views in order, and how recent each of them certainly is.
+//! Each node's views in order, with a lower bound on how up to date each view is.
 //!
-//! A node applies the writes of another node in order (protocol A2, C8). So a view that has a grant
-//! includes everything that the grant's node did before the grant was asked for. That needs no
-//! assumption about faults, or about how fast the machine is.
+//! A node applies another node's writes in order (protocol A2, C8). A view that contains a grant
+//! therefore includes everything that the granting node did before the grant was requested. This
+//! needs no assumption about faults or the speed of the machine.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,7 +16,7 @@ pub struct Horizons<'t>(BTreeMap<NodeId, Vec<DatedView<'t>>>);
 
 pub struct DatedView<'t> {
     pub seen: &'t Observation<'t>,
-    /// By node: a time such that the view includes all that this node did before.
+    /// For each node, a time before which all of its writes are included in the view.
     pub includes: BTreeMap<NodeId, u64>,
 }
 
@@ -44,7 +44,7 @@ impl<'t> Horizons<'t> {
         Self(by_node)
     }
 
-    /// Returns the views of each node that ended after that time.
+    /// Returns each node's views that ended after the given time.
     pub fn after(&self, time: u64) -> impl Iterator<Item = &[DatedView<'t>]> {
         self.0
             .values()
@@ -71,13 +71,13 @@ impl<'t> Horizons<'t> {
 }
 
 impl DatedView<'_> {
-    /// Returns a time such that the view includes all that the node did before.
+    /// Returns a time before which all of the node's writes are included in the view.
     pub fn includes_of(&self, node: NodeId) -> u64 {
         self.includes.get(&node).copied().unwrap_or(0)
     }
 }
 
-/// Returns the grants that acknowledged calls have made, by key and token.
+/// Returns the grants that acknowledged operations have made, by key and fencing token.
 pub fn fresh_grants<'t>(timeline: &'t Timeline) -> HashMap<(&'t str, &'t str), &'t AckedGrant<'t>> {
     let grants = timeline.names.all().chain(timeline.groups.all()).filter(|grant| grant.fresh);
     grants.map(|grant| ((grant.key, grant.token), grant)).collect()
@@ -90,8 +90,8 @@ pub fn was_killed(timeline: &Timeline, node: NodeId, span: Span) -> bool {
     kills.any(|fault| fault.felt(u64::MAX).touches(span))
 }
 
-/// Returns whether all nodes were in contact during the span: the machine did not stall, and they
-/// had had their time to recover from the last fault.
+/// Returns whether all nodes were connected throughout the span: the machine did not stall, and the
+/// recovery time after the last fault had passed.
 pub fn is_calm(timeline: &Timeline, span: Span) -> bool {
     let since =
         Span { from: span.from.saturating_sub(ns(timeline.run.bounds.convergence)), to: span.to };

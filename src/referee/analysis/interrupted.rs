@@ -1,4 +1,4 @@
-//! The outcomes of registrations that were under way when a partition began.
+//! The outcomes of registrations that were in flight when a partition began.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +24,11 @@ pub struct InterruptedRegistration {
 pub enum InterruptionOutcome {
     /// Some nodes show the owner at the end, and others do not.
     Split { committed: Vec<NodeId>, aborted: Vec<NodeId> },
-    /// Until the heal, a node refused to say who has the name, because it was locked.
+    /// Until the partition healed, a node rejected reads of the name because it was locked.
     Locked { node: NodeId },
-    /// The client got no answer, but its registration took effect.
+    /// The client got no response, but its registration took effect.
     Finished,
-    /// The client got no answer, and somebody else got the name.
+    /// The client got no response, and somebody else got the name.
     Overwritten { by: String },
 }
 
@@ -38,10 +38,10 @@ pub fn find(timeline: &Timeline) -> Vec<InterruptedRegistration> {
     let mut found = Vec::new();
     for fault in partitions {
         let begun = timeline.ops.partition_point(|op| op.invoked <= fault.begin.to);
-        let under_way = timeline.ops[..begun]
+        let pending = timeline.ops[..begun]
             .iter()
             .filter(|op| op.ended.is_none_or(|at| at >= fault.begin.from));
-        found.extend(under_way.filter_map(|op| {
+        found.extend(pending.filter_map(|op| {
             let Operation::Register { name, owner, .. } = op.operation else { return None };
             let outcome = outcome_of(timeline, fault, op, name, owner)?;
             Some(InterruptedRegistration { name: name.clone(), owner: owner.clone(), outcome })
@@ -85,8 +85,8 @@ fn at_end(timeline: &Timeline, name: &str, owner: &str) -> (Vec<NodeId>, Vec<Nod
     last.keys().copied().partition(|node| last[node])
 }
 
-/// Returns a node that refused a read of the name as locked, and answered none during the
-/// partition. Only the error shows a lock: a read that loses against other calls waits as long.
+/// Returns a node that rejected a read of the name as locked, and served no such read during the
+/// partition. Only the error proves a lock, because contention can delay a read just as long.
 fn locked_at(timeline: &Timeline, fault: &RecordedFault, name: &str) -> Option<NodeId> {
     let span = fault.in_force(timeline.run_end())?;
     let begin = timeline.ops.partition_point(|op| op.invoked < span.from);

@@ -1,8 +1,9 @@
-//! The grants of one entry that each viewpoint certainly knew, and its excuses for not showing one.
+//! Infers which grants of one entry each viewpoint must have known, and when it is allowed to omit
+//! one.
 //!
-//! Always true: once a viewpoint *knows* a grant, it has the grant or has seen it end. Once the
-//! grant is *gone* there, it has ended for good. A grant whose lease is hidden (protocol A1), or
-//! that is behind an older one (A4), is not gone.
+//! Invariants: once a viewpoint *knows* a grant, it either has the grant or has seen it deleted.
+//! Once the grant is *gone* there, it is deleted permanently. A grant is not gone if its lease is
+//! merely hidden (protocol A1), or if an older grant shadows it (A4).
 
 use std::collections::BTreeMap;
 
@@ -18,10 +19,10 @@ use super::words::seconds;
 use crate::run::faults::actions::ActionName;
 use crate::run::leases::LeaseHistory;
 
-/// Difference in age that the clocks of nodes on one machine cannot hide.
+/// Upper bound on the difference between the clocks of nodes on one machine.
 const CLOCKS_NS: u64 = 5_000_000;
 
-/// Time from which a viewpoint certainly knows something, and why.
+/// Time from which a viewpoint definitely knows something, and why.
 #[derive(Clone, Copy, Debug)]
 pub struct KnownSince {
     pub at: u64,
@@ -30,11 +31,11 @@ pub struct KnownSince {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Basis {
-    /// The viewpoint showed it: the sighting's place in the entry, and the look.
+    /// The viewpoint showed it. Holds the index of the sighting and the span of the observation.
     Sighting(usize, Span),
-    /// The viewpoint answered this call, which ended the grant.
+    /// The viewpoint acknowledged this operation, which deleted the grant.
     Answer(usize),
-    /// This call was answered elsewhere, and the viewpoint has had the time to learn of it.
+    /// Another node acknowledged this operation, and the viewpoint has had time to learn of it.
     Due(usize),
 }
 
@@ -43,14 +44,14 @@ pub struct Knowledge<'t> {
     timeline: &'t Timeline<'t>,
     sightings: &'t Sightings<'t>,
     propagation: &'t Propagation<'t>,
-    /// By grant and viewpoint.
+    /// Indexed by grant, and then by viewpoint.
     known: Vec<BTreeMap<usize, KnownSince>>,
     gone: Vec<BTreeMap<usize, KnownSince>>,
-    /// By grant and node: the time from which it may be out of sight without having ended.
+    /// For each grant and node, the time from which the grant may be hidden without being deleted.
     hidden: Vec<BTreeMap<NodeId, u64>>,
-    /// By sighting: the grants that it can be of.
+    /// For each sighting, the grants that it may refer to.
     candidates: Vec<Vec<usize>>,
-    /// By viewpoint: its sightings.
+    /// The sightings of each viewpoint.
     seen_by: Vec<Vec<usize>>,
     /// Beginning of the core nodes' last views, if they agree on the entry after the last heal.
     final_from: Option<u64>,
@@ -97,7 +98,8 @@ impl<'t> Knowledge<'t> {
                 note(&mut knowledge.known[at], viewpoint, since);
             }
         }
-        // That one grant is gone can tell which other one a list shows, or a call has ended.
+        // Iterate to a fixed point: knowing that one grant is gone can reveal which other grant a
+        // list shows or an operation deleted.
         while knowledge.learn_from_holders()
             | knowledge.learn_from_absences()
             | knowledge.learn_from_ends()
@@ -132,7 +134,7 @@ impl<'t> Knowledge<'t> {
         &self.candidates[sighting]
     }
 
-    /// Returns the viewpoint's sightings with their places.
+    /// Returns the viewpoint's sightings with their indexes.
     pub fn seen_by(&self, viewpoint: usize) -> impl Iterator<Item = (usize, &'t Sighting<'t>)> {
         let entry = self.entry;
         self.seen_by[viewpoint].iter().map(move |at| (*at, &entry.sightings[*at]))
@@ -143,7 +145,7 @@ impl<'t> Knowledge<'t> {
         let grant = &self.entry.grants[grant];
         match seen.shown {
             Shown::Nobody => true,
-            // Without one order, grants of one owner coexist and are listed once (protocol A7).
+            // Without consensus, grants of one owner coexist and are listed once (protocol A7).
             Shown::Holder(owner, token) => {
                 let is_other = token.zip(grant.token).is_some_and(|(shown, own)| shown != own);
                 owner != grant.owner || (is_other && self.timeline.one_order())
@@ -153,8 +155,8 @@ impl<'t> Knowledge<'t> {
         }
     }
 
-    /// Returns whether the sighting may lack the grant only because a rival's is in front of it.
-    pub fn may_be_behind(&self, grant: usize, sighting: usize, look: Span) -> bool {
+    /// Returns whether the sighting may omit the grant only because a competing grant shadows it.
+    pub fn may_be_shadowed(&self, grant: usize, sighting: usize, look: Span) -> bool {
         let seen = &self.entry.sightings[sighting];
         match seen.shown {
             Shown::Holder(..) => {
@@ -176,8 +178,8 @@ impl<'t> Knowledge<'t> {
         })
     }
 
-    /// Returns whether the rival may win a conflict with the grant. In a system with conflict
-    /// records the older one wins (protocol A4), by the clocks of their nodes.
+    /// Returns whether `rival` may win a conflict with `grant`. In a system with conflict records,
+    /// the older grant wins (protocol A4), according to the clocks of the granting nodes.
     pub fn may_outrank(&self, rival: usize, grant: usize) -> bool {
         let rival = &self.entry.grants[rival];
         let grant = &self.entry.grants[grant];
@@ -192,8 +194,9 @@ impl<'t> Knowledge<'t> {
             && (may_be_older || !self.timeline.run.promises.records || is_skewed())
     }
 
-    /// Returns the time from which the node need not show the grant for a reason other than a
-    /// rival: a call, its lease, or Erlang's lost contact. A call does not excuse its own answer.
+    /// Returns the time from which the node may omit the grant for a reason other than a conflict:
+    /// a deletion, its lease, or a lost connection in Erlang. An operation cannot justify its own
+    /// response.
     pub fn excused_from(&self, grant: usize, node: NodeId, answering: Option<usize>) -> u64 {
         let made = &self.entry.grants[grant];
         let ends = self.entry.ends.iter().filter(|end| {
@@ -214,11 +217,12 @@ impl<'t> Knowledge<'t> {
         self.sightings.viewpoint_of(&self.timeline.ops[end.call])
     }
 
-    /// Returns when each viewpoint must know of a call that `node` answered at `at`.
+    /// Returns when each viewpoint must know of an operation that `node` acknowledged at `at`.
     fn spread(&self, node: NodeId, at: u64, call: usize) -> Vec<(usize, KnownSince)> {
         let propagation = self.propagation;
         let kept_until = self.propagation.kept_until(node, at);
-        // If all nodes show the same at the end, each shows what any of them knows.
+        // If all nodes agree at the end, each node's state reflects everything that any of them
+        // knows.
         let at_end = self.final_from.filter(|from| at < *from && !propagation.drops_with_contact());
         let at_end = at_end.filter(|_| kept_until == u64::MAX).map(|from| from - 1);
         let running = self
@@ -243,10 +247,11 @@ impl<'t> Knowledge<'t> {
         due.collect()
     }
 
-    /// Returns the time from which a node has to stand by its own response. In a system that is
-    /// only eventually consistent, the node gets as much time as its peers.
+    /// Returns the time from which a node's state must reflect its own response. In a system that
+    /// is only eventually consistent, the node gets as much time as its peers.
     fn binding_from(&self, responded: u64, basis: Basis) -> KnownSince {
-        // An ephemeral entry lives at its own node, as in Erlang, so nothing has to travel there.
+        // An ephemeral entry is stored at its own node, as in Erlang, so there is no replication
+        // delay.
         let is_delayed =
             self.timeline.run.promises.is_only_eventual() && !self.propagation.drops_with_contact();
         KnownSince {
@@ -255,10 +260,10 @@ impl<'t> Knowledge<'t> {
         }
     }
 
-    /// Notes the grants that a viewpoint has shown. Returns whether that was news.
+    /// Records the grants that a viewpoint has shown. Returns whether anything changed.
     fn learn_from_holders(&mut self) -> bool {
         let entry = self.entry;
-        let mut is_news = false;
+        let mut has_changed = false;
         for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
             let (Some(viewpoint), Shown::Holder(..), look) =
                 (seen.viewpoint, seen.shown, seen.first())
@@ -273,16 +278,17 @@ impl<'t> Knowledge<'t> {
                 self.candidates[at].iter().copied().filter(may_stand).collect();
             if let [grant] = standing[..] {
                 let since = self.binding_from(look.to, Basis::Sighting(at, look));
-                is_news |= note(&mut self.known[grant], viewpoint, since);
+                has_changed |= note(&mut self.known[grant], viewpoint, since);
             }
         }
-        is_news
+        has_changed
     }
 
-    /// Notes the grants that a viewpoint knew and no longer showed. Returns whether that was news.
+    /// Records the grants that a viewpoint knew but no longer showed. Returns whether anything
+    /// changed.
     fn learn_from_absences(&mut self) -> bool {
         let entry = self.entry;
-        let mut is_news = false;
+        let mut has_changed = false;
         for grant in 0..entry.grants.len() {
             for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
                 let Some(viewpoint) = seen.viewpoint.filter(|_| self.lacks(grant, seen)) else {
@@ -299,19 +305,21 @@ impl<'t> Knowledge<'t> {
                 };
                 if let Some(look) = look {
                     let since = self.binding_from(look.to, Basis::Sighting(at, look));
-                    is_news |= note(&mut self.gone[grant], viewpoint, since);
+                    has_changed |= note(&mut self.gone[grant], viewpoint, since);
                 }
             }
         }
-        is_news
+        has_changed
     }
 
-    /// Returns a look after `known` at which the grant was neither hidden nor behind a rival's.
+    /// Returns an observation after `known` in which the grant was neither hidden nor shadowed by a
+    /// competing grant.
     fn proof_of_end(&self, grant: usize, sighting: usize, known: u64) -> Option<Span> {
         let seen = &self.entry.sightings[sighting];
         let plain = seen.after(known).filter(|look| !self.may_be_hidden(grant, seen.node, *look));
         let expired = || {
-            // A lease that a node has seen run out returns only with a timer that was on its way.
+            // Once a lease has expired at a node, only a timer that was still being replicated can
+            // revive it.
             let made = &self.entry.grants[grant];
             let lease = self.timeline.leases.get(made.lease?)?;
             let touched = lease.last_touched();
@@ -320,17 +328,18 @@ impl<'t> Knowledge<'t> {
                 .is_calm(Span { from: touched, to: look.to }, &[made.home, seen.node])
                 .then_some(look)
         };
-        plain.or_else(expired).filter(|look| !self.may_be_behind(grant, sighting, *look))
+        plain.or_else(expired).filter(|look| !self.may_be_shadowed(grant, sighting, *look))
     }
 
     fn may_be_hidden(&self, grant: usize, node: NodeId, look: Span) -> bool {
         !self.timeline.one_order() && self.hidden_from(grant, node) <= look.to
     }
 
-    /// Notes the grants that calls have certainly ended. Returns whether that was news.
+    /// Records the grants that operations have definitely deleted. Returns whether anything
+    /// changed.
     fn learn_from_ends(&mut self) -> bool {
         let entry = self.entry;
-        let mut is_news = false;
+        let mut has_changed = false;
         for end in entry.ends.iter().filter(|end| end.acked.is_some()) {
             let Some(viewpoint) = self.viewpoint_of(end) else { continue };
             for grant in 0..entry.grants.len() {
@@ -345,14 +354,15 @@ impl<'t> Knowledge<'t> {
                     .into_iter()
                     .chain([(viewpoint, answer)])
                 {
-                    is_news |= note(&mut self.gone[grant], viewpoint, since);
+                    has_changed |= note(&mut self.gone[grant], viewpoint, since);
                 }
             }
         }
-        is_news
+        has_changed
     }
 
-    /// Returns whether the grant is gone at the viewpoint once it has answered the call.
+    /// Returns whether the grant must be gone at the viewpoint once it has acknowledged the
+    /// deletion.
     fn certainly_ends(&self, end: &GrantEnd, viewpoint: usize, grant: usize) -> bool {
         let grants = &self.entry.grants;
         let made = &self.entry.grants[grant];
@@ -370,7 +380,8 @@ impl<'t> Knowledge<'t> {
                     && (0..grants.len()).any(is_sibling)
             }
             EndTarget::Lease(lease) => made.lease == Some(lease) && knows(grant),
-            // The call ends the owner that its node shows. That may be a rival who still stands.
+            // The operation deletes whichever owner its node shows, which may be a surviving
+            // competitor.
             EndTarget::Holder => {
                 knows(grant)
                     && !self.may_be_hidden(grant, end.node, end.span)
@@ -381,7 +392,7 @@ impl<'t> Knowledge<'t> {
         }
     }
 
-    /// Returns the call that a piece of knowledge rests on, if it rests on one.
+    /// Returns the operation that an inference is based on, if any.
     pub fn call_of(&self, since: KnownSince) -> Option<usize> {
         match since.basis {
             Basis::Sighting(at, _) => self.entry.sightings[at].call,
@@ -389,7 +400,7 @@ impl<'t> Knowledge<'t> {
         }
     }
 
-    /// Returns a clause that says why the viewpoint knows something, and when the reason began.
+    /// Returns a clause that explains an inference, and the start time of its evidence.
     pub fn reason(&self, viewpoint: usize, since: KnownSince) -> (String, u64) {
         match since.basis {
             Basis::Sighting(at, look) => {
@@ -398,12 +409,12 @@ impl<'t> Knowledge<'t> {
             Basis::Answer(call) | Basis::Due(call) => {
                 let op = &self.timeline.ops[call];
                 let at = seconds(op.span().to);
-                let mut text = format!("{} answered “{}” at {at}", op.server(), op.describe());
+                let mut text = format!("{} responded “{}” at {at}", op.server(), op.describe());
                 if let (Basis::Due(_), Some(node)) =
                     (since.basis, self.sightings.viewpoints[viewpoint].node)
                 {
                     text += &format!(
-                        ", and {} had had the time to learn that",
+                        ", and {} should have learnt of that",
                         self.timeline.run.server_name(node)
                     );
                 }
@@ -413,7 +424,7 @@ impl<'t> Knowledge<'t> {
     }
 }
 
-/// Returns what the last view of each core node shows of the entry. None: some node was not
+/// Returns what the last view of each core node shows of the entry. `None` if some node was not
 /// observed after the last heal.
 pub fn last_views<'t>(
     timeline: &Timeline,
@@ -433,7 +444,7 @@ pub fn last_views<'t>(
     (!last.is_empty() && last.len() == timeline.core().len()).then_some(last)
 }
 
-/// Keeps the earlier of two times for the viewpoint. Returns whether that is the new one.
+/// Keeps the earlier of two times for the viewpoint. Returns whether `since` was stored.
 fn note(times: &mut BTreeMap<usize, KnownSince>, viewpoint: usize, since: KnownSince) -> bool {
     let is_earlier = times.get(&viewpoint).is_none_or(|noted| since.at < noted.at);
     if is_earlier {
@@ -442,8 +453,8 @@ fn note(times: &mut BTreeMap<usize, KnownSince>, viewpoint: usize, since: KnownS
     is_earlier
 }
 
-/// Returns the time from which the grant's lease, or in Erlang the absence of its home, may keep
-/// the node from showing it.
+/// Returns the time from which the node may hide the grant because of its lease or, in Erlang,
+/// because its home node is unreachable.
 fn hidden_from(
     timeline: &Timeline,
     propagation: &Propagation,
@@ -462,8 +473,8 @@ fn hidden_from(
     }
 }
 
-/// Returns the time until which the node certainly knows without a break that the lease lives. It
-/// need not hear of keep-alives at other nodes in time, unless all is calm (protocol A2).
+/// Returns the time until which the node must continuously consider the lease alive. Keep-alives at
+/// other nodes count only if no fault or stall could have delayed them (protocol A2).
 fn known_alive_until(
     timeline: &Timeline,
     propagation: &Propagation,
@@ -477,14 +488,14 @@ fn known_alive_until(
             break;
         }
         let lasts = Span { from: proof.sent, to: proof.sent + lease.ttl_ns };
-        let on_its_way = Span { from: proof.sent, to: until.unwrap_or(proof.acked) };
+        let in_flight = Span { from: proof.sent, to: until.unwrap_or(proof.acked) };
         let counts = match proof.node {
             Some(at) if at == node && (at == home || until.is_some()) => {
                 !was_killed(timeline, node, lasts)
             }
             Some(at) => {
-                propagation.is_calm(on_its_way, &[at, home, node])
-                    && !timeline.stalls.touch(on_its_way)
+                propagation.is_calm(in_flight, &[at, home, node])
+                    && !timeline.stalls.touch(in_flight)
             }
             None => false,
         };

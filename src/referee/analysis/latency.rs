@@ -1,4 +1,4 @@
-//! Latency of answered calls: with and without faults, and for each second.
+//! Latency of successful operations: with and without faults, and for each second.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::timeline::Timeline;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Quantiles {
-    /// Number of times that were measured.
+    /// Number of samples.
     pub count: usize,
     pub p50_ms: f64,
     pub p99_ms: f64,
@@ -18,7 +18,7 @@ pub struct Quantiles {
 }
 
 impl Quantiles {
-    /// Takes times in nanoseconds. Returns none if there are none: nothing was measured then.
+    /// Computes the quantiles of durations in nanoseconds. Returns `None` if there are no samples.
     pub fn of(times: Vec<u64>) -> Option<Self> {
         let count = times.len();
         let (p50_ms, p99_ms, max_ms) = percentiles_ms(times);
@@ -28,11 +28,11 @@ impl Quantiles {
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Latency {
-    /// Calls that met no fault: before the first, between two, and after the last.
+    /// Operations that did not overlap any fault.
     pub no_fault: Option<Quantiles>,
-    /// The same calls, by their kind.
+    /// The same operations, by their kind.
     pub no_fault_by_call: BTreeMap<&'static str, Quantiles>,
-    /// All other calls at nodes that were up.
+    /// All other operations at nodes that were up.
     pub in_faults: Option<Quantiles>,
     /// By the second of the invocation.
     pub seconds: Vec<Option<Quantiles>>,

@@ -1,4 +1,4 @@
-//! Each lease with its calls and grants, for the promises about leases and their holders.
+//! Each lease with its operations and grants, for the guarantees about leases and their holders.
 
 use std::collections::BTreeMap;
 
@@ -16,20 +16,20 @@ use crate::run::history::{
 use crate::run::leases::{LeaseHistory, ROUNDING_NS};
 use crate::run::watched::{WatchedChange, WatcherEvent};
 
-/// Time beyond the time to live: the promised second, and what a busy machine adds without a stall.
+/// Allowed delay beyond the TTL: the guaranteed second, plus a margin for a busy machine.
 pub const EXPIRY_DELAY_NS: u64 = 1_300_000_000;
-/// Time after a fault in which a node reads what has waited in its sockets.
+/// Time after a fault in which a node may still process requests that were queued in its sockets.
 const BACKLOG_NS: u64 = 500_000_000;
 
 pub struct UsedLease<'t> {
     timeline: &'t Timeline<'t>,
     pub id: &'t str,
     pub history: &'t LeaseHistory,
-    /// Calls about the lease or under it, by invocation, with their places among all calls.
+    /// Operations that use the lease, in invocation order, with their indexes in the timeline.
     pub calls: Vec<(usize, &'t ClientOp<'t>)>,
     /// Names first, then memberships.
     pub grants: Vec<LeasedGrant<'t>>,
-    /// Events that say that the lease has run out, each with the change that says so.
+    /// Watch events that report the lease's expiry, each with the relevant change.
     pub expiries: Vec<(&'t HistoryEvent, &'t WatchedChange)>,
 }
 
@@ -37,17 +37,17 @@ pub struct UsedLease<'t> {
 pub struct LeasedGrant<'t> {
     pub grant: &'t AckedGrant<'t>,
     pub of_group: bool,
-    /// Earliest time at which a call other than a revocation may have ended the grant.
+    /// Earliest time at which an operation other than a revocation may have deleted the grant.
     pub given_up: u64,
-    /// True if a view can tell this grant from all others. Views have no tokens of members.
+    /// True if a view can tell this grant from all others. Views have no fencing tokens of members.
     pub is_distinct: bool,
 }
 
-/// A call that may have started a lease's time.
+/// An operation that may have restarted a lease's TTL.
 pub struct Restart {
     pub call: usize,
     pub node: NodeId,
-    /// Time in which the call may have arrived.
+    /// Period in which the operation may have arrived.
     pub span: Span,
 }
 
@@ -94,7 +94,8 @@ pub fn all<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, UsedLease<'t>> {
     leases
 }
 
-/// Returns whether the call's answer says that its lease lives. None: it says neither.
+/// Returns whether the response shows the lease to be alive, or `None` if it reveals nothing about
+/// the lease.
 pub fn says_alive(op: &ClientOp) -> Option<bool> {
     match op.operation {
         Operation::KeepAlive { result: Some(result), .. } => {
@@ -112,7 +113,7 @@ pub fn says_alive(op: &ClientOp) -> Option<bool> {
     }
 }
 
-/// Returns whether the call starts the lease's time, if it arrives.
+/// Returns whether the operation restarts the lease's TTL if it arrives.
 fn prolongs(op: &ClientOp) -> bool {
     matches!(op.operation, Operation::CreateLease { .. } | Operation::KeepAlive { .. })
 }
@@ -126,25 +127,26 @@ fn proves(op: &ClientOp) -> bool {
 }
 
 impl<'t> UsedLease<'t> {
-    /// Returns the key of a violation that a call under the lease shows.
+    /// Returns the key under which to report a violation: the operation's key, or else the lease
+    /// id.
     pub fn key_of(&self, op: &ClientOp<'t>) -> &'t str {
         Some(op.key().as_str()).filter(|key| !key.is_empty()).unwrap_or(self.id)
     }
 
-    /// Returns the last call by that time which proves that the lease lived.
+    /// Returns the last operation completed by `until` that proves that the lease was alive.
     pub fn last_proof(&self, until: u64) -> Option<usize> {
         let is_known = |op: &ClientOp| proves(op) && op.span().to <= until;
         self.calls.iter().rfind(|(_, op)| is_known(op)).map(|(call, _)| *call)
     }
 
-    /// Returns the creation and the keep-alives, unless they were refused.
+    /// Returns the creation and the keep-alives, unless they were rejected.
     pub fn restarts(&self) -> Vec<Restart> {
         let faults =
             || self.timeline.faults.felt().map(|fault| fault.felt(self.timeline.run_end()));
         let calls =
             self.calls.iter().filter(|(_, op)| prolongs(op) && says_alive(op) != Some(false));
         let restarts = calls.map(|(call, op)| {
-            // A call without an answer can wait in a socket until the fault is over.
+            // An operation without a response can wait in a socket until the fault is over.
             let held = faults().filter(|felt| op.acked().is_none() && felt.touches(op.span()));
             let to = held.map(|felt| felt.to + BACKLOG_NS).fold(op.span().to, u64::max);
             Restart {
@@ -153,7 +155,7 @@ impl<'t> UsedLease<'t> {
                 span: Span { from: op.invoked, to },
             }
         });
-        // With one order, a leader may have taken a keep-alive that it could not confirm.
+        // With consensus, a leader may have applied a keep-alive that it could not confirm.
         restarts
             .filter(|restart| {
                 self.timeline.one_order() || self.timeline.ops[restart.call].possible()
@@ -161,18 +163,19 @@ impl<'t> UsedLease<'t> {
             .collect()
     }
 
-    /// Returns whether a revocation may have arrived by that time. `except` is a call to leave out.
+    /// Returns whether a revocation may have arrived by that time. `except` is an operation to
+    /// leave out.
     pub fn may_be_revoked(&self, by: u64, except: Option<usize>) -> bool {
         let revokes =
             |op: &ClientOp| matches!(op.operation, Operation::Revoke { .. }) && op.possible();
         self.calls.iter().any(|(call, op)| Some(*call) != except && revokes(op) && op.invoked <= by)
     }
 
-    /// Returns the call because of which the lease must live at the node during the span, unless it
-    /// is revoked. Without a node: the call because of which it must live somewhere.
+    /// Returns the operation that obliges the node to keep the lease alive during the span, unless
+    /// it is revoked. If `node` is `None`, the lease must be alive on at least one node.
     ///
-    /// Without one order, a node goes by its own timer (protocol A2). It knows of the timers of
-    /// others only if nothing is in the way, and never of a lease that it has seen run out.
+    /// Without consensus, a node relies on its own timer (protocol A2). It only has to know other
+    /// nodes' timers if no fault interferes, and not at all once it has seen the lease expire.
     pub fn must_live(&self, node: Option<NodeId>, span: Span) -> Option<usize> {
         let timeline = self.timeline;
         let until = |op: &ClientOp| (op.invoked + self.history.ttl_ns).saturating_sub(ROUNDING_NS);
@@ -197,7 +200,8 @@ impl<'t> UsedLease<'t> {
         ((is_own || knows_all) && span.to < until(last.1)).then_some(last.0)
     }
 
-    /// Returns when the owner could be certain to hold the grant, by the answers that it had.
+    /// Returns the periods in which the owner could be certain, from its responses, that it held
+    /// the grant.
     fn certain(&self, grant: &AckedGrant) -> Vec<Span> {
         let tells_of_loss = |op: &ClientOp| match op.operation {
             Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
@@ -242,7 +246,8 @@ impl<'t> LeasedGrant<'t> {
         }
     }
 
-    /// Returns for each node its last view with the grant and its next one, by the same process.
+    /// Returns each node's last view that contains the grant and the following view, if both come
+    /// from the same incarnation.
     pub fn last_seen<'h>(
         &self,
         timeline: &Timeline,

@@ -1,5 +1,5 @@
-//! Checks whether one machine that takes one call at a time could have given the run's results.
-//! Each name and each group is checked by itself.
+//! Checks whether a single server that handles one operation at a time could have produced the
+//! run's results. Each key is checked separately.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +14,21 @@ use super::timeline::Timeline;
 use crate::formats::own;
 use crate::run::history::{ObjectKey, Operation};
 
-/// Steps of each engine for one name or group, so that the verdict is the same on every machine.
-/// They take about a second at worst.
+/// Step limit per search engine and key. Unlike a time limit, it gives the same verdict on every
+/// machine. It amounts to about a second at worst.
 const STEPS_MAX: u64 = 3_000_000;
 
-/// The calls that are checked.
+/// The operations that are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     Names,
     Groups,
     Registers,
-    /// Names and groups, by the results of writes alone.
+    /// Names and groups, ignoring reads.
     Writes,
 }
 
-/// Result for one name or group. Calls are indexes in [`Timeline::ops`].
+/// Result for one name or group. Operations are indexes in [`Timeline::ops`].
 pub enum KeyResult {
     Linearizable,
     /// The return of `culprit` is the first event that no order explains. `calls` contradict it.
@@ -41,7 +41,7 @@ pub enum KeyResult {
     Unknown(String),
 }
 
-/// Returns the result for each key that has calls.
+/// Returns the result for each key that has operations.
 pub fn check(timeline: &Timeline, scope: Scope) -> Vec<(String, KeyResult)> {
     let calls = match own::calls(&timeline.run.events) {
         Ok(calls) => calls,
@@ -87,10 +87,10 @@ pub fn check(timeline: &Timeline, scope: Scope) -> Vec<(String, KeyResult)> {
     results
 }
 
-/// Calls of one key as the checker has them, and the index of each in [`Timeline::ops`].
+/// One key's operations in the checker's format, and the index of each in [`Timeline::ops`].
 type KeyCalls<C> = (Vec<C>, Vec<usize>);
 
-/// Sorts calls by key. `events` has the position of each call's invocation.
+/// Sorts operations by key. `events` has the position of each operation's invocation.
 fn by_key<'c, C: Clone>(
     timeline: &Timeline,
     scope: Scope,
@@ -100,7 +100,8 @@ fn by_key<'c, C: Clone>(
 ) -> Vec<(&'c String, KeyCalls<C>)> {
     let mut keys = BTreeMap::<&String, KeyCalls<C>>::new();
     for (call, event) in calls.iter().zip(events) {
-        // The end of a lease that was never created has no call of its own, and takes the first.
+        // The expiry of a lease that was never created has no operation of its own, so index 0 is
+        // used.
         let op = timeline.ops.binary_search_by_key(&(*event as u64), |op| op.index).unwrap_or(0);
         // The result of a keep-alive can show that a lease has ended.
         let writes = timeline.ops[op].writes()
@@ -134,7 +135,7 @@ fn result<C>(
     }
 }
 
-/// Explains a counterexample: the call that no order explains, and the states before it.
+/// Explains a counterexample: the operation that no order explains, and the states before it.
 pub fn reason(culprit: &ClientOp, states_before: &[String]) -> String {
     let states = match states_before {
         [] => "but no order of the earlier requests explains that response".to_owned(),
@@ -154,7 +155,7 @@ pub fn reason(culprit: &ClientOp, states_before: &[String]) -> String {
     // The states do not show their revisions.
     let revision = match culprit.operation {
         Operation::Members { result: Some(list), .. } if list.revision.is_some() => {
-            "; the revision has to fit, too"
+            "; the revision must also match"
         }
         _ => "",
     };

@@ -1,8 +1,9 @@
-//! Times in which nodes held different lists of a group's members, by their own views.
+//! Finds the periods in which the nodes' local member lists of a group differed.
 //!
-//! Nodes are observed one after another while clients write, so two single views that differ prove
-//! nothing. A time counts only while one node had a member in every view, and another node lacked
-//! it in every view. So each time is too short by up to two periods of the observer.
+//! Nodes are sampled one after another while clients write, so a single pair of differing views
+//! proves nothing. A period counts only while one node had a member in every view and another node
+//! lacked it in every view. Each period is therefore underestimated by up to two sampling
+//! intervals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,12 +13,12 @@ use serde::Serialize;
 use super::faults::{Span, ms};
 use super::timeline::{Observation, Timeline};
 
-/// Time between two views of a node in which it counts as not observed.
-const HOLE_NS: u64 = 2_000_000_000;
-/// Shortest disagreement that is listed. A shorter one says only when the views were taken.
+/// A node counts as unobserved during any longer gap between two of its views.
+const GAP_NS: u64 = 2_000_000_000;
+/// Minimum length of a reported disagreement. Shorter ones are sampling artefacts.
 const SHORTEST_NS: u64 = 200_000_000;
 
-/// Unbroken time in which nodes disagreed about some member of a group.
+/// A continuous period in which nodes disagreed about some member of a group.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct MemberDisagreement {
     pub group: String,
@@ -35,7 +36,7 @@ pub fn find(timeline: &Timeline) -> Vec<MemberDisagreement> {
         let concurrent: Vec<_> =
             series.iter().filter(|others| lasts(others).touches(lasts(views))).collect();
         for (group, member, had) in memberships(views) {
-            // A node's own series has the member all the time.
+            // The node's own series need not be excluded, because it has the member throughout.
             for others in &concurrent {
                 let first = others.partition_point(|seen| seen.at <= had.from).saturating_sub(1);
                 let last =
@@ -64,7 +65,7 @@ pub fn find(timeline: &Timeline) -> Vec<MemberDisagreement> {
     spans.into_iter().flat_map(of_group).collect()
 }
 
-/// Returns a node's views, in series between which it was stopped or not observed.
+/// Returns a node's views, split into series wherever the node was stopped or unobserved.
 pub fn unbroken_views<'t, 'a>(
     timeline: &'t Timeline<'a>,
     node: NodeId,
@@ -72,13 +73,13 @@ pub fn unbroken_views<'t, 'a>(
     let views: Vec<&Observation> = timeline.views.iter().filter(|seen| seen.node == node).collect();
     let series = views.chunk_by(|one, next| {
         let between = Span { from: one.at, to: next.at };
-        between.len() <= HOLE_NS && !timeline.faults.stopped_within(node, between)
+        between.len() <= GAP_NS && !timeline.faults.stopped_within(node, between)
     });
     series.map(<[_]>::to_vec).collect()
 }
 
-/// Returns the times in which something was true of every view in a row: from the end of the first
-/// view to the beginning of the last.
+/// Returns the periods in which a predicate held for consecutive views, from the end of the first
+/// view to the start of the last.
 pub fn spans_where(views: &[&Observation], is_true: impl Fn(&Observation) -> bool) -> Vec<Span> {
     let rows = views.split(|seen| !is_true(seen));
     let spans = rows.filter_map(|row| Some(Span { from: row.first()?.at, to: row.last()?.from }));
@@ -89,7 +90,8 @@ fn has(seen: &Observation, group: &str, member: &str) -> bool {
     seen.view.groups.get(group).is_some_and(|members| members.contains(member))
 }
 
-/// Returns each group and member with each time in which every view had it.
+/// Returns each group and member, with every period in which consecutive views contained that
+/// member.
 fn memberships<'a>(views: &[&Observation<'a>]) -> Vec<(&'a str, &'a str, Span)> {
     let mut open = BTreeMap::<(&str, &str), Span>::new();
     let mut closed = Vec::new();

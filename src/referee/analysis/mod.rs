@@ -1,13 +1,13 @@
-//! Facts and figures of a run, which promises and the report build on. Nothing here is a verdict.
+//! Derives the facts and figures of a run, on which the guarantees and the report build. Nothing
+//! here gives a verdict. A *view* is a sample of one node's local state.
 //!
-//! - [`timeline`]: puts a run in order once, with its calls ([`ops`]), [`grants`], [`faults`] and
-//!   [`stalls`]
-//! - [`sightings`], [`propagation`], [`knowledge`]: what nodes showed of each entry, how fast news
-//!   travels, and so what each node certainly knew
-//! - [`linearizable`], [`owners`], [`stale`], [`conflicts`], [`convergence`]: what promises and
+//! - [`timeline`]: indexes a run's operations ([`ops`]), [`grants`], [`faults`] and [`stalls`]
+//! - [`sightings`], [`propagation`], [`knowledge`]: what nodes showed of each entry, how fast
+//!   writes replicate, and therefore what each node must have known
+//! - [`linearizable`], [`owners`], [`stale`], [`conflicts`], [`convergence`]: what guarantees and
 //!   figures share
-//! - [`horizons`], [`leased`], [`timers`], [`watches`]: what the promises about leases and watches
-//!   share
+//! - [`horizons`], [`leased`], [`timers`], [`watches`]: what the guarantees about leases and
+//!   watches share
 //! - [`availability`], [`latency`], [`delays`], [`member_lists`]: what is only measured
 //! - [`interrupted`]: what a partition did to registrations, for the teaching models
 //! - [`coverage`]: whether the run tested what it should

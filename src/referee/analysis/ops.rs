@@ -1,4 +1,4 @@
-//! Calls of clients, each put together from its events.
+//! Client operations, each assembled from its invocation and completion events.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ use crate::run::history::{
 };
 use crate::run::registers::{CasResult, ReadResult};
 
-/// Call of a client, from its invocation to its result.
+/// A client operation, from its invocation to its result.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientOp<'a> {
     /// Index of the invocation among the run's events.
@@ -22,13 +22,15 @@ pub struct ClientOp<'a> {
     pub node: Option<NodeId>,
     pub side: Option<Side>,
     pub invoked: u64,
-    /// When the client stopped waiting. None: the run ended first.
+    /// When the client stopped waiting. `None` if the run ended first.
     pub ended: Option<u64>,
     pub outcome: OpOutcome,
-    /// The call, with its result if the outcome is `Ok`.
+    /// The operation, with its result if the outcome is `Ok`.
     pub operation: &'a Operation,
     pub error: Option<&'a str>,
     naming: ServerNaming,
+    /// Whether joins and member lists represent the messages of the broadcast workload.
+    is_broadcast: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,17 +52,19 @@ impl OpOutcome {
     }
 }
 
-/// End of a call, in the words of the report.
+/// The outcome of an operation, as the report classifies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClientOutcome {
-    /// The call has a result. "Taken" and "not found" are results.
+    /// The operation has a result. "Taken" and "not found" are results.
     Answered,
-    /// The node said no, or refused the connection. The call was certainly not applied.
+    /// The node rejected the request or refused the connection, so the operation was definitely not
+    /// applied.
     Refused,
-    /// The call may have been applied.
+    /// The operation may have been applied.
     Unknown,
-    /// The call timed out or lost its connection, and changed nothing. Most of these are reads.
+    /// The operation timed out or lost its connection, and changed nothing. Most of these are
+    /// reads.
     NoAnswer,
 }
 
@@ -76,14 +80,19 @@ impl ClientOutcome {
     }
 }
 
-/// Knows an error by the words that [`Completion::Fail`](crate::Completion::Fail) asks for.
+/// Recognises a missing response by the wording that [`Completion::Fail`](crate::Completion::Fail)
+/// prescribes.
 fn means_no_answer(error: &str) -> bool {
     let lower = error.to_lowercase();
     error == ANSWER_DROPPED || lower.contains("timed out") || lower.contains("connection lost")
 }
 
-/// Returns the clients' calls by invocation. A call that never returned is `Info`.
-pub fn pair(events: &[HistoryEvent], naming: ServerNaming) -> Vec<ClientOp<'_>> {
+/// Returns the client operations in invocation order. An operation that never returned is `Info`.
+pub fn pair(
+    events: &[HistoryEvent],
+    naming: ServerNaming,
+    is_broadcast: bool,
+) -> Vec<ClientOp<'_>> {
     let mut ops: Vec<ClientOp> = Vec::new();
     let mut open: HashMap<u64, usize> = HashMap::new();
     for event in events {
@@ -101,6 +110,7 @@ pub fn pair(events: &[HistoryEvent], naming: ServerNaming) -> Vec<ClientOp<'_>> 
                 operation: &event.operation,
                 error: None,
                 naming,
+                is_broadcast,
             });
             continue;
         }
@@ -121,17 +131,18 @@ pub fn pair(events: &[HistoryEvent], naming: ServerNaming) -> Vec<ClientOp<'_>> 
 }
 
 impl<'a> ClientOp<'a> {
-    /// Returns when the call was acknowledged, if it was.
+    /// Returns when the operation was acknowledged, if it was.
     pub fn acked(&self) -> Option<u64> {
         self.ended.filter(|_| self.outcome == OpOutcome::Ok)
     }
 
-    /// Returns the time in which the client waited. Without an end, that is for ever.
+    /// Returns the period in which the client waited, which is unbounded if the operation never
+    /// returned.
     pub fn span(&self) -> Span {
         Span { from: self.invoked, to: self.ended.unwrap_or(u64::MAX) }
     }
 
-    /// Returns whether the call may have had an effect, or may have one later.
+    /// Returns whether the operation may have had an effect, or may have one later.
     pub fn possible(&self) -> bool {
         self.outcome != OpOutcome::Fail
     }
@@ -151,7 +162,8 @@ impl<'a> ClientOp<'a> {
         }
     }
 
-    /// Returns whether the call changed something, or may have. Refused calls have not.
+    /// Returns whether the operation changed, or may have changed, the state. A rejected operation
+    /// never does.
     pub fn changes(&self) -> bool {
         let ended = |result: &Option<EndResult>| matches!(result, None | Some(EndResult::Now));
         self.possible()
@@ -176,14 +188,25 @@ impl<'a> ClientOp<'a> {
         self.operation.key()
     }
 
-    /// Names the call's node in a sentence.
+    /// Returns the name of the operation's node for use in a sentence.
     pub fn server(&self) -> String {
         self.node.map_or("a server".to_owned(), |node| self.naming.name(node))
     }
 
-    /// Describes the call in one line.
+    /// Describes the operation in one line.
     pub fn describe(&self) -> String {
         let mut line = match self.operation {
+            Operation::Join { member, result, .. } if self.is_broadcast => {
+                let result = if result.is_some() { ": ok" } else { "" };
+                format!("broadcast {member}{result}")
+            }
+            Operation::Members { group, result } if self.is_broadcast => match result {
+                Some(read) => {
+                    let messages: Vec<&str> = read.members.iter().map(String::as_str).collect();
+                    format!("read messages in {group}: {{{}}}", messages.join(", "))
+                }
+                None => format!("read messages in {group}"),
+            },
             Operation::Register { name, owner, lease, result } => {
                 format!("register {name} for {owner}{}{}", under(lease), registered_as(result))
             }
@@ -207,9 +230,9 @@ impl<'a> ClientOp<'a> {
             },
             Operation::Join { group, member, lease, result } => {
                 let result = match result {
-                    Some(joined) if joined.no_lease => ": the lease has ended".to_owned(),
+                    Some(joined) if joined.no_lease => ": lease expired or revoked".to_owned(),
                     Some(joined) if joined.new => format!(": joined, token {}", joined.token),
-                    Some(joined) => format!(": there already, token {}", joined.token),
+                    Some(joined) => format!(": already a member, token {}", joined.token),
                     None => String::new(),
                 };
                 format!("join {group} as {member}{}{result}", under(lease))
@@ -233,17 +256,17 @@ impl<'a> ClientOp<'a> {
             }
             Operation::CreateLease { lease, ttl_ms, result } => {
                 let result = match result {
-                    Some(CreateLeaseResult::Made) => ": it lives",
-                    Some(CreateLeaseResult::Refused) => ": the id is not free",
+                    Some(CreateLeaseResult::Made) => ": created",
+                    Some(CreateLeaseResult::Refused) => ": id already in use",
                     None => "",
                 };
-                format!("create lease {lease} of {ttl_ms} ms{result}")
+                format!("create lease {lease} with TTL {ttl_ms} ms{result}")
             }
             Operation::KeepAlive { lease, result, .. } => {
                 let result = match result {
-                    Some(KeepAliveResult::Alive { .. }) => ": it lives",
-                    Some(KeepAliveResult::Ended) => ": it has ended",
-                    Some(KeepAliveResult::Unknown) => ": it is not known",
+                    Some(KeepAliveResult::Alive { .. }) => ": ok",
+                    Some(KeepAliveResult::Ended) => ": expired or revoked",
+                    Some(KeepAliveResult::Unknown) => ": unknown lease",
                     None => "",
                 };
                 format!("keep lease {lease} alive{result}")
@@ -277,9 +300,9 @@ impl<'a> ClientOp<'a> {
         };
         match ClientOutcome::of(self) {
             ClientOutcome::Answered => {}
-            ClientOutcome::Refused => line.push_str(": refused, not applied"),
-            ClientOutcome::Unknown => line.push_str(": unknown, perhaps applied"),
-            ClientOutcome::NoAnswer => line.push_str(": got no answer"),
+            ClientOutcome::Refused => line.push_str(": rejected, not applied"),
+            ClientOutcome::Unknown => line.push_str(": outcome unknown"),
+            ClientOutcome::NoAnswer => line.push_str(": no response"),
         }
         line
     }
@@ -292,12 +315,12 @@ fn under(lease: &Option<String>) -> String {
 fn registered_as(result: &Option<RegisterResult>) -> String {
     match result {
         Some(RegisterResult::Granted { token }) => format!(": granted, token {token}"),
-        Some(RegisterResult::Held { token }) => format!(": held already, token {token}"),
+        Some(RegisterResult::Held { token }) => format!(": already the owner, token {token}"),
         Some(RegisterResult::Taken { owner, token }) => {
             format!(": taken by {owner}, token {token}")
         }
         Some(RegisterResult::Stale) => ": that grant no longer exists".to_owned(),
-        Some(RegisterResult::NoLease) => ": the lease has ended".to_owned(),
+        Some(RegisterResult::NoLease) => ": lease expired or revoked".to_owned(),
         None => String::new(),
     }
 }
@@ -308,8 +331,8 @@ fn with_token(token: &Option<String>) -> String {
 
 fn ended_as(result: &Option<EndResult>) -> &'static str {
     match result {
-        Some(EndResult::Now) => ": ended",
-        Some(EndResult::Before) => ": had ended before",
+        Some(EndResult::Now) => ": deleted",
+        Some(EndResult::Before) => ": already deleted",
         Some(EndResult::Absent) => ": not found",
         Some(EndResult::Never) => ": no such token",
         None => "",

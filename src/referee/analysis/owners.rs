@@ -1,8 +1,8 @@
-//! Names with two owners at once: how long, and who.
+//! Finds names that had two owners at the same time.
 //!
-//! Clients and nodes count as evidence. Clients: two were granted the name, and neither has begun
-//! to give it up. Nodes: two show different owners, and neither owner has begun to give it up, so a
-//! lagging node proves nothing.
+//! There are two kinds of evidence: two clients were granted the name, or two nodes show different
+//! owners. In both cases, neither owner may have begun to release the name, so that a lagging node
+//! does not count.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use super::grants::AckedGrant;
 use super::timeline::{ConflictReport, Observation, Timeline};
 use crate::run::history::Operation;
 
-/// Time in which a name had more than one owner.
+/// Period in which a name had more than one owner.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Duplicate {
     pub name: String,
@@ -30,19 +30,19 @@ pub struct Duplicate {
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Duplicates {
-    /// Sum over all names: one name with two owners for one second counts as one.
+    /// Total time with two owners, summed over all names.
     pub seconds: f64,
     pub names: usize,
-    /// Names that two different owners asked for, or were shown to have.
+    /// Names that two different owners requested, or were shown to have.
     pub judged: usize,
     /// By name, then by time.
     pub list: Vec<Duplicate>,
 }
 
-/// Time in which an owner held a name, according to the owner or a node.
+/// Period in which an owner held a name, according to the owner or a node.
 struct Hold<'a> {
     owner: &'a str,
-    /// None: according to the owner.
+    /// The node that showed the owner, or `None` if the evidence is the owner's own response.
     node: Option<u64>,
     span: Span,
 }
@@ -64,7 +64,7 @@ pub fn find_duplicates(timeline: &Timeline) -> Duplicates {
     }
 }
 
-/// Returns the names that somebody was granted, and somebody else asked for.
+/// Returns the names that somebody was granted, and somebody else requested.
 fn wanted_by_two<'a>(timeline: &Timeline<'a>) -> impl Iterator<Item = &'a str> {
     timeline.ops.iter().filter_map(|op| match op.operation {
         Operation::Register { name, owner, .. } => timeline
@@ -123,7 +123,7 @@ fn merge(name: &str, mut found: Vec<(Span, BTreeSet<String>, bool)>) -> Vec<Dupl
         .collect()
 }
 
-/// Returns the time in which the owner held the grant, as far as the clients know. Without
+/// Returns the period in which the owner held the grant, as far as the clients know. Without
 /// consensus it also ends when the system had visibly taken the grant away.
 pub fn hold_of(timeline: &Timeline, grant: &AckedGrant) -> Span {
     let mut span = timeline.names.surely_held(grant, timeline.run_end());
@@ -181,7 +181,7 @@ pub fn withdrawn_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
 }
 
 /// Returns how long each node showed each grant: from the first to the last observation in a row,
-/// or until somebody may have ended the grant.
+/// or until somebody may have deleted the grant.
 fn shown_by_nodes<'a>(timeline: &'a Timeline, name: &str) -> Vec<Hold<'a>> {
     let mut holds = Vec::new();
     for node in &timeline.run.header.nodes {
@@ -217,7 +217,8 @@ fn shown_by_nodes<'a>(timeline: &'a Timeline, name: &str) -> Vec<Hold<'a>> {
 fn given_up_at(timeline: &Timeline, name: &str, owner: &str, token: &str) -> u64 {
     match timeline.grant(name, token) {
         Some(grant) => timeline.names.may_end_at(grant).unwrap_or(u64::MAX),
-        // No client knows of this grant, so every call that could have ended it may have.
+        // No client knows this grant's fencing token, so consider every operation that could have
+        // deleted it.
         None => {
             let requests =
                 || timeline.names.unanswered(name).filter(|request| request.owner == owner);

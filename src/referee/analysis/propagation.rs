@@ -1,8 +1,9 @@
-//! When news of a write can have reached another node at the earliest, and when it must have.
+//! Computes the earliest time at which a write can reach another node, and the time by which it
+//! must have.
 //!
-//! Without one order of writes, a node accepts a write alone and keeps it in memory. Its peers have
-//! the write within the bound `confirmation` (protocol A8). After a fault they have until the bound
-//! `convergence` has passed. No bound runs while the machine stalls.
+//! Without consensus, a node accepts a write locally and keeps it in memory. Its peers must have
+//! the write within the bound `confirmation` (protocol A8), or within `convergence` after a fault.
+//! Machine stalls extend both bounds.
 
 use std::collections::BTreeSet;
 
@@ -14,18 +15,18 @@ use super::timeline::Timeline;
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::audience;
 
-/// Facts about a run's faults that say how news travels.
+/// The effects of a run's faults on replication.
 pub struct Propagation<'t> {
     timeline: &'t Timeline<'t>,
     horizons: Horizons<'t>,
-    /// Times in which nodes need not hear each other, sorted and apart. Each lasts until the bound
-    /// after its last fault.
+    /// Sorted, disjoint periods in which nodes may be disconnected. Each extends to the convergence
+    /// deadline after its last fault.
     disturbances: Vec<Span>,
-    /// Times in which nodes may have lost their memory, or left the core for good.
+    /// Periods in which nodes may have lost their in-memory state, or left the core permanently.
     losses: Vec<(NodeId, Span)>,
     /// Beginnings of the disturbances in which every node may have lost its memory.
     wipes: Vec<u64>,
-    /// Cuts that were certainly in force, with the pairs of nodes that they kept apart.
+    /// Partitions that were definitely active, with the pairs of nodes that they kept apart.
     cuts: Vec<(Span, BTreeSet<(NodeId, NodeId)>)>,
     /// Beginning of the first fault that was meant to outlast the run.
     lasting_from: u64,
@@ -51,7 +52,8 @@ impl<'t> Propagation<'t> {
         let wipes =
             disturbances.iter().filter(|span| nodes.iter().all(|node| loses(*node, **span)));
         let wipes = wipes.map(|span| span.from).collect();
-        // With one order, an answer is not of the node that gives it.
+        // With consensus, a response reflects the state of the cluster, not of the node that sends
+        // it.
         let cuts = faults
             .felt()
             .filter(|_| !timeline.one_order())
@@ -68,13 +70,13 @@ impl<'t> Propagation<'t> {
         }
     }
 
-    /// Returns the earliest time at which `to` can learn of what `from` does at `at`. News may wait
-    /// at other nodes, and so pass cuts that follow each other without a pause.
+    /// Returns the earliest time at which `to` can learn of a write that `from` makes at `at`.
+    /// Other nodes can store and forward the write, so it can cross back-to-back partitions.
     pub fn earliest(&self, from: NodeId, to: NodeId, at: u64) -> u64 {
         if self.next_contact(from, to, at) == at {
             return at;
         }
-        // Dijkstra's algorithm: the node that learns next passes the news on.
+        // Dijkstra's algorithm: the next node to receive the write forwards it.
         let nodes = self.timeline.run.header.nodes.iter();
         let mut waiting =
             nodes.map(|node| (self.next_contact(from, *node, at), *node)).collect::<Vec<_>>();
@@ -90,14 +92,16 @@ impl<'t> Propagation<'t> {
         at
     }
 
-    /// Returns the first time from `at` on at which no cut keeps `to` from hearing `from`.
+    /// Returns the first time, starting at `at`, at which no partition blocks messages from `from`
+    /// to `to`.
     fn next_contact(&self, from: NodeId, to: NodeId, at: u64) -> u64 {
         self.cuts.iter().fold(at, |at, (cut, apart)| {
             if cut.touches(Span::at(at)) && apart.contains(&(from, to)) { cut.to } else { at }
         })
     }
 
-    /// Returns a cut that certainly kept all news of `from` away from `to` during the span.
+    /// Returns a partition that definitely blocked all writes of `from` from reaching `to` during
+    /// the span.
     pub fn cut_during(&self, from: NodeId, to: NodeId, span: Span) -> Option<Span> {
         let cuts = self.cuts.iter().filter(|(_, apart)| apart.contains(&(from, to)));
         cuts.map(|(cut, _)| *cut).find(|cut| cut.from <= span.from && span.to <= cut.to)
@@ -115,9 +119,9 @@ impl<'t> Propagation<'t> {
         met.map(|span| span.to).fold(end, u64::max)
     }
 
-    /// Returns when `to`, which has been running since `started`, must know what a node knew at
-    /// `at`. `kept_until` is [that node's](Self::kept_until), which is the same for all who learn.
-    /// None: the system does not promise that `to` ever will.
+    /// Returns when `to`, which has been running since `started`, must know what a source node knew
+    /// at `at`. `kept_until` is the [source's retention time](Self::kept_until), which is the same
+    /// for all recipients. Returns `None` if the system does not guarantee delivery.
     pub fn due(&self, at: u64, kept_until: u64, to: NodeId, started: u64) -> Option<u64> {
         let due = self.settled(at.max(started));
         let is_promised = match self.drops_with_contact() {
@@ -127,16 +131,16 @@ impl<'t> Propagation<'t> {
         (is_promised && (due < self.lasting_from || self.timeline.in_core(to))).then_some(due)
     }
 
-    /// Returns when the process that ran at `to` through `life` certainly had what `from` did at
-    /// `at`, because it had shown a later grant of the same process. This needs no bound, so it
-    /// also works between faults that follow each other closely.
+    /// Returns when the incarnation that ran at `to` during `life` must have had the write that
+    /// `from` made at `at`, because it had shown a later grant from the same incarnation of `from`.
+    /// This needs no time bound, so it also works between closely spaced faults.
     pub fn caught_up(&self, from: NodeId, at: u64, to: NodeId, life: Span) -> Option<u64> {
         // Only our own gossip is known to apply each process's writes in order.
         if !self.timeline.run.promises.records {
             return None;
         }
         let views = self.horizons.within(to, life);
-        // The first such view may fall into the merge of a state, which takes several steps.
+        // The first such view may have been taken during a state merge, which takes several steps.
         let [first, next, ..] =
             &views[views.partition_point(|view| view.includes_of(from) <= at)..]
         else {
@@ -146,7 +150,7 @@ impl<'t> Propagation<'t> {
             .then_some(next.seen.from)
     }
 
-    /// Returns the time until which a running node certainly remembers what `node` knew at `at`.
+    /// Returns the time until which a running node definitely remembers what `node` knew at `at`.
     pub fn kept_until(&self, node: NodeId, at: u64) -> u64 {
         if self.timeline.one_order() {
             return u64::MAX;
@@ -162,15 +166,15 @@ impl<'t> Propagation<'t> {
             .unwrap_or(u64::MAX)
     }
 
-    /// Returns whether these nodes certainly heard each other all through the span.
+    /// Returns whether these nodes were definitely connected throughout the span.
     pub fn is_calm(&self, span: Span, nodes: &[NodeId]) -> bool {
         self.disturbances_from(span.from).first().is_none_or(|next| next.from > span.to)
             && (span.to < self.lasting_from
                 || nodes.iter().all(|node| self.timeline.in_core(*node)))
     }
 
-    /// Returns the time from which `node` may stop showing a grant without a lease, which `home`
-    /// made at `made`, for the reason that `home` is away.
+    /// Returns the time from which `node` may drop a grant without a lease because `home`, which
+    /// created it at `made`, is unreachable.
     pub fn dropped_from(&self, home: NodeId, made: u64, node: NodeId) -> u64 {
         let away = self
             .disturbances_from(made)
@@ -179,7 +183,7 @@ impl<'t> Propagation<'t> {
         away.map_or(u64::MAX, |span| span.from)
     }
 
-    /// Returns whether an entry lives by the contact to its node, as in Erlang.
+    /// Returns whether an entry is dropped when the connection to its node is lost, as in Erlang.
     pub fn drops_with_contact(&self) -> bool {
         self.timeline.run.abilities.ephemeral
     }
@@ -196,7 +200,7 @@ fn disturbances(timeline: &Timeline) -> Vec<Span> {
     };
     let faults = timeline.faults.felt().filter(disturbs);
     let faults = faults.map(|fault| if fault.lasts { fault.begin } else { fault.felt(u64::MAX) });
-    // After a long stall, nodes may take each other for dead.
+    // After a long stall, nodes may consider each other dead.
     let stalls = timeline
         .stalls
         .all()
@@ -222,7 +226,7 @@ fn certain_cut(
 ) -> Option<(Span, BTreeSet<(NodeId, NodeId)>)> {
     let span = fault.in_force(timeline.run_end())?;
     let nodes = &timeline.run.header.nodes;
-    // Both ends cut a link, but a node that was stopped does so only after it has woken up.
+    // Both ends block a link, but a stopped node does so only after it resumes.
     let was_stopped = |node: NodeId| timeline.faults.stopped_within(node, span);
     let is_cut = |from: NodeId, to: NodeId| {
         fault.cut.contains(&(from, to)) && !(was_stopped(from) && was_stopped(to))

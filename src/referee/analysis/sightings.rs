@@ -1,8 +1,8 @@
-//! Everything that nodes showed of each name and each member of a group, and the calls that asked
-//! for it.
+//! Collects every observation of each name and group member, together with the requests that
+//! created and deleted it.
 //!
-//! A view or an answer is a *sighting*: it says what one node showed of one entry at some time
-//! within a span. Always true: a sighting claims no more than its answer proves.
+//! A *sighting* is a view or a response: it says what one node showed of one entry at some point
+//! within a span. A sighting never claims more than its response proves.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -16,15 +16,16 @@ use super::ops::ClientOp;
 use super::timeline::{Observation, Timeline};
 use super::words::seconds;
 use crate::run::history::{EndResult, Operation, RegisterResult};
+use crate::run::workload::generator::MESSAGE_PREFIX;
 
-/// Place among the viewpoints of the cluster as a whole.
+/// Index of the viewpoint that represents the whole cluster.
 pub const CLUSTER: usize = 0;
 
-/// One memory that must not contradict itself: a node's process from its start to its end, or, for
-/// answers that have one order, the cluster.
+/// A source of observations that must be self-consistent: either one incarnation of a node or, for
+/// totally ordered responses, the whole cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Viewpoint {
-    /// None: the cluster.
+    /// `None` for the cluster.
     pub node: Option<NodeId>,
     pub span: Span,
 }
@@ -33,26 +34,28 @@ pub struct Viewpoint {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown<'a> {
     Nobody,
-    /// Owner or member, with the token if the sighting has one.
+    /// Owner or member, with the fencing token if the sighting has one.
     Holder(&'a str, Option<&'a str>),
-    /// Some holder, whom the answer does not name.
+    /// Some holder, whom the response does not name.
     Somebody,
-    /// Anything but the grant with this token.
+    /// Anything but the grant with this fencing token.
     Not(&'a str),
-    /// The node knows that the grant with this token has ended.
+    /// The node knows that the grant with this fencing token has ended.
     Ended(&'a str),
 }
 
-/// One answer, or a series of views of one viewpoint that all show the same of the entry.
+/// One response, or consecutive views from one viewpoint that all show the entry in the same state.
 #[derive(Clone, Debug)]
 pub struct Sighting<'a> {
     pub node: NodeId,
-    /// None: the node was being killed or restarted, so it is unknown which process answered.
+    /// `None` if the node was being killed or restarted, so that it is unknown which incarnation
+    /// responded.
     pub viewpoint: Option<usize>,
     pub shown: Shown<'a>,
-    /// None: views.
+    /// The index of the operation, or `None` if the sighting consists of views.
     pub call: Option<usize>,
-    /// False: the answer may include what other nodes know, and the viewpoint does not yet.
+    /// False if the response may include data from other nodes that the viewpoint does not have
+    /// yet.
     pub is_own: bool,
     looks: Rc<[Span]>,
     range: Range<usize>,
@@ -64,7 +67,8 @@ pub struct EntryHistory<'a> {
     /// Name or group.
     pub key: &'a str,
     pub member: Option<&'a str>,
-    /// By invocation. A request without a response gets its fencing token from the sightings.
+    /// Sorted by invocation. A request without a response gets its fencing token from the
+    /// sightings.
     pub grants: Vec<GrantRequest<'a>>,
     pub ends: Vec<GrantEnd<'a>>,
     pub sightings: Vec<Sighting<'a>>,
@@ -74,7 +78,7 @@ pub struct EntryHistory<'a> {
 type EntryId<'a> = (&'a str, Option<&'a str>);
 
 pub struct Sightings<'a> {
-    /// The cluster, then by the order of the run's nodes, then by time.
+    /// The cluster comes first, followed by the incarnations sorted by node and then by time.
     pub viewpoints: Vec<Viewpoint>,
     entries: BTreeMap<EntryId<'a>, EntryHistory<'a>>,
     timeline: &'a Timeline<'a>,
@@ -86,7 +90,7 @@ impl<'a> Sightings<'a> {
         all.add_requests();
         (0..timeline.ops.len()).for_each(|call| all.add_call(call));
         let series = all.add_views();
-        // Only now are all entries known that a list or a view can lack.
+        // Absences from lists and views can only be recorded once all entries are known.
         all.add_lists_and_revocations();
         for entry in all.entries.values_mut() {
             series.iter().for_each(|series| series.add_to(entry));
@@ -103,7 +107,7 @@ impl<'a> Sightings<'a> {
         self.entries.get(&(name, None))
     }
 
-    /// Returns the process that ran at the node all through the span.
+    /// Returns the incarnation that ran at the node throughout the span.
     pub fn viewpoint(&self, node: NodeId, span: Span) -> Option<usize> {
         let place = |node: Option<NodeId>| {
             self.timeline.run.header.nodes.iter().position(|of| Some(*of) == node)
@@ -135,7 +139,7 @@ impl<'a> Sightings<'a> {
     fn see(&mut self, id: EntryId<'a>, call: usize, shown: Shown<'a>) {
         let op = &self.timeline.ops[call];
         let promises = self.timeline.run.promises;
-        // A read that may fail for lack of peers may also have asked them.
+        // A read that can fail when peers are unreachable may have consulted those peers.
         let is_own = !op.operation.is_read() || promises.one_order || promises.available;
         let node = op.node.unwrap_or_default();
         let viewpoint = self.viewpoint_of(op);
@@ -158,7 +162,7 @@ impl<'a> Sightings<'a> {
             for grant in index.all_requests() {
                 self.entry((grant.key, of_group.then_some(grant.owner))).grants.push(grant.clone());
             }
-            // The end of a lease reaches each server in its own way, which `Knowledge` follows.
+            // Each server learns separately that a lease is gone, which `Knowledge` accounts for.
             let is_removal = |end: &&GrantEnd| {
                 !end.came_late && timeline.ops[end.call].operation.lease().is_none()
             };
@@ -219,9 +223,10 @@ impl<'a> Sightings<'a> {
         }
     }
 
-    /// Adds the answer that the caller holds the entry.
+    /// Records a response that says that the client holds the entry.
     fn add_holder(&mut self, id: EntryId<'a>, call: usize, holder: Shown<'a>, is_new: bool) {
-        // A renewal, and a join under another lease, replace what is there.
+        // A renewal, or a join under another lease, can replace an existing entry, so it does not
+        // prove that the entry was absent.
         let operation = self.timeline.ops[call].operation;
         if is_new
             && matches!(operation, Operation::Register { .. } | Operation::Join { lease: None, .. })
@@ -367,7 +372,7 @@ impl<'a> ViewSeries<'a> {
 }
 
 impl<'a> EntryHistory<'a> {
-    /// Returns the grants that a sighting can be of, whenever they were asked for.
+    /// Returns the grants that a sighting may refer to, regardless of when they were requested.
     pub fn candidates(&self, shown: Shown) -> Vec<usize> {
         let those = |fits: &dyn Fn(&GrantRequest) -> bool| -> Vec<usize> {
             (0..self.grants.len()).filter(|at| fits(&self.grants[*at])).collect()
@@ -387,7 +392,8 @@ impl<'a> EntryHistory<'a> {
         }
     }
 
-    /// Gives a grant without an answer the token that it was shown with, if no other can be meant.
+    /// Assigns an observed fencing token to an unacknowledged grant, if no other grant can match
+    /// it.
     fn learn_tokens(&mut self) {
         if self.grants.iter().all(|grant| grant.token.is_some()) {
             return;
@@ -408,6 +414,9 @@ impl<'a> EntryHistory<'a> {
     /// Names a grant in a sentence.
     pub fn describe(&self, grant: usize) -> String {
         let GrantRequest { owner, token, .. } = self.grants[grant];
+        if self.member.is_some() && owner.starts_with(MESSAGE_PREFIX) {
+            return owner.to_owned();
+        }
         let token = token
             .filter(|token| *token != owner)
             .map(|token| format!(" (token {token})"))
@@ -424,7 +433,7 @@ impl<'a> EntryHistory<'a> {
         let at = seconds(look.to);
         match (seen.call, seen.shown, self.member) {
             (Some(call), ..) => {
-                format!("{server} answered “{}” at {at}", timeline.ops[call].describe())
+                format!("{server} responded “{}” at {at}", timeline.ops[call].describe())
             }
             (None, Shown::Holder(owner, Some(token)), _) => {
                 format!("{server} showed {owner} (token {token}) at {at}")
@@ -449,7 +458,7 @@ impl Sighting<'_> {
         self.looks[self.range.end - 1]
     }
 
-    /// Returns the first look that began after that time.
+    /// Returns the first observation that began after the given time.
     pub fn after(&self, time: u64) -> Option<Span> {
         let looks = self.looks();
         looks.get(looks.partition_point(|look| look.from <= time)).copied()
@@ -465,7 +474,7 @@ fn holder<'a>(owner: &'a str, token: &'a str) -> Shown<'a> {
     Shown::Holder(owner, Some(token).filter(|token| !token.is_empty()))
 }
 
-/// Returns the cluster, and each node's processes between the faults that kill them.
+/// Returns the viewpoints of the cluster and of each node's incarnations.
 fn viewpoints(timeline: &Timeline) -> Vec<Viewpoint> {
     let mut all = vec![Viewpoint { node: None, span: Span { from: 0, to: u64::MAX } }];
     for node in &timeline.run.header.nodes {

@@ -1,6 +1,6 @@
 //! Reads of a state that an acknowledged write had replaced before the read began.
 //!
-//! Some systems promise that there are none. For the others the number is only measured.
+//! Some systems guarantee that no read is stale. For other systems, stale reads are only counted.
 
 use serde::Serialize;
 
@@ -25,13 +25,13 @@ pub struct StaleReads {
 pub struct StaleRead {
     /// Index in [`Timeline::ops`].
     pub read: usize,
-    /// Index of the call that had replaced what the read shows.
+    /// Index of the operation that had replaced what the read shows.
     pub write: usize,
     /// Nanoseconds from the acknowledgement of the write to the read's invocation.
     pub age: u64,
 }
 
-/// When a state was replaced, and the index of the call that replaced it.
+/// When a state was replaced, and the index of the operation that replaced it.
 type Replacement = (u64, usize);
 
 pub fn find(timeline: &Timeline) -> StaleReads {
@@ -71,7 +71,7 @@ pub fn find(timeline: &Timeline) -> StaleReads {
     found
 }
 
-/// Returns what ended or replaced the shown grant before the read began.
+/// Returns what deleted or replaced the shown grant before the read began.
 fn replaced_grant(
     timeline: &Timeline,
     name: &str,
@@ -89,7 +89,7 @@ fn replaced_grant(
             && next.invoked >= grant.acked
             && !timeline.is_recorded_loser(next)
     });
-    // Without consensus, the successor may have come and gone on the other side of a cut.
+    // Without consensus, the successor may have come and gone on the other side of a partition.
     let successors = successors
         .filter(|next| timeline.names.may_end_at(next).is_none_or(|at| at > read.invoked));
     let successors = successors.map(|next| (next.acked, next.op));
@@ -97,7 +97,8 @@ fn replaced_grant(
 }
 
 fn ends_any_grant(timeline: &Timeline, end: &GrantEnd, grant: &AckedGrant) -> bool {
-    // Without consensus, a call without a token certainly ends only grants of its own node.
+    // Without consensus, a deletion without a fencing token is only certain to remove grants made
+    // at the same node.
     end.token().is_none()
         && grant.acked <= end.span.from
         && (timeline.one_order() || Some(end.node) == grant.node)

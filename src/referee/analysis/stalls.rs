@@ -1,4 +1,4 @@
-//! Times in which the machine stood still. No system is blamed for what it did not do in them.
+//! Periods in which the test machine stalled. Delays during a stall are not held against a system.
 
 use super::faults::Span;
 use crate::run::history::{HistoryEvent, Operation};
@@ -6,9 +6,9 @@ use crate::run::history::{HistoryEvent, Operation};
 /// The stalls of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Stalls {
-    /// By their ends.
+    /// Sorted by end time.
     all: Vec<Span>,
-    /// Length of the longest one. No stall began more than that before its end.
+    /// Length of the longest stall, which bounds how far a search by end time has to look.
     longest: u64,
 }
 
@@ -35,8 +35,8 @@ impl Stalls {
         near.any(|stall| stall.touches(span))
     }
 
-    /// Returns when the machine had run for `duration` nanoseconds after `from`. Every bound on
-    /// how long a system may take ends there.
+    /// Returns the time at which `duration` nanoseconds have passed since `from`, not counting
+    /// stalls. All deadlines are computed this way.
     pub fn after(&self, from: u64, duration: u64) -> u64 {
         let mut end = from.saturating_add(duration);
         for stall in self.since(from) {
@@ -50,7 +50,7 @@ impl Stalls {
         end
     }
 
-    /// Returns the stalls that ended at that time or later.
+    /// Returns the stalls that ended at or after the given time.
     fn since(&self, time: u64) -> &[Span] {
         &self.all[self.all.partition_point(|stall| stall.to < time)..]
     }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_is_longer_by_the_stalls_within_it() {
+    fn stalls_extend_a_deadline() {
         let stalls = Stalls::new(
             [(10, 20), (25, 30), (100, 200)].map(|(from, to)| Span { from, to }).to_vec(),
         );
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_stall_is_found_behind_a_short_one_within_it() {
+    fn a_long_stall_that_contains_a_short_one_is_found() {
         let stalls =
             Stalls::new([(50, 60), (10, 100)].map(|(from, to)| Span { from, to }).to_vec());
         assert_eq!(

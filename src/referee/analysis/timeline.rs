@@ -1,4 +1,4 @@
-//! Puts a run in order once, so that each analysis only asks its own question.
+//! Sorts and indexes a run once, for use by all analyses.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
@@ -18,10 +18,10 @@ use crate::run::leases::{self, LeaseHistories};
 /// Time after the latest possible end of a lease in which its grants may still be shown.
 const EXPIRY_SHOWS_NS: u64 = 2_000_000_000;
 
-/// Run with its calls, faults, observations and grants in order.
+/// Run with its operations, faults, observations and grants in order.
 pub struct Timeline<'a> {
     pub run: &'a FinishedRun,
-    /// By invocation.
+    /// Sorted by invocation time.
     pub ops: Vec<ClientOp<'a>>,
     pub faults: RecordedFaults,
     pub stalls: Stalls,
@@ -34,24 +34,25 @@ pub struct Timeline<'a> {
     /// Nodes that must agree at the end.
     core: Vec<NodeId>,
     last_write: BTreeMap<ObjectKey<'a>, u64>,
-    /// Answered reads of each name and group, as indexes in `ops`.
+    /// Successful reads of each name and group, as indexes in `ops`.
     reads: HashMap<ObjectKey<'a>, Vec<usize>>,
     /// Range of `views` that includes all observations of a name or group.
     showing: HashMap<ObjectKey<'a>, Range<usize>>,
-    /// Names and tokens of grants that lost a conflict, according to any node.
+    /// Names and fencing tokens of grants that lost a conflict, according to any node.
     losers: HashSet<(&'a str, &'a str)>,
 }
 
 /// Owner of a name at the end, according to a node's view or a client's read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FinalOwner<'a> {
-    /// None: nobody holds the name.
+    /// `None` if nobody holds the name.
     pub owner: Option<&'a str>,
     pub token: Option<&'a str>,
     pub at: u64,
 }
 
-/// Latest value of each node, so that a read directly after a heal does not count for long.
+/// The latest value from each node, so that later observations supersede a stale read just after a
+/// heal.
 struct Latest<T>(BTreeMap<Option<NodeId>, (u64, T)>);
 
 impl<T> Default for Latest<T> {
@@ -75,7 +76,7 @@ impl<T> Latest<T> {
 
 impl<'a> Timeline<'a> {
     pub fn of(run: &'a FinishedRun) -> Self {
-        let ops = ops::pair(&run.events, run.naming());
+        let ops = ops::pair(&run.events, run.naming(), run.is_broadcast());
         let faults = RecordedFaults::of(&run.events);
         let (views, reports) = observations(&run.events);
         let leases = leases::of(&run.events);
@@ -128,8 +129,8 @@ impl<'a> Timeline<'a> {
         timeline
     }
 
-    /// Returns the names and groups whose grants may end with a lease, with the times from and
-    /// until which that may show.
+    /// Returns the names and groups whose grants may expire, each with the period in which the
+    /// expiry may become visible.
     pub fn expiries(&self) -> Vec<(ObjectKey<'a>, u64, u64)> {
         let names = self.names.all().map(|grant| (ObjectKey::Name(grant.key), grant.lease));
         let groups = self.groups.all().map(|grant| (ObjectKey::Group(grant.key), grant.lease));
@@ -149,7 +150,8 @@ impl<'a> Timeline<'a> {
         .collect()
     }
 
-    /// Returns whether all writes have one order, so that a grant ends on all nodes at once.
+    /// Returns whether writes are totally ordered, as with consensus, so that a deletion takes
+    /// effect on all nodes at one logical instant.
     pub fn one_order(&self) -> bool {
         self.run.promises.one_order
     }
@@ -167,14 +169,14 @@ impl<'a> Timeline<'a> {
         self.core.contains(&node)
     }
 
-    /// Returns the time from which the key's state is final. None: a fault was never lifted.
+    /// Returns the time from which the key's state is final. `None` if a fault was never lifted.
     pub fn final_from(&self, key: ObjectKey) -> Option<u64> {
         let healed = self.faults.last_heal()?;
         Some(self.last_write.get(&key).copied().unwrap_or(0).max(healed))
     }
 
-    /// Returns the owner of a name by the last read or view of each core node, if that began after
-    /// the last write and the last heal.
+    /// Returns the owner of a name according to each core node's last read or view, provided that
+    /// it began after the last write and the last heal.
     pub fn final_owners(&self, name: &str) -> Vec<FinalOwner<'_>> {
         let Some(from) = self.final_from(ObjectKey::Name(name)) else { return Vec::new() };
         let mut last = Latest::default();
@@ -200,7 +202,7 @@ impl<'a> Timeline<'a> {
         last.all()
     }
 
-    /// Returns the answered reads of the key at core nodes that began at `from` or later.
+    /// Returns the successful reads of the key at core nodes that began at `from` or later.
     pub fn last_reads<'s>(
         &'s self,
         key: ObjectKey<'s>,

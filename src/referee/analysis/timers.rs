@@ -1,7 +1,9 @@
-//! When the timers of a lease no longer count at a node, without one order (protocol A1, A2).
+//! Determines when a lease's timers stop counting at a node, in a system without consensus
+//! (protocol A1, A2).
 //!
-//! Each node that takes a keep-alive has its own timer. Another node stops counting that timer when
-//! it learns of its end, or when its process has been silent for the ttl and a second.
+//! Each node that receives a keep-alive runs its own timer. Another node stops counting that timer
+//! when it learns of its expiry, or when the timer's process has been silent for the TTL plus one
+//! second.
 
 use quorate_api::NodeId;
 
@@ -12,11 +14,11 @@ use super::propagation::Propagation;
 use super::timeline::Timeline;
 use crate::run::faults::actions::ActionName;
 
-/// Silence beyond the ttl after which a timer must not count: the second of protocol A1, and
-/// another one for a busy machine.
+/// Length of silence beyond the TTL after which a timer must not count: one second from protocol
+/// A1, plus one for a busy machine.
 const SILENCE_NS: u64 = 2_000_000_000;
 
-/// The timers that the calls of one lease may have started.
+/// The timers that the operations of one lease may have started.
 pub struct LeaseTimers<'t> {
     timeline: &'t Timeline<'t>,
     propagation: &'t Propagation<'t>,
@@ -38,8 +40,8 @@ impl<'t> LeaseTimers<'t> {
         self.restarts.iter().map(|restart| self.end(restart)).max().unwrap_or(0)
     }
 
-    /// Returns whether certainly no timer counts at the node during the span. `view` is one of that
-    /// node, and begins no later than the span. `except` is a call to leave out.
+    /// Returns whether it is certain that no timer counts at the node during the span. `view` must
+    /// come from that node and begin no later than the span. The operation `except` is ignored.
     pub fn are_over(
         &self,
         node: NodeId,
@@ -59,7 +61,7 @@ impl<'t> LeaseTimers<'t> {
         })
     }
 
-    /// Returns the time by which a call's timer is over for the nodes that hear of everything.
+    /// Returns the time by which an operation's timer has expired on all fully connected nodes.
     fn end(&self, restart: &Restart) -> u64 {
         let stalls = &self.timeline.stalls;
         self.stops(restart).fold(
@@ -109,7 +111,7 @@ impl<'t> LeaseTimers<'t> {
         self.timeline.stalls.after(last_heard, self.ttl_ns + SILENCE_NS)
     }
 
-    /// Returns the faults that stopped the timer's node during the call or after it, in order.
+    /// Returns the faults that stopped the timer's node during the operation or after it, in order.
     fn stops(&self, restart: &Restart) -> impl Iterator<Item = (&RecordedFault, Span)> {
         let faults = self
             .timeline
@@ -121,8 +123,8 @@ impl<'t> LeaseTimers<'t> {
     }
 }
 
-/// Returns when the fault had certainly ended its nodes' processes. Other faults than these let a
-/// process run on for a while.
+/// Returns when the fault had definitely terminated its nodes' processes. Only kills and power
+/// failures do so immediately.
 fn killed_by(fault: &RecordedFault) -> Option<u64> {
     let kills_at_once = matches!(fault.action, ActionName::Kill | ActionName::CutPower);
     fault.in_force(u64::MAX).filter(|_| kills_at_once).map(|dead| dead.from)

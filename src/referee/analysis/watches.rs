@@ -1,4 +1,4 @@
-//! The events of each watcher, and what both promises about watches ask of them.
+//! Each watcher's events, and the helpers that both watch guarantees share.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 /// Events of one watcher, over all its streams.
 pub struct WatcherLog<'a> {
     pub id: u64,
-    /// Prefix of the keys that the watcher asked for.
+    /// Prefix of the keys that the watcher requested.
     prefix: &'a str,
     pub events: Vec<ReceivedEvent<'a>>,
 }
@@ -41,7 +41,8 @@ impl<'a> WatchedSlot<'a> {
         if self.member.is_some() { &timeline.groups } else { &timeline.names }
     }
 
-    /// Returns the calls that made the grant with this token, and that may have ended it.
+    /// Returns the operations that made the grant with this fencing token, and that may have ended
+    /// it.
     pub fn calls(&self, timeline: &Timeline, token: &str) -> Vec<usize> {
         let grants = self.grants(timeline);
         let made = grants.of(self.key).iter().filter(|grant| grant.token == token);
@@ -77,13 +78,14 @@ impl WatcherLog<'_> {
         key.starts_with(self.prefix)
     }
 
-    /// Returns why no honest node can send this watcher a change about that entry, as a clause.
+    /// Returns a clause that says why a correct node could not have sent this change to the
+    /// watcher.
     pub fn cannot_get(&self, timeline: &Timeline, change: &WatchedChange) -> Option<&'static str> {
         if change.kind == ChangeKind::LeaseExpired {
             return None;
         }
         if !self.wants(&change.key) {
-            return Some("it had not asked for this key");
+            return Some("it was not watching this key");
         }
         let grants = WatchedSlot::of(change).grants(timeline);
         let acked = grants.of(&change.key).iter().filter(|grant| grant.token == change.token);
@@ -93,7 +95,7 @@ impl WatcherLog<'_> {
             |lease| change.kind == ChangeKind::Conflict || lease == change.lease.as_deref();
         let mut asked = acked.map(|grant| (grant.owner, grant.lease)).chain(unanswered);
         (!asked.any(|(owner, lease)| owner == change.owner && has_lease(lease)))
-            .then_some("no call made such a grant")
+            .then_some("no request created such a grant")
     }
 }
 
@@ -103,13 +105,13 @@ impl fmt::Display for WatcherLog<'_> {
     }
 }
 
-/// Describes a change as a noun: `the end of worker-3 (token 7)`.
+/// Describes a change as a noun phrase: `the deletion of worker-3 (token 7)`.
 pub fn describe(change: &WatchedChange) -> String {
     let what = match change.kind {
         ChangeKind::Granted if change.of_group => "the join",
         ChangeKind::Granted => "the registration",
         ChangeKind::Updated => "an update",
-        ChangeKind::Ended => "the end",
+        ChangeKind::Ended => "the deletion",
         ChangeKind::Expired => "the expiry",
         ChangeKind::Revoked => "the revocation",
         ChangeKind::Replaced => "the replacement",

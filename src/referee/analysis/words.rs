@@ -1,4 +1,4 @@
-//! Counts, times and lists as sentences have them.
+//! Formats counts, times and lists for use in sentences.
 
 use quorate_api::NodeId;
 

@@ -15,7 +15,7 @@ use quorate_check::models::{
 };
 use quorate_check::{Budget, CheckResult, worst};
 
-/// Calls of a file.
+/// The operations read from a history file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum History {
     Own {
@@ -28,9 +28,9 @@ pub enum History {
     Incomplete(FormatError),
 }
 
-/// Reads a history. It is an error if the text is no history at all, or none of `model`.
+/// Reads a history. Fails if the text is not a history, or not a history of `model`.
 ///
-/// `model` replaces the model that the operations' names suggest.
+/// `model` overrides the model that is inferred from the operations' names.
 pub fn read_history(text: &str, model: Option<HistoryModel>) -> Result<History, FormatError> {
     if text
         .trim_start()
@@ -47,7 +47,7 @@ pub fn read_history(text: &str, model: Option<HistoryModel>) -> Result<History, 
 }
 
 impl History {
-    /// Keeps only the calls about one name, group or key. Returns false if there are none.
+    /// Keeps only the operations on one name, group or key. Returns false if there are none.
     pub fn only(&mut self, key: &str) -> bool {
         match self {
             History::Own { names, groups, registers } => {
@@ -62,7 +62,7 @@ impl History {
         }
     }
 
-    /// Returns false if the history is about objects whose beginning cannot be chosen.
+    /// Returns false if the history's objects have a fixed initial state.
     pub fn takes_initial_value(&self) -> bool {
         match self {
             History::Own { .. } => false,
@@ -71,7 +71,7 @@ impl History {
         }
     }
 
-    /// Checks whether the history is linearizable. Without an answered call the result is unknown.
+    /// Checks whether the history is linearizable. The result is unknown if no operation completed.
     pub fn check(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
         match self {
             History::Own { names, groups, registers } => {
@@ -82,7 +82,7 @@ impl History {
                     .chain(registers.iter().map(|keyed| keyed.call.complete));
                 if completions.all(|complete| complete.is_none()) {
                     return CheckResult::Unknown(
-                        "no call was answered, so nothing was checked".to_owned(),
+                        "no operation completed, so nothing was checked".to_owned(),
                     )
                     .into();
                 }

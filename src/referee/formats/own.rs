@@ -1,8 +1,8 @@
-//! Reads Quorate's own histories: `history.ndjson`, and events that are not written yet.
+//! Reads Quorate's own histories, either from `history.ndjson` or from events in memory.
 //!
-//! Only calls of numbered clients count, not what observers saw of single nodes. A call with an
-//! unknown outcome is open. Failed calls and unanswered reads are left out. The ends of leases are
-//! added as calls by nobody.
+//! Only client operations are used, not the observer's samples of individual nodes. An operation
+//! with an unknown outcome stays open. Failed operations and reads without a response are omitted.
+//! Lease expiries and revocations are added as synthetic operations.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, F
     }
     let [names, groups, registers] = known.map(|known| model.is_none_or(|model| model == known));
     let calls = events(text).and_then(|events| {
-        // It stands for bytes that were not UTF-8, which may have made two names one.
+        // This character replaces invalid UTF-8, so two different names may have become equal.
         if let Some(at) = text.find(char::REPLACEMENT_CHARACTER) {
             return Err(FormatError::at(text, at, "this is not UTF-8"));
         }
@@ -48,11 +48,11 @@ pub(super) fn read(text: &str, model: Option<HistoryModel>) -> Result<History, F
             groups: if groups { calls.groups } else { Vec::new() },
             registers: if registers { calls.registers } else { Vec::new() },
         }),
-        // Only the first line shows that the file is a history.
+        // An error in the first line means that the file is not a history at all.
         Err(error) if error.line == 1 => Err(error),
         Err(FormatError { line, message }) => Ok(History::Incomplete(FormatError::new(
             line,
-            format!("{message}. Mend or remove this line"),
+            format!("{message}. Fix or remove this line"),
         ))),
     }
 }
@@ -66,7 +66,7 @@ pub fn events(text: &str) -> Result<Vec<HistoryEvent>, FormatError> {
             if header.format != 1 {
                 return Err(FormatError::new(
                     1,
-                    format!("this is format {}; 1 is known", header.format),
+                    format!("this is format {}, but only format 1 is supported", header.format),
                 ));
             }
             continue;
@@ -76,21 +76,21 @@ pub fn events(text: &str) -> Result<Vec<HistoryEvent>, FormatError> {
     Ok(events)
 }
 
-/// Calls of a run, by names, groups and registers.
+/// The operations of a run, split into names, groups and registers.
 #[derive(Clone, Debug, Default)]
 pub struct ClientCalls {
     pub names: Vec<NameCall>,
     pub groups: Vec<GroupCall>,
     pub registers: Vec<KeyedRegisterCall>,
-    /// Index of the invocation event of each call in `names`.
+    /// Index of the invocation event of each operation in `names`.
     pub name_events: Vec<usize>,
-    /// Index of the invocation event of each call in `groups`.
+    /// Index of the invocation event of each operation in `groups`.
     pub group_events: Vec<usize>,
-    /// Index of the invocation event of each call in `registers`.
+    /// Index of the invocation event of each operation in `registers`.
     pub register_events: Vec<usize>,
 }
 
-/// Event that cannot come at its place.
+/// An event that is invalid at its position in the history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("event {index}: {message}")]
 pub struct MisplacedEvent {
@@ -98,26 +98,27 @@ pub struct MisplacedEvent {
     pub message: String,
 }
 
-/// Returns the clients' calls by invocation. Times are positions among the events.
+/// Returns the client operations in invocation order. Event indexes serve as timestamps.
 pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
     let mut completions: Vec<Option<usize>> = vec![None; events.len()];
-    let mut under_way: HashMap<u64, usize> = HashMap::new();
+    let mut pending: HashMap<u64, usize> = HashMap::new();
     for (index, event) in events.iter().enumerate() {
         let Process::Client(process) = event.process else { continue };
         let misplaced = |message: String| MisplacedEvent { index, message };
         match event.kind {
             EventKind::Invoke => {
-                if under_way.insert(process, index).is_some() {
+                if pending.insert(process, index).is_some() {
                     return Err(misplaced(format!(
-                        "process {process} invokes while a call of it is under way"
+                        "process {process} invokes an operation while its previous one is still \
+                         pending"
                     )));
                 }
             }
-            EventKind::Ok | EventKind::Fail | EventKind::Info => match under_way.remove(&process) {
+            EventKind::Ok | EventKind::Fail | EventKind::Info => match pending.remove(&process) {
                 Some(invoked) => completions[invoked] = Some(index),
                 None => {
                     return Err(misplaced(format!(
-                        "process {process} is answered, but had invoked nothing"
+                        "process {process} completes an operation, but had invoked nothing"
                     )));
                 }
             },
@@ -167,13 +168,15 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
         }
         let result = answer.map(|answer| {
             ret(&event.operation, answer)
-                .ok_or_else(|| misplaced("the answer is not one to the call"))
+                .ok_or_else(|| misplaced("the response does not belong to the request"))
         });
         match (op(answer.unwrap_or(&event.operation)), result.transpose()?) {
             (Some(Op::Name(name, op)), result) => {
                 let result = result.map(|ret| match ret {
                     Ret::Name(ret) => Ok(ret),
-                    Ret::Group(_) => Err(misplaced("a group's answer to a name's call")),
+                    Ret::Group(_) => {
+                        Err(misplaced("an operation on a name has a response about a group"))
+                    }
                 });
                 let call = Call {
                     process,
@@ -188,7 +191,9 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
             (Some(Op::Group(group, op)), result) => {
                 let result = result.map(|ret| match ret {
                     Ret::Group(ret) => Ok(ret),
-                    Ret::Name(_) => Err(misplaced("a name's answer to a group's call")),
+                    Ret::Name(_) => {
+                        Err(misplaced("an operation on a group has a response about a name"))
+                    }
                 });
                 let call = Call {
                     process,
@@ -200,7 +205,7 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
                 calls.groups.push(GroupCall { group, call });
                 calls.group_events.push(index);
             }
-            (None, _) => return Err(misplaced("a client does not call that")),
+            (None, _) => return Err(misplaced("this is not a client operation")),
         }
     }
     add_lease_ends(events, &mut calls);
@@ -238,7 +243,8 @@ fn is_of_lease(operation: &Operation) -> bool {
     )
 }
 
-/// Returns whether the call says nothing, because its lease had ended or a renewal got no answer.
+/// Returns whether the operation reveals nothing about its key, because its lease no longer existed
+/// or it is a renewal without a response.
 fn says_nothing(asked: &Operation, answer: Option<&Operation>) -> bool {
     match answer {
         Some(Operation::Register { result, .. } | Operation::Renew { result, .. }) => {
@@ -307,7 +313,7 @@ fn op(operation: &Operation) -> Option<Op> {
     })
 }
 
-/// Returns the result of a call, or none if the answer belongs to another call.
+/// Returns the result of an operation, or `None` if the response does not match the request.
 fn ret(asked: &Operation, answer: &Operation) -> Option<Ret> {
     Some(match (asked, answer) {
         (
@@ -386,7 +392,7 @@ fn ret(asked: &Operation, answer: &Operation) -> Option<Ret> {
     })
 }
 
-/// First process number of calls by nobody. No run has so many clients.
+/// First process number for synthetic operations. No run has this many clients.
 const NOBODY: u64 = 1_000_000_000;
 
 /// Name or group that belongs to a lease.
@@ -399,10 +405,11 @@ struct Bound<'a> {
     owner: &'a str,
 }
 
-/// Adds a call for the end of each name and membership under a lease. The lease can end when it is
-/// due or revoked, and has ended when a result says so.
+/// Adds a synthetic operation that deletes each name and membership attached to a lease. It starts
+/// when the lease may expire or is revoked, and completes when a response shows that the lease is
+/// gone.
 ///
-/// The workload uses an owner for one lease only, so the owner identifies the grants that end.
+/// The workload never uses one owner with two leases, so the owner identifies the grants to delete.
 fn add_lease_ends(events: &[HistoryEvent], calls: &mut ClientCalls) {
     let leases = leases::of(events);
     let bound = events
@@ -447,11 +454,13 @@ fn bound_by(event: &HistoryEvent) -> Option<Bound<'_>> {
 struct LeaseEnd {
     invoke: u64,
     complete: Option<u64>,
-    /// Invocation of the call whose result shows the end, or else of the lease's creation.
+    /// Index of the invocation whose response shows that the lease is gone, or else of the lease's
+    /// creation.
     event: usize,
 }
 
-/// Returns the end of a lease, or none if the lease cannot have ended within the run.
+/// Returns when a lease expired or was revoked, or `None` if neither can have happened during the
+/// run.
 fn end_of(events: &[HistoryEvent], lease: &LeaseHistory) -> Option<LeaseEnd> {
     let due = events.partition_point(|event| event.time < lease.due()) as u64;
     let revoked = lease.revoked.map_or(u64::MAX, |revoked| revoked.at as u64);
@@ -461,7 +470,8 @@ fn end_of(events: &[HistoryEvent], lease: &LeaseHistory) -> Option<LeaseEnd> {
     }
     let by_revocation = lease.revoked.and_then(|revoked| Some((revoked.acked?.0, revoked.at)));
     let by_keep_alive = lease.reported_ended.map(|end| (end.at, end.invoked_at));
-    // An end that was reported before the lease was due must not be explained.
+    // An expiry that was reported too early is a violation, so the synthetic operation must not
+    // explain it.
     let shown = [by_revocation, by_keep_alive]
         .into_iter()
         .flatten()

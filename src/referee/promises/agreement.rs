@@ -1,4 +1,4 @@
-//! Servers that hear each other show the same, but for what is on its way.
+//! Connected servers have the same state, apart from writes that are still being replicated.
 
 use std::collections::BTreeSet;
 
@@ -12,11 +12,11 @@ use crate::analysis::words::{plural, seconds};
 
 pub const PROMISE: Promise = Promise {
     id: "agreement",
-    title: "All servers agree after the heal",
-    rule: "Two servers never show different things of a name or a member for longer than news \
-        takes: a second, five seconds with consensus, and until five seconds after a fault, unless \
-        the system has its own time to agree. Stalls of the machine do not count.",
-    case: ("name or member", "names and members"),
+    title: "Servers converge after a fault",
+    rule: "Two servers never disagree about an entry for longer than replication may take. The \
+        limit is one second, or five seconds with consensus or after a fault, unless the system \
+        declares its own convergence time. Stalls of the test machine do not count.",
+    case: ("entry", "entries"),
     applies: |run| run.abilities.views,
     promised: |promises| promises.converges,
     judge,
@@ -41,7 +41,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         };
         match last.iter().all(|seen| seen.shown == last[0].shown) {
             true => judgement.add(None),
-            // Nobody waits for the end of a lease, so it may fall between the last views.
+            // The referee does not wait for leases to expire, so an expiry may fall between the
+            // final views.
             false
                 if entry.grants.iter().any(|grant| grant.lease.is_some())
                     && agreed_before(&last) => {}
@@ -52,7 +53,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         Some(key) => {
             let keys = plural(undecided.len(), "key");
             Some(format!(
-                "the run ended before the bound while the servers differed on {keys}, such as {key}"
+                "the run ended before the convergence deadline, while the servers still differed \
+                 on {keys}, such as {key}"
             ))
         }
         None => (judgement.cases == 0)
@@ -76,7 +78,8 @@ fn first_difference(
         entry.sightings.iter().filter(|seen| seen.viewpoint.is_some() && seen.looks().len() > 1);
     let steady: Vec<&Sighting> =
         steady.filter(|seen| propagation.settled(seen.first().to) < seen.last().from).collect();
-    // Between two views a call may have changed the entry, and the next one changed it back.
+    // Between two views, one operation may have changed the entry and another may have changed it
+    // back.
     let calls =
         entry.grants.iter().map(|grant| grant.call).chain(entry.ends.iter().map(|end| end.call));
     let mut changes: Vec<u64> =
@@ -110,7 +113,7 @@ fn first_difference(
     let (span, one, other, looks) = differences.min_by_key(|(span, ..)| span.to)?;
     let one = entry.report(timeline, one, looks[0]);
     let other = entry.report(timeline, other, looks[1]);
-    let text = format!("{one} and {other}; they had differed so since {}", seconds(span.from));
+    let text = format!("{one} and {other}; they had disagreed since {}", seconds(span.from));
     let grants =
         entry.grants.iter().filter(|grant| grant.span.from <= span.from).map(|grant| grant.call);
     let ends = entry.ends.iter().filter(|end| end.span.from <= span.from).map(|end| end.call);
@@ -125,7 +128,7 @@ pub mod tests {
     use crate::promises::mutations::{Edit, Mutation, SECOND};
     use crate::run::history::Operation;
 
-    /// Lets one server lack a name from the last views on, while the referee goes on watching.
+    /// Removes a name from one server's final views, and extends the observation period.
     fn lacks_to_the_end(real: &Timeline, edit: &mut Edit) -> Option<String> {
         let grant = stays(real, edit)?;
         let node = *edit.pick(&real.run.header.nodes)?;
@@ -135,11 +138,15 @@ pub mod tests {
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted("cp,ap", "one server lacks a name to the end", lacks_to_the_end),
-        Mutation::convicted("cp,ap", "one server has another token to the end", |real, edit| {
-            let grant = AckedGrant { token: "999999", ..stays(real, edit)?.clone() };
-            watch_longer(real, edit);
-            show_name(edit, &grant, &[1], Span { from: grant.acked, to: u64::MAX })
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "one server has another fencing token to the end",
+            |real, edit| {
+                let grant = AckedGrant { token: "999999", ..stays(real, edit)?.clone() };
+                watch_longer(real, edit);
+                show_name(edit, &grant, &[1], Span { from: grant.acked, to: u64::MAX })
+            },
+        ),
         Mutation::convicted("cp,ap", "one server has one more member to the end", |real, edit| {
             let grant = AckedGrant { owner: "ghost", ..edit.pick(real.groups.all())?.clone() };
             watch_longer(real, edit);

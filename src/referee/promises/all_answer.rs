@@ -1,4 +1,4 @@
-//! Every node that is up answers every call, cut off or not.
+//! Every running node responds to every request, even during a partition.
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::availability;
@@ -9,10 +9,10 @@ use crate::run::history::Side;
 
 pub const PROMISE: Promise = Promise {
     id: "all-answer",
-    title: "Every server that is up answers",
-    rule: "Every call to a server that is neither killed nor paused gets a result by its deadline. \
-        “Taken” and “not found” are results.",
-    case: ("call", "calls"),
+    title: "Every running server responds",
+    rule: "Every request to a server that is neither killed nor paused returns a result by its \
+        deadline. “Taken” and “not found” count as results.",
+    case: ("request", "requests"),
     applies: |_| true,
     promised: |promises| promises.available,
     judge,
@@ -25,7 +25,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     for (call, op) in
         timeline.ops.iter().enumerate().filter(|(_, op)| availability::counts(timeline, op))
     {
-        // A call that is open at the end of a history may not have reached its deadline.
+        // A request that is still pending when the history ends may not have reached its deadline.
         if op.ended.is_none() {
             continue;
         }
@@ -37,7 +37,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         judgement.add((op.outcome != OpOutcome::Ok).then(|| {
             let why = op.error.map(|why| format!(" ({why})")).unwrap_or_default();
             let text = format!(
-                "{} gave no result at {}: {}{why}",
+                "{} returned no result at {}: {}{why}",
                 op.server(),
                 seconds(op.invoked),
                 op.describe()
@@ -45,11 +45,11 @@ fn judge(timeline: &Timeline) -> Judgement {
             Violation::of_call(timeline, call, text, [])
         }));
     }
-    if in_faults == 0 && timeline.faults.leave_somebody(timeline.run.header.nodes.len()) {
-        judgement.doubt = Some("no call was made during a fault".to_owned());
+    if in_faults == 0 && timeline.faults.leave_a_node_running(timeline.run.header.nodes.len()) {
+        judgement.doubt = Some("no request was sent during a fault".to_owned());
     }
     judgement.note = (stalled > 0)
-        .then(|| format!("left out: {} while the machine stalled", plural(stalled, "call")));
+        .then(|| format!("not checked: {} while the machine stalled", plural(stalled, "request")));
     judgement
 }
 
@@ -60,7 +60,7 @@ pub mod tests {
     use crate::promises::mutations::{Edit, Mutation};
     use crate::run::history::{ANSWER_DROPPED, EventKind, Side};
 
-    /// Takes the result of a call on that side away, at a time when the machine ran.
+    /// Removes the result of an operation on the given side, outside any machine stall.
     fn unanswer<'t>(
         real: &'t Timeline,
         edit: &mut Edit,
@@ -76,23 +76,27 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("ap", "the small side refuses one call", |real, edit| {
+        Mutation::convicted("ap", "the minority rejects one operation", |real, edit| {
             Some(unanswer(real, edit, Side::Minority, EventKind::Fail)?.key().as_str().into())
         }),
-        Mutation::convicted("ap", "one call times out without any fault", |real, edit| {
+        Mutation::convicted("ap", "one operation times out without any fault", |real, edit| {
             Some(unanswer(real, edit, Side::Whole, EventKind::Info)?.key().as_str().into())
         }),
-        Mutation::harmless("ap", "a call times out while the machine stalls", |real, edit| {
-            let op = unanswer(real, edit, Side::Whole, EventKind::Info)?;
-            edit.stall(op.span());
-            Some(String::new())
-        }),
-        Mutation::harmless("ap", "a fault drops an answer", |real, edit| {
+        Mutation::harmless(
+            "ap",
+            "an operation times out while the machine stalls",
+            |real, edit| {
+                let op = unanswer(real, edit, Side::Whole, EventKind::Info)?;
+                edit.stall(op.span());
+                Some(String::new())
+            },
+        ),
+        Mutation::harmless("ap", "a fault drops a response", |real, edit| {
             let op = unanswer(real, edit, Side::Majority, EventKind::Info)?;
             edit.answer(op).error = Some(ANSWER_DROPPED.into());
             Some(String::new())
         }),
-        Mutation::unknown("ap", "nobody calls during a fault", |_, edit| {
+        Mutation::unknown("ap", "no request is sent during a fault", |_, edit| {
             edit.remove(|event| event.side.is_some_and(|side| side != Side::Whole));
             Some(String::new())
         }),

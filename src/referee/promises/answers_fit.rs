@@ -1,5 +1,5 @@
-//! An answer is one that the API allows for its call. The client decides that, because a history
-//! has no room for an answer about another key.
+//! Every response is one that the API allows for its request. The client performs this check,
+//! because the history format cannot represent a response about a different key.
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::Span;
@@ -9,11 +9,11 @@ use crate::run::history::{MISFIT, Process};
 
 pub const PROMISE: Promise = Promise {
     id: "answers-fit",
-    title: "Every answer fits its call",
-    rule: "An answer can be read, is one that the API allows for the call, and is about the name, \
-        owner, group, member or lease that the call named.",
-    case: ("answer", "answers"),
-    // The referee does not know every answer that other systems may give.
+    title: "Every response matches its request",
+    rule: "A response is well-formed, is one that the API allows for the request, and refers to \
+        the name, owner, group, member or lease in the request.",
+    case: ("response", "responses"),
+    // The referee does not know every response that other systems may give.
     applies: |run| run.decides,
     promised: |_| true,
     judge,
@@ -60,9 +60,11 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a read is answered for another name", |timeline, edit| {
-            fail_read(timeline, edit, &format!("{MISFIT}: another name"))
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "a read gets a response for another name",
+            |timeline, edit| fail_read(timeline, edit, &format!("{MISFIT}: another name")),
+        ),
         Mutation::convicted("cp,ap", "a list has a name twice", |_, edit| {
             let is_view = |at: &usize| {
                 edit.events[*at].kind == EventKind::Ok

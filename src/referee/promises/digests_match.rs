@@ -1,5 +1,6 @@
-//! The answer to a keep-alive has the digest of the tokens that the lease holds (protocol H1). It
-//! is the only way in which a holder learns that somebody has ended one of its entries.
+//! A keep-alive response contains the digest of the fencing tokens that the lease holds (protocol
+//! H1). This is the only way for a holder to learn that another client has deleted one of its
+//! entries.
 
 use quorate_api::TokenDigest;
 
@@ -14,19 +15,21 @@ use crate::run::history::{KeepAliveResult, Operation};
 
 pub const PROMISE: Promise = Promise {
     id: "digests-match",
-    title: "A keep-alive says what its lease holds",
-    rule: "The digest in the answer to a keep-alive is that of the tokens which the lease holds: \
-        none that has ended, and all others. Without consensus these are the entries that the \
-        server shows just before and after.",
+    title: "Keep-alives report a lease’s entries",
+    rule: "The digest in a keep-alive response covers exactly the fencing tokens that the lease \
+        still holds. Without consensus, it is compared with the entries that the server shows just \
+        before and after the keep-alive.",
     case: ("keep-alive", "keep-alives"),
     applies: |run| run.abilities.leases && run.abilities.tokens,
     promised: |_| true,
     judge,
 };
 
-/// Grants of one lease that may or may not be in a digest, at most. Each doubles the search.
+/// Maximum number of a lease's grants whose presence in a digest is uncertain. Each one doubles the
+/// search.
 const DOUBTFUL_MAX: usize = 8;
-/// Time between two views of a node in which a lease cannot come and go: the shortest ttl.
+/// Maximum gap between two views of a node. It equals the shortest TTL, so that a lease cannot
+/// appear and expire unobserved.
 const VIEWS_APART_NS: u64 = 1_000_000_000;
 
 fn judge(timeline: &Timeline) -> Judgement {
@@ -59,7 +62,7 @@ fn judge(timeline: &Timeline) -> Judgement {
                 open += 1;
                 continue;
             }
-            // Returns whether the digest is right, if that token is counted the other way round.
+            // Returns whether the digest matches once the fencing token `wrong` is toggled.
             let fits = |wrong: Option<&str>| {
                 (0..1 << doubtful.len()).any(|choice: u32| {
                     let chosen =
@@ -84,15 +87,16 @@ fn judge(timeline: &Timeline) -> Judgement {
             judgement.add(Some(violation(timeline, lease, *call, wrong.copied())));
         }
     }
-    judgement.doubt = (judgement.cases + open == 0).then(|| "no answer had a digest".to_owned());
+    judgement.doubt = (judgement.cases + open == 0).then(|| "no response had a digest".to_owned());
     let left_out = plural(open, "keep-alive");
     judgement.note = Some(format!(
-        "{after_loss} came after a loss; left out: {left_out} while an entry was in doubt"
+        "{after_loss} followed the loss of an entry; not checked: {left_out} while the state of an \
+         entry was uncertain"
     ));
     judgement
 }
 
-/// Returns whether a call without an answer may have bound a grant to the lease.
+/// Returns whether a request without a response may have attached a grant to the lease.
 fn has_unknown_token(lease: &UsedLease, keep_alive: &ClientOp) -> bool {
     let binds =
         |op: &ClientOp| matches!(op.operation, Operation::Register { .. } | Operation::Join { .. });
@@ -100,7 +104,8 @@ fn has_unknown_token(lease: &UsedLease, keep_alive: &ClientOp) -> bool {
     earlier.any(|(_, op)| binds(op) && op.possible() && op.acked().is_none())
 }
 
-/// Returns whether the lease held the grant at the keep-alive's node. None: that is not certain.
+/// Returns whether the lease held the grant at the node that served the keep-alive, or `None` if
+/// that is uncertain.
 fn is_held(
     timeline: &Timeline,
     horizons: &Horizons,
@@ -136,10 +141,11 @@ fn is_held(
     };
     match (leased.is_in(before.view), leased.is_in(after.view)) {
         _ if !is_steady || !leased.is_distinct => None,
-        // After a heal, an older grant of the name may arrive and end between the two views.
+        // After a partition heals, an older grant of the name may arrive and be deleted between the
+        // two views.
         (true, true) if !leased.of_group && has_older_rival() && !is_calm(timeline, both) => None,
         (true, true) => Some(true),
-        // Elsewhere the grant can have come and gone between the views.
+        // At any other node, the grant may have arrived and been deleted between the views.
         (false, false)
             if grant.node == Some(node) && grant.acked < both.from && !leased.of_group =>
         {
@@ -150,7 +156,8 @@ fn is_held(
     }
 }
 
-/// `wrong` is the one grant that explains the digest, with whether the lease held it.
+/// Describes a wrong digest. `wrong` is the single grant that explains the mismatch, together with
+/// whether the lease held it.
 fn violation(
     timeline: &Timeline,
     lease: &UsedLease,
@@ -160,16 +167,18 @@ fn violation(
     let op = &timeline.ops[call];
     let id = lease.id;
     let (key, what) = match wrong {
-        Some((leased, Some(true))) => {
-            (leased.grant.key, format!("lacks token {}, which it held", leased.grant.token))
-        }
-        Some((leased, _)) => {
-            (leased.grant.key, format!("has token {}, which it had lost", leased.grant.token))
-        }
-        None => (id, "is not that of the tokens which it held".to_owned()),
+        Some((leased, Some(true))) => (
+            leased.grant.key,
+            format!("omits fencing token {}, which the lease held", leased.grant.token),
+        ),
+        Some((leased, _)) => (
+            leased.grant.key,
+            format!("includes fencing token {}, which the lease had lost", leased.grant.token),
+        ),
+        None => (id, "does not match the fencing tokens that the lease held".to_owned()),
     };
     let text = format!(
-        "the digest that {} gave lease {id} at {} {what}",
+        "the digest that {} returned for lease {id} at {} {what}",
         op.server(),
         seconds(op.span().to)
     );
@@ -193,7 +202,7 @@ pub mod tests {
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
     use crate::promises::mutations::{Edit, Mutation};
-    use crate::promises::no_early_expiry::tests::all_that_ran_out;
+    use crate::promises::no_early_expiry::tests::all_expired;
     use crate::run::history::{EventKind, KeepAliveResult, Operation};
 
     fn is_alive(op: &ClientOp) -> bool {
@@ -203,7 +212,7 @@ pub mod tests {
         )
     }
 
-    /// Returns the answered keep-alives of a lease whose other calls all have answers.
+    /// Returns the successful keep-alives of a lease whose other operations all have responses.
     fn keep_alives<'a>(real: &'a Timeline, lease: Option<&'a str>) -> Vec<&'a ClientOp<'a>> {
         let calls =
             || real.ops.iter().filter(|op| lease.is_some() && op.operation.lease() == lease);
@@ -211,7 +220,7 @@ pub mod tests {
         calls().filter(|op| is_answered && is_alive(op)).collect()
     }
 
-    /// Adds a token to the digest of a keep-alive, or takes it out.
+    /// Adds a fencing token to the digest of a keep-alive, or takes it out.
     fn toggle(edit: &mut Edit, op: &ClientOp, token: &str) -> Option<()> {
         let Operation::KeepAlive {
             result: Some(KeepAliveResult::Alive { digest: Some(text), .. }),
@@ -226,7 +235,8 @@ pub mod tests {
         Some(())
     }
 
-    /// Chooses a grant that was ended by force, with the call and the next keep-alive at its node.
+    /// Chooses a grant that was deleted by force. Returns it with the deletion and the next
+    /// keep-alive at that node.
     fn forced<'a>(
         real: &'a Timeline,
         edit: &mut Edit,
@@ -262,7 +272,7 @@ pub mod tests {
                     later.filter(|op| op.node == grant.node).count() > 2
                 };
                 let (grant, _) =
-                    edit.pick(all_that_ran_out(real, true).filter(|(grant, _)| is_kept(grant)))?;
+                    edit.pick(all_expired(real, true).filter(|(grant, _)| is_kept(grant)))?;
                 for op in
                     keep_alives(real, grant.lease).into_iter().filter(|op| op.invoked > grant.acked)
                 {
@@ -271,15 +281,19 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted("cp,ap", "a digest has a token that nobody was given", |real, edit| {
-            let op =
-                edit.pick(real.leases.keys().flat_map(|lease| keep_alives(real, Some(*lease))))?;
-            toggle(edit, op, "0")?;
-            op.operation.lease().map(Into::into)
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "a digest has a fencing token that nobody was given",
+            |real, edit| {
+                let op = edit
+                    .pick(real.leases.keys().flat_map(|lease| keep_alives(real, Some(*lease))))?;
+                toggle(edit, op, "0")?;
+                op.operation.lease().map(Into::into)
+            },
+        ),
         Mutation::harmless(
             "cp,ap",
-            "an end without an answer has not arrived yet",
+            "a deletion without a response has not arrived yet",
             |real, edit| {
                 let (grant, end, next) = forced(real, edit)?;
                 edit.unanswer(&real.ops[end], EventKind::Info);
@@ -287,7 +301,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::unknown("cp,ap", "no keep-alive is answered", |real, edit| {
+        Mutation::unknown("cp,ap", "no keep-alive is acknowledged", |real, edit| {
             real.ops
                 .iter()
                 .filter(|op| is_alive(op))

@@ -1,5 +1,5 @@
-//! Places and changes for the mutations of promises about what servers show. Places are chosen by
-//! the calls and views alone, never by what a promise knows.
+//! Helpers that select and edit entries, for the mutation tests of guarantees about server state.
+//! Targets are selected from the operations and views alone, never with the analysis under test.
 
 use quorate_api::NodeId;
 
@@ -31,13 +31,14 @@ pub fn is_only_grant(real: &Timeline, grant: &AckedGrant) -> bool {
     real.names.of(grant.key).len() == 1 && real.names.unanswered(grant.key).next().is_none()
 }
 
-/// Returns whether no other call asked for the same. A list has no tokens to tell two joins apart.
+/// Returns whether no other request had the same key and owner. Member lists have no fencing
+/// tokens, so they cannot distinguish two joins.
 pub fn is_only_of_its_owner(grants: &GrantIndex, grant: &AckedGrant) -> bool {
     grants.of(grant.key).iter().filter(|other| other.owner == grant.owner).count() == 1
         && grants.unanswered(grant.key).all(|other| other.owner != grant.owner)
 }
 
-/// Returns the grants of names that nobody ended, and that the last view shows.
+/// Returns the grants of names that were never deleted, and that the last view shows.
 pub fn staying<'t>(real: &'t Timeline<'t>) -> impl Iterator<Item = &'t AckedGrant<'t>> {
     real.names.all().filter(|grant| {
         grant.fresh
@@ -52,8 +53,8 @@ pub fn stays<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<&'t AckedGra
     edit.pick(staying(real))
 }
 
-/// Chooses a name that stays, a cut after its grant, and two nodes that the cut keeps apart, of
-/// which the first has granted the name.
+/// Chooses a name that is never deleted, a partition after its grant, and two nodes on opposite
+/// sides. The first node is the one that granted the name.
 pub fn kept_in_cut<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
@@ -71,8 +72,8 @@ pub fn kept_in_cut<'t>(
     }))
 }
 
-/// Returns the grants that a node which is never killed has ended by their tokens, with the node
-/// and the time of its answer.
+/// Returns the grants that were deleted by fencing token at a node that is never killed, each with
+/// that node and the time of its response.
 pub fn endings<'t>(
     real: &'t Timeline<'t>,
 ) -> impl Iterator<Item = (&'t AckedGrant<'t>, NodeId, u64)> {
@@ -89,8 +90,8 @@ pub fn ended<'t>(
     edit.pick(endings(real))
 }
 
-/// Chooses as [`ended`] does, among the grants that the node has shown, and that ended well before
-/// the last view.
+/// Like [`ended`], but chooses only among grants that the node has shown, and that were deleted
+/// well before the last view.
 pub fn ended_after_it_was_shown<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
@@ -135,8 +136,8 @@ pub fn observe(edit: &mut Edit, at: u64, view: View) {
     edit.add(at + 1_000, Process::Observer, node, Operation::View(view)).end_of = Some(asked);
 }
 
-/// Repeats each node's last view for twelve seconds, as the referee goes on watching nodes that
-/// differ.
+/// Repeats each node's last view for twelve seconds, as if the referee were waiting for the nodes
+/// to converge.
 pub fn watch_longer(real: &Timeline, edit: &mut Edit) {
     for node in &real.run.header.nodes {
         let Some(last) = real.views.iter().rfind(|seen| seen.node == *node) else { continue };

@@ -1,4 +1,5 @@
-//! No read is stale. Linearizability implies this, but names one read for each key and not all.
+//! No read is stale. Linearizability implies this, but its checker reports only one read per key,
+//! whereas this check finds them all.
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::ms;
@@ -8,8 +9,8 @@ use crate::analysis::timeline::Timeline;
 pub const PROMISE: Promise = Promise {
     id: "fresh-reads",
     title: "No read is stale",
-    rule: "A read never shows what a write had replaced whose acknowledgement came before the read \
-        began.",
+    rule: "A read that begins after a write was acknowledged never returns the state from before \
+        that write.",
     case: ("read", "reads"),
     applies: |run| run.abilities.has_entries(),
     promised: |promises| promises.linearizable,
@@ -21,7 +22,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     let violation = |StaleRead { read, write, age }: &StaleRead| {
         let shown = timeline.ops[*read].describe();
         let written = timeline.ops[*write].describe();
-        let text = format!("“{shown}” began {:.1} ms after the answer to “{written}”", ms(*age));
+        let text = format!("“{shown}” began {:.1} ms after “{written}” was acknowledged", ms(*age));
         Violation::of_call(timeline, *read, text, [*write])
     };
     Judgement::new(found.reads, found.list.iter().map(violation).collect())
@@ -43,7 +44,7 @@ pub mod tests {
         LOST_ANSWER,
         Mutation::harmless(
             "cp",
-            "a read shows a grant just before its end is answered",
+            "a read shows a grant just before its deletion is acknowledged",
             |real, edit| {
                 let (grant, _) = ended(real, edit)?;
                 let first_end = real.names.given_up_at(grant)?;

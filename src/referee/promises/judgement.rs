@@ -1,7 +1,7 @@
-//! A promise, what it finds in a run, and the verdict that follows.
+//! The definition of a guarantee, its findings in a run, and the resulting verdict.
 //!
-//! Always true: a promise without a case that it could judge never holds, and a violation is worded
-//! once, by the promise that finds it.
+//! Invariants: a guarantee never holds unless at least one case was checked, and each violation is
+//! described only by the check that finds it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +15,7 @@ use crate::analysis::words::plural;
 use crate::run::finished::FinishedRun;
 use crate::run::system::Promises;
 
-/// Violations that `report.json` has in words.
+/// Maximum number of violations per guarantee that `report.json` describes.
 const EVIDENCE_MAX: usize = 20;
 
 /// Verdicts from best to worst.
@@ -23,7 +23,7 @@ const EVIDENCE_MAX: usize = 20;
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     Holds,
-    /// Too little was seen to decide. This is never a pass.
+    /// There is too little evidence to decide. This is never a pass.
     Unknown,
     Violated,
 }
@@ -41,32 +41,32 @@ impl Verdict {
 /// A property that a history can contradict.
 #[derive(Clone, Copy)]
 pub(super) struct Promise {
-    /// Word for scripts.
+    /// Stable identifier for scripts.
     pub id: &'static str,
     /// Sentence of at most 40 characters, without a full stop.
     pub title: &'static str,
     /// Exactly what is checked, in a sentence or two.
     pub rule: &'static str,
-    /// Singular and plural of what is counted: something that could have broken the promise.
+    /// Singular and plural noun for a case: something that could have violated the guarantee.
     pub case: (&'static str, &'static str),
-    /// Returns whether the system has what the promise is about.
+    /// Returns whether the system has the feature that the guarantee covers.
     pub applies: fn(&FinishedRun) -> bool,
-    /// Returns whether the system makes the promise. Otherwise it is only shown.
+    /// Returns whether the system claims the guarantee. If not, the result is only informational.
     pub promised: fn(Promises) -> bool,
     pub judge: fn(&Timeline) -> Judgement,
 }
 
-/// Something in a history that a promise rules out.
+/// Something in a history that a guarantee rules out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Name, group or lease. Empty: the violation is about none.
+    /// The affected name, group or lease, or an empty string if there is none.
     pub key: String,
     pub span: Span,
-    /// The calls that prove it, by their places among the clients' calls.
+    /// Indexes of the client operations that prove the violation.
     pub calls: Vec<usize>,
-    /// The call whose answer cannot be right, if there is one.
+    /// The operation whose response cannot be right, if there is one.
     pub culprit: Option<usize>,
-    /// Whole account of what happened, without the key in front and without a full stop.
+    /// A complete description, without a leading key or a final full stop.
     pub text: String,
 }
 
@@ -86,7 +86,8 @@ impl Violation {
         }
     }
 
-    /// Creates the violation of a call whose answer cannot be right. `others` show why.
+    /// Creates a violation for an operation whose response cannot be correct. `others` are the
+    /// operations that contradict it.
     pub(crate) fn of_call(
         timeline: &Timeline,
         call: usize,
@@ -110,19 +111,20 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Findings of one promise in one run.
+/// Findings of one guarantee in one run.
 #[derive(Debug, Default)]
 pub(super) struct Judgement {
-    /// Cases in which a violation would have been seen, those with a violation included.
+    /// Number of cases that were checked, including those with a violation.
     pub cases: usize,
     /// All violations, not a sample.
     pub violations: Vec<Violation>,
-    /// Reason why the promise does not hold although no violation was found.
+    /// The reason why the verdict is unknown even if no violation was found.
     pub doubt: Option<String>,
-    /// Reason why even a flawless run of this schedule may have no case, such as a run without a
-    /// cut. Without a case, the promise is then unknown but does not count.
-    pub no_occasion: Option<String>,
-    /// Words that follow the counts, such as what was not judged.
+    /// The reason why even a correct system may produce no case under this schedule, such as a run
+    /// without a partition. If there is no case, the guarantee is then unknown but does not affect
+    /// the run's verdict.
+    pub untested_reason: Option<String>,
+    /// A remark that follows the counts, for example about what was not checked.
     pub note: Option<String>,
 }
 
@@ -131,46 +133,50 @@ impl Judgement {
         Self { cases, violations, ..Self::default() }
     }
 
-    /// Counts one case, which is a violation or none.
+    /// Counts one case, and records its violation if it has one.
     pub fn add(&mut self, violation: Option<Violation>) {
         self.cases += 1;
         self.violations.extend(violation);
     }
 }
 
-/// A promise with its verdict in one run.
+/// A guarantee with its verdict in one run.
 #[derive(Clone, Debug)]
 pub struct JudgedPromise {
-    /// Word for scripts.
+    /// Stable identifier for scripts.
     pub id: &'static str,
     pub title: &'static str,
     /// Exactly what is checked.
     pub rule: &'static str,
-    /// False: the system does not promise this. It is shown, but does not count for the verdict.
+    /// Whether the system claims this guarantee. If not, the result is shown but does not affect
+    /// the run's verdict.
     pub promised: bool,
-    /// False: the run gave no occasion to break the promise, so it does not count either.
+    /// Whether the run could have violated the guarantee. If not, the result does not affect the
+    /// run's verdict.
     pub tested: bool,
     pub verdict: Verdict,
     /// Number of cases in which a violation would have been seen.
     pub cases: usize,
     /// The counts, or the reason why the verdict is unknown, in one line.
     pub detail: String,
-    /// All violations, by their ends.
+    /// All violations, sorted by end time.
     pub violations: Vec<Violation>,
 }
 
 impl Promise {
     pub fn on(&self, timeline: &Timeline) -> JudgedPromise {
-        let Judgement { cases, mut violations, doubt, no_occasion, note } = (self.judge)(timeline);
+        let Judgement { cases, mut violations, doubt, untested_reason, note } =
+            (self.judge)(timeline);
         violations.sort_by(|a, b| (a.span.to, &a.key, &a.text).cmp(&(b.span.to, &b.key, &b.text)));
         violations.dedup();
         let (one, many) = self.case;
         let judged = format!("{cases} {}", if cases == 1 { one } else { many });
-        let tested = cases > 0 || no_occasion.is_none() || !violations.is_empty();
+        let tested = cases > 0 || untested_reason.is_none() || !violations.is_empty();
         let (verdict, detail) = match (violations.len(), cases, doubt) {
             (0, 0, doubt) => {
-                let why = no_occasion.or(doubt).map(|why| format!(": {why}")).unwrap_or_default();
-                (Verdict::Unknown, format!("no {one} could be judged{why}"))
+                let why =
+                    untested_reason.or(doubt).map(|why| format!(": {why}")).unwrap_or_default();
+                (Verdict::Unknown, format!("no {one} could be checked{why}"))
             }
             (0, _, Some(doubt)) => {
                 (Verdict::Unknown, format!("no violation in {judged}, but {doubt}"))
@@ -188,7 +194,7 @@ impl Promise {
 }
 
 impl JudgedPromise {
-    /// Returns whether the run's verdict depends on this promise.
+    /// Returns whether the run's verdict depends on this guarantee.
     pub fn counts(&self) -> bool {
         self.promised && self.tested
     }
@@ -202,7 +208,7 @@ impl JudgedPromise {
             .collect()
     }
 
-    /// Returns the first violations in words.
+    /// Describes the first few violations.
     pub fn evidence(&self) -> Vec<String> {
         self.violations.iter().take(EVIDENCE_MAX).map(Violation::to_string).collect()
     }

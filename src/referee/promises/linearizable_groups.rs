@@ -1,4 +1,4 @@
-//! Groups are linearizable. Each group is checked by itself.
+//! Groups are linearizable. Each group is checked separately.
 
 use super::linearizable_names::judge_keys;
 use super::{Judgement, Promise};
@@ -8,8 +8,8 @@ use crate::analysis::timeline::Timeline;
 pub const PROMISE: Promise = Promise {
     id: "linearizable-groups",
     title: "Groups are linearizable",
-    rule: "One machine that takes one call at a time could have given every answer about a group, \
-        lists included.",
+    rule: "A single server that handles one request at a time could have given every response \
+        about a group, including the responses to reads.",
     case: ("group", "groups"),
     applies: |run| run.abilities.groups,
     promised: |promises| promises.linearizable,
@@ -27,7 +27,7 @@ pub mod tests {
     use crate::promises::mutations::{Edit, MS, Mutation};
     use crate::run::history::{EventKind, JoinResult, MembersResult, Operation};
 
-    /// Chooses an answered list with members.
+    /// Chooses a successful read of a non-empty group.
     pub fn list<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<&'t ClientOp<'t>> {
         edit.pick(real.ops.iter().filter(|op| {
             matches!(
@@ -37,7 +37,7 @@ pub mod tests {
         }))
     }
 
-    /// Changes the answer to a list, and returns its group.
+    /// Changes the response to a list, and returns its group.
     pub fn change_list(
         edit: &mut Edit,
         op: &ClientOp,
@@ -102,7 +102,7 @@ pub mod tests {
             let op = list(real, edit)?;
             change_list(edit, op, |list| list.revision = None)
         }),
-        Mutation::harmless("cp", "the answer to a join is lost", |real, edit| {
+        Mutation::harmless("cp", "the response to a join is lost", |real, edit| {
             let grant = edit.pick(real.groups.all())?;
             edit.unanswer(&real.ops[grant.op], EventKind::Info);
             Some(grant.key.into())

@@ -1,4 +1,4 @@
-//! Names are linearizable (Herlihy and Wing 1990). Each name is checked by itself.
+//! Names are linearizable (Herlihy and Wing 1990). Each name is checked separately.
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::linearizable::{self, KeyResult, Scope};
@@ -8,8 +8,8 @@ use crate::analysis::words::plural;
 pub const PROMISE: Promise = Promise {
     id: "linearizable-names",
     title: "Names are linearizable",
-    rule: "One machine that takes one call at a time could have given every answer about a name, \
-        reads included.",
+    rule: "A single server that handles one request at a time could have given every response \
+        about a name, including the responses to reads.",
     case: ("name", "names"),
     applies: |run| run.abilities.names,
     promised: |promises| promises.linearizable,
@@ -20,7 +20,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     judge_keys(timeline, Scope::Names)
 }
 
-/// Counts each name or group whose search came to an end.
+/// Checks each key, and counts those for which the search finished.
 pub fn judge_keys(timeline: &Timeline, scope: Scope) -> Judgement {
     let mut judgement = Judgement::default();
     let mut undecided = Vec::new();
@@ -49,7 +49,7 @@ pub mod tests {
     use crate::promises::mutations::{Edit, MS, Mutation};
     use crate::run::history::{EventKind, ObjectKey, Operation, RegisterResult, WhereisResult};
 
-    /// Chooses a grant that nothing can have ended in the millisecond after its answer.
+    /// Chooses a grant that nothing can have deleted in the millisecond after its response.
     pub fn standing<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<&'t AckedGrant<'t>> {
         edit.pick(
             real.names
@@ -58,7 +58,7 @@ pub mod tests {
         )
     }
 
-    /// Chooses a grant and the time at which a call had certainly ended it.
+    /// Chooses a grant and the time at which an operation had definitely ended it.
     pub fn ended<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<(&'t AckedGrant<'t>, u64)> {
         edit.pick(
             real.names
@@ -103,26 +103,27 @@ pub mod tests {
             Some(grant.key.into())
         });
     pub const ENDED_GRANT: Mutation =
-        Mutation::convicted("cp", "a read shows an ended grant", |real, edit| {
+        Mutation::convicted("cp", "a read shows a deleted grant", |real, edit| {
             let (grant, ended) = ended(real, edit)?;
             edit.call(ended + 1, 1, whereis(grant, true));
             Some(grant.key.into())
         });
     pub const EARLY_READ: Mutation =
-        Mutation::harmless("cp", "a read shows a grant before its answer", |real, edit| {
+        Mutation::harmless("cp", "a read shows a grant before its response", |real, edit| {
             let grant =
                 edit.pick(real.names.all().filter(|grant| grant.fresh && is_alone(real, grant)))?;
             edit.call(grant.acked - 2_000, 1, whereis(grant, true));
             Some(grant.key.into())
         });
     pub const LOST_ANSWER: Mutation =
-        Mutation::harmless("cp", "the answer to a grant is lost", |real, edit| {
+        Mutation::harmless("cp", "the response to a grant is lost", |real, edit| {
             let grant = standing(real, edit)?;
             edit.unanswer(&real.ops[grant.op], EventKind::Info);
             Some(grant.key.into())
         });
 
-    /// Returns whether no other call about the name was under way during the grant's call.
+    /// Returns whether no other operation about the name was in flight during the grant's
+    /// operation.
     fn is_alone(real: &Timeline, grant: &AckedGrant) -> bool {
         let others = real.ops.iter().filter(|op| op.key() == ObjectKey::Name(grant.key));
         others.filter(|op| op.span().touches(real.ops[grant.op].span())).count() == 1
@@ -132,7 +133,7 @@ pub mod tests {
         SECOND_GRANT,
         MISSED_GRANT,
         ENDED_GRANT,
-        Mutation::convicted("cp", "a write that was refused is applied", |real, edit| {
+        Mutation::convicted("cp", "a write that was rejected is applied", |real, edit| {
             let grant = standing(real, edit)?;
             edit.unanswer(&real.ops[grant.op], EventKind::Fail);
             edit.call(grant.acked + 1, 1, whereis(grant, true));

@@ -20,7 +20,8 @@ pub const PROMISE: Promise = Promise {
 
 fn judge(timeline: &Timeline) -> Judgement {
     let mut judgement = judge_keys(timeline, Scope::Registers);
-    // The proof may not need the write of the impossible value, but its reader does.
+    // The proof may not need the write of the impossible value, but a person who reads the report
+    // does.
     for violation in &mut judgement.violations {
         let source = violation.culprit.and_then(|culprit| source_of_value(timeline, culprit));
         if let Some(source) = source.filter(|source| !violation.calls.contains(source)) {
@@ -58,7 +59,7 @@ pub mod tests {
 
     const NEVER_WRITTEN: i64 = 1_000_000;
 
-    /// Chooses an acknowledged write, and adds a request directly after it. The key certainly has
+    /// Chooses an acknowledged write, and adds a request directly after it. The key definitely has
     /// the written value then, because no other request about it is in flight.
     fn after_write<'t>(
         real: &'t Timeline,

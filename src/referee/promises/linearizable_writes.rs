@@ -1,4 +1,5 @@
-//! Writes are linearizable, whatever reads show. A Raft whose followers answer reads promises this.
+//! Writes are linearizable, regardless of what reads return. Raft with follower reads guarantees
+//! this.
 
 use super::linearizable_names::judge_keys;
 use super::{Judgement, Promise};
@@ -8,8 +9,8 @@ use crate::analysis::timeline::Timeline;
 pub const PROMISE: Promise = Promise {
     id: "linearizable-writes",
     title: "Writes are linearizable",
-    rule: "One machine that takes one call at a time could have given the answers to all writes. \
-        Reads may lag behind.",
+    rule: "A single server that handles one request at a time could have given the responses to \
+        all writes. Reads may be stale.",
     case: ("name or group", "names and groups"),
     applies: |run| run.abilities.has_entries(),
     promised: |promises| promises.one_order,
@@ -32,14 +33,18 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         SECOND_GRANT,
         SECOND_JOIN,
-        Mutation::convicted("cp", "a name is taken by a grant that has ended", |real, edit| {
-            let (grant, ended) = ended(real, edit)?;
-            let taken =
-                RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
-            edit.call(ended + 1, 1, register_intruder(grant.key, taken));
-            Some(grant.key.into())
-        }),
-        Mutation::harmless("cp", "a read shows an ended grant", |real, edit| {
+        Mutation::convicted(
+            "cp",
+            "a name is taken by a grant that has been deleted",
+            |real, edit| {
+                let (grant, ended) = ended(real, edit)?;
+                let taken =
+                    RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };
+                edit.call(ended + 1, 1, register_intruder(grant.key, taken));
+                Some(grant.key.into())
+            },
+        ),
+        Mutation::harmless("cp", "a read shows a deleted grant", |real, edit| {
             let (grant, ended) = ended(real, edit)?;
             edit.call(ended + 1, 1, whereis(grant, true));
             Some(grant.key.into())

@@ -1,4 +1,5 @@
-//! The owner of a grant under a lease learns from its keep-alives that it has lost (protocol A6).
+//! The owner of a leased grant learns from its keep-alives that it has lost a conflict (protocol
+//! A6).
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,20 +16,20 @@ use crate::run::watched::{ChangeKind, WatcherEvent};
 
 pub const PROMISE: Promise = Promise {
     id: "losers-notified",
-    title: "Every loser is notified",
-    rule: "A server that knows of a lost conflict reports it in every answer to a keep-alive of \
-        the loser's lease, until the loser has acknowledged it. No other lease is notified.",
+    title: "The loser of a conflict is notified",
+    rule: "A server that knows of a conflict reports it in every keep-alive response for the \
+        loser's lease, until the loser acknowledges it. No other lease is notified.",
     case: ("loser", "losers"),
     applies: |run| run.promises.records && run.abilities.conflicts && run.abilities.leases,
     promised: |promises| promises.records,
     judge,
 };
 
-/// Proof that a node had a loser's record at some time of a span.
+/// Evidence that a node had a loser's conflict record at some point within a span.
 struct RecordAt {
     node: NodeId,
     by: Span,
-    /// True: the node notified the loser. False: it sent an event to a watcher.
+    /// True if the node notified the loser, and false if it sent an event to a watcher.
     is_notice: bool,
 }
 
@@ -51,7 +52,7 @@ fn judge(timeline: &Timeline) -> Judgement {
                 by: op.span(),
                 is_notice: true,
             }));
-            if let Some(text) = untruth(timeline, lease, record, &records) {
+            if let Some(text) = find_error(timeline, lease, record, &records) {
                 let violation = Violation {
                     key: record.name.clone(),
                     ..Violation::of_call(timeline, call, text, [])
@@ -71,18 +72,19 @@ fn judge(timeline: &Timeline) -> Judgement {
             None => unjudged += 1,
         }
     }
-    judgement.no_occasion =
+    judgement.untested_reason =
         Some("no grant lost a conflict while its lease was kept alive".to_owned());
     judgement.note = (unjudged > 0).then(|| {
         format!(
-            "not judged: {} without a keep-alive at a server that had to know",
+            "not checked: {} that sent no keep-alive to a server that must have known of the \
+             conflict",
             plural(unjudged, "loser")
         )
     });
     judgement
 }
 
-/// Returns the losses in the answer to a keep-alive. None: the answer is not that the lease lives.
+/// Returns the lost conflicts in a keep-alive response, or `None` unless the keep-alive succeeded.
 fn lost(operation: &Operation) -> Option<&[Conflict]> {
     match operation {
         Operation::KeepAlive { result: Some(KeepAliveResult::Alive { lost, .. }), .. } => {
@@ -92,7 +94,8 @@ fn lost(operation: &Operation) -> Option<&[Conflict]> {
     }
 }
 
-/// Returns the loser's violation, if it has one. None: no keep-alive had to report the loss.
+/// Checks that one loser was notified. The outer `None` means that no keep-alive had to report the
+/// loss.
 fn check_loser(
     timeline: &Timeline,
     propagation: &Propagation,
@@ -117,8 +120,8 @@ fn check_loser(
         is_acknowledged |= acknowledges(&call);
         let op = &timeline.ops[call];
         let (Some(is_reported), Some(node)) = (reports(call), op.node) else { continue };
-        // After the acknowledgement, a keep-alive is a case only if silence would have come out
-        // without the notice.
+        // After the acknowledgement, a keep-alive counts as a case only if a missing notification
+        // would have been detected. That requires evidence other than the notification itself.
         let knew = had.iter().filter(|had| !is_acknowledged || !had.is_notice).filter(
             |RecordAt { node: other, by, .. }| {
                 let until_answer = Span { from: by.from, to: op.span().to };
@@ -131,7 +134,8 @@ fn check_loser(
                 by.to < op.invoked && (is_same_process || is_due)
             },
         );
-        // A watch begins with the present state, so no watcher may have had the event.
+        // A watch starts from the current state, so it is possible that no watcher received the
+        // event.
         let all_knew = dropped_at.filter(|at| {
             timeline.stalls.after(*at, ns(timeline.run.bounds.confirmation)) < op.invoked
                 && timeline.faults.steady(Span { from: *at, to: op.span().to })
@@ -143,8 +147,8 @@ fn check_loser(
             let since_text = seconds(since);
             let at = seconds(op.invoked);
             let text = format!(
-                "{loser} had lost it by {since_text}, yet {} did not say so to a keep-alive at \
-                 {at}",
+                "{loser} had lost the name by {since_text}, but {} did not report that in a \
+                 keep-alive response at {at}",
                 op.server()
             );
             return Some(Some(Violation {
@@ -157,7 +161,8 @@ fn check_loser(
     is_judged.then_some(None)
 }
 
-/// Returns the nodes whose watchers got the event of a loss, and when, by the loser's token.
+/// Returns which nodes sent a conflict event to a watcher and when, keyed by the loser's fencing
+/// token.
 fn conflict_events<'t>(timeline: &Timeline<'t>) -> HashMap<&'t str, Vec<RecordAt>> {
     let mut had: HashMap<&str, Vec<RecordAt>> = HashMap::new();
     for event in &timeline.run.events {
@@ -201,8 +206,8 @@ fn dropped_everywhere_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64>
     None
 }
 
-/// Returns what is untrue in a notice to the lease, if anything is.
-fn untruth(
+/// Describes the error in a notification to the lease, if there is one.
+fn find_error(
     timeline: &Timeline,
     lease: &str,
     notice: &Conflict,
@@ -219,11 +224,12 @@ fn untruth(
     let unanswered = timeline.names.unanswered(name).map(|grant| (grant.owner, grant.lease));
     if !acked.chain(unanswered).any(|(owner, bound_to)| owner == loser && bound_to == Some(lease)) {
         return Some(format!(
-            "lease {lease} was notified of the loss of {loser} (token {token}), which is not bound \
-             to it"
+            "lease {lease} was notified that {loser} (token {token}) had lost, but that grant is \
+             not attached to the lease"
         ));
     }
-    // Of two records written at once the earlier one stays, and it may name another winner.
+    // If two records are written concurrently, the earlier one is kept, and it may name a different
+    // winner.
     let differs = records
         .get(notice.id.as_str())
         .is_some_and(|record| (&record.name, &record.loser) != (name, &notice.loser));
@@ -236,7 +242,8 @@ fn untruth(
     let is_asked = acked || timeline.names.unanswered(name).any(|grant| is_rival(grant.owner));
     match (differs, is_asked) {
         (true, _) => Some(format!(
-            "record {} reached lease {lease} with another loser than the servers have",
+            "record {} reached lease {lease} with a different loser from the one that the servers \
+             recorded",
             notice.id
         )),
         (_, false) => Some(format!(
@@ -262,7 +269,7 @@ pub mod tests {
         }
     }
 
-    /// Chooses a notice, and returns its lease, its node, the time of its answer and its record.
+    /// Chooses a notice, and returns its lease, its node, the time of its response and its record.
     fn notice<'t>(
         real: &'t Timeline<'t>,
         edit: &mut Edit,
@@ -311,7 +318,7 @@ pub mod tests {
             edit.call(op.ended? + 1, op.node?, op.operation.clone());
             Some(record.name.clone())
         }),
-        Mutation::harmless("ap", "the answer with a notice is lost", |real, edit| {
+        Mutation::harmless("ap", "the response with a notice is lost", |real, edit| {
             let (op, record) = edit.pick(notices(real))?;
             edit.unanswer(op, EventKind::Info);
             edit.call(op.ended? + 1, op.node?, op.operation.clone());

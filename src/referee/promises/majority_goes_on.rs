@@ -1,4 +1,4 @@
-//! A majority of nodes that reach each other goes on acknowledging writes.
+//! A connected majority of nodes keeps acknowledging writes.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +13,17 @@ use crate::run::history::{ANSWER_DROPPED, Side};
 
 pub const PROMISE: Promise = Promise {
     id: "majority-goes-on",
-    title: "The large side goes on",
-    rule: "From one election after a fault begins, at least half of the servers on the large side \
-        acknowledge at least half of their writes. Among Maelstrom nodes, which need not forward \
-        requests, one acknowledged write in the second half of the fault is enough.",
+    title: "The majority keeps accepting writes",
+    rule: "Once a fault has lasted long enough for an election, at least half of the servers in \
+        the majority acknowledge at least half of their writes. For Maelstrom nodes, which need \
+        not forward requests, one acknowledged write in the second half of the fault is enough.",
     case: ("fault", "faults"),
     applies: |run| run.promises.majority,
     promised: |promises| promises.majority,
     judge,
 };
 
-/// Unanswered writes that a violation shows.
+/// Maximum number of failed writes that a violation cites.
 const CALLS_SHOWN: usize = 5;
 
 fn judge(timeline: &Timeline) -> Judgement {
@@ -38,9 +38,10 @@ fn judge(timeline: &Timeline) -> Judgement {
         let first = timeline.ops.partition_point(|op| op.invoked < span.from);
         let during =
             (first..).zip(&timeline.ops[first..]).take_while(|(_, op)| op.invoked <= span.to);
-        let writes: Vec<_> = during.filter(|(_, op)| is_owed(timeline, op, span)).collect();
-        // Nodes count, not writes. A node that reaches a majority but not the leader, as in a ring,
-        // refuses at once, and so more often than others acknowledge.
+        let writes: Vec<_> = during.filter(|(_, op)| is_required(timeline, op, span)).collect();
+        // Count nodes instead of writes. A node that reaches a majority but not the leader, as in a
+        // ring, rejects writes immediately, so its failures would outnumber the other nodes'
+        // successes.
         let mut by_node = BTreeMap::<Option<NodeId>, (usize, usize)>::new();
         for (_, op) in &writes {
             let (ok, all) = by_node.entry(op.node).or_default();
@@ -50,8 +51,8 @@ fn judge(timeline: &Timeline) -> Judgement {
             *all += 1;
         }
         if by_node.is_empty() {
-            // Writes that ended only after the heal had begun are not owed. Earlier ones can show
-            // that the side went on.
+            // Writes that finished after healing had begun are not required to succeed. Earlier
+            // writes can still show that the majority made progress.
             let is_within = |op: &&ClientOp| span.from <= op.invoked && op.span().to <= span.to;
             let last = timeline
                 .ops
@@ -75,7 +76,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             let from = seconds(span.from);
             let bound = ms(election) / 1e3;
             let text = format!(
-                "during {kind}, from {from}, the large side had {bound:.1} s for an election, and \
+                "during {kind}, from {from}, the majority had {bound:.1} s for an election, and \
                  then acknowledged {ok} of {all} writes"
             );
             let failed =
@@ -86,16 +87,18 @@ fn judge(timeline: &Timeline) -> Judgement {
     let after = format!("{:.1} s", ms(election) / 1e3);
     match (faults.len(), judgement.cases) {
         (0, _) => {
-            judgement.no_occasion = Some(format!("no fault left a majority for more than {after}"))
+            judgement.untested_reason =
+                Some(format!("no fault left a majority for more than {after}"))
         }
         (_, 0) => {
             judgement.doubt = Some(format!(
-                "no write both began {after} after a fault or a stall, and ended before the heal"
+                "no write started at least {after} after a fault or a stall and finished before \
+                 the fault was healed"
             ))
         }
         _ => {
             judgement.note = Some(format!(
-                "{acked} of {tried} writes acknowledged, leaving out the first {after} of each"
+                "{acked} of {tried} writes acknowledged, excluding the first {after} of each fault"
             ))
         }
     }
@@ -112,9 +115,9 @@ fn acknowledges_in_second_half(timeline: &Timeline, in_force: Span) -> bool {
     writes.any(|op| op.invoked >= middle && op.acked().is_some_and(|acked| acked <= in_force.to))
 }
 
-/// Returns whether the call is a write on the large side while the fault was in force, after the
-/// nodes had time for an election.
-fn is_owed(timeline: &Timeline, op: &ClientOp, in_force: Span) -> bool {
+/// Returns whether the operation is a write to the majority during the fault, after the time
+/// allowed for an election.
+fn is_required(timeline: &Timeline, op: &ClientOp, in_force: Span) -> bool {
     let since = op.invoked.saturating_sub(ns(timeline.run.bounds.election));
     let calm = Span { from: since + 1, to: op.span().to.saturating_sub(1) };
     op.side == Some(Side::Majority)
@@ -127,8 +130,8 @@ fn is_owed(timeline: &Timeline, op: &ClientOp, in_force: Span) -> bool {
         && (op.outcome == OpOutcome::Ok || !timeline.stalls.touch(calm))
 }
 
-/// Returns whether the fault lasted long enough, and left enough nodes, that the others had to
-/// elect a leader and go on.
+/// Returns whether the fault lasted long enough, and left enough nodes, that they had to elect a
+/// leader and make progress.
 fn leaves_majority(timeline: &Timeline, fault: &RecordedFault) -> bool {
     let nodes = timeline.run.header.nodes.len();
     let left = nodes.saturating_sub(if fault.stops() { fault.nodes.len() } else { 0 });
@@ -166,7 +169,7 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted(
             "cp",
-            "the large side refuses everything during one fault",
+            "the majority rejects everything during one fault",
             |real, edit| {
                 let span = in_force(real, edit)?;
                 unanswer_large_side(real, edit, span, EventKind::Fail)
@@ -174,7 +177,7 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp",
-            "the large side answers for a second, and then times out",
+            "the majority responds for a second, and then times out",
             |real, edit| {
                 let span = in_force(real, edit)?;
                 unanswer_large_side(
@@ -199,7 +202,7 @@ pub mod tests {
             edit.stall(Span { from: span.from + SECOND, to: span.from + 2 * SECOND });
             unanswer_large_side(real, edit, span, EventKind::Info)
         }),
-        Mutation::unknown("cp", "nobody calls the large side", |_, edit| {
+        Mutation::unknown("cp", "no request reaches the majority", |_, edit| {
             edit.remove(|event| event.side == Some(Side::Majority));
             Some(String::new())
         }),

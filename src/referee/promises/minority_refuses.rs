@@ -1,4 +1,4 @@
-//! The small side of a cut acknowledges no write.
+//! The minority side of a partition acknowledges no write.
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS};
@@ -9,16 +9,16 @@ use crate::run::history::Side;
 
 pub const PROMISE: Promise = Promise {
     id: "minority-refuses",
-    title: "The small side acknowledges no write",
-    rule: "A server that reaches no majority answers no write, from the moment when the cut is in \
-        force until the heal begins.",
-    case: ("write on a small side", "writes on a small side"),
+    title: "The minority acknowledges no write",
+    rule: "A server that cannot reach a majority returns no result for a write, from the moment \
+        when the partition takes effect until it begins to heal.",
+    case: ("write to a minority", "writes to a minority"),
     applies: |run| run.promises.majority || run.promises.quorum_writes,
     promised: |promises| promises.majority || promises.quorum_writes,
     judge,
 };
 
-/// Time in which a node that does not wait for a majority would have answered.
+/// Time within which a node would have responded if it did not wait for a majority.
 const ANSWER_NS: u64 = 100_000_000;
 
 fn judge(timeline: &Timeline) -> Judgement {
@@ -28,7 +28,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     for (call, op) in timeline.ops.iter().enumerate() {
         // While a fault begins or ends, a node may be on either side.
         let first_moments = Span { from: op.invoked, to: op.span().to.min(op.invoked + ANSWER_NS) };
-        // Without one order, a node may say "taken" by itself.
+        // Without consensus, a node may respond "taken" from its local state.
         let needs_majority = if timeline.one_order() { op.writes() } else { op.changes() };
         if op.side != Some(Side::Minority)
             || !needs_majority
@@ -43,7 +43,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         unknown += usize::from(op.outcome == OpOutcome::Info);
         judgement.add(op.acked().filter(|_| timeline.faults.steady(op.span())).map(|acked| {
             let text = format!(
-                "{} answered at {} without a majority: {}",
+                "{} responded at {} without a majority: {}",
                 op.server(),
                 seconds(acked),
                 op.describe()
@@ -52,16 +52,16 @@ fn judge(timeline: &Timeline) -> Judgement {
         }));
     }
     judgement.note = (judgement.cases > 0)
-        .then(|| format!("{refused} refused, {unknown} with an unknown outcome"));
+        .then(|| format!("{refused} rejected, {unknown} with an unknown outcome"));
     if !timeline.faults.all.iter().any(|fault| leaves_minority(timeline, fault)) {
-        judgement.no_occasion =
-            Some("no cut left a server without a majority for a second".to_owned());
+        judgement.untested_reason =
+            Some("no partition left a server without a majority for a second".to_owned());
     }
     judgement
 }
 
-/// Returns whether a node reaches another one that has a majority, as across a bridge between
-/// sides of different sizes. That one may be the leader, and answer for it.
+/// Returns whether a node can reach a peer that has a majority, for example across a bridge between
+/// sides of different sizes. That peer may be the leader, and serve forwarded requests.
 fn can_forward(timeline: &Timeline, node: u64, at: u64) -> bool {
     let nodes = &timeline.run.header.nodes;
     let faults = &timeline.faults;
@@ -92,7 +92,7 @@ pub mod tests {
     use crate::promises::mutations::{Edit, MS, Mutation};
     use crate::run::history::{EventKind, Operation, Process, RegisterResult, Side};
 
-    /// Chooses a refused registration on a small side, and returns it with the time of the heal.
+    /// Chooses a rejected registration on a minority, and returns it with the time of the heal.
     fn refused<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<(&'t ClientOp<'t>, u64)> {
         let cuts = real.faults.all.iter().filter(|fault| !fault.cut.is_empty());
         let cut = edit.pick(cuts.filter_map(|fault| fault.in_force(real.run_end())))?;
@@ -115,11 +115,11 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp", "the small side grants a name", |real, edit| {
+        Mutation::convicted("cp", "the minority grants a name", |real, edit| {
             let (op, _) = refused(real, edit)?;
             answer(edit, op, RegisterResult::Granted { token: "999999".into() })
         }),
-        Mutation::convicted("cp", "the small side says that a name is taken", |real, edit| {
+        Mutation::convicted("cp", "the minority says that a name is taken", |real, edit| {
             let (op, _) = refused(real, edit)?;
             answer(edit, op, RegisterResult::Taken { owner: "somebody".into(), token: "1".into() })
         }),
@@ -131,16 +131,12 @@ pub mod tests {
             edit.answer(op).time = healed + MS;
             answer(edit, op, RegisterResult::Granted { token: "999999".into() })
         }),
-        Mutation::harmless(
-            "cp",
-            "a write on the small side has an unknown outcome",
-            |real, edit| {
-                let (op, _) = refused(real, edit)?;
-                edit.unanswer(op, EventKind::Info);
-                Some(String::new())
-            },
-        ),
-        Mutation::unknown("cp", "nobody calls the small side", |_, edit| {
+        Mutation::harmless("cp", "a write on the minority has an unknown outcome", |real, edit| {
+            let (op, _) = refused(real, edit)?;
+            edit.unanswer(op, EventKind::Info);
+            Some(String::new())
+        }),
+        Mutation::unknown("cp", "no request reaches the minority", |_, edit| {
             edit.remove(|event| event.side == Some(Side::Minority));
             Some(String::new())
         }),

@@ -1,11 +1,11 @@
-//! The promises that systems make, one in each file. Every promise is judged on every system that
-//! has what it is about, and counts for those that make it.
+//! The guarantees, one per file. Each guarantee is checked on every system that has the relevant
+//! feature, but affects the verdict only of systems that claim it.
 //!
-//! - `judgement`: what a promise finds in a run, and how that becomes a verdict
-//! - `mutations`: the test of each promise, on the real histories in `tests/runs`
-//! - `entry_edits`: places and changes that several of these tests share
+//! - `judgement`: what a guarantee finds in a run, and how that becomes a verdict
+//! - `mutations`: tests each guarantee by mutating the real histories in `tests/runs`
+//! - `entry_edits`: helpers that several of these tests share
 //!
-//! To add a promise, write a file with a `PROMISE` and a `tests::MUTATIONS`, and name it below.
+//! To add a guarantee, write a file with a `PROMISE` and a `tests::MUTATIONS`, and name it below.
 //! Then say in `report/diagnosis.rs` what a violation means.
 
 #[cfg(test)]
@@ -20,8 +20,8 @@ pub use self::judgement::{JudgedPromise, Verdict, Violation};
 use self::judgement::{Judgement, Promise};
 use crate::analysis::timeline::Timeline;
 
-/// Declares each file, lists its promise, and tests it with its table of mutations. So no promise
-/// is left out of the list, and none is without a table.
+/// Declares each module, registers its guarantee, and generates its mutation test, so that no
+/// guarantee can be unregistered or untested.
 macro_rules! promises {
     ($($file:ident,)*) => {
         $(mod $file;)*
@@ -29,7 +29,7 @@ macro_rules! promises {
         const ALL: &[&Promise] = &[$(&$file::PROMISE),*];
 
         #[cfg(test)]
-        mod is_right_about_its_mutations {
+        mod gives_the_expected_verdict_on_mutations {
             $(#[test]
             fn $file() {
                 super::mutations::check(&super::$file::PROMISE, super::$file::tests::MUTATIONS);
@@ -75,7 +75,7 @@ pub fn ids() -> impl Iterator<Item = &'static str> {
     ALL.iter().map(|promise| promise.id)
 }
 
-/// Judges all promises that are about something which the run's system has.
+/// Checks all guarantees that apply to the run's system.
 pub fn judge_all(timeline: &Timeline) -> Vec<JudgedPromise> {
     ALL.par_iter()
         .filter(|promise| (promise.applies)(timeline.run))

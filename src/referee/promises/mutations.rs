@@ -1,8 +1,9 @@
-//! Tests each promise on small changes of real histories.
+//! Tests each guarantee on small mutations of real histories.
 //!
-//! A mutation looks for its place in the history, so the histories can be recorded anew with the
-//! command in their first line. Each mutation is tried at several places: three, or
-//! `QUORATE_MUTATIONS`. `QUORATE_RUN` names the directory of another comparison to try them on.
+//! A mutation searches the history for a suitable target, so the histories can be re-recorded with
+//! the command in their first line. Each mutation is tried on three targets, or on
+//! `QUORATE_MUTATIONS` targets. Set `QUORATE_RUN` to the directory of another comparison to use its
+//! histories instead.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -36,8 +37,8 @@ static RUNS: LazyLock<Vec<FinishedRun>> = LazyLock::new(|| {
 static TIMELINES: LazyLock<Vec<Timeline>> =
     LazyLock::new(|| RUNS.iter().map(Timeline::of).collect());
 
-/// Changes a history, given its unchanged timeline. Returns the key that the change is about, or
-/// none if the history has no place for it.
+/// Mutates a history, given its original timeline. Returns the affected key, or `None` if the
+/// history has no suitable target.
 type Change = fn(&Timeline, &mut Edit) -> Option<String>;
 
 pub struct Mutation {
@@ -56,24 +57,24 @@ enum Expected {
 }
 
 impl Mutation {
-    /// The promise must find a violation about the key.
+    /// The guarantee must find a violation about the key.
     pub const fn convicted(systems: &'static str, what: &'static str, change: Change) -> Self {
         Self { expected: Expected::Convicted, systems, what, change }
     }
 
-    /// The promise must still hold.
+    /// The guarantee must still hold.
     pub const fn harmless(systems: &'static str, what: &'static str, change: Change) -> Self {
         Self { expected: Expected::Harmless, systems, what, change }
     }
 
-    /// The change removes what the promise needs, so the verdict must be unknown.
+    /// The change removes what the guarantee needs, so the verdict must be unknown.
     pub const fn unknown(systems: &'static str, what: &'static str, change: Change) -> Self {
         Self { expected: Expected::Unknown, systems, what, change }
     }
 }
 
-/// A copy of a history that is being changed. Until the end, every event keeps its position, so the
-/// indexes of the unchanged timeline stay right. Then the events are sorted by time.
+/// A copy of a history that is being mutated. Events keep their positions during the edit, so that
+/// the original timeline's indexes stay valid. They are sorted by time afterwards.
 pub struct Edit {
     pub events: Vec<HistoryEvent>,
     removed: BTreeSet<u64>,
@@ -81,12 +82,12 @@ pub struct Edit {
 }
 
 impl Edit {
-    /// Chooses one of the places for a change.
+    /// Chooses one of the candidates at random.
     pub fn pick<T>(&mut self, places: impl IntoIterator<Item = T>) -> Option<T> {
         places.into_iter().choose(&mut self.chance)
     }
 
-    /// Returns the event that completes a call.
+    /// Returns the event that completes an operation.
     pub fn answer(&mut self, op: &ClientOp) -> &mut HistoryEvent {
         self.events[op.index as usize..]
             .iter_mut()
@@ -94,7 +95,7 @@ impl Edit {
             .unwrap()
     }
 
-    /// Takes a call's result away: it was refused (`Fail`), or its outcome is unknown (`Info`).
+    /// Replaces an operation's result with a rejection (`Fail`) or an unknown outcome (`Info`).
     pub fn unanswer(&mut self, op: &ClientOp, kind: EventKind) {
         let asked = self.events[op.index as usize].operation.clone();
         let answer = self.answer(op);
@@ -114,7 +115,7 @@ impl Edit {
         }
     }
 
-    /// Adds an event that is neither a call nor its answer.
+    /// Adds an event that is neither an invocation nor a response.
     pub fn add(
         &mut self,
         time: u64,
@@ -141,7 +142,7 @@ impl Edit {
         self.events.last_mut().unwrap()
     }
 
-    /// Adds an answered call of a new client, which takes a microsecond. `operation` has its
+    /// Adds a successful operation of a new client, which takes a microsecond. `operation` has its
     /// result.
     pub fn call(&mut self, time: u64, node: NodeId, operation: Operation) {
         let process = Process::Client(1_000_000 + self.events.len() as u64);
@@ -176,7 +177,8 @@ impl Edit {
     }
 }
 
-/// Checks that the promise holds on the real histories, and is right about each mutation.
+/// Checks that the guarantee holds on the real histories, and gives the expected verdict for each
+/// mutation.
 pub fn check(promise: &Promise, table: &[Mutation]) {
     for expected in [Expected::Convicted, Expected::Harmless] {
         let has = table.iter().any(|mutation| mutation.expected == expected);
@@ -244,7 +246,7 @@ fn with_events(run: &FinishedRun, events: Vec<HistoryEvent>) -> FinishedRun {
 }
 
 #[test]
-fn no_promise_holds_in_a_history_without_events() {
+fn no_guarantee_holds_in_an_empty_history() {
     for run in RUNS.iter() {
         let empty = with_events(run, Vec::new());
         for judged in super::judge_all(&Timeline::of(&empty)) {
@@ -254,7 +256,7 @@ fn no_promise_holds_in_a_history_without_events() {
 }
 
 #[test]
-fn every_promise_has_an_id_of_its_own_and_a_title_that_fits_the_page() {
+fn every_guarantee_has_a_unique_id_and_a_title_that_fits_the_page() {
     assert_eq!(ALL.iter().map(|promise| promise.id).collect::<BTreeSet<_>>().len(), ALL.len());
     for promise in ALL {
         assert!(

@@ -1,7 +1,7 @@
-//! A server's own state never goes back, not even in a restart (protocol C8).
+//! A server's local state never regresses, even across a restart (protocol C8).
 //!
-//! A token is the revision that made its grant (C1). So a server that has shown a token has applied
-//! every grant with a smaller one, of whatever name.
+//! A fencing token is the revision that created its grant (C1). A server that has shown a fencing
+//! token has therefore applied every grant with a lower one, regardless of the name.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,10 @@ use crate::run::history::{MembersResult, Operation};
 
 pub const PROMISE: Promise = Promise {
     id: "never-goes-back",
-    title: "No server goes back in time",
-    rule: "A server's views and stale reads never show an earlier revision than one that it has \
-        shown, also after a restart.",
-    case: ("grant", "grants"),
+    title: "Reads at one server are monotonic",
+    rule: "Once a server has shown a revision, its local state and its stale reads never show an \
+        earlier one, even after a restart.",
+    case: ("write", "writes"),
     applies: |run| run.promises.monotonic_reads,
     promised: |promises| promises.monotonic_reads,
     judge,
@@ -31,7 +31,7 @@ pub const PROMISE: Promise = Promise {
 struct NodeProgress {
     node: NodeId,
     until: u64,
-    /// Times by which the node had shown a revision. Both rise.
+    /// Pairs of a time and the revision that the node had shown by then. Both increase.
     reached: Vec<(u64, u64)>,
 }
 
@@ -98,7 +98,7 @@ impl NodeProgress {
         })
     }
 
-    /// Returns when the node first showed this revision or a later one, and which.
+    /// Returns the time and revision at which the node first showed at least this revision.
     fn reaching(&self, revision: u64) -> Option<(u64, u64)> {
         self.reached.get(self.reached.partition_point(|(_, reached)| *reached < revision)).copied()
     }
@@ -112,14 +112,15 @@ impl NodeProgress {
             let at = seconds(at);
             let answer = op.describe();
             let text = format!(
-                "server {node} had shown revision {reached} by {at}, yet answered later “{answer}”"
+                "server {node} had shown revision {reached} by {at}, yet later responded “{answer}”"
             );
             Some(Violation::of_call(timeline, call, text, []))
         });
         behind.collect()
     }
 
-    /// Returns the grants that the node was seen after, each with its violation if it has one.
+    /// Returns the grants after whose revision the node was observed, each with its violation if
+    /// there is one.
     fn check_entry(
         &self,
         timeline: &Timeline,

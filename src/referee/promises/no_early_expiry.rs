@@ -1,7 +1,8 @@
-//! A lease and its entries last for the time to live, counted from the *sending* of the last call
-//! that proved the lease alive (protocol C5, A2).
+//! A lease and its entries last for the TTL, counted from when the last request that proved the
+//! lease alive was *sent* (protocol C5, A2).
 //!
-//! Anything can show an early end: an answer, an event, a node's view, or a rival's grant.
+//! An early expiry can show up in a response, a watch event, a node's view, or a grant to a
+//! competing client.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -19,27 +20,27 @@ use crate::run::history::{EndResult, KeepAliveResult, ObjectKey, Operation, Regi
 
 pub const PROMISE: Promise = Promise {
     id: "no-early-expiry",
-    title: "No lease ends before its time",
-    rule: "A lease and its entries last for the time to live after the sending of the last \
-        answered keep-alive. Until then no answer, event or view says otherwise. Without \
-        consensus, a server need only know the keep-alives that it answered itself, unless no \
-        fault was in the way.",
+    title: "No lease expires early",
+    rule: "A lease and its entries last for one TTL after the last successful keep-alive was sent. \
+        Until then, no response, watch event or server state shows them as expired. Without \
+        consensus, a server only has to honour keep-alives sent to other servers if no fault \
+        interfered.",
     case: ("lease", "leases"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_lives,
     judge,
 };
 
-/// Something that says whether a lease, or one of its entries, is there.
+/// An observation of whether a lease, or one of its entries, exists.
 struct Look<'t> {
     key: &'t str,
     span: Span,
-    /// None: it speaks for all nodes.
+    /// `None` if the observation applies to all nodes.
     node: Option<NodeId>,
     call: Option<usize>,
-    /// The call that made the entry.
+    /// The operation that made the entry.
     granted_by: Option<usize>,
-    /// Clause that says how the end showed. None: nothing had ended.
+    /// A clause that describes the evidence of expiry, or `None` if nothing had expired.
     end: Option<String>,
 }
 
@@ -90,20 +91,22 @@ fn violation(
     let id = lease.id;
     let ttl = ms(lease.history.ttl_ns);
     let passed = ms(span.len());
-    let text = format!("{end} at {at}, only {passed:.0} ms after lease {id} was given {ttl:.0} ms");
+    let text = format!(
+        "{end} at {at}, only {passed:.0} ms after lease {id} was given a TTL of {ttl:.0} ms"
+    );
     let calls = look.granted_by.into_iter().chain([proof]).chain(look.call);
     Violation { culprit: look.call, ..Violation::new(look.key, text, span, calls) }
 }
 
 fn answered(op: &ClientOp) -> String {
-    format!("{} answered “{}”", op.server(), op.describe())
+    format!("{} responded “{}”", op.server(), op.describe())
 }
 
-/// Returns the answers that say whether the lease lives.
+/// Returns the responses that reveal whether the lease is alive.
 fn answers<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
     lease.calls.iter().filter_map(|(call, op)| {
         let end = (!says_alive(op)?).then(|| answered(op));
-        // Unlike "not known", these say that the lease has ended everywhere.
+        // Unlike "unknown lease", these responses claim that the lease is gone on all nodes.
         let is_final = matches!(
             op.operation,
             Operation::KeepAlive { result: Some(KeepAliveResult::Ended), .. }
@@ -124,8 +127,10 @@ fn answers<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
 fn events<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
     lease.expiries.iter().map(|(event, change)| {
         let key = key_of(change);
-        let end =
-            Some(format!("server {} told a watcher of an expiry", event.node.unwrap_or_default()));
+        let end = Some(format!(
+            "server {} sent an expiry event to a watcher",
+            event.node.unwrap_or_default()
+        ));
         let granted_by = lease
             .grants
             .iter()
@@ -138,7 +143,7 @@ fn events<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
 /// Returns each node's last view with the entry, and the one after it.
 fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>) -> Vec<Look<'t>> {
     let grant = leased.grant;
-    // Without one order a name can be lost to a rival, which a fault or a race has let in.
+    // Without consensus, a fault or a race can admit a competing grant, which may win the name.
     let may_lose = |until: u64| {
         let race = grant.invoked.saturating_sub(ns(timeline.run.bounds.confirmation));
         let rivals = timeline.names.of(grant.key).iter().filter(|rival| rival.owner != grant.owner);
@@ -167,7 +172,7 @@ fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>)
     looks
 }
 
-/// Returns the answers about the entry's key that have to show the latest state.
+/// Returns the responses about the entry's key that have to show the latest state.
 fn reads<'t>(timeline: &Timeline, calls: &[usize], leased: &LeasedGrant<'t>) -> Vec<Look<'t>> {
     let grant = leased.grant;
     let promises = timeline.run.promises;
@@ -217,11 +222,8 @@ pub mod tests {
 
     pub type Leased<'a> = (&'a AckedGrant<'a>, &'a LeaseHistory);
 
-    /// Returns the names or memberships that nothing but the expiry of their leases has ended.
-    pub fn all_that_ran_out<'a>(
-        real: &'a Timeline,
-        of_group: bool,
-    ) -> impl Iterator<Item = Leased<'a>> {
+    /// Returns the names or memberships that were deleted only by the expiry of their leases.
+    pub fn all_expired<'a>(real: &'a Timeline, of_group: bool) -> impl Iterator<Item = Leased<'a>> {
         let grants = if of_group { &real.groups } else { &real.names };
         let leased = grants.all().filter_map(|grant| Some((grant, real.leases.get(grant.lease?)?)));
         leased.filter(move |(grant, lease)| {
@@ -239,7 +241,7 @@ pub mod tests {
     }
 
     pub fn ran_out<'a>(real: &'a Timeline, edit: &mut Edit, of_group: bool) -> Option<Leased<'a>> {
-        edit.pick(all_that_ran_out(real, of_group))
+        edit.pick(all_expired(real, of_group))
     }
 
     pub fn keep_alive(lease: &str, result: KeepAliveResult) -> Operation {
@@ -257,7 +259,7 @@ pub mod tests {
         }
     }
 
-    /// Lets a new owner be granted the name of a grant.
+    /// Grants the same name to a new owner.
     pub fn grant_to_rival(
         edit: &mut Edit,
         grant: &AckedGrant,
@@ -274,7 +276,8 @@ pub mod tests {
         Some(grant.key.into())
     }
 
-    /// Chooses a grant just after its answer, while its node still has the time of the creation.
+    /// Chooses a grant just after its acknowledgement, while the lease's initial TTL is still
+    /// running at its node.
     fn young<'a>(
         real: &'a Timeline,
         edit: &mut Edit,
@@ -283,7 +286,7 @@ pub mod tests {
             let life = Span { from: lease.proofs[0].sent, to: grant.acked + MS };
             life.len() < lease.ttl_ns / 2 && !real.faults.stopped_within(grant.node.unwrap(), life)
         };
-        let (grant, _) = edit.pick(all_that_ran_out(real, true).filter(is_young))?;
+        let (grant, _) = edit.pick(all_expired(real, true).filter(is_young))?;
         Some((grant, grant.lease?, grant.acked + MS))
     }
 
@@ -310,9 +313,10 @@ pub mod tests {
         Some(grant.key.into())
     }
 
-    /// Removes an entry from the views of its node, while that node's own keep-alives hold it.
+    /// Removes an entry from its node's views, while that node's own timer still keeps the lease
+    /// alive.
     fn vanish(real: &Timeline, edit: &mut Edit, of_group: bool) -> Option<String> {
-        let places = all_that_ran_out(real, of_group).filter_map(|(grant, lease)| {
+        let places = all_expired(real, of_group).filter_map(|(grant, lease)| {
             let life = Span {
                 from: lease.proofs[0].sent,
                 to: lease.proofs[0].sent + lease.ttl_ns - 2 * MS,
@@ -342,9 +346,11 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "any node says that a live lease has ended", |real, edit| {
-            answer(real, edit, KeepAliveResult::Ended, false)
-        }),
+        Mutation::convicted(
+            "cp,ap",
+            "any node says that a live lease has been deleted",
+            |real, edit| answer(real, edit, KeepAliveResult::Ended, false),
+        ),
         Mutation::convicted(
             "cp,ap",
             "a node does not know the lease that it has created",
@@ -353,7 +359,7 @@ pub mod tests {
         Mutation::convicted("cp", "another node does not know a new lease", |real, edit| {
             answer(real, edit, KeepAliveResult::Unknown, false)
         }),
-        Mutation::convicted("cp,ap", "a join under a live lease is refused", |real, edit| {
+        Mutation::convicted("cp,ap", "a join under a live lease is rejected", |real, edit| {
             let (grant, lease, at) = young(real, edit)?;
             edit.call(at, grant.node?, join(lease, true));
             Some("new-group".into())
@@ -370,24 +376,24 @@ pub mod tests {
         }),
         Mutation::convicted(
             "cp",
-            "a rival gets the name just before the lease is due",
+            "a competitor gets the name just before the lease may expire",
             |real, edit| {
                 let (grant, lease) = ran_out(real, edit, false)?;
                 grant_to_rival(edit, grant, lease.due() - 2 * MS, "0")
             },
         ),
-        Mutation::harmless("cp", "a rival gets the name when the lease is due", |real, edit| {
-            let (grant, lease) = ran_out(real, edit, false)?;
-            grant_to_rival(edit, grant, lease.due(), "0")
-        }),
         Mutation::harmless(
-            "cp,ap",
-            "a watcher is told of an expiry when it is due",
+            "cp",
+            "a competitor gets the name when the lease may expire",
             |real, edit| {
-                let (grant, lease) = ran_out(real, edit, true)?;
-                expiry_event(edit, grant, lease.due())
+                let (grant, lease) = ran_out(real, edit, false)?;
+                grant_to_rival(edit, grant, lease.due(), "0")
             },
         ),
+        Mutation::harmless("cp,ap", "a watcher is told of an expiry on time", |real, edit| {
+            let (grant, lease) = ran_out(real, edit, true)?;
+            expiry_event(edit, grant, lease.due())
+        }),
         Mutation::harmless("ap", "another node has not heard of a new lease", |real, edit| {
             let (id, lease) =
                 edit.pick(real.leases.iter().filter(|(_, lease)| !lease.proofs.is_empty()))?;

@@ -1,7 +1,7 @@
-//! A lease that nobody keeps alive ends in time, with all its entries (protocol C5, A2).
+//! A lease that is not kept alive expires on time, together with all its entries (protocol C5, A2).
 //!
-//! Each lease gets a deadline. Whatever certainly shows the state of a later time must be without
-//! the lease. A node or a watcher that lags shows an earlier time, and so proves nothing.
+//! Each lease gets a deadline, and must be absent from any state that is provably more recent. A
+//! lagging node or watcher shows an older state, so it proves nothing.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -20,23 +20,23 @@ use crate::run::watched::{ChangeKind, WatcherEvent};
 
 pub const PROMISE: Promise = Promise {
     id: "no-late-expiry",
-    title: "Leases end in time",
-    rule: "A second after its time to live, a lease and its entries are gone from every answer, \
-        view and watch that shows so late a state. The time counts from the last keep-alive, \
-        answered or not. With consensus it begins again with each leader, and after a loss of \
-        quorum. Without, it counts from the death of a server that had a keep-alive, or from the \
-        cut that hides that server, and is one second longer then.",
-    case: ("lease that ran out", "leases that ran out"),
+    title: "No lease expires late",
+    rule: "One second after its TTL has elapsed, a lease and its entries are absent from every \
+        response, server state and watch that is up to date. The TTL counts from the last \
+        keep-alive, whether or not it got a response. With consensus, the TTL restarts with each \
+        new leader and after a loss of quorum. Without consensus, it restarts when a server that \
+        received a keep-alive dies or is partitioned away, and one more second is allowed.",
+    case: ("expired lease", "expired leases"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_ends,
     judge,
 };
 
-/// Time without a complete write, from request to acknowledgement, in which a leader can have been
-/// elected again or have lost its quorum (protocol C16), unseen.
+/// Length of a gap between completed writes in which a leader could be re-elected, or lose its
+/// quorum (protocol C16), without being observed.
 const ELECTION_NS: u64 = 500_000_000;
 
-/// Lease with the time by which it must have ended.
+/// A lease with the deadline by which it must have expired.
 struct DueLease<'t> {
     lease: &'t UsedLease<'t>,
     deadline: u64,
@@ -75,22 +75,22 @@ fn judge(timeline: &Timeline) -> Judgement {
         unseen += usize::from(ran_out && !is_seen);
         judgement.violations.extend(found.into_values());
     }
-    judgement.note = (unseen > 0)
-        .then(|| format!("left out: {} not seen after the deadline", plural(unseen, "lease")));
-    judgement.no_occasion =
-        Some("the run and its faults left no lease the time to run out".to_owned());
+    judgement.note = (unseen > 0).then(|| {
+        format!("not checked: {} not observed after the expiry deadline", plural(unseen, "lease"))
+    });
+    judgement.untested_reason = Some("no lease had time to expire between the faults".to_owned());
     judgement
 }
 
-/// Returns the times in which a leadership may have begun, or no leader could commit.
+/// Returns the periods in which a new leader may have taken over, or no leader could commit.
 fn elections(timeline: &Timeline) -> Vec<Span> {
     let mut spans = Vec::new();
     let mut named = HashMap::new();
     let mut leader = None;
     for seen in &timeline.views {
-        let is_news = named.insert(seen.node, seen.view.leader) != Some(seen.view.leader);
-        // A node that returns learns of the present leader. That is no election.
-        if is_news
+        let has_changed = named.insert(seen.node, seen.view.leader) != Some(seen.view.leader);
+        // A node that rejoins learns of the current leader, which is not an election.
+        if has_changed
             && seen
                 .view
                 .leader
@@ -99,7 +99,7 @@ fn elections(timeline: &Timeline) -> Vec<Span> {
             spans.push(Span { from: seen.from.saturating_sub(ELECTION_NS), to: seen.at });
         }
     }
-    // A leader that cannot commit may still answer reads and keep-alives (protocol C15).
+    // A leader that cannot commit may still serve reads and keep-alives (protocol C15).
     let acked = timeline.ops.iter().filter(|op| op.writes() && op.acked().is_some());
     let mut writes: Vec<Span> = acked.map(|op| op.span()).collect();
     writes.sort_unstable_by_key(|write| write.to);
@@ -113,7 +113,7 @@ fn elections(timeline: &Timeline) -> Vec<Span> {
             spans.push(gap);
         }
     }
-    // After the last write, nothing shows whether a fault has cost the leader.
+    // After the last write, there is no evidence of whether a fault has deposed the leader.
     let last = writes.last().map_or(0, |write| write.to);
     let election = ns(timeline.run.bounds.election);
     for fault in timeline.faults.felt() {
@@ -122,9 +122,9 @@ fn elections(timeline: &Timeline) -> Vec<Span> {
             spans.push(Span { from: last, to: felt.to + election });
         }
         match fault.action {
-            // The lead can go there and back between two views.
+            // Leadership can move to another node and back between two views.
             ActionName::Transfer => spans.extend([fault.begin].into_iter().chain(fault.end)),
-            // An expiry waits for the disks, too.
+            // An expiry is a write, so slow disks delay it too.
             ActionName::HangDisk | ActionName::SlowDisk => spans.push(felt),
             _ => {}
         }
@@ -135,7 +135,7 @@ fn elections(timeline: &Timeline) -> Vec<Span> {
     spans
 }
 
-/// Returns the time by which the lease must have ended, with one order.
+/// Returns the time by which the lease must have expired in a system with consensus.
 fn deadline(timeline: &Timeline, lease: &UsedLease, elections: &[Span]) -> u64 {
     let mut restarts: Vec<Span> = lease.restarts().iter().map(|restart| restart.span).collect();
     restarts.extend(elections);
@@ -148,7 +148,8 @@ fn deadline(timeline: &Timeline, lease: &UsedLease, elections: &[Span]) -> u64 {
 }
 
 impl<'t> DueLease<'t> {
-    /// Notes that something showed the lease or its entry at `at`. `how` is a clause.
+    /// Records a violation because the lease or its entry was still visible at `at`. `how` is a
+    /// clause that describes the evidence.
     fn convict(
         &mut self,
         timeline: &Timeline,
@@ -164,7 +165,7 @@ impl<'t> DueLease<'t> {
         let ttl = ms(lease.history.ttl_ns);
         let deadline = seconds(self.deadline);
         let text = format!(
-            "{how} at {}, but lease {id} of {ttl:.0} ms had to end by {deadline}",
+            "{how} at {}, but lease {id} (TTL {ttl:.0} ms) should have expired by {deadline}",
             seconds(at)
         );
         let made = lease
@@ -222,7 +223,8 @@ fn check_views(
     }
 }
 
-/// Returns all that was asked for under the lease, answered or not. No owner has two leases.
+/// Returns all entries that were requested under the lease, with or without a response. No owner
+/// has two leases.
 fn entries<'t>(lease: &UsedLease<'t>) -> BTreeSet<(WatchedSlot<'t>, &'t str)> {
     let asked = lease.calls.iter().filter_map(|(_, op)| match op.operation {
         Operation::Register { name, owner, .. } => {
@@ -236,7 +238,7 @@ fn entries<'t>(lease: &UsedLease<'t>) -> BTreeSet<(WatchedSlot<'t>, &'t str)> {
     asked.collect()
 }
 
-/// Checks the answers that have to show the latest state.
+/// Checks the responses that have to show the latest state.
 fn check_answers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLease<'t>>) {
     let mut by_key: HashMap<&str, BTreeMap<&str, &str>> = HashMap::new();
     for (id, due) in due.iter() {
@@ -245,7 +247,7 @@ fn check_answers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLeas
         }
     }
     for (call, op) in timeline.ops.iter().enumerate() {
-        let how = || format!("{} answered “{}”", op.server(), op.describe());
+        let how = || format!("{} responded “{}”", op.server(), op.describe());
         let own = op.operation.lease().and_then(|id| due.get_mut(id));
         if let Some(due) =
             own.filter(|due| op.invoked > due.deadline && says_alive(op) == Some(true))
@@ -278,8 +280,8 @@ fn check_answers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLeas
     }
 }
 
-/// Finds watchers that have no notice of an entry's end when they get a grant from after the
-/// deadline.
+/// Finds watchers that receive a grant from after the deadline without having received the entry's
+/// deletion.
 fn check_watchers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLease<'t>>) {
     let grants = fresh_grants(timeline);
     for watcher in watchers(timeline) {
@@ -315,7 +317,7 @@ fn check_watchers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLea
                 due.convict(
                     timeline,
                     slot.key,
-                    format!("{watcher} had no notice of the end of {owner}"),
+                    format!("{watcher} had not received the deletion of {owner}"),
                     received.at,
                     None,
                 );
@@ -331,18 +333,19 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
     use crate::promises::mutations::{Edit, Mutation, SECOND};
-    use crate::promises::no_early_expiry::tests::{all_that_ran_out, keep_alive};
+    use crate::promises::no_early_expiry::tests::{all_expired, keep_alive};
     use crate::promises::watch_exact::tests::drop_changes;
     use crate::run::history::{EventKind, KeepAliveResult, Operation, View};
 
-    /// Chooses an entry whose lease ran out long before the last call. Returns the time since.
+    /// Chooses an entry whose lease expired long before the last operation. Returns it with the
+    /// period after the expiry.
     fn overdue<'a>(
         real: &'a Timeline,
         edit: &mut Edit,
         of_group: bool,
     ) -> Option<(&'a AckedGrant<'a>, Span)> {
         let last_call = real.names.all().map(|grant| grant.invoked).max()?;
-        let places = all_that_ran_out(real, of_group).map(|(grant, lease)| (grant, lease.due()));
+        let places = all_expired(real, of_group).map(|(grant, lease)| (grant, lease.due()));
         let (grant, due) = edit.pick(places.filter(|(grant, due)| {
             let life = Span { from: grant.invoked, to: due + 2 * SECOND };
             let is_killed =
@@ -369,14 +372,14 @@ pub mod tests {
         Some(grant.key.into())
     }
 
-    /// Shows all members for so long after their leases were due. Returns the group in which
-    /// most leases ran out: an election can excuse some of them.
+    /// Keeps all members visible for `time` after their leases should have expired. Returns the
+    /// group with the most expiries, because an election can excuse some of them.
     fn linger(real: &Timeline, edit: &mut Edit, time: u64) -> Option<String> {
-        for (grant, lease) in all_that_ran_out(real, true) {
+        for (grant, lease) in all_expired(real, true) {
             edit.views(Span { from: lease.due(), to: lease.due() + time })
                 .for_each(|view| show(view, grant, true));
         }
-        let groups = || all_that_ran_out(real, true).map(|(grant, _)| grant.key);
+        let groups = || all_expired(real, true).map(|(grant, _)| grant.key);
         groups().max_by_key(|group| groups().filter(|other| other == group).count()).map(Into::into)
     }
 
@@ -410,7 +413,7 @@ pub mod tests {
         }),
         Mutation::harmless(
             "cp,ap",
-            "a member stays while keep-alives get no answer",
+            "a member stays while keep-alives get no response",
             |real, edit| {
                 let (grant, after) = overdue(real, edit, true)?;
                 for at in (after.from..real.run_end()).step_by(SECOND as usize) {
@@ -433,7 +436,7 @@ pub mod tests {
             edit.views(stall).for_each(|view| show(view, grant, true));
             Some(grant.key.into())
         }),
-        Mutation::unknown("cp,ap", "nobody looks after the leases", |_, edit| {
+        Mutation::unknown("cp,ap", "nobody observes the leases", |_, edit| {
             edit.remove(|event| {
                 event.operation.is_read() || matches!(event.operation, Operation::Register { .. })
             });

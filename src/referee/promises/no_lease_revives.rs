@@ -1,4 +1,5 @@
-//! A lease that has ended stays ended: nothing keeps it alive, and nothing is granted under it.
+//! An expired or revoked lease never comes back: nothing keeps it alive, and nothing is granted
+//! under it.
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::Span;
@@ -13,13 +14,13 @@ use crate::run::history::{EndResult, KeepAliveResult, Operation};
 
 pub const PROMISE: Promise = Promise {
     id: "no-lease-revives",
-    title: "A lease that has ended stays ended",
-    rule: "Once a revocation, a keep-alive or an event has said that a lease is over, no later \
-        call finds it alive or gets a grant under it. Without consensus this binds the server that \
-        answered the revocation, if it had heard of all keep-alives. And it binds each server at \
-        which the lease has run out, even if only because the servers that keep it are dead or cut \
-        off.",
-    case: ("call under an ended lease", "calls under ended leases"),
+    title: "No expired or revoked lease revives",
+    rule: "Once a response or a watch event has reported a lease as expired or revoked, no later \
+        request finds it alive or attaches an entry to it. Without consensus, this applies to the \
+        server that handled the revocation, provided that it knew of all keep-alives. It also \
+        applies to each server at which the lease has expired, even if only because the servers \
+        that receive its keep-alives are dead or unreachable.",
+    case: ("request on a dead lease", "requests on dead leases"),
     applies: |run| run.abilities.leases,
     promised: |promises| promises.lease_ends,
     judge,
@@ -34,7 +35,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         let timers =
             (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
         let answered = lease.calls.iter().find(|(_, op)| says_ended(op)).copied();
-        // Without one order, a node reports an expiry while another one may still have a timer.
+        // Without consensus, a node reports an expiry while another one may still have a timer.
         let reported =
             lease.expiries.first().map(|(event, _)| event.time).filter(|_| timeline.one_order());
         let ended = answered
@@ -51,14 +52,17 @@ fn judge(timeline: &Timeline) -> Judgement {
                 && (timeline.one_order() || answered.is_some_and(is_bound))
             {
                 let before = match answered {
-                    Some((_, end)) => format!("{} had answered “{}”", end.server(), end.describe()),
-                    None => "a watcher had got the lease's expiry".to_owned(),
+                    Some((_, end)) => {
+                        format!("{} had responded “{}”", end.server(), end.describe())
+                    }
+                    None => "a watcher had received the lease's expiry".to_owned(),
                 };
                 (before, ended, answered.map(|(end, _)| end))
             } else if let Some(proof) = lease.last_proof(op.invoked)
-                && timers.as_ref().is_some_and(|timers| has_run_out(timers, &horizons, *call, op))
+                && timers.as_ref().is_some_and(|timers| has_expired(timers, &horizons, *call, op))
             {
-                let before = "the lease had run out there. It was last kept alive".to_owned();
+                let before =
+                    "the lease had expired at that server. It was last kept alive".to_owned();
                 (before, timeline.ops[proof].invoked, Some(proof))
             } else {
                 excused += usize::from(op.invoked > ended);
@@ -69,7 +73,7 @@ fn judge(timeline: &Timeline) -> Judgement {
                 let answer = op.describe();
                 let at = seconds(op.span().to);
                 let text = format!(
-                    "{server} answered “{answer}” at {at}, but {before} at {}",
+                    "{server} responded “{answer}” at {at}, but {before} at {}",
                     seconds(from)
                 );
                 let span = Span { from, to: op.span().to };
@@ -81,9 +85,15 @@ fn judge(timeline: &Timeline) -> Judgement {
             }));
         }
     }
-    judgement.no_occasion = Some("no server that had to know of an end was asked".to_owned());
-    let left_out =
-        || format!("left out: {} that another server's timer may explain", plural(excused, "call"));
+    judgement.untested_reason = Some(
+        "no request reached a server that must have known of an expiry or a revocation".to_owned(),
+    );
+    let left_out = || {
+        format!(
+            "not checked: {} that another server's timer may explain",
+            plural(excused, "request")
+        )
+    };
     judgement.note = (excused > 0).then(left_out);
     judgement
 }
@@ -96,17 +106,18 @@ fn says_ended(op: &ClientOp) -> bool {
     )
 }
 
-/// Returns whether no timer of the lease can have counted at the call's node. A revocation still
-/// ends the timers that are only hidden there.
-fn has_run_out(timers: &LeaseTimers, horizons: &Horizons, call: usize, op: &ClientOp) -> bool {
+/// Returns whether all timers of the lease must have been inactive at the operation's node.
+/// Revocations are exempt, because they also cancel timers that are merely hidden there.
+fn has_expired(timers: &LeaseTimers, horizons: &Horizons, call: usize, op: &ClientOp) -> bool {
     let node = op.node.filter(|_| !matches!(op.operation, Operation::Revoke { .. }));
     node.is_some_and(|node| {
         timers.are_over(node, op.span(), horizons.around(node, op.span()).0, Some(call))
     })
 }
 
-/// Returns whether an end binds a later call without one order. A revocation ends the timers that
-/// its node knows (protocol A2). One that arrives later revives the lease.
+/// Returns whether a later operation must observe the end of the lease in a system without
+/// consensus. A revocation cancels only the timers that its node knows of (protocol A2), so a timer
+/// that arrives later revives the lease.
 fn binds(
     timeline: &Timeline,
     horizons: &Horizons,
@@ -123,7 +134,8 @@ fn binds(
             from: restart.span.from,
             to: before.map_or(0, |view| view.includes_of(restart.node)),
         };
-        // A later process's grant does not show that the timers of an earlier one have arrived.
+        // A grant from a later incarnation does not prove that the timers of an earlier incarnation
+        // have arrived.
         restart.node == node
             || (restart.span.to < heard.to && !was_killed(timeline, restart.node, heard))
     });
@@ -145,7 +157,7 @@ pub mod tests {
     const ALIVE: KeepAliveResult = KeepAliveResult::Alive { lost: Vec::new(), digest: None };
 
     /// Revokes a lease just after its creation. Returns it with its node, another node, and a time
-    /// after the answer.
+    /// after the response.
     fn revoke<'a>(real: &'a Timeline, edit: &mut Edit) -> Option<(&'a str, NodeId, NodeId, u64)> {
         let made = real.leases.iter().filter(|(_, lease)| !lease.proofs.is_empty());
         let made = made.map(|(id, lease)| {
@@ -173,7 +185,7 @@ pub mod tests {
         let (lease, node, other, at) = revoke(real, edit)?;
         edit.call(at, other, keep_alive(lease, ALIVE));
         edit.call(at + 2_000, node, keep_alive(lease, ALIVE));
-        // So that something is left to judge.
+        // Revoke a second lease, so that at least one case remains to be checked.
         let (another, node, _, at) = revoke(real, edit)?;
         edit.call(at - 500, node, keep_alive(another, KeepAliveResult::Unknown));
         Some(lease.into())
@@ -192,7 +204,7 @@ pub mod tests {
         }),
         Mutation::convicted(
             "ap",
-            "a lease is kept alive long after it has run out",
+            "a lease is kept alive long after it has expired",
             |real, edit| {
                 let lease = ran_out(real, edit, true)?.0.lease?;
                 edit.call(real.run_end() + 10 * SECOND, 1, keep_alive(lease, ALIVE));

@@ -7,8 +7,8 @@ use crate::run::history::Operation;
 
 pub const PROMISE: Promise = Promise {
     id: "no-member-twice",
-    title: "No member is listed twice",
-    rule: "A list of the members of a group has each member once, however often it has joined.",
+    title: "No entry is listed twice",
+    rule: "A read of a group lists each entry once, regardless of how often it was added.",
     case: ("list", "lists"),
     applies: |run| run.abilities.groups,
     promised: |_| true,
@@ -19,7 +19,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut judgement = Judgement::default();
     for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()) {
         let Operation::Members { result: Some(list), .. } = op.operation else { continue };
-        // An empty list cannot break the promise.
+        // An empty list cannot violate the guarantee.
         if !list.members.is_empty() {
             judgement.add(list.twice.first().map(|member| {
                 let text =

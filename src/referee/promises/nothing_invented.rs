@@ -1,4 +1,4 @@
-//! Whatever a server shows, some client has asked for.
+//! Every entry that a server shows was requested by a client.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,10 +10,11 @@ use crate::run::history::Operation;
 
 pub const PROMISE: Promise = Promise {
     id: "nothing-invented",
-    title: "Nothing is made up",
-    rule: "Every owner and member in a view or an answer was asked for by a call that had begun \
-        and was not refused, and has the token of that call. No token is given out twice.",
-    case: ("shown grant", "shown grants"),
+    title: "Every entry was written by a client",
+    rule: "Every entry in a response or in a server's state comes from a request that had already \
+        begun and was not rejected, and carries the fencing token of that request. No fencing \
+        token is issued twice.",
+    case: ("observed entry", "observed entries"),
     applies: |run| run.abilities.has_entries(),
     promised: |_| true,
     judge,
@@ -24,7 +25,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut judgement = Judgement::default();
     let mut tokens: HashMap<&str, usize> = HashMap::new();
     for entry in sightings.entries() {
-        // If the first sighting of a grant has an explanation, all have.
+        // If a request explains the first sighting of a grant, it also explains the later ones.
         let mut first: BTreeMap<Option<(&str, Option<&str>)>, &Sighting> = BTreeMap::new();
         for seen in &entry.sightings {
             let holder = match seen.shown {
@@ -49,7 +50,7 @@ fn judge(timeline: &Timeline) -> Judgement {
                 let earlier = other.min(grant.call);
                 let later = other.max(grant.call);
                 let [one, two] = [earlier, later].map(|call| timeline.ops[call].describe());
-                let text = format!("token {token} names two grants: “{one}” and “{two}”");
+                let text = format!("fencing token {token} was issued twice: “{one}” and “{two}”");
                 judgement.violations.push(Violation::of_call(timeline, later, text, [earlier]));
             }
         }
@@ -78,11 +79,11 @@ fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Sighting) -> Op
     let why = match asked {
         Some(call) => {
             format!(
-                "no call can have made that grant; the last one that asked was “{}”",
+                "no request can have created that entry; the last attempt was “{}”",
                 begun[call].describe()
             )
         }
-        None => "no call can have made that grant".to_owned(),
+        None => "no request can have created that entry".to_owned(),
     };
     let text = format!("{}, but {why}", entry.report(timeline, seen, look));
     let span = Span {
@@ -104,14 +105,14 @@ pub mod tests {
     use crate::run::history::{EndResult, EventKind, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a registration is refused, and applied", |real, edit| {
+        Mutation::convicted("cp,ap", "a registration is rejected, and applied", |real, edit| {
             let grant = stays(real, edit)?;
             edit.unanswer(&real.ops[grant.op], EventKind::Fail);
             Some(grant.key.into())
         }),
         Mutation::convicted(
             "cp,ap",
-            "a registration is answered with “taken”, and applied",
+            "a registration returns “taken”, but is applied",
             |real, edit| {
                 let grant = stays(real, edit)?;
                 let taken =
@@ -123,7 +124,7 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp,ap",
-            "one view has a name that nobody has asked for",
+            "one view has a name that nobody has requested",
             |real, edit| {
                 let seen = edit.pick(&real.views)?;
                 let grant = edit.pick(real.names.all())?;
@@ -148,7 +149,7 @@ pub mod tests {
         }),
         Mutation::convicted(
             "cp,ap",
-            "a lookup has the right owner with another token",
+            "a lookup has the right owner with another fencing token",
             |real, edit| {
                 let grant = stays(real, edit)?;
                 edit.call(
@@ -161,7 +162,7 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp,ap",
-            "a lookup has the right token with another owner",
+            "a lookup has the right fencing token with another owner",
             |real, edit| {
                 let grant = stays(real, edit)?;
                 edit.call(
@@ -174,7 +175,7 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp,ap",
-            "a lookup has a grant before it was asked for",
+            "a lookup has a grant before it was requested",
             |real, edit| {
                 let grant = stays(real, edit)?;
                 edit.call(grant.invoked - 2_000, 1, whereis(grant.key, Some(grant)));
@@ -183,13 +184,13 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp,ap",
-            "an unregister ends a name that nobody has asked for",
+            "an unregister deletes a name that nobody has requested",
             |real, edit| {
                 edit.call(real.run_end() / 2, 1, unregister("ghost", None, EndResult::Now));
                 Some("ghost".into())
             },
         ),
-        Mutation::convicted("cp,ap", "a token is given out twice", |real, edit| {
+        Mutation::convicted("cp,ap", "a fencing token is given out twice", |real, edit| {
             let token = edit.pick(real.names.all())?.token.into();
             edit.call(
                 real.run_end(),
@@ -212,7 +213,7 @@ pub mod tests {
             edit.unanswer(&real.ops[grant.op], EventKind::Info);
             Some(grant.key.into())
         }),
-        Mutation::harmless("cp,ap", "a lookup has a grant before its answer", |real, edit| {
+        Mutation::harmless("cp,ap", "a lookup has a grant before its response", |real, edit| {
             let grant = stays(real, edit)?;
             edit.call(grant.invoked + 1, 1, whereis(grant.key, Some(grant)));
             Some(grant.key.into())

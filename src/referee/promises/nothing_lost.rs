@@ -1,4 +1,5 @@
-//! A grant stays until something ends it, at every server that knows it and at any time of the run.
+//! Every server that knows a grant keeps it until it is deleted. This is checked throughout the
+//! run, not only at the end.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -15,12 +16,12 @@ use crate::analysis::words::plural;
 
 pub const PROMISE: Promise = Promise {
     id: "nothing-lost",
-    title: "Nothing acknowledged is lost",
-    rule: "A server that has granted or shown a name or a member, or has had the time to learn of \
-        it, keeps showing it in views and answers. Only a call, the lease or a conflict may end \
-        that, and in Erlang a lost contact to the server that made the grant. A server that was \
-        restarted has to learn anew.",
-    case: ("grant", "grants"),
+    title: "No acknowledged write is lost",
+    rule: "A server that has acknowledged or shown an entry, or has had time to learn of it, keeps \
+        the entry in its state and its responses. Only a request, a lease expiry or a conflict may \
+        remove the entry, or in Erlang a lost connection to the server that created it. A \
+        restarted server is given time to catch up.",
+    case: ("write", "writes"),
     applies: |run| run.abilities.has_entries(),
     promised: |promises| promises.one_order || promises.converges,
     judge,
@@ -50,8 +51,8 @@ fn judge(timeline: &Timeline) -> Judgement {
     }
     judgement.note = (unjudged > 0).then(|| {
         format!(
-            "not judged: {} that may have ended before a server had to show them again",
-            plural(unjudged, "grant")
+            "not checked: {} that may have been deleted before any server had to show them again",
+            plural(unjudged, "write")
         )
     });
     judgement
@@ -60,14 +61,15 @@ fn judge(timeline: &Timeline) -> Judgement {
 struct LossFinder<'t> {
     timeline: &'t Timeline<'t>,
     propagation: &'t Propagation<'t>,
-    /// Names with the owners that have lost them, by any conflict record.
+    /// The name and the losing owner of every conflict record.
     losers: HashSet<(&'t str, &'t str)>,
     /// True if the system keeps conflict records, and all of them are known.
     has_records: bool,
 }
 
 impl LossFinder<'_> {
-    /// Returns the grant's first loss, if it has one. None: no server had to show the grant.
+    /// Finds the first evidence that the grant was lost. The outer `None` means that no server had
+    /// to show the grant.
     fn find(&self, knowledge: &Knowledge, grant: usize) -> Option<Option<Violation>> {
         let mut is_judged = false;
         let mut first = None::<(Span, usize, KnownSince, usize)>;
@@ -91,7 +93,7 @@ impl LossFinder<'_> {
                 }
                 is_judged = true;
                 if lacks
-                    && !knowledge.may_be_behind(grant, at, look)
+                    && !knowledge.may_be_shadowed(grant, at, look)
                     && first.is_none_or(|first| look < first.0)
                 {
                     first = Some((look, *viewpoint, *known, at));
@@ -105,7 +107,8 @@ impl LossFinder<'_> {
             let seen = &entry.sightings[at];
             let grant_text = entry.describe(grant);
             let shown = entry.report(self.timeline, seen, look);
-            let text = format!("{reason}, yet {shown}, when nothing can have ended {grant_text}");
+            let text =
+                format!("{reason}, yet {shown}, although nothing can have deleted {grant_text}");
             let mut calls: Vec<usize> =
                 [Some(entry.grants[grant].call), knowledge.call_of(known), seen.call]
                     .into_iter()
@@ -119,8 +122,8 @@ impl LossFinder<'_> {
         })
     }
 
-    /// Returns whether a viewpoint that knew the grant ended it by its token. Had the grant been
-    /// lost, the answer would have been that it had ended before.
+    /// Returns whether a viewpoint that knew the grant deleted it by its fencing token. If the
+    /// grant had been lost, the response would have been "already deleted".
     fn was_there_at_its_end(&self, knowledge: &Knowledge, grant: usize) -> bool {
         let Some(token) = knowledge.entry.grants[grant].token else { return false };
         knowledge
@@ -138,8 +141,9 @@ impl LossFinder<'_> {
             })
     }
 
-    /// Returns whether the node may have learnt by `at` that the grant has lost a conflict. A loss
-    /// leaves a record, so a rival is an excuse without one only if the record may be lost too.
+    /// Returns whether the node may have learnt by `at` that the grant lost a conflict. A conflict
+    /// leaves a record, so a competing grant without a record is an excuse only if the record may
+    /// have been lost too.
     fn may_have_lost(
         &self,
         knowledge: &Knowledge,
@@ -196,7 +200,7 @@ pub mod tests {
         }))
     }
 
-    /// Chooses a grant, and a time just after its answer at which nothing can have ended it.
+    /// Chooses a grant, and a time just after its response at which nothing can have deleted it.
     fn just_granted<'t>(
         real: &'t Timeline<'t>,
         edit: &mut Edit,
@@ -273,7 +277,7 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp,ap",
-            "a server answers that a grant which stands has ended before",
+            "a server responds that an existing grant was already deleted",
             |real, edit| {
                 let (grant, node, at) = just_granted(real, edit)?;
                 edit.call(at, node, unregister(grant.key, Some(grant.token), EndResult::Before));
@@ -291,7 +295,7 @@ pub mod tests {
         }),
         Mutation::convicted(
             "cp,ap",
-            "a name under a lease that lives is gone at its own server",
+            "a name under a lease that is alive is gone at its own server",
             |real, edit| {
                 let lives = |grant: &&AckedGrant| {
                     grant.lease.is_some()
@@ -309,7 +313,7 @@ pub mod tests {
         ),
         Mutation::convicted(
             "ap",
-            "a name is gone, and is unregistered only on the other side of a cut",
+            "a name is gone, and is unregistered only on the other side of a partition",
             |real, edit| {
                 let (grant, cut, (here, there)) = kept_in_cut(real, edit)?;
                 edit.call(
@@ -369,7 +373,7 @@ pub mod tests {
             );
             Some(String::new())
         }),
-        Mutation::unknown("cp,ap", "nobody looks at a name after its grant", |real, edit| {
+        Mutation::unknown("cp,ap", "nobody reads a name after its grant", |real, edit| {
             let asked = real.ops[edit.pick(real.names.all())?.op].index;
             edit.remove(|event| event.index != asked && event.end_of != Some(asked));
             Some(String::new())

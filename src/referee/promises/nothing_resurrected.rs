@@ -1,4 +1,4 @@
-//! A grant that has ended stays ended, at every server that knows of its end.
+//! A deleted grant stays deleted on every server that knows of the deletion.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,18 @@ use crate::analysis::words::{plural, seconds};
 
 pub const PROMISE: Promise = Promise {
     id: "nothing-resurrected",
-    title: "Nothing ended comes back",
-    rule: "A server that has ended a grant, has dropped it, or has had the time to learn of its \
-        end, never shows it again in a view or an answer. A server that was restarted has to learn \
-        anew.",
-    case: ("ended grant", "ended grants"),
+    title: "No deleted entry reappears",
+    rule: "A server that has deleted or dropped an entry, or has had time to learn of its \
+        deletion, never shows the entry again in its state or its responses. A restarted server is \
+        given time to catch up.",
+    case: ("deleted entry", "deleted entries"),
     applies: |run| run.abilities.names || run.abilities.leaves,
     promised: |promises| promises.one_order || promises.converges,
     judge,
 };
 
-/// Sighting that only grants can explain which are gone at its viewpoint.
-struct Comeback {
+/// A sighting that can only be explained by grants that its viewpoint has already deleted.
+struct Reappearance {
     viewpoint: usize,
     sighting: usize,
     look: Span,
@@ -38,12 +38,12 @@ fn judge(timeline: &Timeline) -> Judgement {
     let mut unjudged = 0;
     for entry in sightings.entries() {
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
-        let comebacks = comebacks(&knowledge);
+        let reappearances = reappearances(&knowledge);
         for grant in 0..entry.grants.len() {
-            let comeback = comebacks
+            let reappearance = reappearances
                 .get(&grant)
-                .map(|comeback| violation(timeline, &knowledge, grant, comeback));
-            match comeback.or_else(|| ended_again(timeline, &knowledge, grant)) {
+                .map(|reappearance| violation(timeline, &knowledge, grant, reappearance));
+            match reappearance.or_else(|| ended_again(timeline, &knowledge, grant)) {
                 found @ Some(_) => judgement.add(found),
                 None if would_be_seen(&knowledge, grant) => judgement.add(None),
                 None => unjudged += usize::from(!knowledge.gone(grant).is_empty()),
@@ -52,18 +52,18 @@ fn judge(timeline: &Timeline) -> Judgement {
     }
     judgement.note = (unjudged > 0).then(|| {
         format!(
-            "not judged: {} not looked at again, or of members that may have joined again",
-            plural(unjudged, "ended grant")
+            "not checked: {} after which the entry was never read, or may have been created again",
+            plural(unjudged, "deletion")
         )
     });
     judgement
 }
 
-/// Returns the first comeback of each grant. A list has no tokens, so a member's comeback is that
-/// of its grant which ended last.
-fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
+/// Returns the first reappearance of each grant. Member lists have no fencing tokens, so a member's
+/// reappearance is attributed to its most recently deleted grant.
+fn reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
     let entry = knowledge.entry;
-    let mut first = BTreeMap::<usize, Comeback>::new();
+    let mut first = BTreeMap::<usize, Reappearance>::new();
     for (sighting, seen) in entry.sightings.iter().enumerate() {
         let Some(viewpoint) = seen.viewpoint else { continue };
         let candidates = knowledge.candidates(sighting);
@@ -76,7 +76,7 @@ fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
             let next =
                 candidates.get(nth + 1).map_or(u64::MAX, |next| entry.grants[*next].span.from);
             let Some(look) = seen.after(gone.at).filter(|look| look.to < next) else { continue };
-            // If nothing can have ended the grant, two servers merely differ about it.
+            // If nothing can have deleted the grant, two servers merely differ about it.
             if let Basis::Sighting(without, at) = gone.basis
                 && entry.sightings[without].node != seen.node
                 && at.to < knowledge.excused_from(grant, seen.node, None)
@@ -84,15 +84,15 @@ fn comebacks(knowledge: &Knowledge) -> BTreeMap<usize, Comeback> {
                 continue;
             }
             if first.get(&grant).is_none_or(|first| look < first.look) {
-                first.insert(grant, Comeback { viewpoint, sighting, look, gone });
+                first.insert(grant, Reappearance { viewpoint, sighting, look, gone });
             }
         }
     }
     first
 }
 
-/// Finds the answer that a call has ended the grant now, from a node that had seen it come and go.
-/// A grant whose lease has run out is exempt: it may be kept out of sight until it is collected.
+/// Finds a successful deletion of the grant at a node that had already seen it deleted. Leased
+/// grants are exempt, because an expired grant may stay hidden until it is garbage-collected.
 fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Option<Violation> {
     let entry = knowledge.entry;
     let made = &knowledge.entry.grants[grant];
@@ -104,9 +104,14 @@ fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Opti
         (known.at.max(gone.at) < end.span.from).then(|| {
             let (reason, _) = knowledge.reason(viewpoint, *gone);
             let op = &timeline.ops[end.call];
-            let again =
-                format!("{} answered “{}” at {}", op.server(), op.describe(), seconds(end.span.to));
-            let text = format!("{} ended twice: {reason}, and then {again}", entry.describe(grant));
+            let again = format!(
+                "{} responded “{}” at {}",
+                op.server(),
+                op.describe(),
+                seconds(end.span.to)
+            );
+            let text =
+                format!("{} was deleted twice: {reason}, and then {again}", entry.describe(grant));
             Violation::of_call(
                 timeline,
                 end.call,
@@ -139,26 +144,29 @@ fn violation(
     timeline: &Timeline,
     knowledge: &Knowledge,
     grant: usize,
-    comeback: &Comeback,
+    reappearance: &Reappearance,
 ) -> Violation {
     let entry = knowledge.entry;
-    let (reason, from) = knowledge.reason(comeback.viewpoint, comeback.gone);
-    let seen = &entry.sightings[comeback.sighting];
-    let shown = entry.report(timeline, seen, comeback.look);
-    let text = match comeback.gone.basis {
+    let (reason, from) = knowledge.reason(reappearance.viewpoint, reappearance.gone);
+    let seen = &entry.sightings[reappearance.sighting];
+    let shown = entry.report(timeline, seen, reappearance.look);
+    let text = match reappearance.gone.basis {
         Basis::Sighting(..) => {
-            format!("{} was gone and came back: {reason}, and then {shown}", entry.describe(grant))
+            format!(
+                "{} disappeared and came back: {reason}, and then {shown}",
+                entry.describe(grant)
+            )
         }
         Basis::Answer(_) | Basis::Due(_) => {
-            format!("{} had ended: {reason}, yet {shown}", entry.describe(grant))
+            format!("{} had been deleted: {reason}, yet {shown}", entry.describe(grant))
         }
     };
-    let calls = [Some(entry.grants[grant].call), knowledge.call_of(comeback.gone), seen.call]
+    let calls = [Some(entry.grants[grant].call), knowledge.call_of(reappearance.gone), seen.call]
         .into_iter()
         .flatten();
     Violation {
         culprit: seen.call,
-        ..Violation::new(entry.key, text, Span { from, to: comeback.look.to }, calls)
+        ..Violation::new(entry.key, text, Span { from, to: reappearance.look.to }, calls)
     }
 }
 
@@ -173,7 +181,7 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted(
             "ap",
-            "a restarted server shows a name again that had ended long before",
+            "a restarted server shows a name again that had been deleted long before",
             |real, edit| {
                 let (last, first) = around_restart(real)?;
                 let (grant, ..) = edit.pick(endings(real).filter(|(_, _, at)| *at < last.from))?;
@@ -181,7 +189,7 @@ pub mod tests {
                 show_name(edit, grant, &[first.node], Span { from: healed, to: healed + SECOND })
             },
         ),
-        Mutation::convicted("cp,ap", "an ended name comes back for five seconds", |real, edit| {
+        Mutation::convicted("cp,ap", "a deleted name comes back for five seconds", |real, edit| {
             let (grant, _, at) = ended_after_it_was_shown(real, edit)?;
             show_name(
                 edit,
@@ -190,7 +198,7 @@ pub mod tests {
                 Span { from: at + 2 * SECOND, to: at + 7 * SECOND },
             )
         }),
-        Mutation::convicted("cp,ap", "an ended name is back in one view", |real, edit| {
+        Mutation::convicted("cp,ap", "a deleted name is back in one view", |real, edit| {
             let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
             let seen =
                 edit.pick(real.views_from(at + 2 * SECOND).filter(|seen| seen.node == node))?;
@@ -198,7 +206,7 @@ pub mod tests {
         }),
         Mutation::convicted(
             "cp,ap",
-            "an ended name never goes away at one server",
+            "a deleted name never goes away at one server",
             |real, edit| {
                 let (grant, _, at) = ended(real, edit)?;
                 let node = edit.pick(never_killed(real))?;
@@ -208,7 +216,7 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp,ap",
-            "a server that has just ended a grant answers with it",
+            "a server that has just deleted a grant responds with it",
             |real, edit| {
                 let (grant, node, at) = ended(real, edit)?;
                 let taken =
@@ -217,7 +225,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted("ap", "a server ends a grant twice", |real, edit| {
+        Mutation::convicted("ap", "a server deletes a grant twice", |real, edit| {
             let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
             edit.call(at + 1, node, unregister(grant.key, Some(grant.token), EndResult::Now));
             Some(grant.key.into())
@@ -238,7 +246,7 @@ pub mod tests {
         }),
         Mutation::convicted(
             "cp,ap",
-            "a server answers “not found” for a name that it goes on showing",
+            "a server responds “not found” for a name that it keeps showing",
             |real, edit| {
                 let grant = stays(real, edit)?;
                 edit.call(
@@ -252,7 +260,7 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp,ap",
-            "an unregister without a token ends nothing, long after a rival",
+            "an unregister without a fencing token deletes nothing, long after a competitor",
             |real, edit| {
                 let node = edit.pick(never_killed(real))?;
                 let at = real.run_end() + 10 * SECOND;
@@ -269,7 +277,7 @@ pub mod tests {
         ),
         Mutation::harmless(
             "ap",
-            "an unregister without a token ends a rival whose answer was lost",
+            "an unregister without a fencing token deletes a competitor whose response was lost",
             |real, edit| {
                 let nodes = &real.run.header.nodes;
                 let at = real.run_end() + 10 * SECOND;
@@ -294,7 +302,7 @@ pub mod tests {
         ),
         Mutation::harmless(
             "ap",
-            "the other side of a cut still shows an ended name",
+            "the other side of a partition still shows a deleted name",
             |real, edit| {
                 let (grant, cut, (here, there)) = kept_in_cut(real, edit)?;
                 let later = Span { from: cut.from, to: u64::MAX };
@@ -312,7 +320,7 @@ pub mod tests {
         ),
         Mutation::harmless(
             "ap",
-            "a server that never knew a name says that it had ended, another shows it",
+            "a server that never knew a name says that it had been deleted, another shows it",
             |real, edit| {
                 let nodes = &real.run.header.nodes;
                 let at = real.run_end() + 10 * SECOND;
@@ -332,7 +340,7 @@ pub mod tests {
             edit.unanswer(&real.ops[real.names.ended_by(grant).next()?.call], EventKind::Info);
             Some(grant.key.into())
         }),
-        Mutation::unknown("cp,ap", "nobody looks at a name after its end", |real, edit| {
+        Mutation::unknown("cp,ap", "nobody reads a name after its deletion", |real, edit| {
             let (grant, ..) = ended(real, edit)?;
             let kept = [grant.op, real.names.ended_by(grant).next()?.call]
                 .map(|call| real.ops[call].index);

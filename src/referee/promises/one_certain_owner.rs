@@ -1,5 +1,6 @@
-//! No lock has two owners who are both certain to hold it, by the answers that they have. A client
-//! that cannot reach the registry stops being certain when its lease may have run out.
+//! Two clients are never both certain, from the responses that they have received, that they hold
+//! the same lock. A client that cannot reach the registry stops being certain when its lease may
+//! have expired.
 
 use std::collections::HashMap;
 
@@ -13,10 +14,11 @@ use crate::run::history::Operation;
 
 pub const PROMISE: Promise = Promise {
     id: "one-certain-owner",
-    title: "Never two owners who are both sure",
-    rule: "An owner is sure from the answer that grants a name until anybody asks to end the \
-        grant, or until its lease may have run out. Two owners of a name are never sure at the \
-        same time. A case is an owner who was sure while a rival got an answer.",
+    title: "At most one client is sure of a name",
+    rule: "A client is sure that it owns a name from the response that grants the name until any \
+        client requests its release, or until the lease may have expired. Two clients are never \
+        sure of the same name at the same time. Each owner that was sure while a competing client \
+        got a response counts as one case.",
     case: ("challenged owner", "challenged owners"),
     applies: |run| run.abilities.names,
     promised: |promises| promises.one_order,
@@ -61,7 +63,7 @@ fn judge(timeline: &Timeline) -> Judgement {
                 let from = seconds(both.from);
                 let to = seconds(both.to);
                 let text = format!(
-                    "{} and {} were both sure to own it from {from} to {to}",
+                    "{} and {} were both sure that they owned the name from {from} to {to}",
                     grant.owner, rival.owner
                 );
                 Violation::new(name, text, both, calls)
@@ -79,7 +81,8 @@ pub mod tests {
     use crate::promises::no_early_expiry::tests::{grant_to_rival, ran_out};
     use crate::run::history::Operation;
 
-    /// Lets a rival hold a name for a moment, shortly before or after its lease may have run out.
+    /// Grants a name briefly to a competing client, just before or after the owner's lease may have
+    /// expired.
     fn rival_near_due(real: &Timeline, edit: &mut Edit, offset_ms: i64) -> Option<String> {
         let (grant, lease) = ran_out(real, edit, false)?;
         let at = lease.due().saturating_add_signed(offset_ms * MS as i64);
@@ -94,7 +97,7 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted(
             "cp",
-            "a name is granted again before anybody ends it",
+            "a name is granted again before anybody deletes it",
             |real, edit| {
                 let is_held = |grant: &&AckedGrant| {
                     real.names.surely_held(grant, real.run_end()).len() > 10 * MS
@@ -106,12 +109,14 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp",
-            "a name is granted again just before its lease is due",
+            "a name is granted again just before its lease may expire",
             |real, edit| rival_near_due(real, edit, -5),
         ),
-        Mutation::harmless("cp", "a name is granted again when its lease is due", |real, edit| {
-            rival_near_due(real, edit, 1)
-        }),
+        Mutation::harmless(
+            "cp",
+            "a name is granted again when its lease may expire",
+            |real, edit| rival_near_due(real, edit, 1),
+        ),
         Mutation::unknown("cp", "nobody asks for a name that is taken", |_, edit| {
             let first = |operation: &Operation| match operation {
                 Operation::Register { owner, .. } => owner == "worker-1",

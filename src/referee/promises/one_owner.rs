@@ -1,4 +1,4 @@
-//! A name never has two owners at once.
+//! A name never has two owners at the same time.
 
 use super::{Judgement, Promise, Violation};
 use crate::analysis::faults::{Span, ms};
@@ -8,9 +8,9 @@ use crate::analysis::words::seconds;
 
 pub const PROMISE: Promise = Promise {
     id: "one-owner",
-    title: "Never two owners at once",
-    rule: "No two clients are granted one name, and no two servers show different owners, before \
-        one of the owners may have given it up.",
+    title: "A name never has two owners",
+    rule: "A name is never granted to a second client, and two servers never show different \
+        owners, before one of the owners may have released the name.",
     case: ("name", "names"),
     applies: |run| run.abilities.names,
     promised: |promises| promises.one_order,
@@ -38,13 +38,9 @@ fn violation(timeline: &Timeline, duplicate: &Duplicate) -> Violation {
         );
     }
     let owners = duplicate.owners.iter().map(String::as_str).collect::<Vec<_>>().join(" and ");
-    let how =
-        if duplicate.seen_by_clients { "had been granted it" } else { "were shown as its owners" };
-    let text = format!(
-        "{owners} {how}, two at a time, for {:.1} ms from {}",
-        ms(to - from),
-        seconds(from)
-    );
+    let how = if duplicate.seen_by_clients { "held the name" } else { "were shown as its owners" };
+    let text =
+        format!("{owners} {how} concurrently for {:.1} ms from {}", ms(to - from), seconds(from));
     Violation::new(&duplicate.name, text, duplicate.span, calls)
 }
 
@@ -74,7 +70,7 @@ pub mod tests {
             }
             Some(grant.key.into())
         }),
-        Mutation::harmless("cp", "a server that lags still shows an ended grant", |real, edit| {
+        Mutation::harmless("cp", "a server that lags still shows a deleted grant", |real, edit| {
             let (grant, ended) = ended(real, edit)?;
             for view in
                 edit.views(Span { from: ended, to: real.run_end() }).filter(|view| view.node == 1)
@@ -83,7 +79,7 @@ pub mod tests {
             }
             Some(grant.key.into())
         }),
-        Mutation::harmless("cp", "another owner is refused", |real, edit| {
+        Mutation::harmless("cp", "another owner is rejected", |real, edit| {
             let grant = edit.pick(real.names.all())?;
             let taken =
                 RegisterResult::Taken { owner: grant.owner.into(), token: grant.token.into() };

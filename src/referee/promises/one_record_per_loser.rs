@@ -1,5 +1,5 @@
-//! Each grant that loses a conflict has one record, which is true and the same on every server
-//! (protocol A6).
+//! Each grant that loses a conflict has exactly one record, which is accurate and identical on
+//! every server (protocol A6).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,16 +18,17 @@ use crate::run::watched::{ChangeKind, WatcherEvent};
 pub const PROMISE: Promise = Promise {
     id: "one-record-per-loser",
     title: "One conflict record for each loser",
-    rule: "A grant that gives way to another owner's has exactly one conflict record, the same on \
-        every server. A record names two grants that may have stood at the same time, and the \
-        older one has won.",
+    rule: "A grant that loses to another owner's grant has exactly one conflict record, which is \
+        the same on every server. The record names two grants that may have existed at the same \
+        time, and the older one is the winner.",
     case: ("losing grant", "losing grants"),
     applies: |run| run.promises.records,
     promised: |promises| promises.records,
     judge,
 };
 
-/// Records of one name by the loser's token, with the core nodes that have each at the end.
+/// The records of one name, keyed by the loser's fencing token, with the core nodes that hold each
+/// record at the end.
 type NameRecords<'t> = BTreeMap<&'t str, BTreeMap<&'t Conflict, Vec<NodeId>>>;
 
 fn judge(timeline: &Timeline) -> Judgement {
@@ -53,7 +54,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     }
     let reporters: Vec<NodeId> = by_node.keys().copied().collect();
     let is_complete = !reporters.is_empty() && reporters.len() == timeline.core().len();
-    // A record may be on its way, unless the referee has waited for it.
+    // A record may still be replicating, unless the referee has waited long enough.
     let last_change = timeline
         .ops
         .iter()
@@ -87,10 +88,10 @@ fn judge(timeline: &Timeline) -> Judgement {
             spreading += usize::from(unequal.is_some() && !has_waited);
             let shares_id = ids
                 .insert(&record.id, record)
-                .map(|other| format!("has the id of a record of {}", other.name));
+                .map(|other| format!("has the same id as a record for {}", other.name));
             let why = versions
                 .keys()
-                .find_map(|record| contest.untruth(record))
+                .find_map(|record| contest.find_error(record))
                 .or(shares_id)
                 .or(unequal.filter(|_| has_waited));
             judgement.add(why.map(|why| {
@@ -121,26 +122,27 @@ fn judge(timeline: &Timeline) -> Judgement {
     }
     judgement.doubt = match (is_complete, spreading) {
         (false, _) => Some("not every server reported its conflict records".to_owned()),
-        (true, 0) => {
-            (judgement.cases == 0).then(|| "no name was granted on both sides of a cut".to_owned())
-        }
+        (true, 0) => (judgement.cases == 0)
+            .then(|| "no name was granted on both sides of a partition".to_owned()),
         (true, _) => Some(format!(
-            "the run ended before the bound while {} differed",
+            "the run ended before the convergence deadline, while {} still differed",
             plural(spreading, "record")
         )),
     };
-    judgement.no_occasion = no_occasion(timeline);
-    judgement.note = (judgement.cases > 0)
-        .then(|| "a grant that ended before it met its rival has not lost".to_owned());
+    judgement.untested_reason = untested_reason(timeline);
+    judgement.note = (judgement.cases > 0).then(|| {
+        "a grant that was deleted before the conflict was detected does not count as a loser"
+            .to_owned()
+    });
     judgement
 }
 
-/// An answer or event in which a node says that a grant has lost a conflict.
+/// A response or event in which a node says that a grant has lost a conflict.
 struct LossNotice<'t> {
     token: &'t str,
     node: NodeId,
     at: u64,
-    /// The keep-alive. None: a watcher got the notice.
+    /// The index of the keep-alive, or `None` if a watcher received the notification.
     call: Option<usize>,
 }
 
@@ -167,8 +169,8 @@ fn loss_notices<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, Vec<LossNotice<
         let Operation::Watched(WatcherEvent::Change { changes, .. }) = &event.operation else {
             continue;
         };
-        // An end with the reason conflict proves no loss. The better grant may have ended already,
-        // and then the entry comes back (protocol A5).
+        // A deletion with the reason `conflict` does not prove a loss. The winning grant may
+        // already have been deleted, in which case the entry comes back (protocol A5).
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Conflict) {
             let notice = LossNotice {
                 token: &change.token,
@@ -182,8 +184,8 @@ fn loss_notices<'t>(timeline: &'t Timeline) -> BTreeMap<&'t str, Vec<LossNotice<
     notices
 }
 
-/// Returns why a flawless run of this schedule may end without a record.
-fn no_occasion(timeline: &Timeline) -> Option<String> {
+/// Returns why a correct system may finish this schedule without any conflict record.
+fn untested_reason(timeline: &Timeline) -> Option<String> {
     let faults = &timeline.faults;
     let nodes = &timeline.run.header.nodes;
     // In a ring or over a bridge, each node soon learns what every other one does.
@@ -192,9 +194,12 @@ fn no_occasion(timeline: &Timeline) -> Option<String> {
     let parted = faults.all.iter().filter(parts).map(|cut| cut.begin.from).max();
     let kills_all = faults.felt().filter(|fault| fault.kills() && fault.nodes.len() >= nodes.len());
     match (parted, kills_all.map(|fault| fault.begin.from).max()) {
-        (None, _) => Some("no cut kept two servers from learning of each other's names".to_owned()),
+        (None, _) => {
+            Some("no partition kept two servers from learning of each other's names".to_owned())
+        }
         (parted, emptied) if parted < emptied => Some(
-            "all servers were restarted after the last cut, and forgot their records".to_owned(),
+            "all servers were restarted after the last partition, and lost their records"
+                .to_owned(),
         ),
         _ => None,
     }
@@ -209,10 +214,10 @@ fn difference(versions: &BTreeMap<&Conflict, Vec<NodeId>>, reporters: &[NodeId])
     let ids: BTreeSet<String> = versions.keys().map(|record| record.id.clone()).collect();
     match (ids.len(), versions.len()) {
         (2.., _) => Some(format!(
-            "is not the only one of that grant: it has {}",
+            "is one of several records for that grant: {}",
             list(ids.into_iter().collect())
         )),
-        (_, 2..) => Some("reads differently on different servers".to_owned()),
+        (_, 2..) => Some("differs between servers".to_owned()),
         _ => (!without.is_empty()).then(|| format!("is missing on {}", list(without))),
     }
 }
@@ -228,13 +233,14 @@ struct NameContest<'t> {
 }
 
 impl NameContest<'_> {
-    /// Returns the grant that a record names. Of several without an answer it is the first.
+    /// Returns the grant that a record refers to. If several unacknowledged grants match, returns
+    /// the first.
     fn grant(&self, (owner, token): &(String, String)) -> Option<usize> {
         self.knowledge.entry.candidates(Shown::Holder(owner, Some(token))).first().copied()
     }
 
-    /// Returns what is untrue in the record, if anything is.
-    fn untruth(&self, record: &Conflict) -> Option<String> {
+    /// Describes the error in the record, if there is one.
+    fn find_error(&self, record: &Conflict) -> Option<String> {
         let knowledge = &self.knowledge;
         let grants = &self.knowledge.entry.grants;
         let (Some(loser), Some(winner)) = (self.grant(&record.loser), self.grant(&record.winner))
@@ -242,7 +248,7 @@ impl NameContest<'_> {
             let (owner, token) =
                 if self.grant(&record.loser).is_none() { &record.loser } else { &record.winner };
             return Some(format!(
-                "names a grant that no call can have made: {owner} (token {token})"
+                "names a grant that no request can have created: {owner} (token {token})"
             ));
         };
         let never_met = |one: usize, other: usize| {
@@ -250,7 +256,7 @@ impl NameContest<'_> {
                 && knowledge.is_gone_everywhere(one, grants[other].span.from)
         };
         if record.loser.0 == record.winner.0 {
-            Some("has one owner as loser and winner".to_owned())
+            Some("names the same owner as loser and winner".to_owned())
         } else if grants[loser].token.is_some() && !knowledge.may_outrank(winner, loser) {
             let by = ms(grants[winner].span.from.saturating_sub(grants[loser].span.to));
             Some(format!(
@@ -261,26 +267,27 @@ impl NameContest<'_> {
             && (never_met(winner, loser) || never_met(loser, winner))
         {
             Some(
-                "names two grants of which one had ended everywhere before the other was asked for"
+                "names two grants, one of which had been deleted on all servers before the other \
+                 was requested"
                     .to_owned(),
             )
         } else if self.at_end == Some(Shown::Holder(&record.loser.0, Some(&record.loser.1))) {
             Some("names a loser that holds the name at the end".to_owned())
-        } else if self.is_in_circle(record) {
-            Some("is part of a circle, in which each grant lost to the next".to_owned())
+        } else if self.is_in_cycle(record) {
+            Some("is part of a cycle in which each grant lost to the next".to_owned())
         } else {
             None
         }
     }
 
-    fn is_in_circle(&self, record: &Conflict) -> bool {
+    fn is_in_cycle(&self, record: &Conflict) -> bool {
         let beaten_by =
             |token: &&str| Some(self.records.get(*token)?.keys().next()?.winner.1.as_str());
         let winners = std::iter::successors(Some(record.winner.1.as_str()), beaten_by);
         winners.take(self.records.len() + 1).any(|token| token == record.loser.1)
     }
 
-    /// Returns the violation of a grant that has certainly lost, and has no record at the end.
+    /// Returns the violation of a grant that has definitely lost, and has no record at the end.
     fn loss_without_record(&self, grant: usize, notices: &[LossNotice]) -> Option<Violation> {
         let entry = self.knowledge.entry;
         let made = &self.knowledge.entry.grants[grant];
@@ -302,8 +309,8 @@ impl NameContest<'_> {
         ))
     }
 
-    /// Finds a sighting of a rival in the grant's place, after which the grant can only have been
-    /// withdrawn. Returns the sighting in words, with its time and its call.
+    /// Finds a sighting of a competing grant that proves that this grant was withdrawn. Returns the
+    /// sighting's description, time and operation.
     fn gave_way(&self, grant: usize) -> Option<(String, u64, Option<usize>)> {
         let knowledge = &self.knowledge;
         let entry = self.knowledge.entry;
@@ -316,7 +323,7 @@ impl NameContest<'_> {
         let mut behind = sightings.filter(|(_, at, seen, look)| {
             seen.is_own
                 && matches!(seen.shown, Shown::Holder(..))
-                && knowledge.may_be_behind(grant, *at, *look)
+                && knowledge.may_be_shadowed(grant, *at, *look)
         });
         let (_, _, seen, look) = behind.find(|(viewpoint, _, seen, look)| {
             let excused = knowledge.excused_from(grant, seen.node, None);
@@ -327,7 +334,8 @@ impl NameContest<'_> {
                 seen.is_last_view() && self.at_end == Some(seen.shown) && seen.last().to < excused;
             let due = self.propagation.settled(self.propagation.settled(look.to));
             let has_lasted = seen.after(due).is_some_and(|late| late.to < excused);
-            // The grant's home writes the record, and may take it along when it is killed.
+            // The grant's home node writes the record, so the record may be lost if that node is
+            // killed.
             let is_kept = self.is_kept(seen.node, look.to)
                 && self.is_kept(made.home, made.span.to.min(look.to));
             look.to < excused && is_kept && (was_withdrawn || is_final || has_lasted)
@@ -433,7 +441,7 @@ pub mod tests {
         }),
         Mutation::convicted(
             "ap",
-            "two servers grant a name without a cut, and keep no record",
+            "two servers grant a name without a partition, and keep no record",
             |real, edit| {
                 let nodes = &real.run.header.nodes;
                 let at = real.run_end() + SECOND / 2;
@@ -498,7 +506,7 @@ pub mod tests {
                 change(edit, &ghost, |_, records| records.push(ghost.clone()))
             },
         ),
-        Mutation::harmless("ap", "the answer to a loser's registration is lost", |real, edit| {
+        Mutation::harmless("ap", "the response to a loser's registration is lost", |real, edit| {
             let record = contested(real, edit)?;
             edit.unanswer(
                 &real.ops[real.grant(&record.name, &record.loser.1)?.op],
@@ -508,7 +516,7 @@ pub mod tests {
         }),
         Mutation::harmless(
             "ap",
-            "a loser without a record was unregistered before it met its rival",
+            "a loser without a record was unregistered before it met its competitor",
             |real, edit| {
                 let record = contested(real, edit)?;
                 let loser = real.grant(&record.name, &record.loser.1)?;

@@ -1,4 +1,4 @@
-//! Without a fault every node serves, so also after a heal.
+//! Every node serves requests while no fault is active, and so must recover after each fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,20 +13,20 @@ use crate::run::history::{NOT_STARTED, Side};
 
 pub const PROMISE: Promise = Promise {
     id: "serves-again",
-    title: "Every server serves after the heal",
-    rule: "Every server that was killed starts again. While no fault is in force, no server leaves \
-        all its writes, or all its reads, without a result for five seconds, or for the system's \
-        own time to agree, or for the time of an election if that is longer.",
+    title: "Every server recovers after a fault",
+    rule: "Every server that was killed starts again. While no fault is active, no server fails \
+        all its writes or all its reads for longer than the convergence time (five seconds by \
+        default) or the time allowed for an election, whichever is longer.",
     case: ("server", "servers"),
     applies: |_| true,
     promised: |promises| (promises.majority && !promises.leader_only) || promises.available,
     judge,
 };
 
-/// Failed calls that make an outage. Fewer may be bad luck.
+/// Minimum number of failed requests that counts as an outage. Fewer may be bad luck.
 const CALLS_MIN: usize = 3;
 
-/// Calls of one kind that failed at one node, one after the other and without any fault.
+/// Consecutive reads, or consecutive writes, that failed at one node while no fault was active.
 struct Outage {
     span: Span,
     calls: Vec<usize>,
@@ -38,7 +38,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         let last = outage.calls.last().map_or(0, |call| timeline.ops[*call].invoked);
         outage.calls.len() >= CALLS_MIN && last > timeline.stalls.after(outage.span.from, ns(bound))
     };
-    // By node, and by whether the calls write.
+    // Keyed by node, and by whether the operations are writes.
     let mut open: BTreeMap<(NodeId, bool), Outage> = BTreeMap::new();
     let mut called = BTreeSet::new();
     let mut found = BTreeMap::new();
@@ -62,7 +62,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         if lasts(&outage, bounds.convergence.max(bounds.election)) {
             found.entry(id).or_insert_with(|| {
                 let text = format!(
-                    "{} gave no result although no fault was in force",
+                    "{} failed although no fault was active",
                     describe(timeline, id, &outage)
                 );
                 Violation::new(
@@ -78,8 +78,8 @@ fn judge(timeline: &Timeline) -> Judgement {
     let violations = failed_starts(timeline).chain(found.into_values());
     let mut judgement = Judgement::new(called.len(), violations.collect());
     let at_end = open.iter().find(|(_, outage)| lasts(outage, bounds.election));
-    judgement.doubt = at_end
-        .map(|(id, outage)| format!("the last {} gave no result", describe(timeline, *id, outage)));
+    judgement.doubt =
+        at_end.map(|(id, outage)| format!("the last {} failed", describe(timeline, *id, outage)));
     judgement
 }
 
@@ -111,7 +111,7 @@ pub mod tests {
     use crate::promises::mutations::{Edit, Mutation, SECOND};
     use crate::run::history::{EventKind, NOT_STARTED, Operation};
 
-    /// Adds a refused read at one node for each of that many seconds after the run.
+    /// Adds one rejected read per second at one node, for `seconds` seconds after the run.
     fn refuse(real: &Timeline, edit: &mut Edit, seconds: u64) -> Option<String> {
         let node = *edit.pick(&real.run.header.nodes)?;
         for second in 0..=seconds {
@@ -124,7 +124,7 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::convicted(
             "cp,ap",
-            "one server refuses all reads for six seconds",
+            "one server rejects all reads for six seconds",
             |real, edit| refuse(real, edit, 6),
         ),
         Mutation::convicted("cp,ap", "a server exits when it is restarted", |_, edit| {
@@ -138,12 +138,12 @@ pub mod tests {
         }),
         Mutation::unknown(
             "cp",
-            "a server refuses the last reads for three seconds",
+            "a server rejects the last reads for three seconds",
             |real, edit| refuse(real, edit, 3),
         ),
         Mutation::harmless(
             "cp",
-            "no server answers in the second after the last heal",
+            "no server responds in the second after the last heal",
             |real, edit| {
                 let healed = real.faults.last_heal()?;
                 let calls =
@@ -154,7 +154,7 @@ pub mod tests {
         ),
         Mutation::harmless(
             "cp,ap",
-            "one server refuses all reads while the machine stalls",
+            "one server rejects all reads while the machine stalls",
             |real, edit| {
                 edit.stall(Span { from: real.run_end(), to: real.run_end() + 5 * SECOND });
                 refuse(real, edit, 6)

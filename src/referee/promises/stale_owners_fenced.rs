@@ -1,4 +1,5 @@
-//! Fencing from end to end: a resource that goes by tokens stops former owners, and nobody else.
+//! An end-to-end check of fencing: a resource that compares fencing tokens rejects former owners,
+//! and only those.
 
 use std::collections::HashMap;
 
@@ -12,10 +13,10 @@ use crate::run::history::Operation;
 
 pub const PROMISE: Promise = Promise {
     id: "stale-owners-fenced",
-    title: "A former owner's write is stopped",
-    rule: "Owners write to a resource that refuses a smaller token than it has seen. Once a later \
-        owner has written, it refuses every former owner. It never refuses an owner who is sure to \
-        hold the name.",
+    title: "Former owners are fenced off",
+    rule: "Owners write to a resource that rejects any fencing token lower than the highest that \
+        it has seen. Once a later owner has written, the resource rejects every former owner. It \
+        never rejects an owner who is sure that it still holds the name.",
     case: ("late write", "late writes"),
     applies: |run| run.abilities.tokens && run.abilities.leases,
     promised: |promises| promises.one_order,
@@ -49,8 +50,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         if !accepted && is_sure() {
             let greatest = greatest.as_deref().unwrap_or("none");
             let text = format!(
-                "{owner} was sure to own it at {at}, but its token {token} was refused after \
-                 {greatest}"
+                "{owner} was sure that it owned the name at {at}, but its fencing token {token} \
+                 was rejected because the resource had seen {greatest}"
             );
             let proof = grant.lease.and_then(|lease| leases.get(lease)?.last_proof(event.time));
             judgement.add(Some(Violation::new(
@@ -62,7 +63,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         } else if let Some(later) = later {
             judgement.add(accepted.then(|| {
                 let text = format!(
-                    "{owner} wrote with token {token} at {at}, after the later owner {}",
+                    "{owner} wrote with fencing token {token} at {at}, after the later owner {} \
+                     had written",
                     later.owner
                 );
                 Violation::new(name, text, span, [grant.op, later.op])
@@ -75,9 +77,10 @@ fn judge(timeline: &Timeline) -> Judgement {
             latest.insert(name, grant);
         }
     }
-    judgement.no_occasion = Some("no former owner wrote after a later one".to_owned());
-    judgement.note = (others > 0)
-        .then(|| format!("{} did not follow a later owner's", plural(others, "other write")));
+    judgement.untested_reason = Some("no former owner wrote after a later one".to_owned());
+    judgement.note = (others > 0).then(|| {
+        format!("{} did not follow a write by a later owner", plural(others, "other write"))
+    });
     judgement
 }
 
@@ -117,14 +120,18 @@ pub mod tests {
         Mutation::convicted("cp", "a former owner's write is accepted", |real, edit| {
             late_write(real, edit, true)
         }),
-        Mutation::convicted("cp", "an owner is refused before its lease is due", |real, edit| {
-            let (grant, lease) = ran_out(real, edit, false)?;
-            write(edit, grant, lease.due() - MS, false)
-        }),
-        Mutation::harmless("cp", "a former owner's write is refused", |real, edit| {
+        Mutation::convicted(
+            "cp",
+            "an owner is rejected before its lease may expire",
+            |real, edit| {
+                let (grant, lease) = ran_out(real, edit, false)?;
+                write(edit, grant, lease.due() - MS, false)
+            },
+        ),
+        Mutation::harmless("cp", "a former owner's write is rejected", |real, edit| {
             late_write(real, edit, false)
         }),
-        Mutation::harmless("cp", "an owner is refused when its lease is due", |real, edit| {
+        Mutation::harmless("cp", "an owner is rejected when its lease may expire", |real, edit| {
             let (grant, lease) = ran_out(real, edit, false)?;
             write(edit, grant, lease.due() + 2 * MS, false)
         }),

@@ -1,4 +1,5 @@
-//! Fencing tokens rise from grant to grant of a name, so that a resource can tell the later owner.
+//! Fencing tokens increase with each grant of a name, so that a resource can identify the most
+//! recent owner.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +11,10 @@ use crate::run::workload::resources::TokenOrder;
 
 pub const PROMISE: Promise = Promise {
     id: "tokens-rise",
-    title: "Tokens rise from grant to grant",
-    rule: "A new grant of a name has a greater token than every grant of that name which was \
-        acknowledged before it was asked for. No two grants of a name have the same token.",
+    title: "Fencing tokens always increase",
+    rule: "A new grant of a name has a higher fencing token than every grant of that name that was \
+        acknowledged before the new one was requested. No two grants of a name have the same \
+        fencing token.",
     case: ("later grant", "later grants"),
     applies: |run| run.abilities.tokens,
     promised: |promises| promises.one_order,
@@ -27,7 +29,8 @@ struct NewGrant<'a> {
 }
 
 fn judge(timeline: &Timeline) -> Judgement {
-    // From the calls, because the timeline takes an owner's equal tokens for one grant.
+    // Use the raw operations, because the timeline merges grants with the same owner and fencing
+    // token.
     let mut by_name: BTreeMap<&str, Vec<NewGrant>> = BTreeMap::new();
     for (call, op) in timeline.ops.iter().enumerate() {
         if let Operation::Register {
@@ -60,7 +63,8 @@ fn judge(timeline: &Timeline) -> Judgement {
                 let NewGrant { owner, token, .. } = grant;
                 let asked = seconds(asked);
                 let text = format!(
-                    "{owner} got token {token} at {asked}, but {} had got {}",
+                    "{owner} received fencing token {token} at {asked}, but {} had already \
+                     received {}",
                     other.owner, other.token
                 );
                 Violation::of_call(timeline, grant.call, text, [other.call])
@@ -77,7 +81,7 @@ pub mod tests {
     use crate::promises::mutations::{Edit, Mutation};
     use crate::run::history::{EventKind, Operation, RegisterResult};
 
-    /// Gives a grant a token that is near that of the grant before it.
+    /// Gives a grant a fencing token that is near that of the grant before it.
     fn follow(real: &Timeline, edit: &mut Edit, step: i64, same_owner: bool) -> Option<String> {
         let pairs = real.names.keys().flat_map(|name| real.names.of(name).windows(2));
         let is_pair = |pair: &&[AckedGrant]| {
@@ -96,14 +100,18 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp", "a token goes back", |real, edit| follow(real, edit, -1, false)),
-        Mutation::convicted("cp", "two owners get one token", |real, edit| {
+        Mutation::convicted("cp", "a fencing token decreases", |real, edit| {
+            follow(real, edit, -1, false)
+        }),
+        Mutation::convicted("cp", "two owners get one fencing token", |real, edit| {
             follow(real, edit, 0, false)
         }),
-        Mutation::convicted("cp", "an owner gets its token again", |real, edit| {
+        Mutation::convicted("cp", "an owner gets its fencing token again", |real, edit| {
             follow(real, edit, 0, true)
         }),
-        Mutation::harmless("cp", "a token rises by one", |real, edit| follow(real, edit, 1, false)),
+        Mutation::harmless("cp", "a fencing token increases by one", |real, edit| {
+            follow(real, edit, 1, false)
+        }),
         Mutation::unknown("cp", "no name is granted twice", |real, edit| {
             for grant in real.names.keys().flat_map(|name| &real.names.of(name)[1..]) {
                 edit.unanswer(&real.ops[grant.op], EventKind::Info);

@@ -1,8 +1,9 @@
-//! With one order of writes, a watcher gets every change once and in order (protocol C1, C10).
+//! With totally ordered writes, a watcher receives every change exactly once and in order (protocol
+//! C1, C10).
 //!
-//! The calls say what a watcher is owed, so a change that no watcher gets is missed too. The token
-//! of a grant is its revision. The revision of an end is not in its answer, but it lies between the
-//! tokens that were granted before the call and after it.
+//! The expected events are derived from the client operations, so a change is reported as missing
+//! even if no watcher received it. A grant's revision is its fencing token. The response to a
+//! deletion has no revision, but the fencing tokens granted before and after it give bounds.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -19,54 +20,57 @@ use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
 pub const PROMISE: Promise = Promise {
     id: "watch-exact",
-    title: "A watch has each change once, in order",
-    rule: "A watcher begins with a true state. Then every grant and every end of the keys that it \
-        asks for reaches it once, in order, with the right owner, token and reason, wherever it \
-        continues. It gets nothing that did not happen, and the entries of a lease end in one \
-        event.",
+    title: "Watchers get each change once, in order",
+    rule: "A watcher starts from a correct state. It then receives every creation and deletion of \
+        the watched keys exactly once, in order, with the right owner, fencing token and reason, \
+        even if it resumes at another server. It receives nothing that did not happen, and all \
+        entries of a lease are deleted in one event.",
     case: ("change", "changes"),
     applies: |run| run.abilities.watch && run.promises.one_order,
     promised: |promises| promises.one_order,
     judge,
 };
 
-/// Events of a watcher from one state until the next, over any number of streams.
+/// A watcher's events from one full state until the next, across any number of streams.
 struct Segment<'t> {
     watcher: &'t WatcherLog<'t>,
-    /// When the state came, and its revision.
+    /// The arrival time of the state. `from` is its revision.
     began: u64,
     from: u64,
     state: &'t [WatchedChange],
     /// Time, revision and changes of each event that came in order.
     events: Vec<(u64, u64, &'t [WatchedChange])>,
-    /// Revision up to which the watcher should have everything, and since when.
+    /// The revision up to which the watcher should have all changes. `until` is when it reached
+    /// that revision.
     position: u64,
     until: u64,
-    /// Time before which everything has reached the watcher, because nothing more came.
+    /// All changes before this time must have reached the watcher, because its stream then went
+    /// idle.
     caught_up: Option<u64>,
 }
 
-/// Bounds for revisions, by the tokens of acknowledged grants.
+/// Bounds on revisions, derived from the fencing tokens of acknowledged grants.
 struct Revisions {
-    /// By the time of the answer: the greatest token so far.
+    /// The highest fencing token so far, sorted by response time.
     acked: Vec<(u64, u64)>,
-    /// By the time of the invocation: the least token from then on.
+    /// The lowest fencing token from then on, sorted by invocation time.
     invoked: Vec<(u64, u64)>,
 }
 
-/// The changes that happened, by the calls, the views and all watchers together.
+/// The changes that really happened, according to the operations, the views and all watchers.
 struct Truth<'t> {
     timeline: &'t Timeline<'t>,
     revisions: Revisions,
     /// Acknowledged grants with their revisions.
     grants: Vec<(u64, WatchedSlot<'t>, &'t AckedGrant<'t>)>,
-    /// Calls that were answered `now`: those with a token first, then by their answers.
+    /// Successful deletions. Those with a fencing token come first, and each part is sorted by
+    /// response time.
     ends: Vec<(WatchedSlot<'t>, &'t GrantEnd<'t>)>,
-    /// By key and token: when a grant under a lease was known to be over.
+    /// When each leased grant was known to be gone, by key and fencing token.
     over: HashMap<(&'t str, &'t str), u64>,
-    /// By revision: the changes that some watcher got, with that watcher.
+    /// The changes that any watcher received, with that watcher's id, by revision.
     reported: BTreeMap<u64, Vec<(&'t WatchedChange, u64)>>,
-    /// By key and token: the first revision that was reported to end the grant.
+    /// The first revision that was reported to delete each grant, by key and fencing token.
     ended: HashMap<(&'t str, &'t str), u64>,
 }
 
@@ -89,16 +93,18 @@ fn judge(timeline: &Timeline) -> Judgement {
     }
     let (continued, resyncs) = resumptions(timeline, &watchers);
     if continued <= resyncs {
-        judgement.doubt = Some("too few streams continued where the last one had ended".to_owned());
+        judgement.doubt =
+            Some("too few streams resumed from the position of the previous stream".to_owned());
     }
     let streams = plural(continued, "stream");
-    judgement.note =
-        Some(format!("{streams} continued at a position, and {resyncs} lost it without a restart"));
+    judgement.note = Some(format!(
+        "{streams} resumed, and {resyncs} needed a resync although the server had not restarted"
+    ));
     judgement
 }
 
-/// Counts the streams that continued an earlier one, and those that said `resync` although their
-/// node had never lost its history. A node that always says so would owe nothing.
+/// Counts the streams that resumed, and those that demanded a `resync` although their node had
+/// never lost its history. A node that always demanded a resync would pass trivially.
 fn resumptions(timeline: &Timeline, watchers: &[WatcherLog]) -> (usize, usize) {
     let mut continued = 0;
     let mut resyncs = 0;
@@ -119,7 +125,7 @@ fn resumptions(timeline: &Timeline, watchers: &[WatcherLog]) -> (usize, usize) {
     (continued, resyncs)
 }
 
-/// Splits a watcher's events at each state, and convicts those that are out of order.
+/// Splits a watcher's events at each full state, and reports events that are out of order.
 fn segments<'t>(
     timeline: &Timeline,
     watcher: &'t WatcherLog<'t>,
@@ -161,8 +167,10 @@ fn segments<'t>(
                         describe(change),
                         seconds(at)
                     );
-                    let text =
-                        format!("{got}, when it had been told of everything up to {position}");
+                    let text = format!(
+                        "{got}, although it had already received everything up to revision \
+                         {position}"
+                    );
                     let calls = WatchedSlot::of(change).calls(timeline, &change.token);
                     judgement.add(Some(Violation::new(
                         key_of(change),
@@ -204,14 +212,14 @@ impl Revisions {
         Self { acked, invoked }
     }
 
-    /// Returns the least revision that a call can have which was sent at that time.
+    /// Returns the lowest possible revision of a request that was sent at the given time.
     fn least(&self, sent: u64) -> u64 {
         self.acked[..self.acked.partition_point(|(at, _)| *at < sent)]
             .last()
             .map_or(1, |(_, token)| token.saturating_add(1))
     }
 
-    /// Returns the greatest revision that anything can have which had happened by that time.
+    /// Returns the highest possible revision of a change that had happened by the given time.
     fn greatest(&self, by: u64) -> u64 {
         let later = self.invoked.get(self.invoked.partition_point(|(at, _)| *at <= by));
         later.map_or(u64::MAX, |(_, token)| token.saturating_sub(1))
@@ -277,7 +285,7 @@ impl<'t> Truth<'t> {
         Self { timeline, revisions: Revisions::of(&grants), grants, ends, over, reported, ended }
     }
 
-    /// Returns whether the calls leave room for this end at that revision and time.
+    /// Returns whether the operations can explain this deletion at the given revision and time.
     fn explains_end(&self, change: &WatchedChange, revision: u64, at: u64) -> bool {
         let timeline = self.timeline;
         let slot = WatchedSlot::of(change);
@@ -305,7 +313,7 @@ impl<'t> Truth<'t> {
                     matches!(answer, Some(Operation::Revoke { result: Some(EndResult::Now), .. }));
                 !was_revoked && lease.is_some_and(|lease| lease.due() <= at)
             }
-            // No call of the workload takes a name over or changes a meta.
+            // The workload never takes over a name or changes metadata.
             _ => false,
         }
     }
@@ -315,7 +323,8 @@ struct SegmentCheck<'t, 'j> {
     truth: &'t Truth<'t>,
     segment: &'t Segment<'t>,
     judgement: &'j mut Judgement,
-    /// Keys and tokens. One wrong event shows in several ways, and is reported once.
+    /// The keys and fencing tokens already reported. One wrong event can fail several checks, but
+    /// is reported only once.
     convicted: HashSet<(&'t str, &'t str)>,
 }
 
@@ -329,7 +338,7 @@ impl<'t> SegmentCheck<'t, '_> {
         }
     }
 
-    /// Adds the violation of a change that had happened at that time and never came.
+    /// Records a violation for a change that had happened by `since`, but was never delivered.
     fn missed(&mut self, slot: WatchedSlot<'t>, token: &'t str, since: u64, what: String) {
         self.judgement.cases += usize::from(!self.convicted.contains(&(slot.key, token)));
         let span = Span { from: since, to: self.segment.until.max(since) };
@@ -370,7 +379,7 @@ impl<'t> SegmentCheck<'t, '_> {
                 .is_some_and(|end| *end <= segment.from);
             let is_later = entry.token.parse::<u64>().is_ok_and(|token| token > segment.from);
             let why = segment.watcher.cannot_get(timeline, entry);
-            let why = why.or((is_answered || is_reported).then_some("that grant had ended"));
+            let why = why.or((is_answered || is_reported).then_some("that grant had been deleted"));
             if let Some(why) = why.or(is_later.then_some("that grant came later")) {
                 self.convict(
                     slot,
@@ -404,7 +413,7 @@ impl<'t> SegmentCheck<'t, '_> {
         }
     }
 
-    /// Applies the events, and checks that each of them can have happened. Returns what is left.
+    /// Applies the events, and checks that each one is possible. Returns the remaining entries.
     fn replay(&mut self) -> BTreeMap<WatchedSlot<'t>, &'t WatchedChange> {
         let truth = self.truth;
         let segment = self.segment;
@@ -420,10 +429,10 @@ impl<'t> SegmentCheck<'t, '_> {
                 let mut why = segment.watcher.cannot_get(truth.timeline, change);
                 if change.kind == ChangeKind::Granted {
                     why = why.or((change.token != revision.to_string())
-                        .then_some("a token is the revision of its grant"));
+                        .then_some("a fencing token must equal the revision of its grant"));
                     if let Some(former) = standing.insert(slot, change) {
                         let text = format!(
-                            "{}, but never the end of {} (token {})",
+                            "{}, but never the deletion of {} (token {})",
                             got(change),
                             former.owner,
                             former.token
@@ -456,7 +465,7 @@ impl<'t> SegmentCheck<'t, '_> {
                     .filter(|(_, entry)| entry.lease.is_some() && entry.lease == change.lease)
                 {
                     let text = format!(
-                        "{}, without the end of {} (token {})",
+                        "{}, without the deletion of {} (token {})",
                         got(change),
                         entry.owner,
                         entry.token
@@ -475,7 +484,7 @@ impl<'t> SegmentCheck<'t, '_> {
         standing
     }
 
-    /// Checks that each change has come which is known to lie within the segment.
+    /// Checks that every change known to lie within the segment was delivered.
     fn owed(&mut self, standing: &BTreeMap<WatchedSlot<'t>, &'t WatchedChange>) {
         let truth = self.truth;
         let segment = self.segment;
@@ -484,12 +493,12 @@ impl<'t> SegmentCheck<'t, '_> {
             at.map_or(&[][..], |at| segment.events[at].2)
         };
         for (token, slot, grant) in &truth.grants {
-            let is_owed =
+            let is_required =
                 *token > segment.from && (*token <= segment.position || self.reaches(grant.acked));
             let is_it = |change: &WatchedChange| {
                 change.kind == ChangeKind::Granted && WatchedSlot::of(change) == *slot
             };
-            if is_owed && segment.watcher.wants(slot.key) && !event(*token).iter().any(is_it) {
+            if is_required && segment.watcher.wants(slot.key) && !event(*token).iter().any(is_it) {
                 self.missed(
                     *slot,
                     grant.token,
@@ -504,7 +513,8 @@ impl<'t> SegmentCheck<'t, '_> {
                 unused.entry(WatchedSlot::of(change)).or_default().push((*revision, &change.token));
             }
         }
-        // Each event answers for one call. In this order, no call takes one that another needs.
+        // Each event is matched to one operation. The sort order ensures that no operation takes an
+        // event that another one needs.
         for (slot, end) in truth.ends.iter().filter(|(slot, _)| segment.watcher.wants(slot.key)) {
             let acked = end.acked.unwrap_or(u64::MAX);
             let range = truth.revisions.least(end.span.from)..=truth.revisions.greatest(acked);
@@ -542,7 +552,7 @@ impl<'t> SegmentCheck<'t, '_> {
                 truth.over.get(&(slot.key, entry.token.as_str())).filter(|by| self.reaches(**by))
             {
                 let what = format!(
-                    "the end of {} (token {}), which had come by {}",
+                    "the deletion of {} (token {}), which had happened by {}",
                     entry.owner,
                     entry.token,
                     seconds(by)

@@ -1,9 +1,10 @@
-//! A watcher that applies its events has what its node shows, in either mode and at any time.
+//! A watcher that applies its events has the same state as its node, in both modes and throughout
+//! the run.
 //!
-//! Each view of a node is compared with the watchers that are attached to it. Events take time. So
-//! what the view has for a name or a member must be what the watcher had when the view began, or
-//! what one of the next events gave it. Those events are all there when the watcher gets a grant
-//! that was asked for after the view, or when its stream has been silent for a while.
+//! Each view of a node is compared with the watchers connected to that node. Events take time to
+//! arrive, so each entry in the view must match either the watcher's state when the view began, or
+//! the result of an event still in flight. All such events have arrived once the watcher receives a
+//! grant that was requested after the view, or its stream has been idle for a while.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -19,19 +20,19 @@ use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
 pub const PROMISE: Promise = Promise {
     id: "watch-view",
-    title: "A watcher has what its server shows",
-    rule: "A watcher that applies its events to the state that it began with has the names and \
-        members that its server shows, each time that the server is observed. An event may be \
-        late, until a later grant has reached the watcher or the stream has been silent for a \
-        second. Each event changes what the watcher has: only what it has can end, and nothing \
-        begins twice. No event is about a grant that nobody asked for.",
+    title: "A watcher’s state matches its server’s",
+    rule: "A watcher that applies its events to its initial state has the same names and members \
+        as its server, each time the server is sampled. An event may be delayed until a later \
+        grant has reached the watcher, or until the stream has been idle for a second. Every event \
+        changes the watcher's state: only existing entries are deleted, and no entry is created \
+        twice. No event refers to a grant that no client requested.",
     case: ("view", "views"),
     applies: |run| run.abilities.watch,
     promised: |_| true,
     judge,
 };
 
-/// Owner and token of a name. A member has no token, because views have none.
+/// Owner and fencing token of a name. A member has no fencing token, because views have none.
 type Holding<'a> = (&'a str, &'a str);
 type Entries<'a> = BTreeMap<WatchedSlot<'a>, Holding<'a>>;
 
@@ -39,9 +40,9 @@ struct WatcherCheck<'t> {
     timeline: &'t Timeline<'t>,
     grants: &'t HashMap<(&'t str, &'t str), &'t AckedGrant<'t>>,
     watcher: &'t WatcherLog<'t>,
-    /// None: the watcher waits for a state.
+    /// `None` while the watcher is waiting for a full state.
     entries: Option<Entries<'t>>,
-    /// A difference that lasts is reported once.
+    /// The differences already reported, so that a persistent difference is reported only once.
     convicted: HashSet<(WatchedSlot<'t>, Option<Holding<'t>>, Option<Holding<'t>>)>,
 }
 
@@ -71,13 +72,13 @@ fn judge(timeline: &Timeline) -> Judgement {
     }
     let left_out = plural(open, "view");
     judgement.note = Some(format!(
-        "{resumed} after a stream was resumed; left out: {left_out} just before one ended"
+        "{resumed} after a stream was resumed; not checked: {left_out} just before a stream ended"
     ));
     judgement
 }
 
-/// Returns what the name or member of a change is after it. None: the change is about neither.
-/// This is all that a user knows of events.
+/// Returns the state of the name or member after a change, or `None` if the change affects neither.
+/// This mirrors how an application interprets events.
 fn effect(change: &WatchedChange) -> Option<(WatchedSlot<'_>, Option<Holding<'_>>)> {
     let holding = (change.owner.as_str(), if change.of_group { "" } else { change.token.as_str() });
     match change.kind {
@@ -99,12 +100,13 @@ fn changes_of<'a>(received: &ReceivedEvent<'a>) -> &'a [WatchedChange] {
 }
 
 impl<'t> WatcherCheck<'t> {
-    /// Applies one stream, and compares its node's views. Returns how many of them came too late.
+    /// Applies one stream, and compares the result with its node's views. Returns the number of
+    /// views that were too close to the end of the stream to be checked.
     fn stream(&mut self, stream: &[ReceivedEvent<'t>], judgement: &mut Judgement) -> usize {
         let node = stream[0].node;
         let begin = stream[0].at;
         let end = stream[stream.len() - 1].at;
-        // A machine that loses its power closes nothing, so a stream can outlast its process.
+        // A power failure does not close connections, so a stream can outlast the server's process.
         let kills = self
             .timeline
             .faults
@@ -114,8 +116,9 @@ impl<'t> WatcherCheck<'t> {
             .map(|fault| fault.felt(end).from)
             .filter(|killed| *killed > begin)
             .fold(end, u64::min);
-        // With one order, a node may wait for what the watcher has seen elsewhere until its first
-        // event. Without, it continues at once or asks for a resync.
+        // With consensus, a node may still be catching up with the watcher's position until it
+        // sends its first event. Without consensus, it either resumes immediately or demands a
+        // resync.
         let is_prompt = !self.timeline.one_order()
             && !stream.iter().any(|other| *other.event == WatcherEvent::Resync);
         let begins = |received: &&ReceivedEvent| match received.event {
@@ -175,8 +178,8 @@ impl<'t> WatcherCheck<'t> {
         }
     }
 
-    /// Returns why the change does not fit what the watcher has, as a clause. So an event that is
-    /// left out or repeated shows even if no view falls into its time.
+    /// Returns a clause that says why the change contradicts the watcher's state. This detects a
+    /// missing or repeated event even if no view was taken at the time.
     fn misfit(&self, change: &WatchedChange) -> Option<&'static str> {
         let had = self.entries.as_ref()?.get(&WatchedSlot::of(change));
         let has_it = had.is_some_and(|(_, token)| change.of_group || *token == change.token);
@@ -189,8 +192,8 @@ impl<'t> WatcherCheck<'t> {
         }
     }
 
-    /// Returns why the change cannot be an end, as a clause. A false end and a new beginning can
-    /// both fall between two views.
+    /// Returns a clause that says why a deletion event must be spurious. Views alone would miss a
+    /// spurious deletion that is quickly followed by a re-creation.
     fn false_end(&self, received: &ReceivedEvent, change: &WatchedChange) -> Option<&'static str> {
         let timeline = self.timeline;
         let slot = WatchedSlot::of(change);
@@ -199,13 +202,14 @@ impl<'t> WatcherCheck<'t> {
             .get(&(slot.key, change.token.as_str()))
             .filter(|_| change.kind == ChangeKind::Ended)?;
         let next = timeline.views_from(received.at).find(|seen| seen.node == received.node)?.view;
-        // A view has no tokens of members, so it may show a later join.
+        // A view has no fencing tokens of members, so it may show a later join.
         let is_shown = slot.member.is_none() && next.names.get(slot.key)?.1 == change.token;
         let stands = slot.grants(timeline).may_end_at(grant).is_none_or(|end| received.at < end);
-        (is_shown && stands).then_some("nobody had ended it, and the server went on showing it")
+        (is_shown && stands)
+            .then_some("no client had deleted the entry, and the server kept showing it")
     }
 
-    /// Returns the place of an event with which everything in the view had to have arrived.
+    /// Returns the index of the event by which all changes in the view must have been delivered.
     fn delivered(&self, seen: &Observation, later: &[ReceivedEvent]) -> Option<usize> {
         let timeline = self.timeline;
         let is_newer = |change: &WatchedChange| {
@@ -224,7 +228,7 @@ impl<'t> WatcherCheck<'t> {
         })
     }
 
-    /// Compares a view with the watcher's entries, and with what the next events make of them.
+    /// Compares a view with the watcher's entries, allowing for the events still in flight.
     fn compare(
         &mut self,
         seen: &Observation<'t>,
@@ -280,8 +284,8 @@ impl<'t> WatcherCheck<'t> {
         let watcher = self.watcher;
         let until = seconds(span.to);
         let text = format!(
-            "server {node} showed {shown} at {at}, but its {watcher} had {had}, and no event said \
-             so by {until}"
+            "server {node} showed {shown} at {at}, but its {watcher} had {had}, and no event had \
+             corrected that by {until}"
         );
         let grants = slot.grants(self.timeline).of(slot.key);
         let last = grants
@@ -355,7 +359,7 @@ pub mod tests {
         edit.pick(places)
     }
 
-    /// Keeps one lasting change from one watcher.
+    /// Withholds one lasting change from one watcher.
     fn withhold(real: &Timeline, edit: &mut Edit, ends: bool, of_group: bool) -> Option<String> {
         let is_kind = |kind: ChangeKind| {
             if ends {
@@ -396,7 +400,7 @@ pub mod tests {
         Mutation::convicted("cp,ap", "a watcher misses a registration", |real, edit| {
             withhold(real, edit, false, false)
         }),
-        Mutation::convicted("cp,ap", "a watcher misses the end of a name", |real, edit| {
+        Mutation::convicted("cp,ap", "a watcher misses the deletion of a name", |real, edit| {
             withhold(real, edit, true, false)
         }),
         Mutation::convicted("cp,ap", "a watcher misses a join", |real, edit| {
@@ -413,7 +417,8 @@ pub mod tests {
             Some(change.key.clone())
         }),
         Mutation::convicted("cp,ap", "no change is ever sent", |real, edit| {
-            // Early in the first streams: their silence has to last, and the next may have a state.
+            // Choose a grant early in the first streams, because they must stay idle for long
+            // enough, and later streams may start with a full state.
             let shown = real
                 .views_from(0)
                 .take_while(|seen| seen.at < 1_300 * MS)
@@ -425,7 +430,7 @@ pub mod tests {
         }),
         Mutation::convicted(
             "cp,ap",
-            "watchers are told of an end that no view has",
+            "watchers are told of a deletion that no view has",
             |real, edit| {
                 let (_, granted) =
                     lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
@@ -438,7 +443,7 @@ pub mod tests {
         ),
         Mutation::convicted(
             "cp,ap",
-            "an event has an owner that nobody asked for",
+            "an event has an owner that nobody requested",
             |real, edit| {
                 let (_, change) =
                     pick_change(real, edit, |change| change.kind == ChangeKind::Granted)?;

@@ -1,15 +1,16 @@
-//! Half a sentence on each system, for readers who have never heard of it.
+//! A short description of each system, for readers who do not know it.
 
-/// Says what a system is; nothing of one that says so itself, in a fact.
+/// Describes a system. Returns an empty string for systems that supply their own description as a
+/// fact.
 pub fn about(system: &str) -> &'static str {
     match system {
-        "cp" => "Raft: refuses without a majority",
-        "cp-stale" => "Raft, reads at any server: may be out of date",
-        "ap" => "gossip: always answers, agrees later",
-        "ap-quorum" => "gossip, asks a majority each time",
-        "caspaxos" => "Paxos without a leader: refuses without a majority",
-        "2pc" => "two-phase commit: all must agree, so one lost server stops all",
-        "3pc" => "three-phase commit: nobody waits, so two sides decide alone",
+        "cp" => "Raft: needs a majority",
+        "cp-stale" => "Raft with local reads, which may be stale",
+        "ap" => "gossip: always responds, converges later",
+        "ap-quorum" => "gossip with quorum reads and writes",
+        "caspaxos" => "leaderless Paxos: needs a majority",
+        "2pc" => "two-phase commit: one unreachable server blocks all writes",
+        "3pc" => "three-phase commit: never blocks, so each side decides alone",
         _ => "",
     }
 }

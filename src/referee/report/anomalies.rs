@@ -1,4 +1,4 @@
-//! The violations that the page lists, with the calls that show them, as far as there is room.
+//! The violations listed on the page, with as many of their operations as the size limit allows.
 
 use std::collections::HashMap;
 
@@ -16,37 +16,37 @@ use crate::run::finished::FinishedRun;
 use crate::run::history::{EventKind, HistoryEvent, Process};
 use crate::saved::HISTORY_FILE;
 
-/// Violations listed for each system and promise.
+/// Maximum number of violations listed per system and guarantee.
 const LISTED_MAX: usize = 20;
 const CALLS_MAX: usize = 12;
 
 #[derive(Serialize)]
 pub(super) struct Anomalies {
     list: Vec<Anomaly>,
-    /// All calls that anomalies cite, each once.
+    /// All operations that anomalies cite, each once.
     calls: Vec<Call>,
 }
 
 #[derive(Serialize)]
 struct Anomaly {
     kind: String,
-    /// Name or group. Empty: the anomaly is about none.
+    /// The affected name or group, or an empty string if there is none.
     key: String,
     from: f64,
     to: f64,
     text: String,
     why: String,
-    /// Whether the anomaly breaks a promise of the system.
+    /// Whether the anomaly violates a guarantee that the system claims.
     broken: bool,
-    /// For two owners: their number in the timeline.
+    /// The number of this period in the timeline, if the anomaly is a name with two owners.
     number: Option<usize>,
-    /// Indexes of the calls that show the anomaly, by invocation.
+    /// Indexes of the operations that show the anomaly, by invocation.
     calls: Vec<usize>,
-    /// Index of the call whose result no order explains.
+    /// Index of the operation whose result no order explains.
     culprit: Option<usize>,
-    /// Whether the page had no room for more calls.
+    /// Whether operations were omitted because of the size limit.
     cut: bool,
-    /// Command that finds the anomaly again, in the directory of the run.
+    /// The command that repeats the check when it is run in the run's directory.
     check: String,
 }
 
@@ -55,13 +55,13 @@ struct Call {
     process: u64,
     node: Option<NodeId>,
     from: f64,
-    /// None: the call may take effect at any later time.
+    /// `None` if the operation may take effect at any later time.
     to: Option<f64>,
     text: String,
     events: Vec<Box<RawValue>>,
 }
 
-/// Returns all anomalies of a run. Their calls take at most `bytes_max`.
+/// Returns all anomalies of a run. Their operations take at most `bytes_max`.
 pub(super) fn of(
     run: &FinishedRun,
     timeline: &Timeline,
@@ -113,7 +113,7 @@ struct Lister<'r> {
     run: &'r FinishedRun,
     timeline: &'r Timeline<'r>,
     ends: HashMap<u64, (usize, Option<usize>)>,
-    /// Indexes in `made.calls` of the calls that are there already, by their indexes in the run.
+    /// Maps the run's index of each operation already cited to its index in `made.calls`.
     cited: HashMap<usize, usize>,
     left: usize,
     made: Anomalies,
@@ -154,7 +154,7 @@ impl Lister<'_> {
         });
     }
 
-    /// Returns the call's index in `made.calls`, or none if the page has no room for it.
+    /// Returns the operation's index in `made.calls`, or `None` if the page has no room for it.
     fn cite(&mut self, op: usize) -> Option<usize> {
         if let Some(place) = self.cited.get(&op) {
             return Some(*place);
@@ -181,7 +181,7 @@ impl Lister<'_> {
     }
 }
 
-/// Quotes a text as one word of a shell.
+/// Quotes a string as a single shell word.
 fn quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+,".contains(c);
     match !word.is_empty() && !word.starts_with('-') && word.chars().all(plain) {
@@ -195,7 +195,7 @@ mod tests {
     use super::quote;
 
     #[test]
-    fn a_name_is_one_word_of_the_shell() {
+    fn a_name_is_quoted_as_one_shell_word() {
         assert_eq!(quote("service/a-1"), "service/a-1");
         assert_eq!(quote("a b"), "'a b'");
         assert_eq!(quote("it's; rm $HOME"), r"'it'\''s; rm $HOME'");

@@ -15,7 +15,7 @@ const REQUESTS_MAX: usize = 8;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct ShortestCounterexample {
-    /// Name, group, lease or register. Empty: the violation is about none.
+    /// The affected name, group, lease or register, or an empty string if there is none.
     pub key: String,
     pub from_ms: f64,
     pub to_ms: f64,

@@ -5,7 +5,7 @@
 //! from causes to effects, and from safety to liveness. The first symptom that a run shows becomes
 //! a problem, and absorbs the violated guarantees that it explains.
 //!
-//! Always true: each violated guarantee that the system claims belongs to exactly one problem. The
+//! Invariant: each violated guarantee that the system claims belongs to exactly one problem. The
 //! diagnosis changes no verdict.
 
 use serde::Serialize;
@@ -35,7 +35,7 @@ pub struct Problem {
     pub consequences: Vec<&'static str>,
 }
 
-/// One reading of a violated guarantee.
+/// One interpretation of a violated guarantee.
 struct Symptom {
     promise: &'static str,
     wording: Wording,
@@ -46,7 +46,7 @@ struct Symptom {
 enum Wording {
     /// Words after the system's name that are true of every violation.
     Always(&'static str),
-    /// A function that returns none if no violation supports this reading.
+    /// A function that returns `None` if no violation supports this interpretation.
     Checked(fn(&Timeline, &JudgedPromise) -> Option<Evidence>),
 }
 
@@ -187,7 +187,7 @@ const SYMPTOMS: &[Symptom] = &[
     Symptom::always("no-late-expiry", "expired a lease too late", &[]),
     Symptom::always(
         "serves-again",
-        "had a server that was unavailable with no fault in force",
+        "had a server that was unavailable while no fault was active",
         &[&["all-answer"]],
     ),
     Symptom::always(

@@ -1,7 +1,8 @@
-//! Figures that are measured on every system, and promised by none.
+//! Figures that are measured on every system, but do not affect its verdict.
 //!
-//! Always true: each figure is worded here alone, for the terminal and the page. The test
-//! `tests/referee/figures.rs` counts each one again from the history, and fails for a new one.
+//! Each figure is worded only here, for both the terminal and the page. The test
+//! `tests/referee/figures.rs` recomputes every figure from the history, and fails if it does not
+//! know one.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use crate::analysis::latency::Quantiles;
 use crate::analysis::stale::StaleReads;
 use crate::analysis::words::plural;
 
-/// Time before the last observation within which a difference counts as seen until the end.
+/// A difference that ends this close to the last observation counts as lasting until the end of the
+/// run.
 const LAST_VIEWS_MS: f64 = 2_000.0;
 const UNTIL_THE_END: &str = "until the end";
 
@@ -22,14 +24,14 @@ pub(super) struct Figure {
     title: &'static str,
     /// Exactly what is counted.
     rule: &'static str,
-    /// Returns none if the system or the run has nothing to measure.
+    /// Returns `None` if the system or the run has nothing to measure.
     measure: fn(&Findings) -> Option<Measured>,
 }
 
 #[derive(Serialize)]
 pub(super) struct Measured {
     pub value: String,
-    /// Smaller words below the value. May be empty.
+    /// A note in small print below the value. It may be empty.
     pub note: String,
 }
 
@@ -54,29 +56,30 @@ pub(super) fn rows(judged: &JudgedRuns, figures: &[Figure]) -> Vec<FigureRow> {
 /// Figures of the first screen and the terminal.
 pub(super) const FIRST: &[Figure] = &[
     Figure {
-        title: "Writes acknowledged, small side",
-        rule: "Writes that began and ended while a cut was certainly in force, at servers without \
-            a majority. Answers that change nothing, such as “taken”, are left out. The promises \
-            also judge writes that ended after the heal.",
+        title: "Writes acknowledged, minority",
+        rule: "Writes that started and finished during a partition, at servers that could not \
+            reach a majority. Responses that change nothing, such as “taken”, are excluded. The \
+            guarantees also cover writes that finished after the partition healed.",
         measure: |found| writes_of_side(found.availability.of(Period::SmallSide)),
     },
     Figure {
-        title: "Writes acknowledged, large side",
-        rule: "The same at servers with a majority, as soon as the cut was certainly in force. So \
-            an election may count here, although the promises leave its time out.",
+        title: "Writes acknowledged, majority",
+        rule: "Writes that started and finished during a partition, at servers that could reach a \
+            majority. Unlike the guarantees, this figure includes writes that failed during an \
+            election.",
         measure: |found| writes_of_side(found.availability.of(Period::LargeSide)),
     },
     Figure {
-        title: "Writes acknowledged, faults without sides",
-        rule: "The same during faults that leave no small side, such as a kill, at the servers \
-            that were up.",
+        title: "Writes acknowledged, other faults",
+        rule: "Writes at running servers during faults that do not isolate a minority, such as a \
+            killed server.",
         measure: |found| outcomes(found.availability.of(Period::OtherFault).writes),
     },
     Figure {
         title: "Names with two owners",
-        rule: "Names that had two owners at once, by what clients were granted or by the servers’ \
-            own views, and the longest such time. The promises count each time, so a name may \
-            count there more than once.",
+        rule: "Names that had two owners at the same time, according to the clients or to the \
+            servers’ local state, and the longest such period. The guarantees count periods, so a \
+            name can appear there more than once.",
         measure: |found| match time_with_two_owners(found) {
             _ if !found.has_names() => None,
             None => measured("none", ""),
@@ -90,9 +93,10 @@ pub(super) const FIRST: &[Figure] = &[
         measure: stale_reads,
     },
     Figure {
-        title: "Median call, no fault",
-        rule: "Of all answered calls that met no fault. An adapter adds the time of a call that it \
-            answers itself, and that of its client library, which is not measured.",
+        title: "Median latency, no fault",
+        rule: "Covers all requests that were served while no fault was active. An adapter adds its \
+            own round trip, which is shown, and the overhead of its client library, which is not \
+            measured.",
         measure: |found| {
             let adapter = found
                 .adapter_time
@@ -100,51 +104,52 @@ pub(super) const FIRST: &[Figure] = &[
                 .map(|time| format!("; its adapter adds {time}"))
                 .unwrap_or_default();
             let Quantiles { count, p50_ms, .. } = found.latency.no_fault?;
-            measured(duration(p50_ms), format!("of {}{adapter}", plural(count, "answered call")))
+            measured(duration(p50_ms), format!("of {}{adapter}", plural(count, "request")))
         },
     },
 ];
 
-/// Figures that only the page's large table has. The first six add up to all calls.
+/// Figures that only the page's large table has. The first six add up to all operations.
 pub(super) const MORE: &[Figure] = &[
     Figure {
-        title: "Calls answered, no fault",
+        title: "Requests served, no fault",
         rule: "Reads, writes and keep-alives before, between and after the faults. “Taken” and \
-            “not found” are answers.",
+            “not found” count as served.",
         measure: |found| calls(found, Period::NoFault),
     },
     Figure {
-        title: "Calls answered, small side",
-        rule: "Calls that began and ended while a cut was certainly in force, at servers without a \
-            majority.",
+        title: "Requests served, minority",
+        rule: "Requests that started and finished during a partition, at servers that could not \
+            reach a majority.",
         measure: |found| calls(found, Period::SmallSide),
     },
     Figure {
-        title: "Calls answered, large side",
-        rule: "The same at servers with a majority.",
+        title: "Requests served, majority",
+        rule: "Requests that started and finished during a partition, at servers that could reach \
+            a majority.",
         measure: |found| calls(found, Period::LargeSide),
     },
     Figure {
-        title: "Calls answered, faults without sides",
-        rule: "The same during faults that leave no small side.",
+        title: "Requests served, other faults",
+        rule: "Requests during faults that do not isolate a minority.",
         measure: |found| calls(found, Period::OtherFault),
     },
     Figure {
-        title: "Calls answered, as faults changed",
-        rule: "Calls under way while a fault began or ended, or may not have taken hold. They \
-            count for no side.",
+        title: "Requests served, fault transitions",
+        rule: "Requests in flight while a fault began or ended, or during a fault that may not \
+            have taken effect. They are not assigned to either side.",
         measure: |found| calls(found, Period::Changing),
     },
     Figure {
-        title: "Calls not counted",
-        rule: "Their server was killed, paused or starting again, or the referee dropped the \
-            answer.",
+        title: "Requests not counted",
+        rule: "Requests to a server that was killed, paused or restarting, and requests whose \
+            response the referee dropped.",
         measure: |found| {
             measured(found.availability.periods.get(&Period::NotCounted)?.calls.all(), "")
         },
     },
     Figure {
-        title: "Longest pause of writes",
+        title: "Longest write outage",
         rule: "The longest time around a fault in which no server acknowledged a write.",
         measure: |found| {
             measured(
@@ -154,18 +159,18 @@ pub(super) const MORE: &[Figure] = &[
         },
     },
     Figure {
-        title: "Servers disagree about members",
-        rule: "The longest time in which one server’s own list of a group had a member that \
-            another’s lacked. Servers are observed a few times a second, so short times are \
-            missed, and the true time can be half a second longer. If reads are linearizable, or a \
-            server refuses them, no client gets its old list.",
+        title: "Replica divergence",
+        rule: "The longest period in which one server’s local copy of a group had an entry that \
+            another server’s copy lacked. Clients do not see the difference if reads are \
+            linearizable, or if the stale server rejects them. Servers are sampled a few times a \
+            second, so short periods are missed, and the true period can be half a second longer.",
         measure: disagreement,
     },
     Figure {
         title: "Conflict records",
-        rule: "Different records that the servers had at the end. An owner that gave its name up \
-            in time lost nothing, and needs no record. The promises count only the losers that \
-            they can judge.",
+        rule: "Distinct records that the servers had at the end. An owner that released its name \
+            before the conflict was detected needs no record. The guarantees count only the losers \
+            that they can check.",
         measure: |found| match found.conflict_records? {
             count if count.records == 0 => measured("none", ""),
             count => measured(count.records, format!("for {}", plural(count.names, "name"))),
@@ -173,30 +178,31 @@ pub(super) const MORE: &[Figure] = &[
     },
     Figure {
         title: "Latency, no fault",
-        rule: "Of all answered calls that met no fault.",
-        measure: |found| quantiles(found.latency.no_fault?, "call"),
+        rule: "Covers all requests that were served while no fault was active.",
+        measure: |found| quantiles(found.latency.no_fault?, "request"),
     },
     Figure {
         title: "Latency, during faults",
-        rule: "Of all other answered calls that are counted above. A call without an answer has no \
-            latency.",
-        measure: |found| quantiles(found.latency.in_faults?, "call"),
+        rule: "Covers all other served requests that are counted above. Failed requests are \
+            excluded.",
+        measure: |found| quantiles(found.latency.in_faults?, "request"),
     },
     Figure {
-        title: "Watchers learn of a new name",
-        rule: "From the acknowledgement to each watcher's first event of it, faults included. Zero \
-            if the event came first.",
+        title: "Watch delay, new name",
+        rule: "Time from the acknowledgement of a registration until each watcher first receives \
+            it, including during faults. Zero if the event arrived first.",
         measure: |found| quantiles(found.watch_delays.registration?, "event"),
     },
     Figure {
-        title: "Watchers learn that a lease ran out",
-        rule: "From its earliest possible end to the first event after that, if one came.",
+        title: "Watch delay, lease expiry",
+        rule: "Time from the earliest possible expiry of a lease until the first expiry event \
+            after that, if one arrived.",
         measure: |found| quantiles(found.watch_delays.expiry?, "lease"),
     },
     Figure {
-        title: "Stalls of the machine",
-        rule: "Times in which the referee itself did not run. No promise counts them against a \
-            system, but the figures include them.",
+        title: "Stalls of the test machine",
+        rule: "Periods in which the referee itself was not scheduled. The guarantees allow for \
+            them, but the figures include them.",
         measure: |found| {
             measured(
                 found.stalls_ms.len(),
@@ -227,20 +233,18 @@ fn writes_of_side(side: PeriodCounts) -> Option<Measured> {
     }
 }
 
-/// Returns "1 of 2 cuts" if a side acknowledged writes in some cuts, and none in these.
+/// Returns a phrase such as "1 of 2 partitions" if a side acknowledged no write in some, but not
+/// all, partitions.
 pub(super) fn some_cuts_without_ack(side: PeriodCounts) -> Option<String> {
     (1..side.cuts)
         .contains(&side.cuts_without_ack)
-        .then(|| format!("{} of {} cuts", side.cuts_without_ack, side.cuts))
+        .then(|| format!("{} of {} partitions", side.cuts_without_ack, side.cuts))
 }
 
-/// Lists how the calls without a result ended: "535 refused, 16 unknown".
+/// Summarises the requests without a result, as in "535 rejected, 16 unknown".
 pub(super) fn failures(count: OutcomeCount) -> String {
-    let kinds = [
-        (count.refused, "refused"),
-        (count.unknown, "unknown"),
-        (count.no_answer, "got no answer"),
-    ];
+    let kinds =
+        [(count.refused, "rejected"), (count.unknown, "unknown"), (count.no_answer, "no response")];
     kinds
         .iter()
         .filter(|(n, _)| *n > 0)
@@ -260,12 +264,12 @@ fn disagreement(found: &Findings) -> Option<Measured> {
     let Some(time) = time_of_disagreement(found) else { return measured("none seen", "") };
     let reads = found.availability.of(Period::SmallSide).member_reads;
     let note = match reads.all() {
-        _ if found.serves_no_old_list() => "no client got an old list".to_owned(),
+        _ if found.serves_no_old_list() => "never visible to clients".to_owned(),
         _ if found.availability.small_side_serves_no_list() => {
-            "small side served no list".to_owned()
+            "the minority served no reads".to_owned()
         }
         0 => String::new(),
-        all => format!("small side served {} of {}", reads.answered, plural(all, "list")),
+        all => format!("the minority served {} of {}", reads.answered, plural(all, "read")),
     };
     measured(time.trim_start_matches("for "), note)
 }
@@ -279,7 +283,7 @@ fn longest(times: impl Iterator<Item = f64>) -> Option<f64> {
     times.max_by(f64::total_cmp)
 }
 
-/// Returns whether a time in which a name or group was wrong ended only because the run did.
+/// Returns whether a name or group was still inconsistent when the run ended.
 fn lasts_until_the_end(found: &Findings, key: &str, to_ms: f64) -> bool {
     let differs = found.convergence.differing_at_end.iter().any(|other| other == key);
     let slack = if differs { LAST_VIEWS_MS } else { 0.0 };
@@ -299,7 +303,7 @@ pub(super) fn time_with_two_owners(found: &Findings) -> Option<String> {
     })
 }
 
-/// Says in the same words how long servers disagreed about members.
+/// Describes how long servers disagreed about members, in the same format.
 pub(super) fn time_of_disagreement(found: &Findings) -> Option<String> {
     let periods = found.member_disagreements.as_ref()?;
     let longest = longest(periods.iter().map(|period| period.to_ms - period.from_ms))?;

@@ -1,4 +1,4 @@
-//! All that is known about one run: the verdict on each promise, and the figures.
+//! The results of one run: the verdict on each guarantee, and the figures.
 
 use std::collections::BTreeSet;
 
@@ -28,31 +28,35 @@ pub struct Findings {
     pub system: String,
     /// True if the verdict counts for the comparison's exit code.
     pub decides: bool,
-    /// Worst verdict on the promises that count. With `doubts` it is at best unknown.
+    /// The worst verdict among the claimed and tested guarantees. It is at best unknown if there
+    /// are `doubts`.
     pub verdict: Verdict,
     /// Causes of the violated guarantees, the most fundamental one first.
     pub problems: Vec<Problem>,
     pub promises: Vec<JudgedPromise>,
-    /// Reasons why the run proves less than it should, such as a fault that never took hold.
+    /// Reasons why the run is inconclusive, such as a fault that never took effect.
     pub doubts: Vec<String>,
-    /// Number of clients' calls.
+    /// Number of client operations.
     pub operations: usize,
     pub faults: Vec<FaultFound>,
-    /// Times in which the machine stood still: from, to.
+    /// The start and end of each stall of the machine.
     pub stalls_ms: Vec<(f64, f64)>,
     pub duplicates: Duplicates,
     pub stale_reads: StaleReads,
     pub conflicts: ConflictFindings,
     pub convergence: Convergence,
-    /// None: the system has no groups, or no two nodes were observed.
+    /// `None` if the system has no groups, or no two nodes were observed.
     pub member_disagreements: Option<Vec<MemberDisagreement>>,
-    /// None: no node was asked for its conflict records.
+    /// `None` if no node was asked for its conflict records.
     pub conflict_records: Option<RecordCount>,
     pub availability: Availability,
     pub latency: Latency,
-    /// The part of each latency that is an adapter's, in words. None: there is no adapter.
+    /// The adapter's share of each latency as text, or `None` if there is no adapter.
     #[serde(skip)]
     pub adapter_time: Option<String>,
+    /// Whether the groups hold broadcast messages instead of members.
+    #[serde(skip)]
+    pub is_broadcast: bool,
     pub watch_delays: WatchDelays,
     pub interrupted: Vec<InterruptedRegistration>,
 }
@@ -64,19 +68,19 @@ pub struct FaultFound {
     pub state: FaultState,
     pub detail: String,
     pub from_ms: f64,
-    /// None: the fault lasted until the end of the run.
+    /// `None` if the fault lasted until the end of the run.
     pub to_ms: Option<f64>,
     pub cut: Vec<(NodeId, NodeId)>,
-    /// Nodes that the cut leaves without a majority.
+    /// Nodes that the partition leaves without a majority.
     pub small_side: Vec<NodeId>,
     pub nodes: Vec<NodeId>,
     /// True if `nodes` were killed or paused.
     pub stops: bool,
-    /// Node that led just before the fault. None: there is no leader, or none was found.
+    /// The leader just before the fault, or `None` if there was none or it was not found.
     pub leader: Option<NodeId>,
 }
 
-/// Different conflict records that any node returned, and the names that they are about.
+/// The number of distinct conflict records across all nodes, and of the names that they cover.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct RecordCount {
     pub records: usize,
@@ -84,7 +88,7 @@ pub struct RecordCount {
 }
 
 impl Findings {
-    /// Returns the promise with that id. None: the system lacks what the promise is about.
+    /// Returns the guarantee with this id, or `None` if it does not apply to the system.
     pub fn promise(&self, id: &str) -> Option<&JudgedPromise> {
         self.promises.iter().find(|promise| promise.id == id)
     }
@@ -103,8 +107,8 @@ impl Findings {
         self.promise("one-owner").is_some()
     }
 
-    /// Returns whether linearizable reads of members were promised and found. Then servers whose
-    /// own lists differ only lag behind, and no client gets an old list.
+    /// Returns whether reads of groups were claimed and verified to be linearizable. If so,
+    /// differences between servers are only replication lag, which clients never see.
     pub fn serves_no_old_list(&self) -> bool {
         self.promise("linearizable-groups")
             .is_some_and(|promise| promise.counts() && promise.verdict == Verdict::Holds)
@@ -124,7 +128,7 @@ fn count_records(timeline: &Timeline) -> Option<RecordCount> {
     })
 }
 
-/// Judges every promise of a run, and measures it.
+/// Checks every guarantee of a run, and computes its figures.
 pub fn analyse(run: &FinishedRun) -> Findings {
     let timeline = Timeline::of(run);
     let promises = promises::judge_all(&timeline);
@@ -169,6 +173,7 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         availability: availability::find(&timeline),
         latency: latency::find(&timeline),
         adapter_time: run.fact(ADAPTER_TIME).map(str::to_owned),
+        is_broadcast: run.is_broadcast(),
         watch_delays: delays::find(&timeline),
         interrupted: interrupted::find(&timeline),
     }

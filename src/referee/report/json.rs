@@ -18,7 +18,7 @@ struct Report<'a> {
     seed: u64,
     command: &'a str,
     started_at: &'a str,
-    /// Worst verdict of the systems that decide. Null: no such system ran.
+    /// The worst verdict among the systems that affect the exit code, or null if none of them ran.
     verdict: Option<Verdict>,
     summary: String,
     facts: &'a [Fact],
@@ -31,7 +31,8 @@ struct Report<'a> {
 struct System<'a> {
     summary: String,
     nodes: &'a [u64],
-    /// Systems with equal hashes ran under one schedule. `faults` says what each one met.
+    /// Systems with equal hashes ran under the same schedule. `faults` lists what was actually
+    /// injected into each.
     schedule_hash: &'a str,
     bounds_ms: Bounds,
     facts: &'a [Fact],

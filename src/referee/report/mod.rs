@@ -1,10 +1,10 @@
-//! Shows a comparison: a table in the terminal, `report.json`, and one page that opens offline.
+//! Reports a comparison as a terminal table, as `report.json`, and as a self-contained HTML page.
 //!
-//! - [`judge`] analyses all runs once, and `findings` has the results of one
+//! - [`judge`] analyses all runs once, and `findings` holds the results of one run
 //! - `diagnosis`, `counterexample`: what went wrong, and the few requests that show it
-//! - `opening`, `prose`, `figures`: the run in a few words, each system's verdict in words, and
-//!   every figure with its rule
-//! - `table`: the terminal's part
+//! - `opening`, `prose`, `figures`: the summary, each system's verdict as text, and every figure
+//!   with its definition
+//! - `table`: the terminal output
 //! - `json`: `report.json`, for scripts
 //! - `page`: `index.html` and its data, with `rows` (who owned a name, who was in a group) and
 //!   `anomalies`
@@ -45,7 +45,8 @@ pub fn judge(set: RunSet) -> JudgedRuns {
 }
 
 impl JudgedRuns {
-    /// Returns the worst verdict of the systems that decide. None: no such system ran.
+    /// Returns the worst verdict among the systems that affect the exit code, or `None` if none of
+    /// them ran.
     pub fn verdict(&self) -> Option<Verdict> {
         self.findings.iter().filter(|found| found.decides).map(|found| found.verdict).max()
     }
@@ -59,8 +60,8 @@ pub fn write_report(judged: &JudgedRuns, out_dir: &Path) -> io::Result<PathBuf> 
     Ok(index)
 }
 
-/// Returns the report for a terminal of `width` columns: what went wrong, the run in a few words,
-/// and its first figures.
+/// Returns the report for a terminal of `width` columns: what went wrong, a summary, and the key
+/// figures.
 pub fn terminal_table(judged: &JudgedRuns, width: u16) -> String {
     table::text(judged, width)
 }

@@ -1,4 +1,5 @@
-//! First sentences of the page and the terminal: what was done, and how each system took it.
+//! The summary at the top of the page and the terminal report: which faults were injected, and how
+//! each system behaved.
 
 use serde::Serialize;
 
@@ -12,7 +13,7 @@ use crate::run::faults::kinds::FaultKind;
 use crate::run::history::FaultState;
 use crate::run::system::SERVERS;
 
-/// Number of kinds of fault that are named. If there are more, they are counted.
+/// Maximum number of fault kinds that the summary names. Beyond this, it only gives a count.
 const KINDS_NAMED: usize = 3;
 const TO_SERVERS_UP: &str = " to servers that were up";
 
@@ -20,12 +21,13 @@ const TO_SERVERS_UP: &str = " to servers that were up";
 pub(super) struct Opening {
     /// A description of the faults.
     pub faults: String,
-    /// Names of the systems of which the same words are true, and these words.
+    /// Pairs of system names and their behaviour. Systems that behaved alike share a pair.
     pub systems: Vec<(String, String)>,
 }
 
 impl Opening {
-    /// Describes the faults of the system that met most, and says so of each one that met fewer.
+    /// Describes the faults of the system that experienced the most, and points out each system
+    /// that experienced fewer.
     pub fn of(judged: &JudgedRuns) -> Self {
         let runs = judged.set.runs.iter().zip(&judged.findings);
         let Some((run, most)) =
@@ -106,7 +108,7 @@ fn faults(found: &Findings, all: &[Findings]) -> String {
     }
     if times.is_empty() {
         return if is_touched(found) {
-            "with faults that may not have taken hold"
+            "with faults that may not have taken effect"
         } else {
             "without faults"
         }
@@ -120,7 +122,7 @@ fn faults(found: &Findings, all: &[Findings]) -> String {
         );
     }
     let phrases = times.into_iter().map(|(kind, times)| {
-        // The sentence is about all systems, also those without a leader.
+        // The sentence covers all systems, including leaderless ones.
         let mut of_kind =
             all.iter().flat_map(installed).filter(|fault| fault.kind == kind.as_str());
         let phrase = match of_kind.all(|fault| fault.leader.is_some()) {
@@ -141,20 +143,20 @@ fn faults(found: &Findings, all: &[Findings]) -> String {
     join_clauses(&phrases.collect::<Vec<_>>())
 }
 
-/// Returns the words that keep a reader from thinking that `found` met the faults of `most`.
+/// Returns a caveat if `found` did not experience all the faults of `most`.
 fn fewer_faults(found: &Findings, most: &Findings) -> String {
     let met =
         installed(most).filter(|fault| installed(found).any(|own| own.id == fault.id)).count();
     let is_unsure = found.faults.iter().any(|fault| fault.state == FaultState::Indeterminate);
-    let for_certain = if is_unsure { " for certain" } else { "" };
+    let qualifier = if is_unsure { "is known to have " } else { "" };
     match (met, installed(most).count()) {
         (met, all) if met == all => String::new(),
-        (0, _) => format!("met none of these faults{for_certain}, "),
-        (met, all) => format!("met only {met} of these {all} faults{for_certain}, "),
+        (0, _) => format!("{qualifier}experienced none of these faults, "),
+        (met, all) => format!("{qualifier}experienced only {met} of these {all} faults, "),
     }
 }
 
-/// Describes what clients got from a system, in words that follow its name.
+/// Describes what a system's clients observed, as a phrase that follows the system's name.
 pub(super) fn behaviour(found: &Findings) -> String {
     let mut clauses = Vec::new();
     if let Some(registers) =
@@ -184,16 +186,18 @@ pub(super) fn behaviour(found: &Findings) -> String {
             None => "no name had two owners".to_owned(),
         });
     }
-    // An old list that no client gets is not worth the first sentence. The table has it.
+    // Divergence that clients never see belongs in the table, not in the summary.
     let is_hidden = found.serves_no_old_list() || found.availability.small_side_serves_no_list();
     if let Some(time) = time_of_disagreement(found).filter(|_| !is_hidden && !reads_lagged) {
-        clauses.push(format!("servers disagreed about group members {time}"));
+        let subject = if found.is_broadcast { "messages" } else { "group members" };
+        clauses.push(format!("servers disagreed about {subject} {time}"));
     }
     if let differing @ 1.. = found.convergence.differing_at_end.len() {
         let keys = match (found.has_names(), found.member_disagreements.is_some()) {
             (true, true) if differing > 1 => format!("{differing} names or groups"),
             (true, true) => "1 name or group".to_owned(),
             (true, false) => plural(differing, "name"),
+            (false, _) if found.is_broadcast => plural(differing, "message group"),
             (false, _) => plural(differing, "group"),
         };
         clauses.push(format!("{keys} still differed between servers at the end"));
@@ -201,7 +205,7 @@ pub(super) fn behaviour(found: &Findings) -> String {
     join_clauses(&clauses)
 }
 
-/// Returns whether the majority acknowledged writes in every partition, and as soon as it had to.
+/// Returns whether the majority acknowledged writes in every partition, within the time allowed.
 fn majority_kept_working(found: &Findings) -> bool {
     let majority = found.availability.of(Period::LargeSide);
     let was_in_time =
@@ -217,7 +221,7 @@ fn join_clauses(clauses: &[String]) -> String {
     }
 }
 
-/// Names the sides that acknowledged no write in some of the cuts.
+/// Names the sides that acknowledged no write in some of the partitions.
 fn outages(found: &Findings) -> Option<String> {
     let of = |(side, name)| {
         Some(format!(
@@ -225,7 +229,7 @@ fn outages(found: &Findings) -> Option<String> {
             some_cuts_without_ack(found.availability.of(side))?
         ))
     };
-    let sides: Vec<String> = [(Period::SmallSide, "small"), (Period::LargeSide, "large")]
+    let sides: Vec<String> = [(Period::SmallSide, "minority"), (Period::LargeSide, "majority")]
         .into_iter()
         .filter_map(of)
         .collect();
@@ -234,7 +238,7 @@ fn outages(found: &Findings) -> Option<String> {
     let is_excused = found.promise("majority-goes-on").is_some_and(|promise| {
         promise.verdict == Verdict::Holds
             && promise.cases < partitions
-            && of((Period::LargeSide, "large")).is_some()
+            && of((Period::LargeSide, "majority")).is_some()
     });
     let excuse = if is_excused { " (some were too short for an election)" } else { "" };
     (!sides.is_empty()).then(|| format!("acknowledged no write {}{excuse}", sides.join(" and ")))
@@ -256,26 +260,26 @@ fn answers(found: &Findings) -> String {
     let but_dropped = match dropped {
         0 => String::new(),
         dropped => {
-            format!(" (not counting {} that the referee dropped)", plural(dropped, "answer"))
+            format!(" (not counting {} that the referee dropped)", plural(dropped, "response"))
         }
     };
     match all.sum::<usize>() - excused {
-        _ if found.operations == not_counted.all() => format!("got no call{were_up}"),
-        0 => format!("answered every call{were_up}{but_dropped}"),
-        _ if small.writes.is_none_of_some() && large.writes.is_none_of_some() => {
+        _ if found.operations == not_counted.all() => format!("received no request{were_up}"),
+        0 => format!("served every request{were_up}{but_dropped}"),
+        _ if small.writes.all_failed() && large.writes.all_failed() => {
             "blocked new writes on both sides".to_owned()
         }
-        _ if small.calls.is_none_of_some() => "served no call on the small side".to_owned(),
-        // One database may happen to stand on the small side.
-        _ if large.calls.is_none_of_some() => "served no call on the large side".to_owned(),
-        _ if small.writes.is_none_of_some() => "acknowledged no write on the small side".to_owned(),
-        _ if large.writes.is_none_of_some() => "acknowledged no write on the large side".to_owned(),
+        _ if small.calls.all_failed() => "served no request on the minority side".to_owned(),
+        // A single database server may happen to be on the minority side.
+        _ if large.calls.all_failed() => "served no request on the majority side".to_owned(),
+        _ if small.writes.all_failed() => "acknowledged no write on the minority side".to_owned(),
+        _ if large.writes.all_failed() => "acknowledged no write on the majority side".to_owned(),
         failed => {
             let calls = found.operations - not_counted.all();
             format!(
-                "answered {} of {}{were_up}{but_dropped}",
+                "served {} of {}{were_up}{but_dropped}",
                 calls - failed,
-                plural(calls, "call")
+                plural(calls, "request")
             )
         }
     }

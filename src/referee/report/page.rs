@@ -1,4 +1,4 @@
-//! Builds the page, one file that opens offline, with data that stays small for long runs.
+//! Builds the self-contained HTML page, and limits the size of its data for long runs.
 
 use std::io;
 
@@ -57,13 +57,14 @@ pub(super) fn html(judged: &JudgedRuns) -> io::Result<String> {
     Ok([before, &data, after].concat())
 }
 
-/// Bytes for the calls that anomalies cite, of all systems.
+/// Maximum total size of the operations that anomalies cite, across all systems.
 const CALLS_BYTES_MAX: usize = 1_500_000;
-/// Time without an answer after which a node is shown as silent, if it was called.
+/// A node that receives requests but serves none for this long is shown as unavailable.
 const SILENT_NS: u64 = 400_000_000;
-/// Number of unanswered calls that this takes.
+/// Minimum number of failed requests for a node to be shown as unavailable.
 const UNANSWERED: usize = 3;
-/// Steps of the divergence that a chart can show. If there are more, each stretch shows its worst.
+/// Maximum number of points in the divergence chart. Longer series are downsampled to the worst
+/// point of each interval.
 const STEPS_MAX: usize = 1_500;
 
 #[derive(Serialize)]
@@ -79,7 +80,7 @@ struct Page<'a> {
     end: f64,
     facts: &'a [Fact],
     skipped: &'a [SkippedSystem],
-    /// Ids and titles of promises, in the order of the verdict's rows.
+    /// Ids and titles of guarantees, in the order of the verdict's rows.
     rows: Vec<(&'a str, &'a str)>,
     figures: Vec<FigureRow>,
     /// Names that the timeline offers, and whether each was contested.
@@ -106,36 +107,37 @@ struct System<'a> {
     promises: &'a [JudgedPromise],
     faults: &'a [FaultFound],
     stalls: &'a [(f64, f64)],
-    /// Nodes that said they lead: node, from, to.
+    /// Periods in which a node reported itself as the leader: node, start, end.
     leaders: Vec<(NodeId, f64, f64)>,
-    /// Times without any answered call, for each node in the order of `nodes`.
+    /// Periods in which no request was served, for each node in the order of `nodes`.
     silent: Vec<Vec<Silence>>,
-    /// The same for writes alone.
+    /// Like `silent`, but only for writes.
     blocked: Vec<Vec<Silence>>,
     availability: &'a [Second],
     /// For each second: p50, p99 and the slowest, in milliseconds.
     latency: Vec<Option<(f64, f64, f64)>>,
     /// Time, distinct views, differing keys.
     divergence: Vec<(f64, usize, usize)>,
-    /// Heals: time, and time until all nodes agreed.
+    /// When each fault was healed, and how long the nodes then took to converge.
     heals: Vec<(f64, Option<f64>)>,
     names: Vec<NameRows<'a>>,
     groups: Vec<GroupRows<'a>>,
-    /// Disagreements about the members of `Page::groups`. None: the system has no groups.
+    /// Disagreements about the members of `Page::groups`. `None` if the system has no groups.
     disagreements: Option<Vec<&'a MemberDisagreement>>,
     small_side_serves_no_list: bool,
     serves_no_old_list: bool,
     has_views: bool,
+    is_broadcast: bool,
     anomalies: Anomalies,
     facts: &'a [Fact],
 }
 
-/// Time in which a node was up and answered no call.
+/// A period in which a node was running but served no request.
 #[derive(Serialize)]
 struct Silence {
     from: f64,
     to: f64,
-    /// Ends of its calls, in words.
+    /// A summary of how the requests failed.
     calls: String,
 }
 
@@ -234,12 +236,13 @@ fn system<'a>(
         small_side_serves_no_list: found.availability.small_side_serves_no_list(),
         serves_no_old_list: found.serves_no_old_list(),
         has_views: run.abilities.views,
+        is_broadcast: found.is_broadcast,
         anomalies: anomalies::of(run, timeline, found, &two_owners, CALLS_BYTES_MAX / systems),
         facts: &run.facts,
     }
 }
 
-/// Returns the id and title of every promise that any system was checked for.
+/// Returns the id and title of every guarantee that any system was checked for.
 fn titles(judged: &JudgedRuns) -> Vec<(&'static str, &'static str)> {
     let mut titles: Vec<(&'static str, &'static str)> = Vec::new();
     for found in &judged.findings {
@@ -257,7 +260,8 @@ fn titles(judged: &JudgedRuns) -> Vec<(&'static str, &'static str)> {
     titles
 }
 
-/// Returns the changes of the divergence, or the worst of each stretch if there are too many.
+/// Returns the points at which the divergence changes, downsampled to the worst of each interval if
+/// there are too many.
 fn divergence(points: &[Point]) -> Vec<(f64, usize, usize)> {
     let mut changes: Vec<(f64, usize, usize)> = Vec::new();
     for point in points {
@@ -277,7 +281,8 @@ fn divergence(points: &[Point]) -> Vec<(f64, usize, usize)> {
     steps
 }
 
-/// Returns when each node said in every view that it leads. So two that overlap said it at once.
+/// Returns the periods in which a node reported itself as the leader in every view. An overlap
+/// therefore means that two nodes did so at the same time.
 fn leaders(timeline: &Timeline) -> Vec<(NodeId, f64, f64)> {
     let mut list = Vec::new();
     for node in &timeline.run.header.nodes {
@@ -290,8 +295,8 @@ fn leaders(timeline: &Timeline) -> Vec<(NodeId, f64, f64)> {
     list
 }
 
-/// Returns when a node that was up answered none of the chosen calls: from the first call that
-/// failed until the last one had, or until the next answer.
+/// Returns the periods in which a running node served none of the chosen requests. Each lasts from
+/// the first failed request until the end of the last one, or until the next success.
 fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -> Vec<Silence> {
     let calls: Vec<&ClientOp> =
         timeline.ops.iter().filter(|op| op.node == Some(node) && is_chosen(op)).collect();
@@ -308,7 +313,7 @@ fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -
         failed.iter().for_each(|op| count.add(op));
         let first = failed.first()?.invoked;
         let last = failed.iter().map(|op| op.span().to).max()?;
-        // A single call may have been lost.
+        // A single operation may have been lost.
         (failed.len() >= UNANSWERED).then(|| Silence {
             from: ms(first),
             to: ms(last.min(pair[1])),

@@ -1,4 +1,4 @@
-//! Words on one system's verdict, and on what else a reader should know about its run.
+//! Describes one system's verdict, and adds notes about its run.
 
 use std::mem::discriminant;
 
@@ -11,7 +11,7 @@ use crate::promises::{JudgedPromise, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::system::{MODEL, interruption_fact};
 
-/// Returns the promises that count, and have this verdict.
+/// Returns the claimed and tested guarantees that have this verdict.
 pub(super) fn with_verdict(
     found: &Findings,
     verdict: Verdict,
@@ -23,77 +23,82 @@ fn not_tested(found: &Findings) -> usize {
     found.promises.iter().filter(|promise| promise.promised && !promise.tested).count()
 }
 
-/// Counts a system's promises, after the sign of its verdict: `✓ 18 kept, 2 not tested`.
+/// Returns the verdict's symbol and the counts of guarantees, as in `✓ 18 held, 2 not tested`.
 pub(super) fn promise_counts(found: &Findings) -> String {
     let of = |verdict| with_verdict(found, verdict).count();
     let counts = [
-        (of(Verdict::Violated), "broken"),
+        (of(Verdict::Violated), "violated"),
         (of(Verdict::Unknown), "unknown"),
-        (of(Verdict::Holds), "kept"),
+        (of(Verdict::Holds), "held"),
         (not_tested(found), "not tested"),
     ];
     let mut parts: Vec<String> =
         counts.iter().filter(|(n, _)| *n > 0).map(|(n, word)| format!("{n} {word}")).collect();
     if !found.doubts.is_empty() {
-        parts.push("run in doubt".to_owned());
+        parts.push("run inconclusive".to_owned());
     }
     let sign = match found.verdict {
         Verdict::Holds if parts.len() == 1 => "✓ all",
         Verdict::Holds => "✓",
-        Verdict::Unknown if parts.is_empty() => return "no promise made".to_owned(),
+        Verdict::Unknown if parts.is_empty() => return "no guarantees claimed".to_owned(),
         Verdict::Unknown => "?",
         Verdict::Violated => "✗",
     };
     format!("{sign} {}", parts.join(", "))
 }
 
-/// Says whether all reads and writes of a run were linearizable, promised or not.
+/// Says whether all reads and writes of a run were linearizable, and whether the system claims
+/// that.
 pub(super) fn linearizability(found: &Findings) -> &'static str {
     let ids = ["linearizable-names", "linearizable-groups", "linearizable-registers"];
     let promises = ids.into_iter().filter_map(|id| found.promise(id));
     let worst = promises.filter(|promise| promise.tested).max_by_key(|promise| promise.verdict);
     match worst.map(|promise| (promise.verdict, promise.promised)) {
         Some((Verdict::Holds, true)) => "linearizable",
-        Some((Verdict::Holds, false)) => "linearizable\nnot promised",
+        Some((Verdict::Holds, false)) => "linearizable\nnot claimed",
         Some((Verdict::Violated, true)) => "not linearizable",
-        Some((Verdict::Violated, false)) => "not linearizable\nnot promised",
-        Some((Verdict::Unknown, _)) | None => "perhaps linearizable",
+        Some((Verdict::Violated, false)) => "not linearizable\nnot claimed",
+        Some((Verdict::Unknown, _)) | None => "possibly linearizable",
     }
 }
 
 /// Describes the verdict in a few words.
 pub(super) fn headline(found: &Findings) -> String {
-    // Titles are sentences of their own.
+    // Titles are quoted because they are complete sentences.
     let titles =
         |verdict| with_verdict(found, verdict).map(|promise| format!("“{}”", promise.title));
     match (found.verdict, not_tested(found)) {
-        (Verdict::Holds, 0) => "kept every promise".to_owned(),
-        (Verdict::Holds, n) => format!("kept every promise that was tested ({n} not tested)"),
+        (Verdict::Holds, 0) => "all guarantees held".to_owned(),
+        (Verdict::Holds, n) => format!("all tested guarantees held ({n} not tested)"),
         (Verdict::Violated, _) => {
             let broken: Vec<String> = titles(Verdict::Violated).collect();
-            format!("broke {}: {}", plural(broken.len(), "promise"), broken.join(", "))
+            format!("violated {}: {}", plural(broken.len(), "guarantee"), broken.join(", "))
         }
         (Verdict::Unknown, _) => {
             let reasons: Vec<String> =
                 found.doubts.iter().cloned().chain(titles(Verdict::Unknown)).collect();
-            let none = "it makes no promise that the run tested".to_owned();
-            format!("cannot tell: {}", if reasons.is_empty() { none } else { reasons.join("; ") })
+            let none = "the run tested none of the guarantees that the system claims".to_owned();
+            format!("inconclusive: {}", if reasons.is_empty() { none } else { reasons.join("; ") })
         }
     }
 }
 
-/// Returns sentences on the run that no promise and no headline has.
+/// Returns remarks about the run that neither the guarantees nor the headline cover.
 pub(super) fn notes(run: &FinishedRun, found: &Findings) -> Vec<String> {
-    let doubts = (found.verdict == Verdict::Violated && !found.doubts.is_empty())
-        .then(|| format!("The run may have missed more: {}.", found.doubts.join("; ")));
+    let doubts = (found.verdict == Verdict::Violated && !found.doubts.is_empty()).then(|| {
+        format!("The run may have missed further violations: {}.", found.doubts.join("; "))
+    });
     let stalls = longest_stall(found).map(|longest| {
         let times = plural(found.stalls_ms.len(), "time");
         format!(
-            "The machine stalled {times}, for up to {}. The figures include that.",
+            "The machine stalled {times}, for up to {}. The figures include these stalls.",
             duration(longest)
         )
     });
-    [doubts, stalls, interrupted(run, found)].into_iter().flatten().collect()
+    let grouping = (found.is_broadcast && found.verdict == Verdict::Violated).then(|| {
+        "The referee checks the messages in groups, named room-1, room-2 and so on.".to_owned()
+    });
+    [doubts, stalls, grouping, interrupted(run, found)].into_iter().flatten().collect()
 }
 
 pub(super) fn is_teaching_model(run: &FinishedRun) -> bool {
@@ -116,25 +121,25 @@ fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String> {
     let sentences =
         examples.iter().map(|InterruptedRegistration { name, owner, outcome }| match outcome {
             InterruptionOutcome::Split { committed, aborted } => format!(
-                "A cut split the registration of {name} by {owner}: {} committed it, {} aborted \
-                 it, and they still differed at the end.",
+                "A partition split the registration of {name} by {owner}: {} committed it, {} \
+                 aborted it, and they still differed at the end.",
                 servers(committed),
                 servers(aborted)
             ),
             InterruptionOutcome::Locked { node } => format!(
-                "A cut left the registration of {name} by {owner} undecided: server {node} had the \
-                 name locked, and served no read of it during the cut."
+                "A partition left the registration of {name} by {owner} undecided: server {node} \
+                 had the name locked, and served no read of it during the partition."
             ),
             InterruptionOutcome::Finished => {
                 format!(
-                    "A cut interrupted the registration of {name} by {owner}, which took effect \
-                     all the same."
+                    "A partition interrupted the registration of {name} by {owner}, which still \
+                     took effect."
                 )
             }
             InterruptionOutcome::Overwritten { by } => {
                 format!(
-                    "A cut interrupted the registration of {name} by {owner}, and {by} got the \
-                     name instead."
+                    "A partition interrupted the registration of {name} by {owner}, and {by} got \
+                     the name instead."
                 )
             }
         });
@@ -147,7 +152,7 @@ fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String> {
     (!examples.is_empty()).then(|| sentences.collect::<Vec<_>>().join(" "))
 }
 
-/// Says in one paragraph what the problems, the opening, the headline and the notes say.
+/// Combines the problems, the opening, the headline and the notes into one paragraph.
 pub(super) fn summary(run: &FinishedRun, found: &Findings) -> String {
     let first = format!("{} {}. Verdict: {}.", found.system, behaviour(found), headline(found));
     let problems = found.problems.iter().map(|problem| problem.sentence.clone());

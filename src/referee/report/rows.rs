@@ -15,26 +15,27 @@ use crate::analysis::timeline::Timeline;
 use crate::run::history::{ObjectKey, Operation, Side};
 use crate::run::workload::contest::CONTESTED;
 
-/// Names that a page can hold. The most interesting ones come first.
+/// Maximum number of names on the page. The most interesting ones come first.
 const NAMES_MAX: usize = 30;
-/// Marks of all names of all systems, at about 30 bytes each.
+/// Maximum number of marks across all names and systems, at about 30 bytes each.
 pub(super) const MARKS_MAX: usize = 60_000;
 const OWNERS_MAX: usize = 12;
-/// Calls shown for one name. If there are more, every second, third … one is shown.
+/// Maximum number of operations shown for one name. Beyond this, they are sampled evenly.
 const CALLS_MAX: usize = 600;
 /// Time between observations of a node after which the row has a gap.
-const HOLE_NS: u64 = 2_000_000_000;
+const GAP_NS: u64 = 2_000_000_000;
 
 #[derive(Serialize)]
 pub(super) struct NameRows<'a> {
     pub name: &'a str,
-    /// Owner and token of each grant that a node showed.
+    /// Owner and fencing token of each grant that a node showed.
     shown: Vec<(&'a str, &'a str)>,
     /// Row for each node, in the order of the run's nodes: from, to, index in `shown`.
     nodes: Vec<Vec<(f64, f64, usize)>>,
-    /// Calls about the name: time, index of the node, outcome, and whether the call is a read.
+    /// Operations about the name: time, index of the node, outcome, and whether the operation is a
+    /// read.
     calls: Vec<(f64, usize, ClientOutcome, bool)>,
-    /// Number of all calls about the name.
+    /// Number of all operations on the name.
     calls_made: usize,
     /// Stale reads in a system that allows reads to lag: the node, the acknowledgement of the write
     /// that they missed, and the beginning of the last such read.
@@ -52,12 +53,12 @@ struct OwnerRow<'a> {
     grants: Vec<GrantBar<'a>>,
 }
 
-/// Grant as its owner knew it: perhaps from `asked`, certainly from `acked` until `until`, perhaps
-/// until `maybe`.
+/// A grant from its owner's point of view. The owner definitely held it from `acked` to `until`,
+/// and possibly from `asked` to `maybe`.
 #[derive(Serialize)]
 struct GrantBar<'a> {
     asked: f64,
-    /// None: the call was never answered, so nothing is certain.
+    /// `None` if the operation was never acknowledged, so nothing is certain.
     acked: Option<f64>,
     until: f64,
     /// Until when the owner may still have held the grant, if that is later than `until`. The end
@@ -65,7 +66,8 @@ struct GrantBar<'a> {
     maybe: Option<f64>,
     token: &'a str,
     node: Option<NodeId>,
-    /// When the lease runs out by its last answered keep-alive. None: there is no lease.
+    /// When the lease expires according to its last successful keep-alive, or `None` if there is no
+    /// lease.
     due: Option<f64>,
     /// Reason for the end: `given up`, `lost` to another owner, `gone` from all nodes, or empty if
     /// the run ended first.
@@ -115,7 +117,7 @@ pub(super) fn name_rows<'a>(
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     class: Class,
-    /// Grants in the system that has most of them. With few grants, the picture is readable.
+    /// The highest number of grants in any system. Fewer grants make a more readable timeline.
     grants: usize,
     first_requested: u64,
 }
@@ -127,11 +129,12 @@ enum Class {
     TwoOwnersInCut,
     TwoOwners,
     DiffersAtEnd,
-    /// The name shows that a promise was broken.
+    /// The name is involved in the violation of a claimed guarantee.
     Broken,
-    /// Both sides of a cut wanted the name.
+    /// The name was requested on both sides of a partition.
     Wanted,
-    /// The name contradicts something that the system does not promise, as any refused call does.
+    /// The name violates only a guarantee that the system does not claim. Any rejected request is
+    /// enough for that.
     NotPromised,
     Other,
 }
@@ -153,8 +156,8 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
             rank.class = rank.class.min(class);
         }
     };
-    // Violations have their own timeline. So another name opens the comparison only if it shows
-    // that a system allows two owners, and this name does not.
+    // Violations have their own timeline. The page therefore opens on the demonstration name,
+    // unless only other names show that a system allows two owners.
     let permissive = timelines.iter().filter(|(_, found)| !found.claims("one-owner"));
     let duplicates: Vec<&Duplicate> =
         permissive.flat_map(|(_, found)| &found.duplicates.list).collect();
@@ -268,7 +271,7 @@ fn node_row<'a>(
     }))
 }
 
-/// Joins observations that showed the same into stretches: from, to, what was shown.
+/// Merges consecutive equal observations into intervals: start, end, observed value.
 pub(super) fn stretches(
     looks: impl Iterator<Item = (u64, Option<usize>)>,
 ) -> Vec<(f64, f64, usize)> {
@@ -276,7 +279,7 @@ pub(super) fn stretches(
     let mut open: Option<(u64, u64, usize)> = None;
     for (at, now) in looks {
         if let Some((from, last, before)) = open {
-            let hole = at > last + HOLE_NS;
+            let hole = at > last + GAP_NS;
             if !hole && now == Some(before) {
                 open = Some((from, at, before));
                 continue;
@@ -322,7 +325,7 @@ fn owner_rows<'a>(timeline: &Timeline<'a>, name: &str) -> Vec<OwnerRow<'a>> {
     for grant in timeline.names.of(name) {
         add(grant.owner, acked_bar(timeline, grant));
     }
-    // Owners without any answer come last.
+    // Owners without any response come last.
     for unanswered in timeline.names.unanswered(name) {
         add(unanswered.owner, unanswered_bar(timeline, unanswered));
     }
@@ -355,7 +358,8 @@ fn acked_bar<'a>(timeline: &Timeline, grant: &AckedGrant<'a>) -> GrantBar<'a> {
     }
 }
 
-/// Returns a registration that was never answered, until its owner learns more.
+/// Returns the bar for a registration without a response, which lasts until its owner is next
+/// granted the name.
 fn unanswered_bar<'a>(timeline: &Timeline, unanswered: &GrantRequest<'a>) -> GrantBar<'a> {
     let again =
         timeline.names.of(unanswered.key).iter().filter(|grant| grant.owner == unanswered.owner);
@@ -381,9 +385,9 @@ fn due(timeline: &Timeline, grant: &AckedGrant) -> Option<f64> {
     Some(lease.due()).filter(|due| *due < timeline.run_end()).map(ms)
 }
 
-/// Groups that a page can hold. The ones with most joins come first.
+/// Maximum number of groups on the page. The groups with the most joins come first.
 const GROUPS_MAX: usize = 12;
-/// Stretches of all groups of all systems, at about 20 bytes each.
+/// Maximum number of intervals across all groups and systems, at about 20 bytes each.
 pub(super) const STRETCHES_MAX: usize = 15_000;
 
 #[derive(Serialize)]
@@ -417,7 +421,7 @@ pub(super) fn group_rows<'a>(
     for name in wanted {
         let row = |node: &u64| {
             let looks = timeline.views.iter().filter(|seen| seen.node == *node);
-            // A group without members is as good as none.
+            // An empty group is equivalent to a missing one.
             stretches(looks.map(|seen| {
                 (seen.at, Some(seen.view.groups.get(*name).map_or(0, |members| members.len())))
             }))
@@ -439,7 +443,8 @@ pub(super) fn group_rows<'a>(
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(super) struct TwoOwners(pub f64, pub f64, pub usize, pub bool);
 
-/// Numbers all such times of a run by their beginning, from 1, each with its name.
+/// Numbers a run's periods with two owners from 1, in order of their start, and returns each with
+/// its name.
 pub(super) fn number_two_owners<'f>(found: &'f Findings) -> Vec<(TwoOwners, &'f str)> {
     let mut list: Vec<&'f Duplicate> = found.duplicates.list.iter().collect();
     list.sort_by(|a, b| a.from_ms.total_cmp(&b.from_ms).then_with(|| a.name.cmp(&b.name)));

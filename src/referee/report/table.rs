@@ -1,4 +1,4 @@
-//! The terminal's report: what went wrong, the run in a few words, and its first figures.
+//! The terminal report: what went wrong, a summary, and the key figures.
 
 use std::ops::Range;
 
@@ -13,9 +13,9 @@ use super::{JudgedRuns, prose};
 use crate::analysis::words::plural;
 use crate::promises::Verdict;
 
-/// Longest line of text, however wide the terminal is.
+/// Maximum length of a line of text, regardless of the terminal's width.
 const TEXT_MAX: u16 = 100;
-/// Least width of a column. Systems for which there is no room get a further table.
+/// Minimum width of a column. Systems that do not fit go into another table.
 const COLUMN_MIN: u16 = 20;
 const INDENT: &str = "  ";
 
@@ -79,7 +79,7 @@ fn table(judged: &JudgedRuns, rows: &[FigureRow], systems: Range<usize>, width: 
             Verdict::Unknown => Color::Yellow,
         })
     });
-    table.add_row([Cell::new("Promises")].into_iter().chain(promises));
+    table.add_row([Cell::new("Guarantees")].into_iter().chain(promises));
     table.add_row(
         ["This run was"]
             .into_iter()

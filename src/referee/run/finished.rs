@@ -1,4 +1,4 @@
-//! Finished runs of a comparison: what the analysis judges and the report shows.
+//! The finished runs of a comparison, which are the input of the analysis and the report.
 
 use std::time::Duration;
 
@@ -15,35 +15,38 @@ pub struct RunSet {
     /// Version of Quorate that made the runs.
     pub version: String,
     pub seed: u64,
-    /// Exact command that makes these runs again.
+    /// The exact command that reproduces these runs.
     pub command: String,
     /// When the comparison began, RFC 3339 in UTC.
     pub started_at: String,
     /// Resolved schedule, as `schedule.json` holds it.
     pub schedule: Value,
-    /// Facts about all runs, in the order of the report: machine, disk, how faults are made.
+    /// Details that apply to all runs, in report order: the machine, the disk, and how faults are
+    /// injected.
     pub facts: Vec<Fact>,
     /// One run for each system, in the order of `--systems`.
     pub runs: Vec<FinishedRun>,
     pub skipped: Vec<SkippedSystem>,
 }
 
-/// Run of one system.
+/// The finished run of one system.
 ///
-/// The analysis relies on these events, beside the rules of [`history`](super::history):
+/// In addition to the rules of [`history`](super::history), the analysis relies on these
+/// invariants:
 /// - A client's invocation names its `node` and `side`.
 /// - The observer's views and conflicts are `ok` events, and conflicts name their `node`.
-/// - Each beginning and each end of a fault has at least one event. The last one comes when the
-///   fault is in force, or lifted, on all nodes, and says how that went.
+/// - The beginning and the end of a fault each have at least one event. The last of these events is
+///   recorded once all nodes have applied the change, and says whether that succeeded.
 /// - After the last heal and the last write, clients read every name and group, and every node is
 ///   observed at least once.
-/// - An event's `index` is its position, and times never go back.
+/// - An event's `index` is its position, and times never decrease.
 #[derive(Clone, Debug)]
 pub struct FinishedRun {
     pub header: Header,
     pub promises: Promises,
     pub abilities: Abilities,
-    /// True if the run's verdict decides the comparison's exit code. Rivals and models do not.
+    /// True if the verdict affects the exit code. It is false for built-in third-party systems and
+    /// for teaching models.
     pub decides: bool,
     pub events: Vec<HistoryEvent>,
     /// Kinds of fault, as `--faults` names them, without which the verdict is unknown.
@@ -56,6 +59,12 @@ pub struct FinishedRun {
 impl FinishedRun {
     pub fn fact(&self, what: &str) -> Option<&str> {
         self.facts.iter().find(|fact| fact.what == what).map(|fact| fact.value.as_str())
+    }
+
+    /// Returns whether the run used Maelstrom's broadcast workload, which is recorded as groups
+    /// whose members never leave.
+    pub(crate) fn is_broadcast(&self) -> bool {
+        self.abilities.groups && !self.abilities.leaves
     }
 
     pub(crate) fn naming(&self) -> ServerNaming {
@@ -100,21 +109,22 @@ impl Fact {
     }
 }
 
-/// System that was requested and not run.
+/// A system that was requested but not run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedSystem {
     pub system: String,
-    /// Reason in one line. If a program is missing, the line has the command for it.
+    /// The reason, in one line. If a program is missing, this includes the command that installs
+    /// it.
     pub why: String,
 }
 
-/// Times after which a promise counts as broken. JSON has them in milliseconds.
+/// Time limits after which a guarantee counts as violated. They are serialised in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BoundsMs", into = "BoundsMs")]
 pub struct Bounds {
     /// From the beginning of a fault until the majority has a leader and serves writes.
     pub election: Duration,
-    /// From a heal until every node shows the same.
+    /// From the end of a partition until all nodes have converged.
     pub convergence: Duration,
     /// From an acknowledgement without consensus until a reachable peer certainly has the grant.
     pub confirmation: Duration,

@@ -1,9 +1,11 @@
-//! History of a run, as it is recorded: one event on each line, in the order of one clock.
+//! The history of a run: one event per line, ordered by a single clock.
 //!
-//! The format is Jepsen's (`jepsen.history`): an invocation, then at most one completion by the
-//! same process. `ok` means that the call took effect, with this result; a definite refusal is a
-//! result. `fail` means that the call certainly had no effect. `info` means that the call may have
-//! taken effect, or may later, and its process never returns.
+//! The format is Jepsen's (`jepsen.history`). Each invocation is followed by at most one completion
+//! from the same process:
+//!
+//! - `ok`: the operation has a definite result, which may be a rejection such as "name taken".
+//! - `fail`: the operation certainly had no effect.
+//! - `info`: the operation may have taken effect, or may do so later. Its process is never reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,29 +28,30 @@ pub struct Header {
     pub nodes: Vec<NodeId>,
     /// Hash of the resolved schedule. Runs with equal hashes are comparable.
     pub schedule: String,
-    /// Number of processes at a time, by which a process without an answer raises its own number.
+    /// Number of concurrent processes. After an unknown outcome, a client adds this to its process
+    /// number.
     pub concurrency: u64,
 }
 
-/// Line after the header.
+/// One event, which is one line after the header.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HistoryEvent {
-    /// 0, 1, 2 …
+    /// Position in the history, starting at 0.
     pub index: u64,
-    /// Nanoseconds since the run began, by a steady clock.
+    /// Nanoseconds since the run began, by a monotonic clock.
     pub time: u64,
     #[serde(rename = "type")]
     pub kind: EventKind,
     pub process: Process,
     #[serde(flatten)]
     pub operation: Operation,
-    /// Node that a client's call went to.
+    /// The node that the client sent the operation to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
-    /// Side of that node when the call was invoked.
+    /// The side of the partition that this node was on at the invocation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub side: Option<Side>,
-    /// Why the call failed, or why its outcome is unknown.
+    /// Why the operation failed, or why its outcome is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Index of the invocation that this event completes.
@@ -70,11 +73,11 @@ pub enum Process {
     Client(u64),
     /// The referee itself, which causes faults.
     Nemesis,
-    /// Observes every node's own view. Its reads are not checked for linearizability.
+    /// Reads the local state of every node. Its reads are not checked for linearizability.
     Observer,
-    /// Follows changes, at one node after the other.
+    /// Watches changes, moving from node to node.
     Watcher(u64),
-    /// Guarded resource in the referee's memory. Its decisions were made when they were recorded.
+    /// A fenced resource in the referee's memory. It decides and records each write atomically.
     Resource,
 }
 
@@ -82,17 +85,17 @@ pub enum Process {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
-    /// No fault is in force.
+    /// No fault is active.
     Whole,
     /// The node reaches a majority of nodes that are up, itself included, in both directions.
     Majority,
     Minority,
-    /// The node is killed or paused. Its calls do not count for availability.
+    /// The node is killed or paused. Operations sent to it do not count towards availability.
     Stopped,
 }
 
-/// A call, a fault or an observation: Jepsen's `f` and `value`. Results are absent in an
-/// invocation, and present in an `ok` completion.
+/// A client operation, a fault or an observation. This is Jepsen's `f` and `value`. Results are
+/// absent in an invocation, and present in an `ok` completion.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "f", content = "value", rename_all = "kebab-case")]
 pub enum Operation {
@@ -100,13 +103,13 @@ pub enum Operation {
     Register {
         name: String,
         owner: String,
-        /// Lease that the grant ends with.
+        /// The lease that the grant is attached to.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         lease: Option<String>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<RegisterResult>,
     },
-    /// Registers a name again, only if the caller still holds the same grant.
+    /// Registers a name again, provided that the client still holds the same grant.
     Renew {
         name: String,
         owner: String,
@@ -116,7 +119,7 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<RegisterResult>,
     },
-    /// Ends the grant with that token, or any grant if there is no token.
+    /// Deletes the grant with this fencing token, or any grant if no fencing token is given.
     Unregister {
         name: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -169,7 +172,7 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<CasResult>,
     },
-    /// Creates a lease. The caller chooses an id that was never used.
+    /// Creates a lease. The client chooses an id that has never been used.
     CreateLease {
         lease: String,
         ttl_ms: u64,
@@ -184,33 +187,33 @@ pub enum Operation {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<KeepAliveResult>,
     },
-    /// Ends a lease with all its grants.
+    /// Revokes a lease, which deletes all its grants.
     Revoke {
         lease: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<EndResult>,
     },
-    /// Writes to the resource that a name guards, with the token of the client's grant.
+    /// Writes to the resource that a name guards, with the client's fencing token.
     GuardedWrite {
         name: String,
         owner: String,
         token: String,
-        /// False: the resource had seen a greater token.
+        /// False if the resource had already seen a higher fencing token.
         accepted: bool,
-        /// Greatest token that the resource had seen before.
+        /// The highest fencing token that the resource had seen before.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         greatest: Option<String>,
     },
     Watched(WatcherEvent),
     /// Beginning or end of a fault.
     Fault(FaultEvent),
-    /// Peers that each node reached, after a cut or heal.
+    /// The peers that each node reached after a partition began or healed.
     Probe {
         #[serde(deserialize_with = "by_node")]
         reached: BTreeMap<NodeId, BTreeSet<NodeId>>,
         as_intended: bool,
     },
-    /// State that one node shows, whatever others know.
+    /// The local state of one node.
     View(View),
     /// All conflict records of one node.
     Conflicts {
@@ -221,7 +224,7 @@ pub enum Operation {
     Stall {
         since: u64,
     },
-    /// Last event of a run. A history without it was cut short.
+    /// The last event of a run. A history without it is truncated.
     End,
 }
 
@@ -270,7 +273,7 @@ impl Operation {
         }
     }
 
-    /// Returns the lease that the call is about, or binds its grant to.
+    /// Returns the lease that the operation acts on, or attaches its grant to.
     pub fn lease(&self) -> Option<&str> {
         match self {
             Operation::Register { lease, .. }
@@ -283,7 +286,8 @@ impl Operation {
         }
     }
 
-    /// Returns whether the call only reads. An unanswered read certainly had no effect.
+    /// Returns whether the operation is read-only, so that it has no effect even if its response is
+    /// lost.
     pub fn is_read(&self) -> bool {
         match self {
             Operation::Whereis { .. }
@@ -295,7 +299,7 @@ impl Operation {
             | Operation::Probe { .. }
             | Operation::Stall { .. }
             | Operation::End => true,
-            // An unanswered keep-alive may have prolonged the lease.
+            // A keep-alive without a response may still have renewed the lease.
             Operation::Register { .. }
             | Operation::Renew { .. }
             | Operation::Unregister { .. }
@@ -318,7 +322,7 @@ pub enum RegisterResult {
     Granted {
         token: String,
     },
-    /// The caller held the name already.
+    /// The client already held the name.
     Held {
         token: String,
     },
@@ -326,14 +330,15 @@ pub enum RegisterResult {
         owner: String,
         token: String,
     },
-    /// Only for renewals: the grant has ended.
+    /// The grant that the client tried to renew no longer exists.
     Stale,
-    /// The lease has ended or is unknown. Nothing was done, and nothing is known of the name.
+    /// The lease is expired, revoked or unknown. Nothing changed, and the result says nothing about
+    /// the name.
     NoLease,
 }
 
 impl RegisterResult {
-    /// Returns the token in the result, if there is one. Some systems have no tokens.
+    /// Returns the fencing token in the result, if any. Some systems have no fencing tokens.
     pub fn token(&self) -> Option<&str> {
         match self {
             RegisterResult::Granted { token }
@@ -357,16 +362,16 @@ pub enum CreateLeaseResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum KeepAliveResult {
-    /// The lease lives for its time to live, counted from the sending of this call.
+    /// The lease is valid for its TTL, counted from when this keep-alive was sent.
     Alive {
         /// Conflicts that grants of this lease have lost, without those in `seen`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         lost: Vec<Conflict>,
-        /// Digest of the tokens that the lease holds at this node, if the system has one.
+        /// Digest of the lease's fencing tokens at this node, if the system provides one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         digest: Option<String>,
     },
-    /// The lease has ended for good.
+    /// The lease has permanently expired or was revoked.
     Ended,
     /// The node does not know the lease, or no longer does.
     Unknown,
@@ -383,7 +388,7 @@ pub enum EndResult {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WhereisResult {
-    /// None: nobody.
+    /// `None` if the name is free.
     pub owner: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
@@ -392,12 +397,13 @@ pub struct WhereisResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinResult {
     pub token: String,
-    /// False: the member was there already.
+    /// False if the member had already joined.
     pub new: bool,
-    /// Whether the lease has ended or is unknown. Nothing was done then, and there is no token.
+    /// True if the lease is expired, revoked or unknown. The join then had no effect, and `token`
+    /// is empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_lease: bool,
-    /// Revision of the registry with the answer, if the system orders its revisions.
+    /// The revision in the response, if the system's revisions are totally ordered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
@@ -405,7 +411,7 @@ pub struct JoinResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersResult {
     pub members: BTreeSet<String>,
-    /// Members that the answer listed more than once.
+    /// Members that the response listed more than once.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub twice: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -419,18 +425,18 @@ pub struct FaultEvent {
     /// Kind of fault, as in `--faults`.
     pub kind: String,
     pub action: ActionName,
-    /// False: the fault ends.
+    /// True for the beginning of the fault, and false for its end.
     pub begins: bool,
     /// Whether the fault is meant to outlast the run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lasts: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cut: Vec<(NodeId, NodeId)>,
-    /// Nodes that the fault is about.
+    /// The nodes that the fault targets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,
-    /// Node that led just before the fault, or before its first step. None: the system has no
-    /// leader, or none was found.
+    /// The leader just before the fault's first step. `None` if the system has no leader, or if no
+    /// leader was found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<NodeId>,
     pub state: FaultState,
@@ -447,10 +453,12 @@ pub enum FaultState {
     Indeterminate,
 }
 
-/// Error of a call whose answer a fault dropped on its way to the client. No system can help that.
+/// The error of an operation whose response was dropped by a fault, which is not held against the
+/// system. The analysis matches this text in saved histories, so it must not change.
 pub const ANSWER_DROPPED: &str = "the answer was lost on its way to the client";
 
-/// Beginning of the error of a call whose answer the system's API does not allow for that call.
+/// The error prefix for a response that the system's API does not allow for the request. The
+/// analysis matches this text in saved histories, so it must not change.
 pub const MISFIT: &str = "the answer does not fit the call";
 
 /// Words in the details of a fault's end if a server exited when it was restarted.
@@ -459,11 +467,11 @@ pub const NOT_STARTED: &str = "did not start again";
 /// server is right to do so, but the rest of the run proves less.
 pub const NOT_REPAIRED: &str = "could not be repaired";
 
-/// State that one node shows.
+/// The local state of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     pub node: NodeId,
-    /// All names, with owner and token.
+    /// All names, each with its owner and fencing token.
     pub names: BTreeMap<String, (String, String)>,
     /// All groups, with their members.
     pub groups: BTreeMap<String, BTreeSet<String>>,
@@ -479,7 +487,7 @@ pub struct Conflict {
     pub winner: (String, String),
 }
 
-/// Reads a map by node, whose keys serde does not convert behind `flatten`.
+/// Deserialises a map keyed by node id. Under `flatten`, serde does not parse numeric keys itself.
 fn by_node<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<NodeId, BTreeSet<NodeId>>, D::Error> {
@@ -518,9 +526,9 @@ impl<'de> Deserialize<'de> for Process {
             "nemesis" => Ok(Process::Nemesis),
             "observer" => Ok(Process::Observer),
             "resource" => Ok(Process::Resource),
-            _ => {
-                watcher().ok_or_else(|| serde::de::Error::custom(format!("{word:?} is no process")))
-            }
+            _ => watcher().ok_or_else(|| {
+                serde::de::Error::custom(format!("{word:?} is not a valid process"))
+            }),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Leases of a history: when each certainly lived, and what may have ended it.
+//! The leases in a history: when each was certainly alive, and when it may have expired or been
+//! revoked.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,29 +9,30 @@ use super::history::{
     CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, Operation, Process,
 };
 
-/// Nodes count whole milliseconds, so a lease may end this much too early.
+/// Nodes count in whole milliseconds, so a lease may expire this much too early.
 pub const ROUNDING_NS: u64 = 1_000_000;
 
 pub type LeaseHistories<'a> = BTreeMap<&'a str, LeaseHistory>;
 
-/// Lease of a history. Times are nanoseconds of the run, and positions are indexes of events.
+/// What a history shows about one lease. Times are nanoseconds since the start of the run, and
+/// positions are event indexes.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseHistory {
     pub ttl_ns: u64,
     /// Position of the creation's invocation.
     pub created_at: usize,
-    /// Answered creation and keep-alives, each of which proves that the lease lived.
+    /// The acknowledged creation and keep-alives, each of which proves that the lease was alive.
     pub proofs: Vec<Proof>,
-    /// Unanswered keep-alives, which may have prolonged the lease: when the client sent them, and
-    /// when it gave up waiting, if it did.
+    /// Keep-alives with an unknown outcome, which may have renewed the lease. Each has the time at
+    /// which the client sent it, and the time at which the client gave up, if it did.
     pub doubtful: Vec<(u64, Option<u64>)>,
-    /// First revocation that may have ended the lease.
+    /// The first revocation that may have taken effect.
     pub revoked: Option<Revocation>,
-    /// First result of a keep-alive that says that the lease has ended.
+    /// The first keep-alive response that reported the lease as expired or revoked.
     pub reported_ended: Option<ReportedEnd>,
 }
 
-/// Proof that the lease lived at some time between `sent` and `acked`.
+/// Proof that the lease was alive at some time between `sent` and `acked`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Proof {
     pub sent: u64,
@@ -42,7 +44,7 @@ pub struct Proof {
 pub struct Revocation {
     pub at: usize,
     pub invoked: u64,
-    /// Position and time of the answer that the lease has ended.
+    /// Position and time of the response that acknowledged the revocation.
     pub acked: Option<(usize, u64)>,
 }
 
@@ -51,33 +53,33 @@ pub struct ReportedEnd {
     /// Position of the keep-alive's invocation.
     pub invoked_at: usize,
     pub sent: u64,
-    /// Position of the answer.
+    /// Position of the response.
     pub at: usize,
     pub time: u64,
 }
 
 impl LeaseHistory {
-    /// Returns the earliest time at which the lease can have run out: its time to live after the
-    /// sending of the last proof.
+    /// Returns the earliest time at which the lease may expire: one TTL after its last proof was
+    /// sent.
     pub fn due(&self) -> u64 {
         let last = self.proofs.iter().map(|proof| proof.sent).max().unwrap_or(0);
         (last + self.ttl_ns).saturating_sub(ROUNDING_NS)
     }
 
-    /// Returns the earliest time at which the lease can have ended.
+    /// Returns the earliest time at which the lease may have expired or been revoked.
     pub fn may_end(&self) -> u64 {
         self.revoked.map_or(self.due(), |revoked| revoked.invoked.min(self.due()))
     }
 
-    /// Returns the latest time at which a keep-alive can have prolonged the lease.
+    /// Returns the latest time at which a keep-alive may have renewed the lease.
     pub fn last_touched(&self) -> u64 {
         let proven = self.proofs.iter().map(|proof| proof.acked);
         let doubtful = self.doubtful.iter().map(|(sent, gave_up)| gave_up.unwrap_or(*sent));
         proven.chain(doubtful).max().unwrap_or(0)
     }
 
-    /// Returns the times in which the client could be certain that the lease lived. They are
-    /// sorted, and none overlap.
+    /// Returns the sorted, disjoint intervals in which the client could be certain that the lease
+    /// was alive.
     pub fn certain(&self) -> Vec<(u64, u64)> {
         let end = self.revoked.map_or(u64::MAX, |revoked| revoked.invoked);
         let mut stretches: Vec<(u64, u64)> = Vec::new();
@@ -94,7 +96,7 @@ impl LeaseHistory {
     }
 }
 
-/// Collects the leases from the clients' calls.
+/// Collects the leases from the clients' operations.
 pub fn of(events: &[HistoryEvent]) -> LeaseHistories<'_> {
     let mut leases = LeaseHistories::new();
     let mut open: HashMap<u64, usize> = HashMap::new();
@@ -124,7 +126,7 @@ fn record_invocation<'a>(leases: &mut LeaseHistories<'a>, at: usize, event: &'a 
             let lease = leases.entry(lease).or_default();
             lease.revoked.get_or_insert(Revocation { at, invoked: event.time, acked: None });
         }
-        // The keep-alive is doubtful until it is answered.
+        // The outcome of a keep-alive is unknown until its response arrives.
         Operation::KeepAlive { lease, .. } => {
             leases.entry(lease).or_default().doubtful.push((event.time, None))
         }
@@ -182,7 +184,7 @@ fn record_result<'a>(
                         revoked.acked.get_or_insert((at, answer.time));
                     }
                 }
-                // The revocation had no effect, but another one may have had.
+                // This revocation had no effect, but a later one may.
                 (EventKind::Fail, _) | (EventKind::Ok, _)
                     if lease.revoked.is_some_and(|r| r.at == invoked_at) =>
                 {

@@ -1,11 +1,11 @@
 //! One run of one system, and what it records. In reading order:
 //!
-//! - [`system`]: how the referee calls a system and causes faults in it
+//! - [`system`]: the interface for sending operations to a system and injecting faults
 //! - [`runner`]: drives the run, with its [`workload`] and its [`faults`]
-//! - [`history`]: what a run records ([`watched`]: events of watchers, [`leases`]: what it says of
-//!   each lease)
+//! - [`history`]: the recorded events, with [`watched`] for watch events and [`leases`] for lease
+//!   lifetimes
 //! - [`registers`]: the keys and results of `lin-kv` in a history
-//! - [`finished`]: a run that has ended, as the analyses get it
+//! - [`finished`]: a finished run, which is the input of the analysis
 
 pub mod faults;
 pub mod finished;

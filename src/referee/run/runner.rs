@@ -1,4 +1,5 @@
-//! Runs one system: workload and faults side by side, then a heal, agreement and final reads.
+//! Runs one system. The workload and the faults run concurrently. The runner then heals the faults,
+//! waits for convergence, and reads every key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,13 +28,13 @@ pub struct RunRecord {
     pub schedule: Schedule,
     /// Facts that the system reports: program, version, settings.
     pub facts: Vec<(String, String)>,
-    /// Problems of the referee's own work, which are not the system's fault.
+    /// Problems that the report mentions, but that do not affect the verdict.
     pub warnings: Vec<String>,
-    /// Time from the start of the system to the last answer.
+    /// Time from the start of the system to the end of the run.
     pub took: Duration,
 }
 
-/// Reason why there is no run to judge. This is never a pass.
+/// The reason why a run produced no history to check. This never counts as a pass.
 #[derive(Debug, thiserror::Error)]
 pub enum RunnerError {
     #[error("interrupted")]
@@ -44,16 +45,16 @@ pub enum RunnerError {
     Breakdown { system: String, why: anyhow::Error },
     #[error("{system}: {why}")]
     Nemesis { system: String, why: NemesisError },
-    #[error("{system}: the history has outgrown its limit; choose fewer seconds or a lower rate")]
+    #[error("{system}: the history exceeds its size limit; lower --seconds-per-system or --rate")]
     TooLong { system: String },
-    #[error("{system}: a task of the referee has died: {why}")]
+    #[error("{system}: a task of the referee failed: {why}")]
     Died { system: String, why: tokio::task::JoinError },
 }
 
 /// Runs a system. `on_phase` is called with the name of each phase as it begins.
 ///
-/// When `stop` becomes true, everything ends with [`RunnerError::Interrupted`]. In either case
-/// nothing that was started is left.
+/// When `stop` becomes true, the run is aborted with [`RunnerError::Interrupted`]. No process or
+/// task outlives the run, regardless of how it ends.
 pub async fn run(
     system: &dyn System,
     plan: &FaultPlan,
@@ -73,8 +74,8 @@ pub async fn run(
     };
     let context = Arc::new(create_context(running, system.abilities(), plan, settings));
     let mut tasks = Tasks::default();
-    let conducted = tokio::select! {
-        conducted = behaviour(&context, plan, system, &mut tasks, on_phase) => conducted,
+    let outcome = tokio::select! {
+        outcome = run_phases(&context, plan, system, &mut tasks, on_phase) => outcome,
         why = context.running.breakdown() => Err(RunnerError::Breakdown { system: name(), why }),
         () = wait_for_stop(&mut stop) => Err(RunnerError::Interrupted),
     };
@@ -83,12 +84,12 @@ pub async fn run(
     tasks.watchers.shutdown().await;
     tasks.observers.shutdown().await;
     tasks.stalls.shutdown().await;
-    // Tasks that these had started are aborted by now, but hold the system until they have ended.
+    // Their subtasks have been aborted, but keep a reference to the system until they are dropped.
     let aborted = tokio::time::Instant::now();
     while Arc::strong_count(&context) > 1 && aborted.elapsed() < Duration::from_secs(2) {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let Conducted { schedule, mut warnings, doubts } = conducted?;
+    let RunOutcome { schedule, mut warnings, doubts } = outcome?;
     context.recorder.nemesis(Operation::End);
     let header = Header {
         format: 1,
@@ -111,7 +112,7 @@ pub async fn run(
     if let Some(context) = Arc::into_inner(context)
         && let Err(why) = context.running.stop().await
     {
-        warnings.push(format!("it did not stop in good order: {why:#}"));
+        warnings.push(format!("it did not shut down cleanly: {why:#}"));
     }
     Ok(RunRecord { header, events, schedule, facts, warnings, took: ordered.elapsed() })
 }
@@ -119,7 +120,7 @@ pub async fn run(
 #[derive(Default)]
 struct Tasks {
     clients: JoinSet<ClientProcess>,
-    /// With the names and groups that they used.
+    /// Each holder also returns the names and groups that it used.
     holders: JoinSet<(ClientProcess, Vec<String>, Vec<String>)>,
     watchers: JoinSet<()>,
     observers: JoinSet<()>,
@@ -134,7 +135,7 @@ fn create_context(
 ) -> RunContext {
     let mut calm_since = Duration::ZERO;
     let mut ahead = Vec::new();
-    // Faults of one group share their names, which must exist before the first of them.
+    // The steps of a fault share their kept names, which must be registered before the first step.
     for fault in &plan.faults {
         if fault.group == fault.id {
             ahead.push(ExpectedFault {
@@ -155,20 +156,20 @@ fn create_context(
 }
 
 /// The outcome of the workload and the faults, apart from the history.
-struct Conducted {
+struct RunOutcome {
     schedule: Schedule,
     warnings: Vec<String>,
     /// Reasons why the run cannot be a pass.
     doubts: Vec<String>,
 }
 
-async fn behaviour(
+async fn run_phases(
     context: &Arc<RunContext>,
     plan: &FaultPlan,
     system: &dyn System,
     tasks: &mut Tasks,
     on_phase: &(dyn Fn(&str) + Sync),
-) -> Result<Conducted, RunnerError> {
+) -> Result<RunOutcome, RunnerError> {
     let abilities = system.abilities();
     let name = || system.name().to_owned();
     on_phase("calm");
@@ -223,7 +224,7 @@ async fn behaviour(
         ));
     }
     let carried_out = carry_out(context, plan, abilities, on_phase).await;
-    // Also after a failure, so that nothing stays cut or paused.
+    // This also runs after a failure, so that no node stays partitioned or paused.
     let lifted = end_all(context).await;
     let nemesis = |why| RunnerError::Nemesis { system: name(), why };
     let schedule = carried_out.map_err(nemesis)?;
@@ -248,11 +249,11 @@ async fn behaviour(
         clients::wait_for_recovery(context, caller).await;
     }
     // Before that bound, nodes may agree merely because none of them has applied the last write.
-    let least_wait = match system.promises().is_only_eventual() {
+    let min_wait = match system.promises().is_only_eventual() {
         true => system.pace().convergence.unwrap_or(Bounds::default().confirmation),
         false => Duration::ZERO,
     };
-    let agreed = !abilities.views || observer::wait_for_agreement(context, least_wait).await;
+    let agreed = !abilities.views || observer::wait_for_agreement(context, min_wait).await;
     on_phase("reading");
     let unread =
         clients::read_everything(context, callers, &held, system.promises().leader_only).await;
@@ -280,9 +281,9 @@ async fn behaviour(
     if !agreed {
         let within = context.settings.agree_within.as_secs();
         warnings
-            .push(format!("its servers did not show the same within {within} s of the last call"));
+            .push(format!("its servers did not converge within {within} s of the last operation"));
     }
-    Ok(Conducted { schedule, warnings, doubts })
+    Ok(RunOutcome { schedule, warnings, doubts })
 }
 
 /// Returns when `stop` becomes true. Never returns if nobody can change it any more.

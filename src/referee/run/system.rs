@@ -1,4 +1,4 @@
-//! Interface to a system under test: how to call it, and how to cause faults in it.
+//! The interface to a system under test, for sending operations and injecting faults.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,48 +14,49 @@ use super::faults::kinds::FaultChoice;
 use super::history::{Conflict, Operation, View};
 use super::watched::WatcherEvent;
 
-/// Peers that answered a node's probes.
+/// The peers that responded to a node's probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// Peers that answered over all connections of the node.
+    /// Peers that responded over all of the node's connections.
     pub fully: BTreeSet<NodeId>,
-    /// Peers that answered over some connections only. Their links are neither cut nor healthy.
+    /// Peers that responded over only some connections. Their links are neither blocked nor
+    /// healthy.
     pub partly: BTreeSet<NodeId>,
-    /// Peers that the node reached, whether or not an answer came back. None: unknown.
+    /// Peers that received a probe, whether or not a response came back. `None` if this is unknown.
     pub heard_by: Option<BTreeSet<NodeId>>,
 }
 
-/// Result of one call.
+/// The result of one operation.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Completion {
-    /// The call took effect or was definitely refused. Its result is filled in.
+    /// The operation has a definite result, which is filled in. That includes "name taken".
     Ok(Operation),
-    /// The call certainly has no effect, now or later. Unanswered reads are among these.
+    /// The operation has no effect, now or later. This includes reads without a response.
     ///
-    /// If no answer came, the error says "timed out" or "connection lost". The report counts every
-    /// other failure as refused.
+    /// If there was no response, the error must say "timed out" or "connection lost". The report
+    /// counts every other failure as a rejection.
     Fail(String),
     /// The outcome is unknown.
     Info(String),
 }
 
-/// Client that is bound to one node. It makes one call at a time, and never retries or follows a
+/// A client of one node. It performs one operation at a time, and never retries or follows a
 /// redirect.
 #[async_trait]
 pub trait SystemClient: Send {
     async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion;
 }
 
-/// How a node reacted to changed files, with what was changed and what the node said.
+/// How a node reacted to corrupted files. The text describes the damage and the node's reaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CorruptionOutcome {
-    /// The node ended.
+    /// The node exited.
     Refused(String),
-    /// The node answers clients.
+    /// The node serves requests.
     Runs(String),
 }
 
-/// Name of the fact with the protocol that a teaching model shows. The summary calls the system so.
+/// Name of the fact that describes a teaching model's protocol, and marks the system as a model.
 pub const MODEL: &str = "teaching model";
 
 /// Returns the name of the fact in which a teaching model says, in a sentence, at which message a
@@ -64,13 +65,13 @@ pub fn interruption_fact(name: &str, owner: &str) -> String {
     format!("registration of {name} by {owner}")
 }
 
-/// Name of facts about problems that are no broken promise. The terminal shows them too.
+/// Name of the facts about problems that violate no guarantee. The terminal shows them too.
 pub const WARNING: &str = "the referee warns";
 
 /// Name of facts that say why the run tested too little to be a pass.
 pub const DOUBT: &str = "the run is in doubt";
 
-/// Name of the fact with half a sentence on what the system is.
+/// Name of the fact with a short description of the system.
 pub const ABOUT: &str = "about";
 
 /// Name of the fact with the number of servers, if the other nodes are only their clients.
@@ -79,43 +80,44 @@ pub const SERVERS: &str = "nodes that run a server";
 /// Name of the fact whose presence says that servers 1, 2, … are called `n0`, `n1`, ….
 pub const MAELSTROM_NAMES: &str = "node names as in Maelstrom";
 
-/// Name of the fact with the time that an adapter adds to each call.
+/// Name of the fact with the latency that an adapter adds to each operation.
 pub const ADAPTER_TIME: &str = "its adapter adds";
 
-/// End of the error with which a teaching model refuses a call on a locked name.
+/// Suffix of the error with which a teaching model rejects an operation on a locked name.
 pub const LOCKED: &str = "is locked: this site voted yes and does not know the outcome";
 
 /// Reason for actions that a system does not implement.
-pub const NOT_DONE: &str = "the referee cannot do this to it";
+pub const NOT_DONE: &str = "the referee does not support this fault for this system";
 
-/// Promises of a system, on which its verdict depends. Everything is measured on every system.
+/// The guarantees that a system claims. Other guarantees are checked too, but only these affect the
+/// verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promises {
-    /// All results, also those of reads, are as if one machine took one call at a time.
+    /// Both reads and writes are linearizable.
     pub linearizable: bool,
-    /// The results of writes are so, whatever reads show, and a name never has two owners.
-    /// Linearizable systems promise this too.
+    /// Writes are linearizable, so a name never has two owners, but reads may be stale. A
+    /// linearizable system sets this too.
     pub one_order: bool,
-    /// A node's own reads never go back, not even after a restart. Tokens are revisions.
+    /// A node never returns an older state than before, even after a restart. Fencing tokens are
+    /// revisions.
     pub monotonic_reads: bool,
     /// Without consensus, a change is acknowledged only when a majority of the nodes has it.
     pub quorum_writes: bool,
-    /// Nodes that are a majority and reach each other go on.
+    /// A connected majority of the nodes makes progress.
     pub majority: bool,
     /// Limits `majority`: one node serves, and the others may reject requests instead of forwarding
     /// them.
     #[serde(default)]
     pub leader_only: bool,
-    /// Every node that is up answers all calls, cut off or not.
+    /// Every running node serves all requests, even during a partition.
     pub available: bool,
-    /// After a heal all nodes agree.
+    /// All nodes converge after a partition heals.
     pub converges: bool,
     /// A grant that loses a conflict leaves exactly one conflict record.
     pub records: bool,
-    /// Grants under a lease last at least for its time to live after the sending of the last
-    /// answered keep-alive.
+    /// A lease's grants last for at least its TTL after the last acknowledged keep-alive was sent.
     pub lease_lives: bool,
-    /// Grants under a lease end at most a second after that, as far as faults allow.
+    /// A lease's grants expire at most one second after that, as far as faults allow.
     pub lease_ends: bool,
 }
 
@@ -133,10 +135,10 @@ impl Promises {
         lease_lives: false,
         lease_ends: false,
     };
-    /// One order of writes that a majority agrees on. Reads may lag behind.
+    /// A majority agrees on a total order of writes. Reads may be stale.
     pub const CONSENSUS: Self =
         Self { one_order: true, majority: true, converges: true, ..Self::NONE };
-    /// The same, with linearizable reads.
+    /// Consensus with linearizable reads.
     pub const LINEARIZABLE: Self = Self { linearizable: true, ..Self::CONSENSUS };
 
     /// Returns true if the system claims only eventual consistency. A node may then acknowledge a
@@ -146,8 +148,8 @@ impl Promises {
     }
 }
 
-/// Abilities of a system. Calls that it lacks are left out of its workload, and are blank in the
-/// report, never zero.
+/// The features that a system supports. Unsupported operations are omitted from its workload, and
+/// the report shows them as blank rather than as zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Abilities {
     /// Register, unregister and whereis.
@@ -163,17 +165,17 @@ pub struct Abilities {
     pub views: bool,
     /// A node drops the entries of a node that it has lost contact to, as in Erlang.
     pub ephemeral: bool,
-    /// Grants have tokens, by which they can be ended and renewed. Tokens of one name rise from
-    /// grant to grant.
+    /// Grants have fencing tokens, by which they can be deleted and renewed. The fencing tokens of
+    /// a name increase from grant to grant.
     pub tokens: bool,
-    /// Leases can be created, kept alive and revoked, and names and members can belong to them.
-    /// Callers choose their ids.
+    /// Leases can be created, kept alive and revoked, and names and members can be attached to
+    /// them. Clients choose the lease ids.
     pub leases: bool,
     /// [`Running::watch`].
     pub watch: bool,
     /// [`Running::conflicts`], and `lost` in the results of keep-alives.
     pub conflicts: bool,
-    /// [`Running::leader`]: one node leads when all is well, and faults are aimed by it.
+    /// [`Running::leader`]: a healthy cluster has one leader, at which faults are aimed.
     pub leader: bool,
 }
 
@@ -210,18 +212,19 @@ impl Abilities {
     }
 }
 
-/// Times and load that suit a system, where the usual ones do not.
+/// Timeouts and load for a system that the defaults do not suit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pace {
-    /// Time to replace a lost leader. None: 2.5 s, or less in a run whose faults are short.
+    /// Time allowed for replacing a leader. The default is 2.5 s, or less in a run with short
+    /// faults.
     pub election: Option<Duration>,
-    /// Time in which a change reaches all nodes, also after a heal. None: 1 s, or 5 s then.
+    /// Time allowed for a change to reach all nodes. The default is 1 s, or 5 s after a partition.
     pub convergence: Option<Duration>,
-    /// Time that a call may take. None: that of the settings.
+    /// Timeout of an operation. The default comes from the run's settings.
     pub timeout: Option<Duration>,
-    /// Calls per second, unless the user chooses a rate.
+    /// Operations per second, unless the user chooses a rate.
     pub rate: Option<u32>,
-    /// Clients on each node that make random requests. None: as in the settings.
+    /// Clients per node that send random requests. The default comes from the run's settings.
     pub clients_per_node: Option<usize>,
 }
 
@@ -237,8 +240,8 @@ impl Pace {
         }
     }
 
-    /// Returns how long faults should last: for an election, and three seconds in which the large
-    /// side is judged. 0: as usual.
+    /// Returns how long faults should last: one election, plus three seconds in which the majority
+    /// has to make progress. Returns 0 if the default duration is enough.
     pub fn fault_ms(self) -> u64 {
         self.election.map_or(0, |election| election.as_millis() as u64 + 3_000)
     }
@@ -250,7 +253,7 @@ pub trait Watcher: Send {
     /// Returns the next event, and the position from which a stream at any node can continue after
     /// it, if the position has changed. The last event is [`WatcherEvent::Ended`].
     ///
-    /// The call can be cancelled without loss.
+    /// This method is cancel-safe.
     async fn next(&mut self) -> (WatcherEvent, Option<String>);
 }
 
@@ -268,13 +271,13 @@ pub trait System: Send + Sync {
     fn default_faults(&self) -> Option<FaultChoice> {
         None
     }
-    /// Returns why an action is impossible, as far as that is known before the start.
-    /// [`Running::cannot`] has the last word.
+    /// Returns why an action is impossible, if that is known before the start. [`Running::cannot`]
+    /// makes the final decision.
     fn rules_out(&self, _action: ActionName, _has_namespaces: bool) -> Option<String> {
         None
     }
-    /// Returns what this machine lacks to run the system, with a command that helps. The system is
-    /// then left out.
+    /// Returns the missing dependency, if any, with a command that installs it. The system is then
+    /// skipped.
     fn missing(&self) -> Option<String> {
         None
     }
@@ -288,18 +291,18 @@ pub trait System: Send + Sync {
 #[error("{0}")]
 pub struct StartFailure(pub String);
 
-/// System under test. Dropping it ends everything that it started.
+/// A running system under test. Dropping it stops everything that it started.
 #[async_trait]
 pub trait Running: Send + Sync {
     fn nodes(&self) -> Vec<NodeId>;
     fn client(&self, node: NodeId) -> Box<dyn SystemClient>;
-    /// Returns facts for the report with their names: program, version and unusual settings. It is
-    /// the last call of a run, and an error is a breakdown.
+    /// Returns named details for the report, such as the program, its version and unusual settings.
+    /// This is called at the end of a run, and an error aborts the run without a verdict.
     async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
         Ok(Vec::new())
     }
-    /// Waits until the run cannot be judged any more, because a program has crashed or has broken
-    /// its protocol. The run then ends with this error, and without a verdict.
+    /// Waits until a program crashes or violates its protocol. The run is then aborted with the
+    /// returned error, and has no verdict.
     async fn breakdown(&self) -> anyhow::Error {
         std::future::pending().await
     }
@@ -324,16 +327,17 @@ pub trait Running: Send + Sync {
     }
     /// Breaks exactly these links and repairs all others, on all nodes that are not stopped.
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()>;
-    /// Returns the peers that a node reaches now. Error: the node itself did not answer.
+    /// Returns the peers that a node currently reaches, or an error if the node itself does not
+    /// respond.
     async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach>;
     /// Returns whether a node's process exists and is not paused.
     fn runs(&self, _node: NodeId) -> bool {
         true
     }
-    /// SIGKILL.
+    /// Kills a node with SIGKILL.
     async fn kill(&self, node: NodeId) -> anyhow::Result<()>;
-    /// Starts a killed node on its old disk and addresses, and waits until it answers clients.
-    /// The error is a [`StartFailure`] if the node exits instead.
+    /// Restarts a killed node with its old disk and addresses, and waits until it is ready. The
+    /// error is a [`StartFailure`] if the node exits instead.
     async fn restart(&self, node: NodeId) -> anyhow::Result<()>;
     /// Brings nodes to the instant at which a power failure does the most damage, and blocks their
     /// syncs there until [`cut_power`](Self::cut_power). Returns how many nodes have got there.
@@ -344,11 +348,11 @@ pub trait Running: Send + Sync {
     async fn cut_power(&self, _node: NodeId) -> anyhow::Result<()> {
         anyhow::bail!(NOT_DONE)
     }
-    /// SIGSTOP.
+    /// Pauses a node with SIGSTOP.
     async fn pause(&self, node: NodeId) -> anyhow::Result<()>;
-    /// SIGCONT.
+    /// Resumes a node with SIGCONT.
     async fn resume(&self, node: NodeId) -> anyhow::Result<()>;
-    /// Makes a node the leader, and returns when it leads.
+    /// Transfers leadership to a node, and waits until it is the leader.
     async fn transfer(&self, _to: NodeId) -> anyhow::Result<()> {
         anyhow::bail!(NOT_DONE)
     }
@@ -356,12 +360,12 @@ pub trait Running: Send + Sync {
     async fn skew(&self, _node: NodeId, _offset_ms: i64) -> anyhow::Result<()> {
         anyhow::bail!(NOT_DONE)
     }
-    /// Removes a killed node from the cluster for good.
+    /// Permanently removes a killed node from the cluster.
     async fn remove(&self, _node: NodeId) -> anyhow::Result<()> {
         anyhow::bail!(NOT_DONE)
     }
-    /// Replaces a killed node by a new member with the same addresses and an empty disk, and waits
-    /// until it answers clients. Removes the old member first if that has not been done.
+    /// Replaces a killed node with a new member that has the same addresses and an empty disk, and
+    /// waits until it is ready. Removes the old member first if necessary.
     async fn replace(&self, _node: NodeId) -> anyhow::Result<()> {
         anyhow::bail!(NOT_DONE)
     }
@@ -369,17 +373,17 @@ pub trait Running: Send + Sync {
     async fn fill_disk(&self, _node: NodeId) -> anyhow::Result<()> {
         anyhow::bail!(NOT_DONE)
     }
-    /// Makes room on a node's disk and ends the node, unless it has ended by itself. Returns its
-    /// last message.
+    /// Frees the space on a node's disk, and kills the node unless it has exited. Returns its last
+    /// message.
     async fn empty_disk(&self, _node: NodeId) -> anyhow::Result<String> {
         anyhow::bail!(NOT_DONE)
     }
-    /// Makes a node's disk hang or slow, or ends that.
+    /// Sets or clears the fault that makes a node's disk hang or slow down.
     async fn set_disk(&self, _node: NodeId, _fault: quorate_api::DiskFault) -> anyhow::Result<()> {
         anyhow::bail!(NOT_DONE)
     }
-    /// Changes files of a killed node as the seed says, starts the node, and waits until it answers
-    /// clients or ends.
+    /// Corrupts a file of a killed node, chosen by the seed. Then restarts the node, and waits
+    /// until it is ready or exits.
     async fn corrupt(&self, _node: NodeId, _seed: u64) -> anyhow::Result<CorruptionOutcome> {
         anyhow::bail!(NOT_DONE)
     }
@@ -388,17 +392,16 @@ pub trait Running: Send + Sync {
     async fn repair(&self, node: NodeId) -> anyhow::Result<()> {
         self.replace(node).await
     }
-    /// Returns the state that a node shows, whatever others know. Only for systems with
-    /// [`Abilities::views`].
+    /// Returns the local state of a node. Only for systems with [`Abilities::views`].
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View>;
-    /// Returns the conflict records of a node. None: the system has no such records.
+    /// Returns the conflict records of a node, or `None` if the system does not record conflicts.
     async fn conflicts(
         &self,
         node: NodeId,
         deadline: Instant,
     ) -> anyhow::Result<Option<Vec<Conflict>>>;
-    /// Watches a node, after the position of an earlier stream or with the state. With a prefix,
-    /// only names and groups that begin with it are reported.
+    /// Opens a watch at a node. It resumes at `after`, or otherwise starts with the current state.
+    /// With a prefix, it reports only matching names and groups.
     async fn watch(
         &self,
         _node: NodeId,
@@ -406,8 +409,8 @@ pub trait Running: Send + Sync {
         _prefix: Option<&str>,
         _deadline: Instant,
     ) -> anyhow::Result<Box<dyn Watcher>> {
-        anyhow::bail!("it cannot be watched")
+        anyhow::bail!("the system does not support watches")
     }
-    /// Ends the system in good order.
+    /// Shuts the system down cleanly.
     async fn stop(self: Box<Self>) -> anyhow::Result<()>;
 }

@@ -1,26 +1,26 @@
-//! Events of watchers, as a history records them.
+//! Watch events, as a history records them.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Time without a change after which a watcher has got all that its node had to send.
+/// A watcher counts as caught up after this much time without a change.
 pub const QUIET: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum WatcherEvent {
-    /// A stream begins after that position. None: it begins with the state.
+    /// A stream was opened. It resumes at `after`, or otherwise starts with the current state.
     Begun {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         after: Option<String>,
-        /// Prefix of the keys that the watcher asks for. None: all keys.
+        /// The prefix of the watched keys, or `None` for all keys.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         prefix: Option<String>,
     },
-    /// All entries that the watcher asks for, each as if it had just been granted.
+    /// All watched entries, each reported as if it had just been granted.
     State {
-        /// None, here and below: the system does not number its changes.
+        /// In all variants, this is `None` if the system does not number its changes.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
         entries: Vec<WatchedChange>,
@@ -38,13 +38,13 @@ pub enum WatcherEvent {
     },
     /// The node cannot reach a leader, so changes may not be reported.
     Stalled,
-    /// Changes were missed. The watcher ends the stream, and begins the next one with the state.
+    /// Changes were missed. The watcher closes the stream, and starts again from the current state.
     Resync,
     /// The reader was too slow, and the stream ends.
     Overflow,
-    /// The stream has broken, or the watcher has ended it.
+    /// The stream failed, or the watcher closed it.
     Ended { why: String },
-    /// No change came for [`QUIET`] after the last call of the run. The stream ends.
+    /// No change arrived for [`QUIET`] after the last operation of the run. The stream ends.
     CaughtUp,
 }
 
@@ -62,13 +62,13 @@ pub struct WatchedChange {
     pub owner: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub token: String,
-    /// Lease that the grant belongs to, or that ended.
+    /// The lease that the grant is attached to, or the lease that expired.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<String>,
 }
 
 impl WatchedChange {
-    /// Creates a change that is about no name and no group.
+    /// Creates a change without a name or a group.
     pub fn of_kind(kind: ChangeKind) -> Self {
         Self {
             kind,
@@ -87,20 +87,22 @@ pub enum ChangeKind {
     /// A name was registered, or a member has joined.
     Granted,
     Updated,
-    /// A client ended the grant: the name was unregistered, or the member has left.
+    /// A client unregistered the name, or the member left.
     Ended,
-    /// The grant's lease ran out. Without one order it may live on beyond a cut, and come back.
+    /// The grant's lease expired. Without consensus, the lease may still be alive on the other side
+    /// of a partition, so the grant can come back.
     Expired,
-    /// The grant ended with its lease, which a client revoked.
+    /// A client revoked the grant's lease.
     Revoked,
-    /// A better grant has taken the grant's place. It comes back if that one had ended already.
+    /// The grant lost a conflict. It comes back if the winner turns out to have been removed
+    /// already.
     Replaced,
     LeaseExpired,
     Conflict,
 }
 
 impl ChangeKind {
-    /// Returns whether the change ends a grant.
+    /// Returns whether the change removes a grant.
     pub fn ends(self) -> bool {
         matches!(
             self,
@@ -108,7 +110,7 @@ impl ChangeKind {
         )
     }
 
-    /// Returns whether the change says that a lease has run out.
+    /// Returns whether the change reports the expiry of a lease.
     pub fn is_expiry(self) -> bool {
         matches!(self, ChangeKind::Expired | ChangeKind::LeaseExpired)
     }

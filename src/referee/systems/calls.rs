@@ -1,24 +1,24 @@
-//! Results of calls, as the clients of several systems make them.
+//! Helpers for building operation results, shared by the clients of several systems.
 
 use std::collections::BTreeSet;
 
 use crate::run::history::{EndResult, MembersResult, Operation, RegisterResult, WhereisResult};
 use crate::run::system::Completion;
 
-/// Why a call has no result.
+/// The reason why an operation has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The call has no effect, now or later.
+    /// The operation has no effect, now or later.
     #[error("{0}")]
     NotApplied(String),
-    /// The call may have had an effect, or may yet.
+    /// The operation may have taken effect, or may do so later.
     #[error("{0}")]
     Unknown(String),
 }
 
 pub type CallResult<T> = Result<T, CallError>;
 
-/// Returns the result of a call as the history records it.
+/// Converts the result of an operation to the completion that the history records.
 pub fn completion(operation: &Operation, result: CallResult<Operation>) -> Completion {
     match result {
         Ok(operation) => Completion::Ok(operation),
@@ -35,20 +35,22 @@ pub fn members_result(listed: impl IntoIterator<Item = String>) -> MembersResult
     MembersResult { members, twice, revision: None }
 }
 
-/// Owner of a name; none: the name is free. No owner registers twice, so it is the token as well.
+/// The owner of a name, or `None` if the name is free. No owner registers twice, so the owner also
+/// serves as the grant's `token`.
 pub type Holder = Option<String>;
 
-/// A client's call on one name, as a function from its holder to its next holder.
+/// An operation on one name, as a function from the current holder to the next holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     Register(String),
-    /// Ends this owner's registration; none: anybody's.
+    /// Deletes this owner's registration, or any registration if no owner is given.
     Unregister(Option<String>),
     Whereis,
 }
 
 impl Change {
-    /// Returns the name and the change of a client's call. None: the call is not about a name.
+    /// Returns the name and the change of an operation, or `None` if it is not an operation on a
+    /// name.
     pub fn of(operation: &Operation) -> Option<(&str, Self)> {
         match operation {
             Operation::Register { name, owner, .. } => {
@@ -62,7 +64,7 @@ impl Change {
         }
     }
 
-    /// Returns who holds the name after the call.
+    /// Returns the holder of the name after this change.
     pub fn apply(&self, holder: &Holder) -> Holder {
         match self {
             Change::Register(owner) => Some(holder.as_ref().unwrap_or(owner).clone()),
@@ -72,7 +74,7 @@ impl Change {
     }
 }
 
-/// Returns a client's call with its result, by who held the name before.
+/// Returns the operation with its result filled in, given the previous holder of the name.
 pub fn answered(operation: &Operation, holder: Holder) -> Operation {
     let mut operation = operation.clone();
     match &mut operation {
@@ -87,7 +89,7 @@ pub fn answered(operation: &Operation, holder: Holder) -> Operation {
             *result = Some(match holder {
                 None if token.is_none() => EndResult::Absent,
                 Some(_) if token.is_none() || *token == holder => EndResult::Now,
-                // A node cannot tell a grant that has ended from one that it never saw.
+                // A node cannot distinguish a deleted grant from one that it never saw.
                 _ => EndResult::Never,
             });
         }

@@ -1,5 +1,5 @@
-//! The wall clock of a node, by libfaketime. The machine's own clock and all monotonic clocks stay
-//! right.
+//! Skews the wall clock of a node with libfaketime. The machine's own clock and all monotonic
+//! clocks are unaffected.
 
 use std::fs;
 use std::io;
@@ -12,7 +12,7 @@ use jiff::Timestamp;
 /// The reason why clocks cannot be set here.
 pub const MISSING: &str = "libfaketime is not installed: apt-get install libfaketime";
 
-/// The precision of a measured clock: the program that shows the time takes a moment to start.
+/// Tolerance of a clock measurement, because `date` takes a moment to start.
 const CLOCK_ERROR_MS: u64 = 2_000;
 
 /// The directories of libfaketime on Debian, Fedora and Homebrew.
@@ -26,7 +26,7 @@ const LIBRARY_DIRS: [&str; 7] = [
     "/usr/lib/arm-linux-gnueabihf/faketime",
 ];
 
-/// Returns the path of the library if it is installed: the variant for programs with threads.
+/// Returns the path of the thread-safe variant of libfaketime, if it is installed.
 pub fn library() -> Option<PathBuf> {
     LIBRARY_DIRS
         .iter()
@@ -42,7 +42,7 @@ pub struct NodeClock {
 }
 
 impl NodeClock {
-    /// Creates a clock that is right.
+    /// Creates a clock without an offset.
     pub fn new(library: &Path, file: PathBuf) -> io::Result<Self> {
         // A server may run in another directory.
         let clock = Self { library: library.to_owned(), file: std::path::absolute(file)? };
@@ -59,10 +59,10 @@ impl NodeClock {
             .env("DONT_FAKE_MONOTONIC", "1");
     }
 
-    /// Sets the clock off from the machine's clock, and checks that a process is attached to it.
+    /// Sets the offset from the machine's clock, and checks that the process uses this clock.
     pub fn skew(&self, process: u32, offset_ms: i64) -> anyhow::Result<()> {
         self.set_offset(offset_ms)?;
-        ensure!(self.is_used_by(process), "it does not go by its clock");
+        ensure!(self.is_used_by(process), "the process has not loaded libfaketime");
         let measured = self.measure_offset_ms()?;
         ensure!(
             measured.abs_diff(offset_ms) < CLOCK_ERROR_MS,
@@ -90,7 +90,7 @@ impl NodeClock {
     }
 
     fn set_offset(&self, offset_ms: i64) -> io::Result<()> {
-        // Renamed into place, so that nobody reads half of it.
+        // The rename is atomic, so the node never reads a partial file.
         let new = self.file.with_extension("new");
         fs::write(&new, format!("{:+.3}\n", offset_ms as f64 / 1e3))?;
         fs::rename(&new, &self.file)

@@ -1,5 +1,5 @@
-//! The disk of a node: a small file system in a file, which can be filled and can lose its power,
-//! and damage to files on any disk.
+//! Disk faults. A node can get a small file system on a loop device, which can be filled or lose
+//! power. Files can be corrupted on any disk.
 //!
 //! Only this process and its children see the mount; the kernel removes it with the last of them.
 
@@ -24,7 +24,7 @@ use super::process::{missing_program, run_tool};
 
 pub use super::namespace::isolate_mounts;
 
-/// The least space that a file takes.
+/// The block size, which is the minimum space that a file occupies.
 const BLOCK: u64 = 4 << 10;
 /// The file that takes the free space of a full disk.
 const FILLER: &str = "filler";
@@ -82,10 +82,10 @@ pub struct NodeDisk {
 /// Returns why this machine cannot mount disks for nodes, and how to change that.
 pub fn missing() -> Option<String> {
     if !cfg!(target_os = "linux") {
-        return Some("a disk of a node's own takes Linux".to_owned());
+        return Some("this disk fault needs Linux".to_owned());
     }
     if !rustix::process::geteuid().is_root() {
-        return Some("a disk of a node's own takes root: run it by sudo".to_owned());
+        return Some("this disk fault needs root: use sudo".to_owned());
     }
     missing_program(&[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")])
 }
@@ -130,8 +130,8 @@ impl NodeDisk {
         run_tool(Command::new("sync").arg("-f").arg(&self.mount_point), "")
     }
 
-    /// Loses everything that has not reached the device, as a power failure does, and mounts what
-    /// is left. Nobody may use the disk meanwhile.
+    /// Simulates a power failure: discards everything that has not reached the device, and remounts
+    /// the disk. No process may use the disk in the meantime.
     pub fn cut_power(&self) -> anyhow::Result<()> {
         self.shut_down()
             .with_context(|| format!("cannot shut down {}", self.mount_point.display()))?;
@@ -161,11 +161,11 @@ impl NodeDisk {
         if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Takes all free space.
+    /// Allocates all free space.
     pub fn fill(&self) -> anyhow::Result<()> {
         let path = self.mount_point.join(FILLER);
         let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
-        // Reserved, not written: writing would take as long as on the disk below.
+        // Allocating the space is much faster than writing to it.
         let mut reserved = 0;
         let mut piece = self.size;
         while piece >= BLOCK {
@@ -183,7 +183,9 @@ impl NodeDisk {
         match (0..self.size / BLOCK).try_for_each(append_block) {
             Err(full) if full.kind() == io::ErrorKind::StorageFull => Ok(()),
             Err(why) => Err(why).with_context(|| format!("cannot fill {}", path.display())),
-            Ok(()) => bail!("{} takes more than there was room for", path.display()),
+            Ok(()) => {
+                bail!("{} is larger than its disk, but the disk is still not full", path.display())
+            }
         }
     }
 
@@ -198,8 +200,8 @@ impl NodeDisk {
 
 impl Drop for NodeDisk {
     fn drop(&mut self) {
-        // Lazily: a process that still uses the disk must not keep the directory from being
-        // removed.
+        // Unmount lazily, so that a process that still uses the disk cannot block the directory's
+        // removal.
         let _ = run_tool(Command::new("umount").arg("--lazy").arg(&self.mount_point), "");
         let _ = fs::remove_file(&self.image);
     }
@@ -209,7 +211,7 @@ impl Drop for NodeDisk {
 const FLIPS: [usize; 3] = [1, 8, 64];
 /// Smaller files hold too little to be worth damaging.
 const DAMAGED_SIZE_MIN: u64 = 64;
-/// A file that begins with so many zeros is taken for preallocated space without any data.
+/// A file that begins with this many zeros is assumed to be preallocated space without data.
 const UNUSED_PREFIX_BYTES: u64 = 64 << 10;
 
 /// The damage that [`damage_file`] has done.
@@ -245,8 +247,7 @@ pub fn has_no_data(dir: &Path) -> bool {
     list_data_files(dir, &mut files).is_ok() && files.is_empty()
 }
 
-/// Damages one file below a directory, as a failing disk does: flips bits, or cuts off the last
-/// third.
+/// Corrupts one file below a directory, either by flipping bits or by truncating its last third.
 pub fn damage_file(dir: &Path, seed: u64) -> io::Result<FileDamage> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut files = Vec::new();
@@ -255,20 +256,17 @@ pub fn damage_file(dir: &Path, seed: u64) -> io::Result<FileDamage> {
     files.sort_by(|one, other| one.1.cmp(&other.1));
     let any = rng.random_bool(0.5).then(|| files.choose(&mut rng)).flatten();
     let Some((size, path)) = any.or_else(|| files.iter().max_by_key(|(size, _)| *size)) else {
-        return Err(io::Error::other(format!(
-            "there is nothing to be changed in {}",
-            dir.display()
-        )));
+        return Err(io::Error::other(format!("there is no file to corrupt in {}", dir.display())));
     };
     let name = path.strip_prefix(dir).unwrap_or(path).display();
     let content = fs::read(path)?;
-    // A file may be longer than its content.
+    // A file may end with preallocated zeros.
     let filled = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let file = OpenOptions::new().write(true).open(path)?;
     let description = if rng.random_bool(0.25) {
         let left = filled as u64 * 2 / 3;
         file.set_len(left)?;
-        format!("{name} cut from {size} to {left} bytes")
+        format!("{name} truncated from {size} to {left} bytes")
     } else {
         let used = (0..filled).filter(|at| content[*at] != 0).collect::<Vec<_>>();
         let flips = FLIPS[rng.random_range(0..FLIPS.len())].min(used.len());

@@ -1,4 +1,4 @@
-//! The environment that systems run in: program, directory, addresses, and what faults need.
+//! The environment in which systems run: the program, the directory, addresses, and fault support.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,9 +18,9 @@ use super::{clock, disk};
 use crate::run::faults::actions::ActionName;
 use crate::run::faults::kinds::FaultKind;
 
-/// The ports of nodes on loopback, below those that Linux and macOS give to outgoing connections.
-/// Else a client that connects to a killed node might get that node's port as its own, connect to
-/// itself, and keep the node from coming back.
+/// The ports of nodes on loopback. They are below the ephemeral ports of Linux and macOS. Otherwise
+/// a client that connects to a killed node might get that node's port as its source port, connect
+/// to itself, and keep the node from restarting.
 const LOOPBACK_PORTS: Range<u16> = 12_000..32_000;
 const PORT_TRIES: usize = 200;
 
@@ -31,9 +31,9 @@ pub struct TestEnvironment {
     pub program: PathBuf,
     /// The directory for data and logs, on a real disk.
     pub dir: PathBuf,
-    /// The network of the nodes 1, 2, … None: they share the loopback interface.
+    /// The network namespaces of the nodes, or `None` if they share the loopback interface.
     pub network: Option<Arc<Network>>,
-    /// The library that gives each node a wall clock. None: not needed, or not installed.
+    /// The path of libfaketime, or `None` if it is not needed or not installed.
     pub clock_library: Option<PathBuf>,
     /// Whether each node gets a small disk.
     pub has_disks: bool,
@@ -102,8 +102,9 @@ impl TestEnvironment {
         self.dir.join(format!("node-{node}.log"))
     }
 
-    /// Returns as many free addresses for each node as there are ports. The ports count only in a
-    /// network; on loopback all nodes share one address and get any free ports.
+    /// Returns one free address per node for each of `ports`. The given port numbers are used only
+    /// with network namespaces. On loopback all nodes share one IP address, and get random free
+    /// ports.
     pub fn addresses(
         &self,
         nodes: &[NodeId],
@@ -128,9 +129,9 @@ impl TestEnvironment {
     }
 }
 
-/// Creates a directory and those above.
+/// Creates a directory and its parents.
 pub fn create_dir(dir: &Path) -> anyhow::Result<()> {
-    fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))
+    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
 }
 
 /// A free port of the loopback interface, held until it is dropped.

@@ -1,5 +1,5 @@
-//! Removes what a killed run leaves behind: the data of its nodes. Its processes, namespaces and
-//! mounts end with it.
+//! Removes the node data that a killed run leaves behind. The kernel has already removed the run's
+//! processes, namespaces and mounts.
 
 use std::fs;
 use std::io;
@@ -23,18 +23,18 @@ struct RunMark {
 pub enum CleanError {
     #[error("{} is not the directory of a run: it has no {MARK}", dir.display())]
     NoRun { dir: PathBuf },
-    #[error("the run in {} is still under way (process {process})", dir.display())]
+    #[error("the run in {} is still in progress (process {process})", dir.display())]
     UnderWay { dir: PathBuf, process: u32 },
     #[error("{}: {error}", path.display())]
     Io { path: PathBuf, error: io::Error },
 }
 
-/// Marks a directory as that of a run of this process.
+/// Marks a directory as belonging to a run of this process.
 pub fn mark(dir: &Path, command: &str) -> io::Result<()> {
     let mark = RunMark { format: 1, command: command.to_owned(), process: std::process::id() };
     fs::write(
         dir.join(MARK),
-        serde_json::to_string(&mark).expect("numbers and words are JSON") + "\n",
+        serde_json::to_string(&mark).expect("numbers and strings serialise to JSON") + "\n",
     )
 }
 
@@ -74,7 +74,8 @@ fn is_node_data(path: &Path) -> bool {
     is_of_node && path.extension().is_none_or(|extension| extension != "log")
 }
 
-/// Returns whether another process with this id runs this program. The kernel uses ids again.
+/// Returns whether another process with this id is running this program. The program is compared
+/// because process ids are reused.
 #[cfg(target_os = "linux")]
 fn is_running(process: u32) -> bool {
     let program = fs::read_link(format!("/proc/{process}/exe"));

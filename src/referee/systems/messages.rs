@@ -22,10 +22,10 @@ const TIMEOUT: u64 = 0;
 pub const NOT_SUPPORTED: u64 = 10;
 pub const NO_SUCH_KEY: u64 = 20;
 pub const OTHER_VALUE: u64 = 22;
-/// The codes of errors after which a call has no effect, now or later.
+/// The error codes that mean that a request has no effect, now or later.
 const DEFINITE: [u64; 9] = [1, NOT_SUPPORTED, 11, 12, 14, NO_SUCH_KEY, 21, OTHER_VALUE, 30];
 const LIN_KV_RESPONSES: [&str; 3] = ["read_ok", "write_ok", "cas_ok"];
-/// The time in which a program has to answer a call that needs no other node.
+/// Timeout of requests that a program can handle without other nodes.
 pub const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize, Serialize)]
@@ -45,16 +45,16 @@ impl Envelope {
 
     /// Reads a line, or rejects it.
     pub fn parse(line: &OutputLine) -> Option<Self> {
-        let advice =
-            "Print only JSON with src, dest and body there, and all else on standard error";
+        let advice = "Print only JSON with src, dest and body on standard output, and everything \
+            else on standard error";
         let reject = |why: serde_json::Error| {
             let why = why.to_string().replace(" at line 1 ", " at ");
-            line.reject(format!("is no message ({why}). {advice}:"));
+            line.reject(format!("is not a valid message ({why}). {advice}:"));
         };
         serde_json::from_str(&line.text).map_err(reject).ok()
     }
 
-    /// Queues the message for a program. False: the program will never get it.
+    /// Queues the message for a program. Returns false if it will never be delivered.
     pub fn send_to(&mut self, program: &Program) -> bool {
         static SENT: AtomicU64 = AtomicU64::new(0);
         self.id = SENT.fetch_add(1, Ordering::Relaxed);
@@ -75,8 +75,8 @@ pub enum RequestError {
     /// such a response if it overlooks that the request's log entry was replaced.
     #[error("{MISFIT}: the response was {0}")]
     Mismatched(String),
-    /// The answer was rejected, so the run ends.
-    #[error("a wrong answer")]
+    /// The response was malformed, so the run is aborted.
+    #[error("an invalid response")]
     Rejected,
 }
 
@@ -98,8 +98,8 @@ impl From<RequestError> for CallError {
     }
 }
 
-/// The requests of all clients that wait for an answer. Any node may give it: a follower passes a
-/// request on, and the leader answers the client.
+/// The requests of all clients that await a response. Any node may respond, because a follower may
+/// forward a request to the leader, which responds to the client directly.
 #[derive(Default)]
 pub struct PendingRequests {
     clients: AtomicU64,
@@ -115,13 +115,13 @@ impl PendingRequests {
         MessageClient { name, node, program: program.clone(), requests: self.clone() }
     }
 
-    /// Passes an answer to its client. A late answer, or a second one, is dropped.
+    /// Delivers a response to its client. Late and duplicate responses are dropped.
     pub fn answer(&self, message: &Envelope, line: OutputLine) {
         let body: Value = serde_json::from_str(message.body.get()).unwrap_or_default();
         let was_sent = |id: &u64| (1..=self.last_id.load(Ordering::Relaxed)).contains(id);
         let Some(id) = body["in_reply_to"].as_u64().filter(was_sent) else {
             return line.reject(
-                "answers no request. Copy the request's msg_id to in_reply_to, in the body:",
+                "does not match any request. Copy the request's msg_id to in_reply_to in the body:",
             );
         };
         if let Some(client) = lock(&self.waiting).remove(&id) {
@@ -130,7 +130,7 @@ impl PendingRequests {
     }
 }
 
-/// A client of one node. It never repeats a request.
+/// A client of one node. It never retries a request.
 pub struct MessageClient {
     name: String,
     node: String,
@@ -139,7 +139,7 @@ pub struct MessageClient {
 }
 
 impl MessageClient {
-    /// Sends a request with this body, and reads the body of its answer.
+    /// Sends a request with this body, and parses the body of the response.
     pub async fn request<T: DeserializeOwned>(
         &self,
         body: Value,
@@ -148,7 +148,7 @@ impl MessageClient {
         self.request_and(body, deadline, Ok).await
     }
 
-    /// Does the same, and rejects an answer for which `check` returns what is wrong with it.
+    /// Like [`request`](Self::request), but also validates the response with `check`.
     pub async fn request_and<T: DeserializeOwned, U>(
         &self,
         mut body: Value,
@@ -189,7 +189,7 @@ impl MessageClient {
             _ => Err(format!("its `type` has to be {expected} or error")),
         };
         read.map_err(|why| {
-            line.reject(format!("is a wrong answer to {body}: {}:", shorten(&why)));
+            line.reject(format!("is an invalid response to {body}: {}:", shorten(&why)));
             RequestError::Rejected
         })
     }
@@ -211,13 +211,16 @@ impl MessageClient {
             true => {
                 "The machine may be overloaded: try again when it is idle, or with fewer --nodes"
             }
-            false => "Answer it, end the line, and flush standard output",
+            false => "Print a response, end the line, and flush standard output",
         };
         Err(self.program.error(match why {
             RequestError::TimedOut => {
-                format!("it did not answer {kind} within {} s. {advice}", SETUP_TIMEOUT.as_secs())
+                format!(
+                    "it did not respond to {kind} within {} s. {advice}",
+                    SETUP_TIMEOUT.as_secs()
+                )
             }
-            why => format!("{kind} has failed with {why}"),
+            why => format!("{kind} failed with {why}"),
         }))
     }
 }

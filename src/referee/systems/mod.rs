@@ -1,14 +1,14 @@
-//! The systems that `--systems` names. The referee can start each of them, call it, and put it
-//! through faults.
+//! The systems that `--systems` can select. The referee can start each of them, send it operations,
+//! and inject faults.
 //!
 //! What all systems share:
 //!
-//! - [`environment`]: program, directory, addresses, and what faults need
+//! - [`environment`]: the program, the directory, addresses, and fault support
 //! - [`process`], [`network`], [`disk`], [`clock`]: what the nodes of a system run on, each with
 //!   its faults
 //! - [`power`]: the instant of a power failure, which it chooses by intercepting [`syscalls`]
-//! - [`program`], [`messages`]: a command of the user's, and the JSON lines that it speaks
-//! - [`calls`]: results of calls
+//! - [`program`], [`messages`]: a user-supplied command, and its protocol of JSON lines
+//! - [`calls`]: helpers for operation results
 //! - [`leftovers`]: removes the data of a run that was killed
 //!
 //! The systems:
@@ -16,7 +16,7 @@
 //! - [`mod@quorate`]: our own nodes
 //! - [`maelstrom`]: nodes that were written for Maelstrom
 //! - [`external`]: real servers that a file describes, such as etcd
-//! - [`teaching`]: protocols to be read beside their papers
+//! - [`teaching`]: small protocol implementations to read alongside their papers
 //! - `flaws`: systems with an injected bug, in test builds only
 
 mod calls;
@@ -56,7 +56,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Our systems: name, mode, and what clients ask for.
+/// Quorate's own systems: name, mode, and the consistency that clients request.
 const OURS: [(&str, Mode, ClientSetting); 4] = [
     ("cp", Mode::Cp, ClientSetting::Default),
     ("ap", Mode::Ap, ClientSetting::Default),
@@ -64,7 +64,7 @@ const OURS: [(&str, Mode, ClientSetting); 4] = [
     ("ap-quorum", Mode::Ap, ClientSetting::Quorums),
 ];
 
-/// `cp` behind our agent. It is described by a file, like the systems of others.
+/// `cp` behind the agent. It is described by a file, like the third-party systems.
 const CP_AGENT: &str = "cp-agent";
 
 /// Returns the system for one item of `--systems`, not started yet: a built-in name,
@@ -95,8 +95,8 @@ pub fn system_named(
 /// The reason why [`system_named`] rejected an item of `--systems`.
 #[derive(Debug, thiserror::Error)]
 pub enum SystemChoiceError {
-    #[error("unknown system {given:?}; known are {known}. For your own, give maelstrom:COMMAND, \
-         maelstrom-broadcast:COMMAND or FILE.toml", known = all_names())]
+    #[error("unknown system {given:?}; the built-in systems are {known}. For your own system, use \
+        maelstrom:COMMAND, maelstrom-broadcast:COMMAND or FILE.toml", known = all_names())]
     Unknown { given: String },
     #[error("{given:?} needs a name that begins with a letter, as in mine={system}")]
     InvalidName { given: String, system: String },
@@ -163,8 +163,8 @@ fn all_names() -> String {
     system_names().collect::<Vec<_>>().join(", ")
 }
 
-/// Returns whether the verdict on an item of `--systems` decides the result of a comparison. That
-/// is so for our systems and the user's, and not for those that are built in to compare with.
+/// Returns whether the verdict on an item of `--systems` affects the exit code. This is true for
+/// Quorate and the user's systems, and false for the other built-in systems.
 pub fn decides(name: &str) -> bool {
     let others = other_names();
     #[cfg(any(test, feature = "flaws"))]
@@ -193,16 +193,15 @@ mod tests {
         let unknown = system_named("raft", &TestEnvironment::new("quorate".into(), "runs".into()))
             .err()
             .unwrap();
-        assert!(
-            unknown
-                .to_string()
-                .starts_with(&format!("unknown system \"raft\"; known are {}.", all_names()))
-        );
+        assert!(unknown.to_string().starts_with(&format!(
+            "unknown system \"raft\"; the built-in systems are {}.",
+            all_names()
+        )));
         assert!(all_names().starts_with("cp, ap, cp-stale, ap-quorum, etcd,"));
     }
 
     #[test]
-    fn a_users_node_is_named_after_its_file_and_decides() {
+    fn a_users_node_is_named_after_its_file_and_affects_the_exit_code() {
         for (given, name) in [
             ("maelstrom:./bin/my-raft --fast=1", "my-raft"),
             ("maelstrom-broadcast:python3 ./lib.rs --fast", "lib.rs"),
@@ -214,14 +213,14 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_flaw_does_not_change_what_a_system_promises() {
+    fn an_injected_bug_does_not_change_what_a_system_guarantees() {
         for (name, mode, _) in flaws::FLAWED {
             assert_eq!(system(name).promises(), system(mode.as_str()).promises());
         }
     }
 
     #[test]
-    fn clients_that_ask_for_less_are_promised_less() {
+    fn clients_that_request_weaker_consistency_get_fewer_guarantees() {
         let Promises { linearizable, one_order, .. } = system("cp-stale").promises();
         assert!(!linearizable && one_order);
         assert!(system("ap").promises().available && !system("ap-quorum").promises().available);

@@ -1,12 +1,12 @@
-//! Namespaces of the kernel, by system call. They exist on Linux only; elsewhere each call fails.
+//! Network and mount namespaces. They exist only on Linux, so these functions fail elsewhere.
 
 use std::io;
 use std::os::fd::OwnedFd;
 use std::process::Command;
 use std::sync::Arc;
 
-/// A network namespace without a name: the kernel removes it with the last process and descriptor
-/// in it.
+/// An anonymous network namespace. The kernel removes it once no process or descriptor refers to
+/// it.
 #[derive(Clone, Debug)]
 pub struct NetworkNamespace(Arc<OwnedFd>);
 
@@ -27,7 +27,9 @@ mod linux {
     /// none.
     fn unshare(flags: UnshareFlags) -> io::Result<()> {
         if fs::read_dir("/proc/self/task")?.count() != 1 {
-            return Err(io::Error::other("only a process with one thread can move as a whole"));
+            return Err(io::Error::other(
+                "only a single-threaded process can change its namespaces",
+            ));
         }
         // SAFETY: these flags share no memory and no descriptors.
         unsafe { Ok(unshare_unsafe(flags)?) }

@@ -1,10 +1,10 @@
-//! A network of its own for a cluster: one network namespace for each node, joined by a bridge. The
-//! kernel cuts the links, so the faults work for every system.
+//! A private network for a cluster: one network namespace per node, connected by a bridge. The
+//! kernel drops the packets, so network faults work for any system.
 //!
-//! This process first moves into its own namespace ([`isolate_network`]) and makes bridge and links
-//! there: interfaces and packet filter of the machine are never touched. The kernel removes all of
-//! it with the last process in it. Clients of the referee sit on the bridge, where they always
-//! reach every node.
+//! This process first moves into its own namespace ([`isolate_network`]), and creates the bridge
+//! and the links there, so the machine's interfaces and packet filter are never touched. The kernel
+//! removes everything when the last process exits. The referee's clients are attached to the
+//! bridge, so they can always reach every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -30,9 +30,9 @@ pub use super::namespace::isolate_network;
 const SUBNET: [u8; 3] = [10, 75, 0];
 /// The last byte of the referee's own address.
 const REFEREE: u8 = 254;
-/// The time that a link has to carry a probe and its echo.
+/// Timeout for the round trip of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Probes for each link: a busy machine may lose a datagram.
+/// Number of UDP probes per link. One is not enough, because a busy machine may lose a datagram.
 const DATAGRAMS: u32 = 4;
 
 /// The network namespaces of all nodes.
@@ -43,22 +43,20 @@ pub struct Network {
 /// Returns why this machine cannot have network namespaces, and how to change that.
 pub fn missing() -> Option<String> {
     if !cfg!(target_os = "linux") {
-        return Some("network namespaces are Linux's; --net loopback works here".to_owned());
+        return Some("network namespaces need Linux: use --net loopback".to_owned());
     }
     if !rustix::process::geteuid().is_root() {
-        return Some(
-            "network namespaces take root: run it by sudo, or choose --net loopback".to_owned(),
-        );
+        return Some("network namespaces need root: use sudo, or choose --net loopback".to_owned());
     }
     missing_program(&[("ip", "iproute2"), ("nft", "nftables")])
 }
 
-/// Returns why the kernel cannot do this to links. None: it can, or the action is not about links.
+/// Returns the reason if network namespaces do not support this action.
 pub fn cannot(action: ActionName) -> Option<String> {
     match action {
-        ActionName::Delay => {
-            Some("between namespaces links are not delayed; choose --net loopback".to_owned())
-        }
+        ActionName::Delay => Some(
+            "delays are not supported with network namespaces; choose --net loopback".to_owned(),
+        ),
         _ => None,
     }
 }
@@ -77,11 +75,11 @@ impl Network {
             format!("addr add {}/24 dev br0", address(REFEREE)),
             "link set br0 up".to_owned(),
         ];
-        run_ip(None, &bridge).context("cannot make a bridge")?;
+        run_ip(None, &bridge).context("cannot create a bridge")?;
         let mut bridge_ends = Vec::new();
         let mut namespaces = BTreeMap::new();
         for number in 1..=last {
-            let namespace = NetworkNamespace::new().context("cannot make a network namespace")?;
+            let namespace = NetworkNamespace::new().context("cannot create a network namespace")?;
             let link = [
                 "link set lo up".to_owned(),
                 format!(
@@ -92,14 +90,14 @@ impl Network {
                 "link set eth0 up".to_owned(),
             ];
             run_ip(Some(&namespace), &link)
-                .with_context(|| format!("cannot make the link of node {number}"))?;
+                .with_context(|| format!("cannot create the link of node {number}"))?;
             bridge_ends.extend([
                 format!("link set node{number} master br0"),
                 format!("link set node{number} up"),
             ]);
             namespaces.insert(NodeId::from(number), namespace);
         }
-        run_ip(None, &bridge_ends).context("cannot join the links to the bridge")?;
+        run_ip(None, &bridge_ends).context("cannot attach the links to the bridge")?;
         Ok(Self { namespaces })
     }
 
@@ -120,8 +118,8 @@ impl Network {
         }
     }
 
-    /// Replaces the faults of all links; delays are not supported. The receiver drops the packets,
-    /// also those that were sent before.
+    /// Replaces the faults of all links. Delays are not supported. Packets are dropped at the
+    /// receiver, so packets that are already in flight are dropped too.
     pub async fn set(&self, links: &BrokenLinks) -> anyhow::Result<()> {
         let mut tasks = JoinSet::new();
         for (node, namespace) in &self.namespaces {
@@ -138,8 +136,8 @@ impl Network {
         tasks.join_all().await.into_iter().collect()
     }
 
-    /// Probes the links of a node over TCP and UDP. Only a datagram shows that one direction
-    /// works alone. The sockets belong to the referee, so it does not matter whether the nodes run.
+    /// Probes the links of a node over TCP and UDP. UDP is needed to detect a link that works in
+    /// only one direction. The sockets belong to the referee, so the nodes need not be running.
     pub async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
         let deadline = deadline.min(Instant::now() + PROBE_TIMEOUT);
         let mut tasks = JoinSet::new();
@@ -185,7 +183,7 @@ impl ProbeSockets {
             })
         });
         let (udp, listener, caller) =
-            sockets.await?.context("cannot make sockets to probe with")?;
+            sockets.await?.context("cannot create the sockets for a probe")?;
         Ok(Self {
             addr,
             udp: UdpSocket::from_std(udp)?,
@@ -227,7 +225,7 @@ async fn probe(
     let ping = async {
         let mut datagram = [0; 8];
         for left in (1..=DATAGRAMS).rev() {
-            // A link that refuses the datagram (no route, say) counts as one that loses it.
+            // A send error, such as a missing route, counts as a lost datagram.
             let _ = local.udp.send_to(b"quorate?", udp).await;
             let now = Instant::now();
             let next = now + deadline.saturating_duration_since(now) / left;
@@ -271,7 +269,7 @@ fn filter_rules(node: NodeId, links: &BrokenLinks) -> String {
     )
 }
 
-/// Runs commands of `ip`, in a namespace or in that of this process.
+/// Runs a batch of `ip` commands in the given namespace, or else in this process's namespace.
 fn run_ip(namespace: Option<&NetworkNamespace>, lines: &[String]) -> anyhow::Result<()> {
     let mut ip = Command::new("ip");
     ip.args(["-batch", "-"]);
@@ -286,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_receiver_drops_the_packets_of_a_cut_link_and_of_no_other() {
+    fn the_receiver_drops_the_packets_of_a_blocked_link_and_of_no_other() {
         let cut = [(1, 2), (3, 2), (2, 1)].into();
         let loss = [((1, 3), 20)].into();
         let links = BrokenLinks { cut, loss, ..BrokenLinks::default() };

@@ -33,7 +33,7 @@ impl SyncBlocker {
         let blocker = Self::default();
         let state = blocker.0.clone();
         let spawner = intercept(&SYNC_CALLS, move |call| lock(&state).decide(call)).context(
-            "cannot intercept the syncs of a node: that takes Linux 5.5 or later, with seccomp",
+            "cannot intercept the syncs of a node: this needs Linux 5.5 or later, with seccomp",
         )?;
         Ok((blocker, spawner))
     }

@@ -1,7 +1,7 @@
-//! Child processes: each server under test is one, and none outlives this process.
+//! The child processes that run the servers under test. No child outlives this process.
 //!
-//! Every child has a pipe as its standard input and ends when the pipe closes. A paused child
-//! (SIGSTOP) cannot notice that, so on Linux the kernel kills it as well.
+//! Every child has a pipe as its standard input, and exits when the pipe closes. A paused child
+//! (SIGSTOP) cannot notice that, so on Linux the kernel also kills it when its parent dies.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 use super::lock;
 
-/// The time that a program has to end after its stop signal.
+/// How long a program may take to exit after its stop signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The end of a log in which its last lines are looked for.
+/// Number of bytes that are read from the end of a log to find its last lines.
 const LOG_END_BYTES: u64 = 64 << 10;
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 
@@ -48,8 +48,8 @@ impl ChildSpawner {
         thread::Builder::new().name("child-spawner".to_owned()).spawn(move || {
             let _ = report.send(prepare());
             for (mut command, reply) in received {
-                // If nobody waits for the child, dropping it closes its standard input, and it
-                // ends.
+                // If the receiver is gone, dropping the child closes its standard input, so it
+                // exits.
                 let _ = reply.send(command.spawn());
             }
         })?;
@@ -61,18 +61,18 @@ impl ChildSpawner {
         command.stdin(Stdio::piped());
         tie_to_parent(&mut command);
         let (reply, child) = channel();
-        let ended = || io::Error::other("the thread that starts children has ended");
+        let ended = || io::Error::other("the thread that spawns child processes has exited");
         self.requests.send((command, reply)).map_err(|_| ended())?;
         child.recv().map_err(|_| ended())?
     }
 }
 
-/// Asks children to end (SIGTERM), and kills those that are not done in time. Returns whether all
-/// ended by themselves.
+/// Sends SIGTERM to the children, and kills any that do not exit in time. Returns whether all
+/// exited in time.
 pub fn stop_all(children: &mut [Child], timeout: Duration) -> bool {
     for child in children.iter_mut() {
         let _ = send_signal(child, Signal::TERM);
-        // A thread of the child may wait for the end of its input.
+        // A thread of the child may be blocked on standard input.
         drop(child.stdin.take());
     }
     let deadline = Instant::now() + timeout;
@@ -86,7 +86,7 @@ pub fn stop_all(children: &mut [Child], timeout: Duration) -> bool {
     all_ended
 }
 
-/// Waits for the end of a child. Returns false if the deadline came first.
+/// Waits for a child to exit. Returns false if the deadline passes first.
 fn wait_until(child: &mut Child, deadline: Instant) -> bool {
     while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
         thread::sleep(POLL_PERIOD);
@@ -94,18 +94,18 @@ fn wait_until(child: &mut Child, deadline: Instant) -> bool {
     matches!(child.try_wait(), Ok(Some(_)))
 }
 
-/// Signals a child that nobody has waited for yet, so that its id is still its own.
+/// Signals a child. The child must not have been reaped, or its id could belong to another process.
 fn send_signal(child: &Child, signal: Signal) -> io::Result<()> {
     Ok(kill_process(Pid::from_child(child), signal)?)
 }
 
-/// Runs a program to its end, with this text as its input. If the program fails, the error is what
-/// it wrote to standard error.
+/// Runs a program to completion with this input. If it fails, the error contains its standard
+/// error.
 pub fn run_tool(command: &mut Command, input: &str) -> anyhow::Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("cannot start {program}"))?;
-    // A program that ends before it has read everything says why on standard error.
+    // If the program exits before reading all input, its standard error explains why.
     let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes()));
     let output = child.wait_with_output()?;
     if !output.status.success() {
@@ -124,7 +124,7 @@ pub fn missing_program(programs: &[(&str, &str)]) -> Option<String> {
     Some(format!("the program {program} is not installed: apt-get install {package}"))
 }
 
-/// Returns a text as one word for a shell.
+/// Quotes a text as one shell word.
 pub fn shell_word(text: &str) -> String {
     let is_plain = !text.is_empty()
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c));
@@ -139,7 +139,7 @@ pub struct ProcessConfig {
     pub env: Vec<(&'static str, String)>,
     /// The file for standard output and standard error.
     pub log: PathBuf,
-    /// The signal that ends the server at once when the run is over.
+    /// The signal that stops the server when the run is over.
     pub stop_signal: Signal,
 }
 
@@ -163,7 +163,7 @@ struct ChildState {
 
 impl ChildState {
     fn running(&self) -> anyhow::Result<&Child> {
-        self.child.as_ref().context("it does not run")
+        self.child.as_ref().context("the process is not running")
     }
 }
 
@@ -176,8 +176,7 @@ impl ServerProcess {
         lock(&self.state)
     }
 
-    /// Starts the server. `prepare` completes the command: arguments of this start, namespace,
-    /// user.
+    /// Starts the server. `prepare` can adjust the command, for example its arguments or namespace.
     pub fn start(
         &self,
         spawner: &ChildSpawner,
@@ -197,22 +196,22 @@ impl ServerProcess {
         Ok(())
     }
 
-    /// Returns standard input and output, if the start has made the output a pipe.
+    /// Takes the pipes of standard input and output, if the server was started with piped output.
     pub fn take_pipes(&self) -> Option<(ChildStdin, ChildStdout)> {
         self.state().child.as_mut().and_then(|child| child.stdin.take().zip(child.stdout.take()))
     }
 
-    /// Returns the status of a server that has ended by itself.
+    /// Returns the exit status if the server has exited by itself.
     pub fn exit_status(&self) -> io::Result<Option<ExitStatus>> {
         self.state().child.as_mut().map_or(Ok(None), Child::try_wait)
     }
 
-    /// Returns an error with the last line of the log if the server has ended by itself.
+    /// Returns an error with the last line of the log if the server has exited by itself.
     pub fn check_alive(&self) -> anyhow::Result<()> {
         match self.exit_status()? {
             None => Ok(()),
             Some(status) => {
-                bail!("{} ended ({status}): {}", self.config.log.display(), self.last_log_line())
+                bail!("{} exited ({status}): {}", self.config.log.display(), self.last_log_line())
             }
         }
     }
@@ -229,7 +228,7 @@ impl ServerProcess {
         self.set_paused(true, Signal::STOP)
     }
 
-    /// Lets a paused server go on (SIGCONT).
+    /// Resumes a paused server (SIGCONT).
     pub fn resume(&self) -> anyhow::Result<()> {
         self.set_paused(false, Signal::CONT)
     }
@@ -250,17 +249,17 @@ impl ServerProcess {
 
     /// Returns the last line that the server wrote to its log.
     pub fn last_log_line(&self) -> String {
-        last_lines(&self.config.log, 1).pop().unwrap_or_else(|| "it said nothing".to_owned())
+        last_lines(&self.config.log, 1).pop().unwrap_or_else(|| "the log is empty".to_owned())
     }
 
-    /// Hands the child over to the caller, who has to end it.
+    /// Hands the child over to the caller, which then has to stop it.
     pub fn take_child(&self) -> Option<Child> {
         self.state().child.take()
     }
 
-    /// Kills the server (SIGKILL) and waits for its end.
+    /// Kills the server (SIGKILL), and waits for it to exit.
     pub fn kill(&self) -> anyhow::Result<()> {
-        kill_tree(self.take_child().context("it does not run")?)
+        kill_tree(self.take_child().context("the process is not running")?)
     }
 }
 
@@ -280,8 +279,7 @@ impl Drop for ServerProcess {
     }
 }
 
-/// Kills a child and the processes that it has started. They are listed first: afterwards they have
-/// another parent.
+/// Kills a child and its descendants. They are listed first, because the kill reparents them.
 fn kill_tree(mut child: Child) -> anyhow::Result<()> {
     let children = descendants_of(&child);
     child.kill()?;
@@ -292,7 +290,7 @@ fn kill_tree(mut child: Child) -> anyhow::Result<()> {
 
 fn signal_all(processes: &[RawPid], signal: Signal) {
     for process in processes.iter().copied().filter_map(Pid::from_raw) {
-        // The process may have ended by itself.
+        // The process may have exited already.
         let _ = kill_process(process, signal);
     }
 }

@@ -1,8 +1,11 @@
-//! A command of the user's: a server, an adapter, or a node for Maelstrom. `sh` runs it.
+//! A user-supplied shell command that runs a server, an adapter or a Maelstrom node.
 //!
-//! Always true: all that the command starts ends with it, and with this process, unless it leaves
-//! its process group. A program that does not read, or never ends a line, costs bounded memory and
-//! holds nobody up.
+//! Invariants:
+//!
+//! - Every process that the command starts is killed with the command or with the referee, unless
+//!   it leaves its process group.
+//! - A program that never reads its input, or never ends a line, uses bounded memory in the referee
+//!   and blocks no other program.
 
 use std::fmt::Display;
 use std::os::unix::process::CommandExt;
@@ -21,9 +24,9 @@ use tokio::task::JoinSet;
 use super::lock;
 use super::process::{ChildSpawner, ProcessConfig, ServerProcess, last_lines};
 
-/// The longest line, and the most bytes that wait for a program to read them.
+/// Maximum length of an output line, and maximum size of a program's input queue.
 pub const BYTES_MAX: usize = 16 << 20;
-/// Lines of a program's log that an error shows, and characters of each line.
+/// Number of log lines that an error shows, and maximum number of characters per line.
 const LINES_SHOWN: usize = 6;
 const CHARS_SHOWN: usize = 240;
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -36,7 +39,7 @@ pub struct OutputLine {
 }
 
 impl OutputLine {
-    /// Ends the run with an error that shows this line. `why` follows the words "line 3".
+    /// Aborts the run with an error that quotes this line. `why` continues "line 3 of its output".
     pub fn reject(&self, why: impl Display) {
         let _ = self.mistake.set(format!(
             "line {} of its output {why}\n    {}",
@@ -46,7 +49,7 @@ impl OutputLine {
     }
 }
 
-/// Takes each line that a program prints.
+/// A callback for each line that a program prints.
 pub type LineHandler = Box<dyn Fn(OutputLine) + Send + Sync>;
 
 pub struct Program {
@@ -57,7 +60,7 @@ pub struct Program {
     log: PathBuf,
     /// Dropped before its group, so that it gets its stop signal first.
     process: ServerProcess,
-    /// None: not started, or killed.
+    /// `None` before the start and after a kill.
     started: Mutex<Option<StartedProgram>>,
     /// The first line that broke the protocol.
     mistake: Arc<OnceLock<String>>,
@@ -122,7 +125,7 @@ impl Program {
         Ok(())
     }
 
-    /// Queues a line for the program's input. False: the program will never get it.
+    /// Queues a line for the program's input. Returns false if it will never be delivered.
     pub fn send(&self, line: String) -> bool {
         lock(&self.started).as_ref().is_some_and(|started| {
             let room = started.room.clone().try_acquire_many_owned(line.len() as u32);
@@ -135,13 +138,13 @@ impl Program {
         &self.process
     }
 
-    /// Kills the program with all that it has started.
+    /// Kills the program and all processes that it has started.
     pub fn kill(&self) -> anyhow::Result<()> {
         let _started = lock(&self.started).take();
         self.process.kill()
     }
 
-    /// Returns an error if the program has broken the protocol, or has ended by itself.
+    /// Returns an error if the program has violated the protocol, or has exited by itself.
     pub fn check(&self) -> anyhow::Result<()> {
         if let Some(mistake) = self.mistake.get() {
             return Err(self.error(mistake));
@@ -149,12 +152,12 @@ impl Program {
         match self.process.exit_status()? {
             None => Ok(()),
             Some(status) => Err(self.error(match status.code() {
-                Some(0) => "it has ended. It has to stay in the foreground; if it has left a \
-                    daemon, end that"
+                Some(0) => "it has exited. It has to stay in the foreground. If it has started a \
+                    daemon, stop that daemon"
                     .to_owned(),
-                Some(126) => {
-                    "it cannot be run. Use chmod +x, or put its interpreter before it".to_owned()
-                }
+                Some(126) => "it cannot be run. Use chmod +x, or start the command with its \
+                     interpreter"
+                    .to_owned(),
                 Some(127) => "a program was not found. Install it, or give its path, as in \
                     ./my-node"
                     .to_owned(),
@@ -205,14 +208,14 @@ async fn read_lines(output: pipe::Receiver, mistake: Arc<OnceLock<String>>, hand
             _ if bytes.len() == BYTES_MAX => {
                 return line.reject(format!("is longer than {} MiB:", BYTES_MAX >> 20));
             }
-            // A kill may fall in the middle of a line.
+            // A killed program may leave an incomplete line.
             _ => return,
         }
         tokio::task::coop::consume_budget().await;
     }
 }
 
-/// Returns the beginning of a line, without characters that would steer a terminal.
+/// Truncates a line, and replaces its control characters, so that it is safe to print.
 pub fn shorten(line: &str) -> String {
     let mut shown: String =
         line.chars().take(CHARS_SHOWN).map(|c| if c.is_control() { ' ' } else { c }).collect();
@@ -223,7 +226,7 @@ pub fn shorten(line: &str) -> String {
 /// A process group that is killed when this is dropped, or when this process dies. Ctrl-C does not
 /// reach it, so an interruption is not taken for a crash.
 struct ProcessGroup {
-    /// Waits for the end of its input, and then kills its group.
+    /// A shell that waits until its input is closed, and then kills the group.
     leader: Child,
 }
 

@@ -2,7 +2,7 @@
 
 #![allow(
     clippy::disallowed_types,
-    reason = "the hash maps are only looked into, so their order does not count"
+    reason = "no result depends on the iteration order of these hash maps"
 )]
 
 use std::collections::HashMap;
@@ -21,25 +21,25 @@ pub(super) struct Mark {
     /// The first wanted event since the reader last checked.
     pub(super) first: AtomicU64,
     /// How many readers wanted that event.
-    pub(super) crowd: AtomicUsize,
+    pub(super) fan_out: AtomicUsize,
     pub(super) notify: Notify,
 }
 
 impl Mark {
-    pub(super) fn wants(&self, number: u64, crowd: usize) {
-        // Under load most marks are set already, and a load costs the writer less than an update.
-        // The lock of the readers orders all accesses.
+    pub(super) fn wants(&self, number: u64, fan_out: usize) {
+        // Under load, most marks are already set, and an atomic load is cheaper than an update. The
+        // lock on `Readers` orders all accesses.
         if self.first.load(Ordering::Relaxed) <= number {
             return;
         }
         if self.first.fetch_min(number, Ordering::AcqRel) == NONE {
-            self.crowd.store(crowd, Ordering::Relaxed);
+            self.fan_out.store(fan_out, Ordering::Relaxed);
             self.notify.notify_one();
         }
     }
 }
 
-/// All readers by what they want.
+/// All readers, indexed by their filters.
 #[derive(Debug)]
 pub(super) struct Readers {
     /// The number of the next event to publish.
@@ -81,7 +81,7 @@ impl Readers {
         self.of_all.is_empty() && maps.into_iter().all(HashMap::is_empty)
     }
 
-    /// Changes every list that the marks of a filter belong to.
+    /// Applies `change` to every list that a reader with this filter belongs to.
     pub(super) fn each(&mut self, filter: &Filter, change: impl Fn(&mut Vec<Arc<Mark>>)) {
         if filter.is_everything() {
             return change(&mut self.of_all);
@@ -127,9 +127,9 @@ impl Readers {
         });
         let mut lists =
             lists.chain([&self.of_all]).filter(|list| !list.is_empty()).collect::<Vec<_>>();
-        // The changes of one event are often of one group.
+        // The changes of one event often belong to the same group.
         lists.dedup_by_key(|list| list.as_ptr());
-        let crowd = lists.iter().map(|list| list.len()).sum();
-        lists.into_iter().flatten().for_each(|mark| mark.wants(number, crowd));
+        let fan_out = lists.iter().map(|list| list.len()).sum();
+        lists.into_iter().flatten().for_each(|mark| mark.wants(number, fan_out));
     }
 }

@@ -1,9 +1,9 @@
 //! A bounded history of events and its readers, for both modes.
 //!
-//! Events are in one ring buffer, numbered without gaps. A [`Reader`] has only the number of its
-//! next event, so that a slow reader delays nobody. A writer wakes only the readers that want the
-//! event. The more readers an event wakes, the longer each waits before its next wakeup, and then
-//! takes all that has come since (protocol M4).
+//! Events are stored in one ring buffer, and numbered consecutively. A [`Reader`] holds only the
+//! number of its next event, so a slow reader delays nobody. A writer wakes only the readers that
+//! want the event. The more readers an event wakes, the longer each of them pauses before it reads
+//! its next batch of events (protocol M4).
 //!
 //! The first reader that sends an event encodes it, and all others copy those bytes. A reader that
 //! cannot keep up with the writers skips its backlog.
@@ -84,13 +84,13 @@ pub struct Gone {
 /// Maximum number of events that a search examines while it keeps writers waiting.
 const SEARCH_LEN_MAX: u64 = 256;
 
-/// The size of an event without changes, and of a change without metas.
+/// The size of an event without changes, and of a change without metadata.
 const EVENT_BYTES: usize = 160;
 const CHANGE_BYTES: usize = 512;
 /// The size of an encoded message without its bytes.
 const ENCODED_BYTES: usize = 192;
 
-/// Returns about how many bytes an event takes in memory.
+/// Returns roughly how many bytes an event takes in memory.
 fn event_size(event: &ChangeSet) -> usize {
     let metas = |change: &Change| match change {
         Change::Registered { entry, previous, .. } | Change::Updated { entry, previous, .. } => {
@@ -105,7 +105,7 @@ fn event_size(event: &ChangeSet) -> usize {
 }
 
 impl Feed<ChangeSet> {
-    /// Returns the empty history of a registry, for at most so many events and bytes.
+    /// Creates an empty history for a registry, limited to `len_max` events and `bytes_max` bytes.
     pub fn of_events(len_max: usize, bytes_max: usize) -> Self {
         Self::weighing(1, len_max, bytes_max, event_size)
     }
@@ -167,7 +167,7 @@ impl<E> Feed<E> {
     }
 
     /// Returns an empty history that also limits the total weight of its events. The last event is
-    /// kept whatever its weight.
+    /// kept regardless of its weight.
     pub fn weighing(next: u64, len_max: usize, weight_max: usize, weigh: fn(&E) -> usize) -> Self {
         let events = VecDeque::new();
         let len_max = len_max.max(1);
@@ -229,8 +229,8 @@ impl<E> Feed<E> {
         }
     }
 
-    /// Drops the events that are too old. To be called at least once a second, with the time of any
-    /// one clock.
+    /// Drops events that are too old. Must be called at least once a second, always with the same
+    /// clock.
     pub fn expire(&self, now_ms: u64) {
         let mut ring = self.ring();
         let next = ring.next();
@@ -272,7 +272,7 @@ impl<E> Feed<E> {
         Ok(events.into_iter().map(|event| event.content.clone()).collect())
     }
 
-    /// Returns up to `max` events whose weight is within a limit, but the first one in any case.
+    /// Returns up to `max` events within a weight limit. The first event is always included.
     fn read_within(
         &self,
         from: u64,
@@ -299,7 +299,7 @@ impl<E> Feed<E> {
         Ok(events)
     }
 
-    /// Notes that a reader holds a copy of the present state, until the result is dropped.
+    /// Records that a reader holds a copy of the current state, until the pin is dropped.
     pub fn pin_state(&self) -> StatePin<E> {
         let mut ring = self.ring();
         let id = ring.pins.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -309,7 +309,8 @@ impl<E> Feed<E> {
     }
 }
 
-/// A reader's copy of the state. It costs nothing at first, but keeps alive what events replace.
+/// A reader's copy of the state. It costs nothing at first, but it keeps entries in memory that
+/// later events replace.
 pub struct StatePin<E> {
     feed: Feed<E>,
     id: u64,

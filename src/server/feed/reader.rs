@@ -18,16 +18,17 @@ use crate::registry::{EncodedMessage, WatchItem};
 const PAUSE_PER_READER: Duration = Duration::from_micros(150);
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// The bytes of events that a reader takes at once. A stalled reader keeps them alive after the
+/// Maximum bytes of events per read. A stalled reader keeps these events in memory after the
 /// history has dropped them.
 const READ_BYTES_MAX: usize = 64 * 1024;
 /// The time by which a reader may fall behind, compared with the smallest lag that it has had.
 const LAG_MAX: Duration = Duration::from_secs(1);
-/// The weight of a backlog that is delivered however late it is, as after a pause of the process.
+/// A backlog up to this weight is never skipped, however late it is (for example after the process
+/// was paused).
 const SMALL_BACKLOG_BYTES: usize = 128 * 1024;
 /// Events that follow a reader's next event within this time count as one burst, such as a batch.
 const BURST_TIME: Duration = Duration::from_millis(100);
-/// The time between two measurements of a late reader's backlog, each of which is a search.
+/// The interval between measurements of a lagging reader's backlog. Each one scans the history.
 const BACKLOG_CHECK_PERIOD: Duration = Duration::from_millis(250);
 
 /// The reason why a watch cannot continue with its next event.
@@ -35,7 +36,8 @@ const BACKLOG_CHECK_PERIOD: Duration = Duration::from_millis(250);
 pub enum FollowError {
     /// The watcher has to read the state again, and continues at the end of the history.
     Resync,
-    /// The history has moved on before the watcher had read what it asked for at its start.
+    /// The history was compacted before the watcher had read the state or events that it initially
+    /// requested.
     Overflow,
 }
 
@@ -48,7 +50,7 @@ pub struct Reader {
     next: u64,
     /// The number after the last event that was published when the reader last checked.
     end: u64,
-    /// Until then the reader is not woken again.
+    /// The reader is not woken again before this time.
     pause_ends: Instant,
     /// The number of the first event that was published after the reader's creation. A watcher
     /// reads earlier events only because it has asked for them, so they do not count as late.
@@ -64,7 +66,7 @@ impl Feed<ChangeSet> {
     pub fn reader(&self, filter: &Filter) -> Reader {
         let mark = Arc::new(Mark {
             first: AtomicU64::new(NONE),
-            crowd: AtomicUsize::new(1),
+            fan_out: AtomicUsize::new(1),
             notify: Notify::new(),
         });
         let mut readers = self.readers();
@@ -215,16 +217,16 @@ impl Reader {
         Some(WatchItem::Shared(encoded.clone()))
     }
 
-    /// Waits until there may be a new event. A cancelled call loses nothing.
+    /// Waits until there may be a new event. This method is cancel-safe.
     pub async fn changed(&mut self) {
-        // Even a sleep of no time would wait for the next tick of the timer.
+        // Even a zero-length sleep would wait for the next timer tick.
         if self.pause_ends > Instant::now() {
             sleep_until(self.pause_ends).await;
         }
         self.mark.notify.notified().await;
-        let crowd = u32::try_from(self.mark.crowd.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
+        let fan_out = u32::try_from(self.mark.fan_out.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
         self.pause_ends =
-            Instant::now() + PAUSE_PER_READER.saturating_mul(crowd).clamp(PAUSE_MIN, PAUSE_MAX);
+            Instant::now() + PAUSE_PER_READER.saturating_mul(fan_out).clamp(PAUSE_MIN, PAUSE_MAX);
     }
 }
 

@@ -9,15 +9,15 @@ use quorate_gossip::HybridClock;
 use crate::net::links::REPLACE_NODE;
 use crate::world::disk::{Disk, advice, is_disk_full};
 
-/// How far ahead of the last time the mark on disk is set.
+/// How far the mark on disk is set ahead of the last timestamp.
 const AHEAD_MS: u64 = 60_000;
 
-/// Returns whether the mark has to be set ahead again: half of the room is used up.
+/// Returns whether the mark must be advanced, because half of its headroom is used up.
 pub fn is_due(last: u64, durable: u64) -> bool {
     last.saturating_add(HybridClock::time_of(AHEAD_MS / 2)) > durable
 }
 
-/// Returns where the mark is set for this last time.
+/// Returns the new mark for the given last timestamp.
 pub fn ahead(last: u64) -> u64 {
     last.saturating_add(HybridClock::time_of(AHEAD_MS))
 }
@@ -34,18 +34,18 @@ pub enum ClockMarkError {
     )]
     OtherNode { path: PathBuf, found: NodeId, node: NodeId },
     #[error(
-        "run {run:x} has been used before; a run's random bits have to be drawn anew for each \
-         process"
+        "incarnation {run:x} has been used before; each process needs a new random incarnation id"
     )]
     RunReused { run: u64 },
 }
 
-/// A mark on disk, always ahead of the times that were given out, with the wall clock when it was
-/// set.
+/// A high-water mark on disk that is always ahead of the issued timestamps. The file also records
+/// the wall-clock time at which the mark was written.
 ///
-/// A restarted node uses the wall clock, which is past its earlier times. It continues above the
-/// mark only if the wall clock was set back to before the mark was written. The mark is a minute
-/// ahead, so for that minute the stamps would not show which of two grants is older.
+/// A restarted node normally starts from the wall clock, which is past its earlier timestamps. It
+/// starts from the mark only if the wall clock was set back to before the mark was written. The
+/// mark is a minute ahead, so during that minute timestamps do not show which of two grants is
+/// older.
 #[derive(Debug)]
 pub struct ClockMark {
     path: PathBuf,
@@ -55,8 +55,8 @@ pub struct ClockMark {
 }
 
 impl ClockMark {
-    /// Opens or creates the mark in a directory, and sets it ahead. Returns it with the clock to
-    /// start from.
+    /// Opens or creates the mark in a directory, and advances it. Returns the mark and the initial
+    /// clock.
     pub fn open(
         disk: &dyn Disk,
         directory: &Path,
@@ -81,7 +81,8 @@ impl ClockMark {
             if former.node != node {
                 return Err(ClockMarkError::OtherNode { path, found: former.node, node });
             }
-            // A run that numbered its operations twice would make two grants with one id.
+            // A reused incarnation would restart its sequence numbers, and give two grants the same
+            // id.
             if former.run == run {
                 return Err(ClockMarkError::RunReused { run });
             }
@@ -94,17 +95,18 @@ impl ClockMark {
         let mut mark = Self { path: path.clone(), node, run, durable: floor };
         match mark.raise(disk, hlc.last(), wall_ms) {
             Err(error) if !is_disk_full(&error) => Err(io(error)),
-            // `ap` starts on a full disk, and tries again while it runs.
+            // `ap` starts even on a full disk, and retries the write later.
             Ok(()) | Err(_) => Ok((mark, hlc)),
         }
     }
 
-    /// Returns up to where times may be given out.
+    /// Returns the highest timestamp that may be issued.
     pub fn durable(&self) -> u64 {
         self.durable
     }
 
-    /// Sets the mark ahead of this time, and of where it was. It is on disk when this returns.
+    /// Advances the mark past both `last` and its previous value. The mark is durable when this
+    /// returns.
     pub fn raise(&mut self, disk: &dyn Disk, last: u64, wall_ms: u64) -> io::Result<()> {
         let ahead = ahead(last).max(self.durable.saturating_add(HybridClock::time_of(1)));
         let text =
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_node_goes_on_above_its_former_times() {
+    fn a_restarted_node_continues_above_its_previous_timestamps() {
         let directory = tempfile::tempdir().unwrap();
         let (mut mark, mut hlc) =
             ClockMark::open(&SystemDisk, directory.path(), 1, 10, 1_000_000).unwrap();
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_that_is_not_ours_is_refused() {
+    fn a_mark_that_is_not_ours_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         ClockMark::open(&SystemDisk, directory.path(), 1, 10, 0).unwrap();
         assert!(matches!(

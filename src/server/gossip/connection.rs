@@ -14,19 +14,19 @@ use crate::net::identity::NextVersion;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 
-/// Time for four slow round trips. A lost first packet does not cost that long: the transport
-/// begins a new attempt four times a second.
+/// Allows for four slow round trips. A lost first packet costs much less, because the transport
+/// starts a new attempt four times a second.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
-/// The time from the start of one dial to the start of the next, at least. So a dial is always
-/// under way during a cut, and gets through as soon as the cut heals.
+/// The minimum interval between the starts of two dials. During a partition a dial is therefore
+/// always in progress, and succeeds as soon as the partition heals.
 const REDIAL_FIRST: Duration = Duration::from_millis(50);
 const REDIAL_LAST: Duration = Duration::from_secs(1);
-/// A connection is opened again if the peer answers no ping for this long.
+/// A connection is reopened if the peer has not responded to a ping for this long.
 const STUCK_AFTER_MS: u64 = 2_000;
-/// The first answer comes over the peer's own connection, which may open much later. With less
-/// time, two nodes on a slow network could take turns in closing their connections.
+/// The first pong arrives over the peer's own connection, which may open much later. With a shorter
+/// timeout, two nodes on a slow network could keep closing their connections in turn.
 const FIRST_ANSWER_TIMEOUT_MS: u64 = 10_000;
-/// Messages that go out in one write, and their bytes, at most.
+/// Maximum number of messages and bytes in one write.
 const WRITE_LEN_MAX: usize = 64;
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
@@ -66,12 +66,13 @@ impl ConnectionTask {
                 }
                 Ok(Err(error)) => {
                     tracing::debug!(peer = self.peer, "dialling: {error}");
-                    // Not after a timeout: a slow or busy peer has a state all the same.
+                    // Keep waiting after a timeout, because a slow or busy peer may still have
+                    // state to send.
                     if self.channel == Channel::Operations && error.is_refusal() {
                         self.runtime.core().stop_waiting_for(self.peer);
                     }
                 }
-                Err(_) => tracing::debug!(peer = self.peer, "dialling took too long"),
+                Err(_) => tracing::debug!(peer = self.peer, "dialling timed out"),
             }
             // Queued messages are stale by the time there is a connection again.
             while self.queue.try_recv().is_ok() {}
@@ -96,7 +97,7 @@ impl ConnectionTask {
             let sent = tokio::select! {
                 frame = self.queue.recv() => match frame {
                     Some(frame) => {
-                        // The frames keep their room until they are written.
+                        // The frames count against the queue's limit until they are written.
                         let frames = self.with_queued(frame);
                         let payloads =
                             frames.iter().map(|frame| frame.bytes.clone()).collect::<Vec<_>>();
@@ -104,7 +105,8 @@ impl ConnectionTask {
                     }
                     None => break,
                 },
-                // Nothing comes this way: each node sends on the connections that it opened.
+                // No data is expected here, because each node sends only on the connections that it
+                // opened.
                 received = reader.recv() => received.map(|_| ()),
             };
             if let Err(error) = sent {
@@ -114,7 +116,7 @@ impl ConnectionTask {
         }
     }
 
-    /// Returns a message with those that are queued behind it, as far as they go into one write.
+    /// Returns `first` and as many queued messages as fit into one write.
     fn with_queued(&mut self, first: QueuedFrame) -> Vec<QueuedFrame> {
         let mut bytes = first.bytes.len();
         let mut frames = vec![first];
@@ -129,8 +131,8 @@ impl ConnectionTask {
     }
 }
 
-/// Returns once the peer has answered no ping for too long. The connection would go on waiting for
-/// TCP's next retransmission, long after the network has healed.
+/// Returns once the peer has not responded to pings for too long. Without this check, the
+/// connection would wait for TCP's next retransmission, long after the network has healed.
 async fn until_stuck(runtime: &GossipRuntime, peer: NodeId) {
     let opened_ms = runtime.now().ms;
     loop {

@@ -4,7 +4,7 @@
 //! module supplies them, and carries out the effects that the core returns. In reading order:
 //!
 //! - [`node`]: starts and stops the registry
-//! - [`registry`]: what callers see; [`waiters`]: the callers that wait for peers
+//! - [`registry`]: what clients see; [`waiters`]: the clients that wait for peers
 //! - [`runtime`]: the lock around the core, and its effects
 //! - [`tasks`], [`connection`], [`send_queue`]: the timer, and the connections to peers
 //! - [`watch`]: what watchers get

@@ -21,7 +21,7 @@ use crate::net::links::Links;
 use crate::world::World;
 
 const WATCH_PROGRESS: Duration = Duration::from_secs(15);
-/// A stopping node waits for so long until its peers have its operations.
+/// How long a stopping node waits for its peers to confirm its operations.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
@@ -29,26 +29,26 @@ pub struct GossipConfig {
     pub node: NodeId,
     /// The address of each node, HOST:PORT. This node may be among them.
     pub peers: BTreeMap<NodeId, String>,
-    /// Nodes that were removed from the cluster for good.
+    /// Nodes that were removed from the cluster permanently.
     pub removed: BTreeSet<NodeId>,
     /// True if the cluster has yet to accept this node as a member. Until then it does not serve.
     pub is_joining: bool,
     /// False if clients reach this node only after [`GossipNode::open_to_clients`].
     pub is_open_to_clients: bool,
-    /// The clock's mark is in its `ap/`.
+    /// The clock mark is stored in the subdirectory `ap/`.
     pub data_dir: PathBuf,
-    /// Picks the peers for anti-entropy, and those that relay.
+    /// The random seed for choosing anti-entropy peers and relays.
     pub seed: u64,
     pub world: World,
     pub budget: Budget,
-    /// The most operations for peers that lag, beside the limit of the budget. One that lags more
-    /// gets the state.
+    /// Maximum number of operations kept for lagging peers, in addition to the memory limit. A peer
+    /// that lags further gets a state transfer.
     pub kept_operations: usize,
-    /// The bytes at which a page of operations or of the state ends.
+    /// The size limit for a page of operations or of a state transfer.
     pub page_bytes: usize,
-    /// The most events for watchers, beside the limit of the budget.
+    /// Maximum number of events kept for watchers, in addition to the memory limit.
     pub watch_history: usize,
-    /// How often a watcher gets its position though nothing changes.
+    /// The interval between progress events.
     pub watch_progress: Duration,
     #[cfg(feature = "flaws")]
     pub flaws: super::GossipFlaws,
@@ -86,7 +86,7 @@ pub enum GossipStartError {
     Policy(String),
 }
 
-/// A running `ap` registry. Dropping it ends its tasks at once, like a crash.
+/// A running `ap` registry. Dropping it aborts its tasks, like a crash.
 pub struct GossipNode {
     pub registry: Arc<GossipRegistry>,
     runtime: Arc<GossipRuntime>,
@@ -94,18 +94,18 @@ pub struct GossipNode {
     tasks: Vec<AbortHandle>,
 }
 
-/// Starts the registry. It answers `Starting` until it has asked its peers for their state.
+/// Starts the registry. Requests fail with `Starting` until it has asked its peers for their state.
 pub fn start(
     config: GossipConfig,
     links: Links,
 ) -> BoxFuture<'static, Result<GossipNode, GossipStartError>> {
-    // Boxed, so that it is compiled in this crate alone, and not again in the tests.
+    // Boxed, so that it is compiled only in this crate, and not again in the tests.
     Box::pin(start_parts(config, links))
 }
 
 async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, GossipStartError> {
     let identity = links.identity().clone();
-    // The policy that handshakes compare is the one that grants are ranked by.
+    // Rank grants by the same policy that the handshake compares between nodes.
     let policy = identity.policy.parse::<RankPolicy>().map_err(GossipStartError::Policy)?;
     let wall_ms = config.world.clock.wall_ms();
     let disk = config.world.disk.clone();
@@ -164,7 +164,7 @@ impl GossipNode {
         }
     }
 
-    /// Returns about how much memory the conflict records take.
+    /// Returns roughly how much memory the conflict records take.
     pub fn conflict_bytes(&self) -> usize {
         self.runtime.view().map().conflict_bytes()
     }
@@ -174,7 +174,7 @@ impl GossipNode {
         self.runtime.view().peer_states()
     }
 
-    /// Returns whether a peer says that it is sure. None: it does not answer this node itself.
+    /// Returns whether a peer reports itself as sure, or `None` if it is not directly reachable.
     pub fn is_peer_sure(&self, node: NodeId) -> Option<bool> {
         self.runtime.view().contacts().is_peer_sure(node, self.runtime.now())
     }
@@ -186,7 +186,7 @@ impl GossipNode {
         limit: usize,
     ) -> Result<Vec<ConflictRecord>, FailureReason> {
         let view = self.runtime.view();
-        // Without its peers' state a node would say that nobody has lost a name.
+        // Without its peers' state, the node would wrongly report that there are no conflicts.
         if !view.is_serving() {
             return Err(FailureReason::Starting);
         }
@@ -201,10 +201,10 @@ impl GossipNode {
         })
     }
 
-    /// Makes these the members of the cluster, with the addresses of their peer ports. The others
-    /// were removed for good: nothing waits for them.
+    /// Sets the cluster's members and their peer addresses. The nodes in `removed` are gone
+    /// permanently, so nothing waits for them.
     pub fn set_members(&self, mut members: BTreeMap<NodeId, String>, removed: BTreeSet<NodeId>) {
-        // The core first, or a connection could open to a peer that it does not know.
+        // Update the core first, so that no connection opens to a peer that the core does not know.
         let ids = members.keys().copied().collect();
         self.runtime.step(|core, now, effects| core.set_members(&ids, &removed, now, effects));
         members.remove(&self.links.identity().node);
@@ -212,8 +212,8 @@ impl GossipNode {
         tokio::spawn(tasks::disconnect(Arc::clone(&self.runtime), removed));
     }
 
-    /// Waits until the peers in reach have this node's operations, and stops. Its lease timers
-    /// count on like those of a node that was killed.
+    /// Waits until the reachable peers have this node's operations, and stops. Peers treat its
+    /// lease timers like those of a crashed node.
     pub async fn stop(&self) {
         let confirmed = async {
             loop {

@@ -1,5 +1,4 @@
-//! The registry that callers see: every command is carried out at once, by what this node has
-//! applied.
+//! The `ap` registry. Every command is executed immediately against this node's local state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +21,11 @@ use crate::registry::{
 };
 use crate::room::{Growth, TableAdmission, TableLimits, TableUsage};
 
-/// An answer has this long to reach the caller before the deadline.
+/// The time reserved for sending the response before the deadline.
 const MARGIN: Duration = Duration::from_millis(20);
-/// Peers that may not have applied something yet are asked again after this long.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
-/// A lease that was created a moment ago, at another node, has this long to become known here.
+/// The retry interval for asking peers what they have applied.
+const POLL_PERIOD: Duration = Duration::from_millis(100);
+/// How long to wait for a lease that was just created on another node to be replicated here.
 const LEASE_TIMEOUT: Duration = Duration::from_millis(200);
 /// No command adds more bytes to the map than this.
 const COMMAND_GROWTH_MAX: usize = 2 * META_LEN_MAX;
@@ -51,7 +50,7 @@ impl Registry for GossipRegistry {
     ) -> Result<Reply<Outcome>, CommandFailure> {
         self.await_leases(action.lease_bound_to(), call.deadline).await;
         let actions = std::slice::from_ref(&action);
-        // In slices, so that other callers get the lock in between.
+        // Clear the old lease in slices, so that other requests can take the lock in between.
         while let Action::CreateLease { lease: Some(lease), credential, .. } = &action
             && self.if_room(actions, call, |core, now| {
                 core.clear_lease(lease, credential.as_ref(), now)
@@ -121,7 +120,7 @@ impl Registry for GossipRegistry {
         if let Some(position) = &call.min_revision {
             self.await_revision(&position.revision, call.deadline).await?;
         }
-        // Levels of `cp` are refused before they get here.
+        // The consistency levels of `cp` have already been rejected.
         if let Consistency::Quorum(nodes @ 2..) = call.consistency {
             self.catch_up(nodes - 1, call.deadline).await?;
         }
@@ -146,7 +145,8 @@ impl Registry for GossipRegistry {
         self.runtime.start_events();
         let present = {
             let core = self.runtime.view();
-            // Queries are ahead of the events until a long lease is recounted.
+            // Queries are ahead of the events while the entries of a large lease are being
+            // recounted.
             (!core.map().has_pending_events()).then(|| core.position())?
         };
 
@@ -178,7 +178,8 @@ impl GossipRegistry {
         (self.runtime.view().map().usage(), TableLimits::of_memory(self.budget.table()))
     }
 
-    /// Shows the usage to the admission, once this node has the data that it had before its start.
+    /// Reports the usage to admission control, once this node has recovered its state after
+    /// starting.
     pub(crate) fn observe_usage(&self, tenants: usize) {
         if self.runtime.view().is_serving() {
             let (usage, limits) = self.room();
@@ -186,7 +187,7 @@ impl GossipRegistry {
         }
     }
 
-    /// Does the work for some commands, unless the map has no room for them. Operations of peers
+    /// Runs `work` for these commands, unless the map has no room for them. Operations from peers
     /// are never rejected (protocol M3).
     fn if_room<T>(
         &self,
@@ -219,9 +220,9 @@ impl GossipRegistry {
         Reply { value, revision: core.revision(), provenance: core.provenance(now) }
     }
 
-    /// Waits until enough nodes have these operations, or all that are in reach, or the deadline is
-    /// near. Returns how many have them, of how many asked for. None: no more than this node was
-    /// asked for.
+    /// Waits until enough nodes (or all reachable ones) have these operations, or until the
+    /// deadline is near. Returns the actual and the requested number of nodes, or `None` if the
+    /// client requested only one.
     async fn count_acks(
         &self,
         operations: impl IntoIterator<Item = OpId>,
@@ -241,12 +242,13 @@ impl GossipRegistry {
             (holding >= call.acks.min(hoped)).then_some(holding)
         };
         let run = self.runtime.view().run();
-        // Peers confirm this process's operations by themselves. For those of others they have to
-        // be asked.
-        while wanted.iter().any(|(of, _)| of != run) && Instant::now() + ASK_AGAIN < call.deadline {
+        // Peers confirm this incarnation's operations automatically, but must be polled for other
+        // operations.
+        while wanted.iter().any(|(of, _)| of != run) && Instant::now() + POLL_PERIOD < call.deadline
+        {
             self.runtime.step(|core, _, effects| core.contacts().ask_applied(None, effects));
             if let Some(holding) =
-                until(&self.runtime.confirmed, Instant::now() + ASK_AGAIN, enough).await
+                until(&self.runtime.confirmed, Instant::now() + POLL_PERIOD, enough).await
             {
                 return Some((holding, call.acks));
             }
@@ -258,8 +260,8 @@ impl GossipRegistry {
         ))
     }
 
-    /// Waits until this node has applied what a revision names. The position of a watch names
-    /// something only to the process that gave it.
+    /// Waits until this node has applied a revision. A watch position is meaningful only to the
+    /// incarnation that issued it.
     async fn await_revision(
         &self,
         revision: &Revision,
@@ -275,13 +277,15 @@ impl GossipRegistry {
         has_applied.then_some(()).ok_or_else(behind)
     }
 
-    /// Waits until this node has applied all that so many others have applied now (protocol A8).
+    /// Waits until this node has applied everything that `others` peers have currently applied
+    /// (protocol A8).
     async fn catch_up(&self, others: usize, deadline: Instant) -> Result<(), QueryFailure> {
         let no_quorum = || QueryFailure(FailureReason::NoQuorum);
-        let mut question = self.runtime.quorum_reads.ask();
+        let mut request = self.runtime.quorum_reads.ask();
         let mut theirs = VersionVector::default();
         let mut missing = others;
-        // A question is lost with a connection, on a link that was just cut, or at a starting peer.
+        // Retry, because a request is lost if a connection breaks, a link is cut, or the peer is
+        // starting.
         while missing > 0 {
             if self.runtime.view().contacts().peers_in_reach().len() < others
                 || Instant::now() + MARGIN >= deadline
@@ -289,10 +293,10 @@ impl GossipRegistry {
                 return Err(no_quorum());
             }
             self.runtime
-                .step(|core, _, effects| core.contacts().ask_applied(Some(question.id), effects));
-            let until = before(deadline).min(Instant::now() + ASK_AGAIN);
+                .step(|core, _, effects| core.contacts().ask_applied(Some(request.id), effects));
+            let until = before(deadline).min(Instant::now() + POLL_PERIOD);
             while missing > 0
-                && let Some(version) = question.next(until).await
+                && let Some(version) = request.next(until).await
             {
                 theirs.merge(&version);
                 missing -= 1;
@@ -305,7 +309,7 @@ impl GossipRegistry {
             .ok_or_else(no_quorum)
     }
 
-    /// Waits until leases are known here, as long as they may be on their way.
+    /// Waits briefly for unknown leases, which may still be replicating to this node.
     async fn await_leases<'a>(
         &self,
         leases: impl IntoIterator<Item = &'a LeaseId>,
@@ -325,18 +329,19 @@ impl GossipRegistry {
     }
 }
 
-/// Returns until when to wait so that an answer gets out before the deadline.
+/// Returns the latest time that still allows sending a response before the deadline.
 fn before(deadline: Instant) -> Instant {
     deadline - MARGIN.min(deadline.saturating_duration_since(Instant::now()))
 }
 
-/// Asks again after each notice until there is an answer. None: the deadline is near.
+/// Calls the closure after each notification until it returns a value. Returns `None` when the
+/// deadline is near.
 async fn until<T>(notice: &Notify, deadline: Instant, answer: impl Fn() -> Option<T>) -> Option<T> {
     let timeout = before(deadline);
     loop {
         let notified = notice.notified();
         tokio::pin!(notified);
-        // From here on no notice is missed.
+        // Register before checking, so that no notification is missed.
         notified.as_mut().enable();
         if let Some(answer) = answer() {
             return Some(answer);

@@ -17,11 +17,12 @@ use tokio::time::Instant;
 
 use super::clock_mark::{self, ClockMark};
 use super::send_queue::SendQueue;
-use super::waiters::{OperationWaiters, Questions};
+use super::waiters::{OperationWaiters, PeerRequests};
 use crate::feed::Feed;
 use crate::world::World;
 
-/// A peer is late if the last ping that it has answered is this old: the next one is overdue.
+/// A peer is late if its last acknowledged ping is this old, which means that the next pong is
+/// overdue.
 const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
 
 /// State shared by the tasks, the registry and the node's handle.
@@ -31,27 +32,27 @@ pub struct GossipRuntime {
     began_ms: u64,
     /// The connections to the peers.
     pub peers: RwLock<BTreeMap<NodeId, PeerConnections>>,
-    /// Notified when operations were applied or other entries count here.
+    /// Notified when operations were applied, or when the set of visible entries has changed.
     pub changed: Notify,
-    /// Notified when the core has to tick again at once.
+    /// Notified when the core has unfinished work, and must tick again immediately.
     pub unfinished: Notify,
     waiters: OperationWaiters,
-    /// Notified when a peer has confirmed something, or was given up.
+    /// Notified when a peer has confirmed operations, or is considered down.
     pub confirmed: Notify,
     /// The events for watchers. Empty until somebody watches.
     pub feed: Feed<ChangeSet>,
-    /// How often a watcher gets its position though nothing changes.
+    /// The interval between progress events.
     pub progress_every: Duration,
     pub is_stopped: watch::Sender<bool>,
     /// Notified when this node has become sure or unsure.
     pub certainty_changes: watch::Sender<()>,
     /// The reads that wait to learn what peers have applied.
-    pub quorum_reads: Questions<VersionVector>,
-    /// Only the one write that `marking_since` stands for takes this lock.
+    pub quorum_reads: PeerRequests<VersionVector>,
+    /// Locked only by the single write that `marking_since` tracks.
     mark: Mutex<ClockMark>,
-    /// Up to here times may be given out: the mark on disk is no lower.
+    /// The highest timestamp that may be issued. The mark on disk is at least this high.
     durable: AtomicU64,
-    /// When the write of the mark began, if one is under way.
+    /// When the write of the mark began, if one is in progress.
     marking_since: Mutex<Option<Instant>>,
 }
 
@@ -91,7 +92,7 @@ impl GossipRuntime {
             feed,
             progress_every,
             is_stopped: watch::Sender::new(false),
-            quorum_reads: Questions::new(world.random()),
+            quorum_reads: PeerRequests::new(world.random()),
             certainty_changes: watch::Sender::new(()),
             mark: Mutex::new(mark),
             durable,
@@ -121,7 +122,7 @@ impl GossipRuntime {
             let events = core.take_events();
             let has_events = !events.is_empty();
             if has_events {
-                // Under the lock, so that the feed and the core number the events alike.
+                // Append under the lock, so that the feed and the core agree on the event numbers.
                 self.feed.append(events);
             }
             (result, has_events)
@@ -130,12 +131,12 @@ impl GossipRuntime {
             self.feed.publish();
         }
         for effect in effects {
-            self.carry_out(effect);
+            self.apply_effect(effect);
         }
         result
     }
 
-    /// Lets the core make events from now on. It makes none before the first watch.
+    /// Enables events in the core, which produces none before the first watch.
     pub fn start_events(&self) {
         if self.view().makes_events() {
             return;
@@ -147,7 +148,7 @@ impl GossipRuntime {
         }
     }
 
-    fn carry_out(self: &Arc<Self>, effect: Effect) {
+    fn apply_effect(self: &Arc<Self>, effect: Effect) {
         match effect {
             Effect::Send { to, relay, message } => self.send(to, &Envelope { relay, message }),
             Effect::Unfinished => self.unfinished.notify_one(),
@@ -172,8 +173,8 @@ impl GossipRuntime {
     /// Queues a message for a peer. A full queue drops it: the requester will retry.
     fn send(&self, to: NodeId, envelope: &Envelope) {
         self.send_over(envelope.message.channel(), to, envelope);
-        // On a lossy network one connection often stalls for over a second, but two rarely do at
-        // once. A stall in either direction makes both nodes late for each other.
+        // On a lossy network, one connection often stalls for over a second, but two rarely stall
+        // together. A stall in either direction makes each node consider the other late.
         if matches!(envelope.message, Message::Ping(_) | Message::Pong { .. })
             && self
                 .answered_ms(to)
@@ -195,16 +196,16 @@ impl GossipRuntime {
         }
     }
 
-    /// Returns when the last ping was sent that a peer has answered itself.
+    /// Returns the send time of the last ping that the peer acknowledged directly.
     pub fn answered_ms(&self, peer: NodeId) -> Option<u64> {
         self.view().contacts().answered_ms(peer)
     }
 
-    /// Waits until this node has applied all of this. Returns false if it has not by then.
+    /// Waits until this node has applied `wanted`. Returns false on timeout.
     pub async fn has_applied(&self, wanted: &VersionVector, until: Instant) -> bool {
         loop {
             let mut waiter = {
-                // Under the lock: an operation that is applied after this wakes the waiter.
+                // Add the waiter under the lock, so that it cannot miss an operation.
                 let core = self.view();
                 let Some(missing) = core.map().first_missing(wanted) else { return true };
                 self.waiters.add(missing)
@@ -216,13 +217,14 @@ impl GossipRuntime {
     }
 }
 
-/// How long calls wait for one write of the clock's mark.
+/// How long requests wait for one write of the clock mark.
 const MARK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The clock's mark on disk.
+/// The clock mark on disk.
 impl GossipRuntime {
-    /// Returns once the mark is no lower than this time: nearly always at once, for it is set
-    /// ahead. `ap` always answers, so a disk that hangs is treated like one that fails.
+    /// Waits until the mark on disk covers this timestamp. That is nearly always true already,
+    /// because the mark is written ahead. `ap` must stay available, so a hanging disk is treated as
+    /// a failed one.
     pub async fn make_durable(self: &Arc<Self>, time: u64) {
         while time > self.durable.load(Ordering::Acquire) {
             self.keep_mark_ahead(time);
@@ -233,7 +235,7 @@ impl GossipRuntime {
         }
     }
 
-    /// Sets the mark ahead if it is time to. Does not wait for the disk.
+    /// Advances the mark if that is due. Does not wait for the disk.
     pub fn keep_mark_ahead(self: &Arc<Self>, time: u64) {
         if !clock_mark::is_due(time, self.durable.load(Ordering::Acquire)) {
             return;
@@ -258,13 +260,13 @@ impl GossipRuntime {
         if !clock_mark::is_due(time, self.durable.load(Ordering::Acquire)) {
             return;
         }
-        // `ap` always answers. Without a mark a restarted node relies on its wall clock and on its
-        // peers.
+        // `ap` stays available if the write fails. Without a mark, a restarted node relies on its
+        // wall clock and its peers.
         let durable = match mark.raise(&*self.world.disk, time, self.now().wall_ms) {
             Ok(()) => mark.durable(),
             Err(error) => {
                 tracing::error!("cannot write the clock mark: {error}");
-                // Tried again in half a minute, not at every write: the disk may be full.
+                // Retry in half a minute instead of on every write, because the disk may be full.
                 clock_mark::ahead(time)
             }
         };

@@ -1,5 +1,5 @@
-//! Messages that wait for a connection to a peer, bounded by bytes: a peer that does not read must
-//! not fill this node's memory.
+//! The queue of outgoing messages for one peer. It is bounded by bytes, so that a peer that does
+//! not read cannot exhaust this node's memory.
 
 use std::sync::Arc;
 
@@ -9,21 +9,21 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::net::link::FRAME_LEN_MAX;
 
-/// Messages that wait, at most.
+/// Maximum number of queued messages.
 const LEN_MAX: usize = 1_024;
-/// Bytes that wait or are being written, at most: two of the longest frames.
+/// Maximum bytes that are queued or being written: two frames of the maximum size.
 const BYTES_MAX: usize = 2 * FRAME_LEN_MAX;
 /// The bytes of one permit.
 const PERMIT_BYTES: usize = 1_024;
 
-/// The end of the queue that takes messages in.
+/// The sending half of the queue.
 #[derive(Clone)]
 pub struct SendQueue {
     sender: mpsc::Sender<QueuedFrame>,
     room: Arc<Semaphore>,
 }
 
-/// An encoded message. Its room is free again once the frame is dropped.
+/// An encoded message. Dropping it releases its capacity in the queue.
 pub struct QueuedFrame {
     pub bytes: Bytes,
     _room: OwnedSemaphorePermit,
@@ -45,7 +45,8 @@ impl SendQueue {
     }
 }
 
-/// Returns the encoded message, and how many permits it takes. None: the message fits no frame.
+/// Returns the encoded message and the permits that it needs, or `None` if it is too large for a
+/// frame.
 fn encode(envelope: &Envelope) -> Option<(Bytes, u32)> {
     let bytes = Bytes::from(envelope.encode());
     (bytes.len() <= FRAME_LEN_MAX)

@@ -32,14 +32,14 @@ pub fn spawn(
         );
     }
     connect(runtime, peers, links);
-    tasks.push(tokio::spawn(tick_for_ever(Arc::clone(runtime))).abort_handle());
+    tasks.push(tokio::spawn(tick_forever(Arc::clone(runtime))).abort_handle());
     tasks
 }
 
 /// Opens connections to these peers, unless they are already open to the same address.
 pub fn connect(runtime: &Arc<GossipRuntime>, wanted: &BTreeMap<NodeId, String>, links: &Links) {
     let mut peers = runtime.peers.write().expect("no panic while held");
-    // Under the lock, so that no connection outlives the node.
+    // Check under the lock, so that no connection outlives the node.
     if *runtime.is_stopped.borrow() {
         return;
     }
@@ -114,7 +114,7 @@ async fn read_all(runtime: Arc<GossipRuntime>, mut link: Link) {
         let Some(envelope) = Envelope::decode(&payload) else {
             tracing::warn!(
                 peer = link.peer,
-                "a message that is not well formed: the connection is closed"
+                "received a malformed message; closing the connection"
             );
             return;
         };
@@ -122,13 +122,13 @@ async fn read_all(runtime: Arc<GossipRuntime>, mut link: Link) {
     }
 }
 
-async fn tick_for_ever(runtime: Arc<GossipRuntime>) {
+async fn tick_forever(runtime: Arc<GossipRuntime>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            // The lock is not fair: without a pause this task would get it again and again.
+            // The lock is not fair, so without a pause this task would starve the others.
             () = runtime.unfinished.notified() => sleep(Duration::from_millis(1)).await,
         }
         let time = runtime.step(|core, now, effects| {

@@ -1,4 +1,4 @@
-//! Callers that wait: for operations to be applied here, and for answers from peers.
+//! Requests that wait for operations to be applied locally, or for responses from peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,18 +9,18 @@ use quorate_gossip::{OpId, Run, VersionVector};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-/// By run, then by number and an id of each waiter's own. A waiter that is removed here is woken.
+/// Waiters by incarnation, then by operation number and a unique id. Removing a waiter wakes it.
 type ByRun = BTreeMap<Run, BTreeMap<(u64, u64), oneshot::Sender<()>>>;
 
-/// Callers that wait until this node has applied an operation. A change wakes only those that it
-/// concerns.
+/// Requests that wait until this node has applied an operation. A change wakes only the affected
+/// waiters.
 #[derive(Default)]
 pub struct OperationWaiters {
     waiting: Mutex<ByRun>,
     last_id: AtomicU64,
 }
 
-/// A caller that waits, until it is dropped.
+/// One waiting request. Dropping it unregisters the waiter.
 pub struct OperationWaiter<'a> {
     waiters: &'a OperationWaiters,
     run: Run,
@@ -44,7 +44,7 @@ impl OperationWaiters {
         self.lock().is_empty()
     }
 
-    /// Wakes those whose operations this version vector covers.
+    /// Wakes the waiters whose operations this version vector covers.
     pub fn wake(&self, version: &VersionVector) {
         self.lock().retain(|run, of_run| {
             *of_run = of_run.split_off(&(version.get(*run).saturating_add(1), 0));
@@ -54,7 +54,7 @@ impl OperationWaiters {
 }
 
 impl OperationWaiter<'_> {
-    /// Returns whether the operation was applied by then.
+    /// Waits for the operation. Returns false on timeout.
     pub async fn wait(&mut self, until: Instant) -> bool {
         timeout_at(until, &mut self.woken).await.is_ok()
     }
@@ -72,44 +72,44 @@ impl Drop for OperationWaiter<'_> {
     }
 }
 
-/// Open questions of one kind to several peers.
-pub struct Questions<T> {
+/// Pending requests of one kind, each sent to several peers.
+pub struct PeerRequests<T> {
     last_id: AtomicU64,
-    open: Mutex<BTreeMap<u64, Asker<T>>>,
+    open: Mutex<BTreeMap<u64, ResponseCollector<T>>>,
 }
 
-struct Asker<T> {
+struct ResponseCollector<T> {
     answers: mpsc::UnboundedSender<T>,
-    /// Peers that have answered: each counts once.
+    /// Peers that have responded: each counts once.
     answered: BTreeSet<NodeId>,
 }
 
-/// An open question. Dropping it closes it.
-pub struct Question<'a, T> {
-    questions: &'a Questions<T>,
+/// A pending request. Dropping it discards later responses.
+pub struct PendingPeerRequest<'a, T> {
+    requests: &'a PeerRequests<T>,
     pub id: u64,
     answers: mpsc::UnboundedReceiver<T>,
 }
 
-impl<T> Questions<T> {
-    /// Takes a random first id: an answer to this node's former process must not fit a new
-    /// question.
+impl<T> PeerRequests<T> {
+    /// `first_id` must be random, so that a response to a previous incarnation cannot match a new
+    /// request.
     pub fn new(first_id: u64) -> Self {
         Self { last_id: AtomicU64::new(first_id), open: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Asker<T>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, ResponseCollector<T>>> {
         self.open.lock().expect("no panic while held")
     }
 
-    pub fn ask(&self) -> Question<'_, T> {
+    pub fn ask(&self) -> PendingPeerRequest<'_, T> {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
         let (sender, answers) = mpsc::unbounded_channel();
-        self.lock().insert(id, Asker { answers: sender, answered: BTreeSet::new() });
-        Question { questions: self, id, answers }
+        self.lock().insert(id, ResponseCollector { answers: sender, answered: BTreeSet::new() });
+        PendingPeerRequest { requests: self, id, answers }
     }
 
-    /// Hands a peer's answer to the asker, unless the question is closed.
+    /// Delivers a peer's response, if the request is still pending.
     pub fn answer(&self, from: NodeId, id: u64, answer: T) {
         if let Some(asker) = self.lock().get_mut(&id)
             && asker.answered.insert(from)
@@ -119,16 +119,16 @@ impl<T> Questions<T> {
     }
 }
 
-impl<T> Question<'_, T> {
-    /// Returns the next answer, if one comes by then.
+impl<T> PendingPeerRequest<'_, T> {
+    /// Returns the next response, or `None` on timeout.
     pub async fn next(&mut self, until: Instant) -> Option<T> {
         timeout_at(until, self.answers.recv()).await.ok().flatten()
     }
 }
 
-impl<T> Drop for Question<'_, T> {
+impl<T> Drop for PendingPeerRequest<'_, T> {
     fn drop(&mut self) {
-        self.questions.lock().remove(&self.id);
+        self.requests.lock().remove(&self.id);
     }
 }
 

@@ -18,7 +18,7 @@ use super::runtime::GossipRuntime;
 use crate::feed::{FollowError, Reader};
 use crate::registry::{WatchFailure, WatchItem, WatchStream};
 
-/// Events that are read at once, at most.
+/// Maximum number of events per read.
 const READ_LEN_MAX: usize = 256;
 
 /// One watch at one node.
@@ -30,7 +30,8 @@ pub struct GossipWatch {
     /// Messages to send next.
     pending: VecDeque<WatchItem>,
     events: Reader,
-    /// The entries sent at the beginning, until no event that they may show is left.
+    /// The scan for the initial state. It is kept while there are unread events that the scan may
+    /// already reflect.
     scan: Option<EntryScan>,
     /// The certainty of the node that was last reported to the watcher.
     is_sure: Option<bool>,
@@ -93,15 +94,15 @@ pub fn begin(
             watch.stage = Stage::Scanning;
             watch.scan = Some(EntryScan::new(&watch.filter));
         }
-        // A watcher without a position would miss what comes before it can resume.
+        // Send a position immediately, because a watcher cannot resume without one.
         WatchFrom::Now => watch.push(WatchEvent::Progress { quorum: None }, Some(present.next)),
         WatchFrom::After(_) | WatchFrom::Resume(_) => {}
     }
     Ok(watch)
 }
 
-/// Returns the number of the first event after a revision. None: this process cannot know what the
-/// watcher has missed.
+/// Returns the number of the first event after a revision, or `None` if this incarnation cannot
+/// know what the watcher has missed.
 fn resume(
     runtime: &GossipRuntime,
     core: &Core,
@@ -112,8 +113,8 @@ fn resume(
     if let Some(EventPosition { run, next }) = RevisionParts::of(revision).position {
         return (run == core.run() && (first..=end).contains(&next)).then_some(next);
     }
-    // The revision of an entry says all about its name: a watcher of that name alone has missed
-    // nothing while the name shows that entry.
+    // A watcher of a single name has missed nothing if the name's entry still has the given
+    // revision.
     let entry = core.map().reported_entry(filter.only_name()?)?;
     (entry.revision == *revision).then_some(end)
 }
@@ -129,8 +130,8 @@ impl GossipWatch {
         Position::from(EventPosition { run: self.run, next }.revision())
     }
 
-    /// Notifies the watcher whether the node has been sure since this event, if that is news.
-    /// Called after reading and before sending, so that `Unsure` is never late.
+    /// Tells the watcher whether the node has been sure since this event, if that has changed.
+    /// Called between reading and sending events, so that `Unsure` is never late.
     fn report_certainty(&mut self, next: u64) {
         let is_sure = self.runtime.view().is_sure_since(next, self.runtime.now());
         if self.is_sure.replace(is_sure) != Some(is_sure) {

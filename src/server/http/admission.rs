@@ -1,4 +1,4 @@
-//! Admission: which web pages may call, and how much callers may hold of this node at once.
+//! Admission control: allowed origins and hosts, and limits on the resources that clients hold.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,16 +26,16 @@ const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorat
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Resource {
     Requests,
-    /// Bytes of requests' bodies that have arrived.
+    /// Bytes of received request bodies.
     BodyBytes,
-    /// Bytes of answers that are not sent yet.
+    /// Bytes of unsent responses.
     AnswerBytes,
 }
 
-/// The limits of a node, and what all callers together have taken.
+/// A node's limits, and the total usage of all clients.
 ///
-/// Not semaphores: those take a lock with each release, and health checks and the answers to
-/// commands may exceed a limit.
+/// These are not semaphores, because a semaphore takes a lock on each release, and because health
+/// checks and responses to commands may exceed a limit.
 #[derive(Debug)]
 pub(super) struct Limits {
     max: [usize; 3],
@@ -43,7 +43,7 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Limits bodies and answers separately, so that unread answers do not stop commands.
+    /// Limits bodies and responses separately, so that unread responses do not stop commands.
     pub fn new(requests: usize, bytes: usize) -> Arc<Self> {
         Arc::new(Self { max: [requests, bytes, bytes], taken: Usage::default() })
     }
@@ -55,7 +55,7 @@ impl Limits {
     }
 }
 
-/// The resources that a request or an answer has taken. They are released when it is dropped.
+/// The resources that a request or a response has taken. They are released when it is dropped.
 #[derive(Debug)]
 pub(super) struct Permit {
     limits: Arc<Limits>,
@@ -68,9 +68,9 @@ impl Permit {
         Self { limits: limits.clone(), caller: caller.clone(), taken: Usage::default() }
     }
 
-    /// Takes an amount, and returns whether it is within the limit. The amount is taken in any
-    /// case. A request that has begun cannot be evicted, so a credential gets only half of what
-    /// the others leave.
+    /// Charges an amount, even over the limit, and returns whether it is within the limit. A
+    /// running request cannot be evicted, so a credential may use only half of what the other
+    /// credentials leave free.
     pub fn take(&self, resource: Resource, amount: usize) -> bool {
         let at = resource as usize;
         let add = |usage: &Usage| usage.0[at].fetch_add(amount, Ordering::Relaxed) + amount;
@@ -81,15 +81,17 @@ impl Permit {
         all <= max && own <= (max - all.saturating_sub(own)).div_ceil(2)
     }
 
-    /// Takes an amount, or refuses the request.
+    /// Takes an amount, or rejects the request.
     pub fn take_or_refuse(&self, resource: Resource, amount: usize) -> Result<(), Rejection> {
         match self.take(resource, amount) {
             true => Ok(()),
-            false => Err(Rejection::overloaded("nothing was begun; try again in a moment")),
+            false => {
+                Err(Rejection::overloaded("the request was not processed; try again in a moment"))
+            }
         }
     }
 
-    /// Keeps the permit until the answer has been sent or its connection has ended.
+    /// Keeps the permit until the response has been sent or its connection has ended.
     pub fn attach(self, response: Response<Body>) -> Response<Body> {
         let (head, body) = response.into_parts();
         let bytes = to_bytes(body, usize::MAX)
@@ -107,7 +109,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         for (at, taken) in self.taken.0.iter_mut().enumerate() {
             let taken = *taken.get_mut();
-            // Most requests have no body and a short answer.
+            // Most requests have no body and a short response.
             if taken > 0 {
                 for usage in [Some(&self.limits.taken), self.caller.usage()].into_iter().flatten() {
                     usage.0[at].fetch_sub(taken, Ordering::Relaxed);
@@ -117,7 +119,7 @@ impl Drop for Permit {
     }
 }
 
-/// An answer with its permit. The connection drops both after the last byte.
+/// A response with its permit. The connection drops both after the last byte.
 struct PermittedBytes {
     bytes: Bytes,
     _permit: Permit,
@@ -136,16 +138,17 @@ pub(super) enum StreamKind {
     Inbox,
 }
 
-/// The open streams of a server: answers that end with the server, or when their caller hangs up.
+/// A server's open streams, which last until the server stops or the client disconnects.
 pub(super) struct Streams {
     connections: Arc<OpenConnections>,
     max: usize,
-    /// Each has one more reference than there are open streams of its kind.
+    /// One counter for each kind of stream. The reference count is the number of open streams plus
+    /// one.
     open: [Arc<()>; 2],
     stop: watch::Sender<bool>,
 }
 
-/// The right to one open stream.
+/// A permit for one open stream.
 pub(super) struct StreamPermit {
     stop: watch::Receiver<bool>,
     pub ticket: StreamTicket,
@@ -157,11 +160,11 @@ impl Streams {
         Self { connections, max, open: Default::default(), stop: watch::Sender::new(false) }
     }
 
-    /// Returns a permit for one more stream, or refuses the request.
+    /// Returns a permit for one more stream, or rejects the request.
     pub fn acquire(&self, kind: StreamKind, caller: &Principal) -> Result<StreamPermit, Rejection> {
         let ticket = self.connections.open_stream(caller, self.max);
         let ticket = ticket.ok_or_else(|| {
-            Rejection::overloaded("there are as many streams as this server allows")
+            Rejection::overloaded("this server has reached its limit of open streams")
         })?;
         Ok(StreamPermit {
             stop: self.stop.subscribe(),
@@ -175,7 +178,7 @@ impl Streams {
         Arc::strong_count(&self.open[kind as usize]) - 1
     }
 
-    /// Ends all streams, and later ones at once.
+    /// Ends all open streams. Streams that are opened later end immediately.
     pub fn end(&self) {
         self.stop.send_replace(true);
     }
@@ -189,15 +192,17 @@ impl StreamPermit {
     }
 }
 
-/// Returns whether a path is served beyond all limits: the node's health, and faults to be healed.
+/// Returns whether a path is exempt from all limits, so that health checks and healing faults work
+/// under overload.
 pub(super) fn is_unlimited(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz" | "/metrics" | "/v1/faults")
 }
 
-/// Returns whether the web pages of an origin may call: those of `--allow-origin` and of the nodes.
+/// Returns whether web pages from this origin are allowed: `--allow-origin` and the nodes' own
+/// origins.
 ///
-/// The request's Host does not count, since a foreign name may have been pointed at this machine.
-/// Other pages are refused; tower-http's CORS layer would only hide the answers from them.
+/// The request's Host is not trusted, because of DNS rebinding. Requests from other origins are
+/// rejected, whereas tower-http's CORS layer would execute them and only hide the responses.
 pub(super) fn is_known_origin(state: &HttpState, origin: &HeaderValue) -> bool {
     let Ok(origin) = origin.to_str() else { return false };
     let same = |known: &str| known.trim_end_matches('/').eq_ignore_ascii_case(origin);
@@ -209,14 +214,14 @@ pub(super) fn is_known_origin(state: &HttpState, origin: &HeaderValue) -> bool {
 }
 
 pub(super) fn foreign_origin() -> Rejection {
-    let detail = "start the server with --allow-origin to let that page in";
+    let detail = "start the server with --allow-origin to allow requests from that origin";
     Rejection { code: Code::ForeignOrigin, detail: detail.into() }
 }
 
-/// Refuses a Host that is no name of this server.
+/// Rejects a Host that is not a name of this server, to prevent DNS rebinding.
 ///
-/// Refuses a host name that a foreign web page may have pointed at this machine. Health and metrics
-/// have no entries in them, and probes ask for them under any name.
+/// Health checks and metrics are exempt, because they contain no entries and probes use arbitrary
+/// host names.
 pub(super) fn check_host(
     state: &HttpState,
     uri: &Uri,
@@ -236,7 +241,7 @@ pub(super) fn check_host(
     Err(Rejection { code: Code::UnknownHost, detail: detail.into() })
 }
 
-/// Answers a browser that asks, before a request, whether it may send it.
+/// Responds to a CORS preflight request.
 pub(super) fn preflight() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
@@ -256,7 +261,7 @@ pub(super) fn preflight() -> Response<Body> {
     response
 }
 
-/// Lets the pages of an origin read an answer.
+/// Adds the CORS headers that let pages from this origin read the response.
 pub(super) fn share_with(headers: &mut HeaderMap, origin: &HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
     headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED_HEADERS));

@@ -1,4 +1,4 @@
-//! Finds the caller of a request by its `Authorization` header.
+//! Authenticates a request by its `Authorization` header.
 
 use axum::body::Body;
 use axum::http::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
@@ -11,16 +11,16 @@ use crate::service::{Principal, Service};
 
 const BEARER: &[u8] = b"Bearer ";
 
-/// Returns the caller of a request.
+/// Returns the principal that sent a request.
 pub(super) fn authenticate(service: &Service, head: &Parts) -> Result<Principal, AuthError> {
     if let Some(anybody) = service.anybody() {
-        // Code that calls this API within the process may have named the caller.
+        // An in-process request may carry its principal as an extension.
         return Ok(head.extensions.get::<Principal>().cloned().unwrap_or(anybody));
     }
     service.authenticate(bearer_token(&head.headers)?).ok_or(AuthError::Invalid)
 }
 
-/// Returns the token that a request shows.
+/// Returns the request's access token.
 pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     let (value, None) = (values.next().ok_or(AuthError::Missing)?, values.next()) else {
@@ -34,7 +34,7 @@ pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&[u8], AuthError> {
     Ok(token.trim_ascii())
 }
 
-/// The reason why a request has no known caller.
+/// The reason why authentication failed.
 pub(super) enum AuthError {
     Missing,
     Invalid,
@@ -45,7 +45,7 @@ impl AuthError {
         let (challenge, detail) = match self {
             Self::Missing => ("Bearer", "send the header Authorization: Bearer TOKEN"),
             Self::Invalid => {
-                ("Bearer error=\"invalid_token\"", "this server does not know that token")
+                ("Bearer error=\"invalid_token\"", "this server does not know that access token")
             }
         };
         let mut response =
@@ -55,8 +55,8 @@ impl AuthError {
     }
 }
 
-/// Returns whether a path needs no credential. Load balancers have none, and the live page and the
-/// description of the API are no secrets.
+/// Returns whether a path needs no credential. Load balancers have none, and neither the live page
+/// nor the OpenAPI description is secret.
 pub(super) fn is_public(path: &str) -> bool {
     matches!(path, "/" | "/livez" | "/readyz" | "/openapi.json")
 }

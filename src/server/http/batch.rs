@@ -24,13 +24,13 @@ pub fn routes() -> Vec<Route> {
                 "Applies up to 1,000 commands in order, and returns the result of each.",
             )
             .description(
-                "A refused command does not stop the others. If any command is malformed, the \
-                 whole batch is refused and nothing is applied. In `cp` a batch is one log entry, \
-                 so all of it is applied or none. Lease commands are not allowed in a batch.",
+                "A rejected command does not stop the others. If any command is malformed, the \
+                 whole batch is rejected and nothing is applied. In `cp` a batch is one log entry, \
+                 so it is applied atomically. Lease commands are not allowed in a batch.",
             )
             .params(WRITE_OPTIONS)
             .body::<BatchBody>()
-            .answer::<BatchResultsBody>(200, "One status for each command, in their order.")
+            .answer::<BatchResultsBody>(200, "One result for each command, in order.")
             .command_problems(&[FAILURES, &[Code::Full]]),
         Route::new(Method::POST, "/delete-prefix", |request, body| {
             Box::pin(delete_prefix(request, body))
@@ -42,8 +42,8 @@ pub fn routes() -> Vec<Route> {
         )
         .description(
             "A page has up to 1,000 entries. Repeat the request with `after` until `next` is null. \
-             The caller needs the permission to write the whole prefix. The outcome in an error is \
-             that of this page alone.",
+             The client needs write permission for the whole prefix. The outcome in an error \
+             refers only to this page.",
         )
         .params(WRITE_OPTIONS)
         .body::<DeletePrefixBody>()
@@ -70,7 +70,7 @@ async fn delete_prefix(request: &HttpRequest<'_>, body: &mut Body) -> HandlerRes
 
     let result =
         request.service().delete_prefix(request.caller, request.mode, &deletion, options).await?;
-    // A repetition could delete entries that were registered in the meantime.
+    // A retry could delete entries that were registered in the meantime.
     Ok(request.respond(result, false, |page, _| json(200, write::bytes(128, page))))
 }
 
@@ -82,7 +82,7 @@ async fn apply(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     if let Ok(reply) = &mut result {
         limit_refused_metas(&mut reply.value);
     }
-    // Never safe to retry: a command of the batch may have ended what another had registered.
+    // A batch is never idempotent, because one command may have deleted what another registered.
     Ok(request
         .respond(result, false, |outcomes, revision| json(200, batch::results(outcomes, revision))))
 }
@@ -91,19 +91,19 @@ fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, Rejection>
     let BatchBody { commands } = parse_json(&sent)?;
     if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
         return Err(Rejection::malformed(format!(
-            "commands has to hold 1 to {BATCH_LEN_MAX} of them"
+            "commands must contain 1 to {BATCH_LEN_MAX} items"
         )));
     }
     let action = |(at, item)| {
         let action = batch::read_command(request.mode, item)
             .map_err(|why| Rejection::malformed(format!("commands[{at}]: {why}")))?;
-        // The service would refuse it too, but only after it has taken room for an answer.
+        // The service checks this too, but only after memory for the response has been reserved.
         request.caller.check_action(&action)?;
         Ok(action)
     };
     let actions =
         commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, Rejection>>()?;
-    // Room for the answer is taken now, since an applied batch can no longer be refused.
+    // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
     let refused = (actions.len() * META_LEN_MAX).min(REFUSED_META_LEN_MAX);
     request.permit.take_or_refuse(Resource::AnswerBytes, sent.len() + refused)?;
     Ok(actions)

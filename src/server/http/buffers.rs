@@ -22,7 +22,8 @@ const LONG_INPUT_BYTES: usize = 128 * 1024;
 const BLOCKED_BYTES: usize = 192 * 1024;
 /// The unit of a charge. Smaller changes are not worth the lock that all connections share.
 const STEP_BYTES: usize = 4 * 1024;
-/// The period in which a blocked stream is measured, because others make its backlog grow.
+/// The interval at which a blocked stream is measured, because its backlog grows with other
+/// clients' writes.
 const BACKLOG_PERIOD: Duration = Duration::from_millis(100);
 
 /// The parts of a connection that hold memory.

@@ -1,5 +1,5 @@
 //! The steps that the routes of a mode share: read the options and the body, call the service, and
-//! write the answer.
+//! write the response.
 
 use axum::body::{Body, Bytes};
 use axum::http::Method;
@@ -32,8 +32,8 @@ impl<'a> HttpRequest<'a> {
         Ok((options, params, sent))
     }
 
-    /// Reads a command that knows neither `If-Match` nor `If-None-Match`. To ignore them would do
-    /// what the caller meant to prevent.
+    /// Reads a command that supports neither `If-Match` nor `If-None-Match`. These headers are
+    /// rejected, because ignoring them would apply a write that the client meant to be conditional.
     pub async fn read_command(
         &self,
         body: &mut Body,
@@ -42,27 +42,28 @@ impl<'a> HttpRequest<'a> {
         for name in [IF_MATCH, IF_NONE_MATCH] {
             if self.head.headers.contains_key(&name) {
                 return Err(Rejection::malformed(format!(
-                    "{name} has no meaning here; a grant is named by token="
+                    "{name} is not supported here; use token= to select an entry by its fencing \
+                     token"
                 )));
             }
         }
         Ok(read)
     }
 
-    /// Refuses a command by the name or group in its path, so that its body takes no memory. The
-    /// service would refuse it too.
+    /// Checks the write permission for the name or group in the path, before the body uses any
+    /// memory. The service checks it again.
     fn check_key(&self) -> Result<(), Rejection> {
         if self.caller.is_admin() {
             return Ok(());
         }
         match self.quoted_segment(&NAME).or_else(|| self.quoted_segment(&GROUP)).map(unquote) {
             Some(Ok(key)) => Ok(self.caller.check_write(&key)?),
-            // The handler refuses what cannot be read.
+            // The handler rejects a malformed path.
             Some(Err(_)) | None => Ok(()),
         }
     }
 
-    /// Executes a command, and returns the answer.
+    /// Executes a command, and returns the response.
     pub async fn execute(&self, action: Action, options: WriteOptions) -> HandlerResult {
         let retry_is_safe = action.retry_is_safe();
         let result = self.service().execute(self.caller, self.mode, action, options).await?;
@@ -110,16 +111,17 @@ impl<'a> HttpRequest<'a> {
         Ok((options, params))
     }
 
-    /// Refuses a revision that the registry has never issued, such as one of the other mode.
+    /// Rejects a revision that the registry has never issued, such as one of the other mode.
     pub fn check_revision(&self, param: &Param, revision: &Revision) -> Result<(), Rejection> {
         if self.service().may_have_issued(self.caller, self.mode, revision)? {
             return Ok(());
         }
-        let why = format!("not a revision of {}: take one from an answer or event", self.mode);
+        let why =
+            format!("not a revision of {}: use a revision from a response or an event", self.mode);
         Err(params::invalid(param, &revision.to_string(), why))
     }
 
-    /// Asks a query, and returns the answer.
+    /// Executes a query, and returns the response.
     pub async fn query(&self, query: Query, options: &QueryOptions) -> HandlerResult {
         let group =
             if let Query::Members { group, .. } = &query { Some(group.clone()) } else { None };

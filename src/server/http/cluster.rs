@@ -1,4 +1,4 @@
-//! The cluster's status, the caller's rights, the conflicts of `ap`, and the faults in force here.
+//! Routes for the cluster status, the client's permissions, `ap` conflicts, and injected faults.
 
 use axum::body::Body;
 use axum::http::Method;
@@ -15,7 +15,7 @@ use super::response::{json, node_failure};
 use super::route::{HandlerResult, JSON, NODE_FAILURES, Route, response};
 
 const RECORD: Param = Param::path("id", Kind::Text, "The record's id.");
-const FAULTS_OFF: &str = "faults are off; they are there on a server started with --enable-faults";
+const FAULTS_OFF: &str = "fault injection is disabled; start the server with --enable-faults";
 /// The longest delay that a fault may add, in milliseconds.
 const DELAY_MS_MAX: u64 = 60_000;
 
@@ -35,10 +35,10 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "cluster",
                 "get_credential",
-                "Returns the name and the rights of the caller's credential.",
+                "Returns the name and the permissions of the client's credential.",
             )
             .params(&[TIMEOUT])
-            .answer::<CredentialBody>(200, "The caller's rights."),
+            .answer::<CredentialBody>(200, "The client's permissions."),
         Route::new(Method::GET, "/v1/usage", |request, _| Box::pin(usage(request)))
             .named(
                 "cluster",
@@ -67,7 +67,7 @@ pub fn routes() -> Vec<Route> {
         .named(
             "conflicts",
             "acknowledge_conflict",
-            "Acknowledges a conflict record on behalf of its loser. Safe to repeat.",
+            "Acknowledges a conflict record on behalf of its loser. Idempotent.",
         )
         .params(&[RECORD, TIMEOUT])
         .answer::<AcknowledgedBody>(200, "Acknowledged.")
@@ -75,26 +75,23 @@ pub fn routes() -> Vec<Route> {
         Route::new(Method::GET, "/v1/faults", |request, _| Box::pin(faults(request)))
             .named("faults", "get_faults", "Returns the faults that are active at this node.")
             .params(&[TIMEOUT])
-            .answer::<Faults>(200, "The faults in force.")
+            .answer::<Faults>(200, "The active faults.")
             .problems(&[&[Code::NoSuchRoute]]),
         Route::new(Method::PUT, "/v1/faults", |request, body| Box::pin(set_faults(request, body)))
             .named("faults", "set_faults", "Replaces the active faults at this node.")
             .params(&[TIMEOUT])
             .body::<Faults>()
-            .answer::<Faults>(200, "The faults in force now.")
+            .answer::<Faults>(200, "The faults that are now active.")
             .problems(&[&[Code::NoSuchRoute]]),
         Route::new(Method::DELETE, "/v1/faults", |request, _| Box::pin(clear_faults(request)))
             .named("faults", "clear_faults", "Heals all faults at this node.")
             .params(&[TIMEOUT])
-            .answer::<Faults>(200, "No faults are in force now.")
+            .answer::<Faults>(200, "No faults are active now.")
             .problems(&[&[Code::NoSuchRoute]]),
         Route::new(Method::GET, "/v1/faults/probe", |request, _| Box::pin(probe(request)))
             .named("faults", "probe", "Probes every peer. Active faults apply to the probes.")
             .params(&[TIMEOUT])
-            .response(
-                200,
-                response("For the id of each peer, whether the peer answered.", JSON, probes),
-            )
+            .response(200, response("Whether each peer responded, by node id.", JSON, probes))
             .problems(&[&[Code::NoSuchRoute]]),
     ]
 }
@@ -139,7 +136,7 @@ async fn acknowledge(request: &HttpRequest<'_>) -> HandlerResult {
         Ok(true) => Ok(json(200, write::bytes(32, &AcknowledgedBody { acknowledged: true }))),
         Ok(false) => Err(Rejection {
             code: Code::NotFound,
-            detail: "this node knows no conflict record of that id".into(),
+            detail: "this node has no conflict record with that id".into(),
         }),
         Err(reason) => Ok(request.failure(&reason, Some(Certainty::NotApplied), true)),
     }
@@ -147,35 +144,35 @@ async fn acknowledge(request: &HttpRequest<'_>) -> HandlerResult {
 
 async fn faults(request: &HttpRequest<'_>) -> HandlerResult {
     request.deadline()?;
-    Ok(json(200, write::bytes(256, &faults_in_force(request)?)))
+    Ok(json(200, write::bytes(256, &active_faults(request)?)))
 }
 
 async fn set_faults(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    faults_in_force(request)?;
+    active_faults(request)?;
     let deadline = request.deadline()?;
     request.caller.check_admin()?;
     let faults = parse_json(&request.read_body(body, deadline).await?)?;
     check_faults(&faults)?;
-    put_in_force(request, &faults)
+    activate_faults(request, &faults)
 }
 
 async fn clear_faults(request: &HttpRequest<'_>) -> HandlerResult {
     request.deadline()?;
-    put_in_force(request, &Faults::default())
+    activate_faults(request, &Faults::default())
 }
 
 async fn probe(request: &HttpRequest<'_>) -> HandlerResult {
     let deadline = request.deadline()?;
-    faults_in_force(request)?;
+    active_faults(request)?;
     Ok(json(200, write::bytes(256, &request.service().probe(request.caller, deadline).await?)))
 }
 
-/// Returns the faults, or refuses the request on a server without fault injection.
-fn faults_in_force(request: &HttpRequest) -> Result<Faults, Rejection> {
+/// Returns the faults, or rejects the request on a server without fault injection.
+fn active_faults(request: &HttpRequest) -> Result<Faults, Rejection> {
     request.service().faults(request.caller)?.ok_or(Rejection::not_enabled(FAULTS_OFF))
 }
 
-fn put_in_force(request: &HttpRequest, faults: &Faults) -> HandlerResult {
+fn activate_faults(request: &HttpRequest, faults: &Faults) -> HandlerResult {
     match request.service().set_faults(request.caller, faults.clone())? {
         true => Ok(json(200, write::bytes(256, faults))),
         false => Err(Rejection::not_enabled(FAULTS_OFF)),
@@ -184,15 +181,15 @@ fn put_in_force(request: &HttpRequest, faults: &Faults) -> HandlerResult {
 
 fn check_faults(faults: &Faults) -> Result<(), Rejection> {
     if faults.disk.sync_delay_ms > DELAY_MS_MAX {
-        return Err(Rejection::wrong_shape("sync_delay_ms is 60,000 at most"));
+        return Err(Rejection::wrong_shape("sync_delay_ms must be at most 60,000"));
     }
     let links = faults.peers.values().flat_map(|faults| [&faults.outgoing, &faults.incoming]);
     for LinkFault { drop: _, delay_ms, loss } in links {
         if !(0.0..=1.0).contains(loss) {
-            return Err(Rejection::wrong_shape("loss lies between 0 and 1"));
+            return Err(Rejection::wrong_shape("loss must be between 0 and 1"));
         }
         if *delay_ms > DELAY_MS_MAX {
-            return Err(Rejection::wrong_shape("delay_ms is 60,000 at most"));
+            return Err(Rejection::wrong_shape("delay_ms must be at most 60,000"));
         }
     }
     Ok(())

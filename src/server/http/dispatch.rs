@@ -1,4 +1,5 @@
-//! The way of a request from admission to its handler, and what every answer gets.
+//! Dispatches a request through admission control to its handler, and adds the common response
+//! headers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::service::{ConnectionTicket, Principal};
 
 const MODE: HeaderName = HeaderName::from_static(header::MODE);
 const NODE: HeaderName = HeaderName::from_static(header::NODE);
-/// The longest answer that is not counted: its connection has a buffer of this size anyway.
+/// Responses up to this size are not charged, because their connection has a buffer of this size
+/// anyway.
 const SHORT_ANSWER_LEN: u64 = 4 * 1024;
 
 /// The connection over which a request has come.
@@ -30,11 +32,11 @@ pub(super) struct RequestSource<'a> {
     pub ticket: &'a ConnectionTicket,
 }
 
-/// The place that the router sends a request to. Requests without a route have one too, since they
-/// pass admission and are counted like all others.
+/// The target of a routed request. Requests without a route also have an endpoint, because they
+/// pass admission control and are counted like all others.
 pub(super) struct Endpoint {
     pub context: Arc<ApiContext>,
-    /// The index under which the path's requests are counted. None: there is no such path.
+    /// The index of the path's request counters, or `None` for an unknown path.
     pub counter: Option<usize>,
     pub destination: Destination,
 }
@@ -44,7 +46,7 @@ pub(super) enum Destination {
         handler: Handler,
         template: String,
         params: Vec<Param>,
-        /// None for the routes of the node.
+        /// `None` for routes that do not belong to a mode.
         mode: Option<Mode>,
     },
     /// The path has only the methods in this `Allow` header.
@@ -66,7 +68,7 @@ impl Endpoint {
         let mut response = match self.admit(&head, from, is_known) {
             Ok((caller, permit)) => {
                 let response = self.call(&head, &mut body, &caller, &permit).await;
-                // A batch has reserved room for its answer, which must not count twice.
+                // A batch has reserved room for its response, which must not count twice.
                 drop(permit);
                 let response = self.limit_answer(response, &head, &caller);
                 match response.extensions().get() {
@@ -98,7 +100,7 @@ impl Endpoint {
         response
     }
 
-    /// Identifies the caller of a request and takes a permit, or returns the refusal.
+    /// Authenticates a request and takes a permit, or returns the rejection.
     fn admit(
         &self,
         head: &Parts,
@@ -121,8 +123,8 @@ impl Endpoint {
         let address = from.and_then(|from| from.address);
         let caller = match auth::authenticate(&self.context.state.service, head) {
             Ok(caller) => caller.at(address),
-            // These requests are bounded by their connections. If they counted, callers without an
-            // access token could use up the requests of all others.
+            // These requests are bounded by the connection limit. If they were charged,
+            // unauthenticated clients could exhaust the request limit.
             Err(_) if auth::is_public(uri.path()) => {
                 return Ok((
                     Principal::unknown(),
@@ -138,7 +140,7 @@ impl Endpoint {
         let admitted = match from.is_none_or(|from| from.ticket.admit(&caller)) {
             true => permit.take_or_refuse(Resource::Requests, 1),
             false => Err(Rejection::overloaded(
-                "this node holds as many connections as it may; nothing was begun",
+                "this node has reached its connection limit; the request was not processed",
             )),
         };
         match admitted {
@@ -181,7 +183,7 @@ impl Endpoint {
         response
     }
 
-    /// Counts the bytes of a long answer until it is sent. Refuses a query if there is no room.
+    /// Counts the bytes of a long response until it is sent. Rejects a query if there is no room.
     fn limit_answer(
         &self,
         response: Response<Body>,
@@ -189,7 +191,7 @@ impl Endpoint {
         caller: &Principal,
     ) -> Response<Body> {
         let len = response.body().size_hint().exact();
-        // Public answers share their text, however many callers read it.
+        // Public responses share one buffer, regardless of how many clients read them.
         let Some(len) =
             len.filter(|len| *len > SHORT_ANSWER_LEN && !auth::is_public(head.uri.path()))
         else {
@@ -199,7 +201,7 @@ impl Endpoint {
         // A command may have been applied, so the response must not claim that it was not.
         if !permit.take(Resource::AnswerBytes, len as usize) && !is_command(&head.method) {
             return Rejection::overloaded(
-                "callers have yet to read other answers; try again in a moment",
+                "too many responses are waiting to be read by clients; try again in a moment",
             )
             .respond(&head.method);
         }

@@ -26,17 +26,17 @@ use crate::service::Forbidden;
 const NODE: Param = Param::query(
     "node",
     Kind::Text,
-    "Only those who joined at this node: an id, or self. Pages may then be short, or empty, before \
-     the last one.",
+    "Only members that joined through this server: a node id, or self. Any page may then be short \
+     or empty, even if more pages follow.",
 );
 const ALLOW_UNSURE: Param = Param::query(
     "allow_unsure",
     Kind::Flag,
-    "`ap`: answer even if this node is unsure, and may lack live members.",
+    "`ap`: return the list even if this server is unsure and may be missing live members.",
 );
-const UNSURE_DETAIL: &str = "it reaches at most half of the servers, or was cut off, paused or \
-    started in the last 10 s; keep your list, and ask again or at another node, or pass \
-    allow_unsure=true to get what this node has";
+const UNSURE_DETAIL: &str = "this server reaches at most half of the servers, or was partitioned, \
+    paused or started in the last 10 s; keep your current list and retry later or on another \
+    server, or pass allow_unsure=true to get a possibly incomplete list";
 
 pub fn routes() -> Vec<Route> {
     let targets = Array::new(reference::<PrometheusTargetGroup>());
@@ -66,7 +66,14 @@ pub fn routes() -> Vec<Route> {
             Box::pin(membership(request))
         })
         .named("groups", "membership", "Returns one membership.")
-        .params(&[GROUP, MEMBER, TOKEN.described("412 unless this is the current membership.")])
+        .params(&[
+            GROUP,
+            MEMBER,
+            TOKEN.described(
+                "Fail with 412 unless this fencing token is \
+            current.",
+            ),
+        ])
         .params(ENTRY_OPTIONS)
         .entry(200, MEMBERSHIP, "The membership.")
         .problems(&[FAILURES, ENTRY_REFUSALS]),
@@ -74,23 +81,27 @@ pub fn routes() -> Vec<Route> {
             Box::pin(join(request, body))
         })
         .named("groups", "join", "Joins a group.")
-        .description("Joining again changes only the meta and the lease, and keeps the token.")
+        .description(
+            "Joining again updates the metadata and the lease, and keeps the fencing \
+            token.",
+        )
         .params(&[GROUP, MEMBER])
         .params(WRITE_OPTIONS)
         .optional_body::<JoinBody>()
         .entry(201, MEMBERSHIP, "A new membership.")
-        .entry(200, MEMBERSHIP, "It had joined already.")
+        .entry(200, MEMBERSHIP, "The member had already joined.")
         .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::Full]]),
         Route::new(Method::DELETE, "/groups/{group}/members/{member}", |request, body| {
             Box::pin(leave(request, body))
         })
-        .named("groups", "leave", "Ends a membership.")
+        .named("groups", "leave", "Leaves a group.")
         .description(
-            "With a token, ends only that membership. Without a token, ends the current one.",
+            "With a fencing token, deletes only the membership that has this token. Otherwise \
+             deletes the current membership.",
         )
-        .params(&[GROUP, MEMBER, TOKEN.described("The membership that is to end.")])
+        .params(&[GROUP, MEMBER, TOKEN.described("The fencing token of the membership to delete.")])
         .params(WRITE_OPTIONS)
-        .answer::<EndedBody>(200, "Ended, now or before.")
+        .answer::<EndedBody>(200, "Deleted, by this request or earlier.")
         .command_problems(&[FAILURES, ENTRY_REFUSALS]),
         Route::new(Method::GET, "/groups/{group}/http_sd", |request, _| Box::pin(http_sd(request)))
             .named(
@@ -99,18 +110,15 @@ pub fn routes() -> Vec<Route> {
                 "Lists all members of a group for Prometheus' `http_sd_configs`.",
             )
             .description(
-                "Members that are not HOST:PORT are left out. Prometheus keeps its last targets \
-                 after an error. So in `ap` a node that is unsure answers 503 `unsure`, and not \
-                 with a list that may lack live members.",
+                "Members that are not HOST:PORT are omitted. In `ap`, an unsure server responds \
+                 with 503 `unsure` instead of a possibly incomplete list, so that Prometheus keeps \
+                 its previous targets.",
             )
             .params(&[GROUP])
             .params(ENTRY_OPTIONS)
             .params(&[ALLOW_UNSURE])
             .schema::<PrometheusTargetGroup>()
-            .response(
-                200,
-                response("The members, those with the same meta together.", JSON, targets),
-            )
+            .response(200, response("The members, grouped by metadata.", JSON, targets))
             .problems(&[FAILURES, &[Code::Unsure]]),
     ]
 }
@@ -130,7 +138,7 @@ async fn members(request: &HttpRequest<'_>) -> HandlerResult {
 fn parse_node(text: &str, this_node: NodeId) -> Result<NodeId, &'static str> {
     match text {
         "self" => Ok(this_node),
-        _ => text.parse().map_err(|_| "it is a node's id, or self"),
+        _ => text.parse().map_err(|_| "expected a node id, or self"),
     }
 }
 
@@ -161,7 +169,7 @@ async fn http_sd(request: &HttpRequest<'_>) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let allow_unsure = params.flag(&ALLOW_UNSURE)?;
     if allow_unsure && request.mode == Mode::Cp {
-        return Err(Rejection::malformed("allow_unsure= belongs to ap: cp is never unsure"));
+        return Err(Rejection::malformed("allow_unsure= is only valid in ap: cp is never unsure"));
     }
     let result = all_targets(request, request.segment(&GROUP)?, &options).await?;
     let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
@@ -173,8 +181,8 @@ async fn http_sd(request: &HttpRequest<'_>) -> HandlerResult {
     }))
 }
 
-/// Reads all pages of a group's members, or fails: Prometheus would drop the targets of a missing
-/// one. The revision is that of the first page, and the list is sure only if every page is.
+/// Reads all pages of a group's members. Fails if any page fails, because Prometheus would drop the
+/// missing targets. The list has the revision of the first page, and is sure only if every page is.
 async fn all_targets(
     request: &HttpRequest<'_>,
     group: Group,
@@ -193,7 +201,7 @@ async fn all_targets(
                 Err(failure) => return Ok(Err(failure)),
             };
         let Answer::Entries { entries, next } = value else {
-            let what = format!("an answer that does not fit the question: {value:?}");
+            let what = format!("unexpected result for this query: {value:?}");
             return Ok(Err(QueryFailure(FailureReason::Internal(what))));
         };
         let added = entries.iter().map(|entry| targets.add(entry.holder_text(), &entry.meta)).sum();

@@ -17,8 +17,9 @@ use crate::service::WaitingService;
 const MODE: Param = Param::query(
     "mode",
     Kind::Text,
-    "cp: this node has joined, reaches a majority and has applied what was committed. ap: it has \
-     its state, and no majority of its peers refuses it; it may be unsure. Without a mode: both.",
+    "cp: this node has joined, reaches a majority and has applied what was committed. ap: this \
+     node has loaded its state, and is not rejected by a majority of its peers; it may be unsure. \
+     Default: both modes.",
 );
 
 pub fn routes() -> Vec<Route> {
@@ -27,21 +28,21 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "health",
                 "livez",
-                "Reports that the process is alive. Never refused, even under overload.",
+                "Reports that the process is alive. Never rejected, even under overload.",
             )
-            .answer::<ReadyBody>(200, "It lives."),
+            .answer::<ReadyBody>(200, "The process is alive."),
         Route::new(Method::GET, "/readyz", |request, _| Box::pin(readyz(request)))
             .named(
                 "health",
                 "readyz",
-                "Reports whether this node serves: both registries, or the one that is asked for.",
+                "Reports whether this server is ready to serve both modes, or the given mode.",
             )
             .description(
                 "Before you restart or replace the next machine, wait until this node is ready in \
                  both modes.",
             )
             .params(&[MODE, TIMEOUT])
-            .answer::<ReadyBody>(200, "It serves.")
+            .answer::<ReadyBody>(200, "The server is ready.")
             .problems(&[NODE_FAILURES]),
         Route::new(Method::GET, "/metrics", |request, _| Box::pin(metrics(request)))
             .named("health", "metrics", "Returns this node's metrics in Prometheus' text format.")
@@ -67,7 +68,8 @@ async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
     {
         return not_ready(why);
     }
-    // After this answer an operator turns the next machine off, and then needs this node's vote.
+    // Once this node is ready, an operator may stop the next server, so this node must already be a
+    // voter.
     if mode != Some(Mode::Ap)
         && let Some(why) = service.joining()
     {
@@ -75,7 +77,8 @@ async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
     }
     match service.ready(mode, deadline).await {
         Ok(()) => ready(request),
-        // A refusal is the likely cause of these, and says what to do.
+        // If a peer has rejected the connection, that is the likely cause, and its message says
+        // what to do.
         Err(
             reason @ (FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout),
         ) => service.any_refusal().map_or_else(|| Ok(node_failure(&reason)), not_ready),
@@ -111,7 +114,7 @@ async fn metrics(request: &HttpRequest<'_>) -> HandlerResult {
     Ok(typed(200, CONTENT_TYPE, scrape.text()))
 }
 
-/// Answers `/metrics` at a node that has no API yet.
+/// Serves `/metrics` on a node whose API has not started yet.
 pub(super) fn waiting_metrics(service: &WaitingService, headers: &HeaderMap) -> Response<Body> {
     let token = bearer_token(headers);
     match service.meter(token.as_ref().ok().copied()) {

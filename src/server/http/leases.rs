@@ -27,7 +27,8 @@ const LEASE: Param = Param::path(
 const CREDENTIAL: Param =
     Param::path("credential", Kind::Ident { len_max: ID_LEN_MAX }, "The name of the credential.");
 const HELD_TOKEN: Param = TOKEN.described(
-    "412 unless the lease still holds this token. The lease is kept alive all the same.",
+    "Fail with 412 unless the lease still holds the entry with this fencing token. The lease is \
+     renewed in either case.",
 );
 
 pub fn routes() -> Vec<Route> {
@@ -38,7 +39,7 @@ pub fn routes() -> Vec<Route> {
                 "list_leases",
                 "Lists live leases in byte order of their ids, a page at a time.",
             )
-            .description("The list has your own leases, or all for an admin.")
+            .description("Lists your own leases. An admin sees all leases.")
             .params(&[LIMIT, AFTER])
             .params(LIST_OPTIONS)
             .answer::<LeasesBody>(200, "One page.")
@@ -47,11 +48,11 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "leases",
                 "create_lease",
-                "Creates a lease: what is bound to it ends with it, unless it is kept alive.",
+                "Creates a lease. When the lease expires, the entries bound to it are deleted.",
             )
             .description(
-                "If you choose the id, the call is safe to repeat: an existing lease with the same \
-                 id, ttl and credential is kept alive, and the status is 200.",
+                "If you choose the id, the request is idempotent: an existing lease with the same \
+                 id, TTL and credential is kept alive, and the status is 200.",
             )
             .params(WRITE_OPTIONS)
             .body::<CreateLeaseBody>()
@@ -71,11 +72,11 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "leases",
                 "revoke_lease",
-                "Revokes a lease, which ends everything bound to it at once. Safe to repeat.",
+                "Revokes a lease, and immediately deletes all entries bound to it. Idempotent.",
             )
             .params(&[LEASE])
             .params(WRITE_OPTIONS)
-            .answer::<EndedBody>(200, "Ended, now or before.")
+            .answer::<EndedBody>(200, "Deleted, by this request or earlier.")
             .command_problems(&[FAILURES, LEASE_REFUSALS]),
         Route::new(Method::DELETE, "/credentials/{credential}/leases", |request, body| {
             Box::pin(revoke_all(request, body))
@@ -97,15 +98,15 @@ pub fn routes() -> Vec<Route> {
         .named(
             "leases",
             "keep_alive",
-            "Keeps a lease alive for another full ttl. Any node accepts this call.",
+            "Renews a lease for its full TTL. Any server accepts this request.",
         )
         .description(
-            "An entry can end while its lease lives. To find out, pass its `token`, or compare the \
-             `digest` with that of your own tokens.",
+            "An entry can be deleted while its lease is still alive. To detect that, pass the \
+             entry's `token`, or compare `digest` with the digest of your own fencing tokens.",
         )
         .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
         .optional_body::<KeepAliveBody>()
-        .answer::<KeptAliveBody>(200, "The lease lives.")
+        .answer::<KeptAliveBody>(200, "The lease was renewed.")
         .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::TokenStale]]),
         Route::new(Method::POST, "/leases/keepalive", |request, body| {
             Box::pin(keep_alive_each(request, body))
@@ -139,7 +140,7 @@ async fn create(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     };
     let retry_is_safe = action.retry_is_safe();
     match request.service().execute(request.caller, request.mode, action, options).await? {
-        // Only a keep-alive reports how long an older lease still lives.
+        // Only a keep-alive reports the remaining time of an existing lease.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {
             let keep = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
             renew_one(request, keep, options, |kept| {
@@ -154,7 +155,7 @@ async fn create(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
 pub(super) fn check_ttl(ttl_ms: u64) -> Result<(), Rejection> {
     if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
         return Err(Rejection::malformed(format!(
-            "ttl_ms has to be from {TTL_MS_MIN} to {TTL_MS_MAX}"
+            "ttl_ms must be from {TTL_MS_MIN} to {TTL_MS_MAX}"
         )));
     }
     Ok(())
@@ -200,7 +201,7 @@ async fn keep_alive(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult
         match required
             .is_some_and(|token| kept.ended.contains(&token) || kept.unconfirmed.contains(&token))
         {
-            // Without an outcome: the keep-alive itself was applied.
+            // The error has no outcome, because the keep-alive itself was applied.
             true => request.refused(&Refusal::TokenStale { current: None }, None),
             false => json(200, lease::kept_alive(kept)),
         }
@@ -212,7 +213,7 @@ async fn keep_alive_each(request: &HttpRequest<'_>, body: &mut Body) -> HandlerR
     let (options, _, sent) = request.read_command(body).await?;
     let KeepAliveEachBody { leases, seen } = parse_json(&sent)?;
     if leases.is_empty() {
-        return Err(Rejection::malformed("leases has to hold at least one id"));
+        return Err(Rejection::malformed("leases must contain at least one id"));
     }
     let leases = parse_list("leases", &leases, str::parse::<LeaseId>)?;
     let keep = KeepAlive {
@@ -234,13 +235,13 @@ fn parse_list<T>(
 ) -> Result<Vec<T>, Rejection> {
     if texts.len() > KEEP_ALIVE_LEN_MAX {
         return Err(Rejection::malformed(format!(
-            "{field} may hold {KEEP_ALIVE_LEN_MAX} items at most"
+            "{field} must contain at most {KEEP_ALIVE_LEN_MAX} items"
         )));
     }
     Ok(texts.iter().map(|text| parse(text)).collect::<Result<_, _>>()?)
 }
 
-/// Keeps a single lease alive. `answer` makes the answer if the lease lives.
+/// Renews a single lease. The closure builds the response if the lease is alive.
 async fn renew_one(
     request: &HttpRequest<'_>,
     keep: KeepAlive,

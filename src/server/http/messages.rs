@@ -25,7 +25,7 @@ const OWNER: Param = Param::path(
     "The owner or member: 1 to 512 bytes without control characters, percent-encoded.",
 );
 const DELIVERY: &str =
-    "It is delivered at most once, to the inboxes that are currently open on any node.";
+    "The message is delivered at most once, to the inboxes that are currently open on any node.";
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -36,7 +36,7 @@ pub fn routes() -> Vec<Route> {
         .description(DELIVERY)
         .params(&[NAME, TIMEOUT, FORWARD])
         .body::<MessageBody>()
-        .answer::<SentBody>(200, "Sent; perhaps nobody was reading.")
+        .answer::<SentBody>(200, "Sent, possibly to no open inbox.")
         .command_problems(&[FAILURES, &[Code::NotFound]]),
         Route::new(Method::POST, "/groups/{group}/messages", |request, body| {
             Box::pin(publish(request, body))
@@ -45,13 +45,13 @@ pub fn routes() -> Vec<Route> {
         .description(DELIVERY)
         .params(&[GROUP, TIMEOUT, FORWARD])
         .body::<MessageBody>()
-        .answer::<SentBody>(200, "Published; perhaps nobody was reading.")
+        .answer::<SentBody>(200, "Published, possibly to no open inbox.")
         .command_problems(&[FAILURES]),
         Route::new(Method::GET, "/inbox/{owner}", |request, _| Box::pin(inbox(request)))
             .named("messages", "inbox", "Opens an inbox.")
             .description(
-                "A stream of what is sent, from now on, to names that this owner holds and to \
-                 groups that it has joined. Every open inbox of an owner gets every message. A \
+                "Streams the messages that are sent from now on to names that this owner holds and \
+                 to groups that it has joined. Every open inbox of an owner gets every message. A \
                  reader that is too slow loses messages, and gets a `gap` event in their place.",
             )
             .params(&[OWNER, TIMEOUT])
@@ -78,7 +78,7 @@ async fn send_to(
     let to = recipient()?;
     let MessageBody { message } = parse_json(&sent)?;
     if message.get().len() > MESSAGE_LEN_MAX {
-        return Err(Rejection::too_large("a message may have 64 KiB at most"));
+        return Err(Rejection::too_large("a message must be at most 64 KiB"));
     }
     let text = portable_json("a message", message.get())
         .map_err(|why| Rejection::wrong_shape(why.to_string()))?

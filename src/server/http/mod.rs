@@ -1,17 +1,17 @@
 //! The HTTP API. To follow a request, read in this order:
 //!
-//! - [`serve`]: connections and their timeouts, and answers while the node starts
+//! - [`serve`]: connections and their timeouts, and responses while the node starts
 //! - [`socket`]: the timeouts of a connection's socket, and how it is closed
 //! - [`buffers`]: the memory that a connection holds
 //! - [`mod@router`]: the table of routes
-//! - [`dispatch`]: the way of a request through admission to its handler
-//! - [`admission`]: web pages that may call, and limits on requests, bytes and streams
+//! - [`dispatch`]: the path of a request through admission control to its handler
+//! - [`admission`]: allowed origins, and limits on requests, bytes and streams
 //! - [`cluster_id`]: the cluster id in responses, and the check of the id in requests
-//! - [`auth`]: the caller of a request, by its token
+//! - [`auth`]: authentication by access token
 //! - [`route`], [`params`]: a route and its parameters, declared once for serving and describing
-//! - [`request`], [`rejection`]: path, parameters and body of a request, or why it is refused
+//! - [`request`], [`rejection`]: path, parameters and body of a request, or why it is rejected
 //! - [`calls`]: the steps from a request to the [`Service`] that the routes of a mode share
-//! - [`response`]: answers, problems and streams, by the table of codes
+//! - [`response`]: responses, errors and streams
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
 //! - [`cluster`], [`nodes`], [`health`], [`page`]: resources of the node
 //! - [`openapi`]: the description of the API
@@ -70,20 +70,20 @@ pub struct HttpState {
     pub service: Service,
     /// The mode of paths without one, such as `/v1/names`.
     pub default_mode: Mode,
-    /// Origins of web pages that may call this server, beside the nodes' own: `https://host:port`.
+    /// Allowed web origins in addition to the nodes' own, as `https://host:port`.
     pub allow_origins: Vec<String>,
-    /// Host names of this server, beside the nodes' own. `.example` stands for all names below it,
-    /// and `*` for any name.
+    /// Allowed host names in addition to the nodes' own. `.example` matches all subdomains, and `*`
+    /// matches any name.
     pub allow_hosts: Vec<String>,
-    /// Requests at once. More are refused with 429, except for health checks and the healing of
-    /// faults.
+    /// Maximum number of concurrent requests. Further requests get 429, except for health checks
+    /// and fault injection.
     pub max_in_flight: usize,
-    /// Watches and inboxes at once. More are refused with 429.
+    /// Maximum number of open watches and inboxes. Further requests get 429.
     pub max_streams: usize,
     /// The address at which `quorate dev` kills and starts this node. None on other clusters.
     pub control: Option<SocketAddr>,
-    /// Bytes of requests' bodies at once, and as many of unsent answers. Requests that need more
-    /// are refused with 429.
+    /// Maximum bytes of request bodies in memory, and separately of unsent responses. Requests that
+    /// need more get 429.
     pub max_body_bytes: usize,
 }
 
@@ -101,7 +101,7 @@ struct ApiContext {
 }
 
 impl ApiContext {
-    /// `paths` are those of all routes, under which their requests are counted.
+    /// `paths` lists the paths of all routes, which label the request counters.
     fn new(state: HttpState, paths: Vec<String>, description: Bytes) -> Self {
         Self {
             node: HeaderValue::from(state.node),

@@ -18,19 +18,20 @@ use super::response::json;
 use super::route::{ENTRY_REFUSALS, FAILURES, HandlerResult, LEASE_REFUSALS, Route};
 
 const TAKEOVER: Param =
-    Param::query("takeover", Kind::Flag, "Take the name away from its present owner.");
+    Param::query("takeover", Kind::Flag, "Take the name over from its current owner.");
 const IF_TOKEN: Param = TOKEN.described(
-    "Only if this is still the current token; with another owner or lease, the name is handed \
-     over.",
+    "Only if this is still the current fencing token. With a different owner or lease, the name is \
+     handed over.",
 );
 const IF_MATCH: Param = Param::header(
     "if-match",
     "\"REVISION\": only if the entry is unchanged; *: only if there is one.",
 );
 const IF_NONE_MATCH: Param = Param::header("if-none-match", "*: only if there is no entry.");
-const ONE_NAME: Param = Param::query("name", Kind::Text, "Only this name. Not with prefix.");
+const ONE_NAME: Param =
+    Param::query("name", Kind::Text, "Only this name. Cannot be combined with prefix.");
 const SINCE: Param = Param::query("since", Kind::Text, "The `position` of an earlier check.");
-/// The refusals of a registration whose condition does not hold.
+/// The rejections of a registration whose condition does not hold.
 const CONDITION_REFUSALS: &[Code] =
     &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists];
 
@@ -46,31 +47,34 @@ pub fn routes() -> Vec<Route> {
             .named("names", "whereis", "Returns the owner of a name.")
             .params(&[NAME, TOKEN])
             .params(ENTRY_OPTIONS)
-            .entry(200, NAME_ENTRY, "Who holds it.")
+            .entry(200, NAME_ENTRY, "The name and its owner.")
             .problems(&[FAILURES, ENTRY_REFUSALS]),
         Route::new(Method::PUT, "/names/{name}", |request, body| Box::pin(register(request, body)))
             .named("names", "register", "Registers a name.")
             .description(
                 "Only registers a free name, unless a condition is given. Conditions cannot be \
-                 combined. If the same owner and lease already hold the name, only its meta \
-                 changes, and the token stays the same. With `ttl_ms` every request has a new \
-                 lease, so a repeated request finds the name taken.",
+                 combined. If the same owner and lease already hold the name, only the metadata \
+                 changes, and the fencing token stays the same. With `ttl_ms` every request has a \
+                 new lease, so a repeated request finds the name taken.",
             )
             .params(&[NAME, TAKEOVER, IF_TOKEN])
             .params(WRITE_OPTIONS)
             .params(&[IF_MATCH, IF_NONE_MATCH])
             .body::<RegisterBody>()
-            .entry(201, NAME_ENTRY, "A new grant.")
-            .entry(200, NAME_ENTRY, "The same owner and lease held it already.")
+            .entry(201, NAME_ENTRY, "A new registration.")
+            .entry(200, NAME_ENTRY, "The same owner and lease already held the name.")
             .command_problems(&[FAILURES, LEASE_REFUSALS, CONDITION_REFUSALS, &[Code::Full]]),
         Route::new(Method::DELETE, "/names/{name}", |request, body| {
             Box::pin(unregister(request, body))
         })
-        .named("names", "unregister", "Ends a registration.")
-        .description("With a token, ends only that grant. Without a token, ends the current one.")
-        .params(&[NAME, TOKEN.described("The grant that is to end.")])
+        .named("names", "unregister", "Unregisters a name.")
+        .description(
+            "With a fencing token, deletes only the registration that has this token. \
+            Otherwise deletes the current registration.",
+        )
+        .params(&[NAME, TOKEN.described("The fencing token of the registration to delete.")])
         .params(WRITE_OPTIONS)
-        .answer::<EndedBody>(200, "Ended, now or before.")
+        .answer::<EndedBody>(200, "Deleted, by this request or earlier.")
         .command_problems(&[FAILURES, ENTRY_REFUSALS]),
         Route::new(Method::GET, "/changed", |request, _| Box::pin(changed(request)))
             .named(
@@ -93,7 +97,7 @@ async fn changed(request: &HttpRequest<'_>) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let names = match (params.parsed(&ONE_NAME, str::parse)?, params.take(&PREFIX)) {
         (Some(_), Some(_)) => {
-            return Err(Rejection::malformed("name and prefix exclude one another"));
+            return Err(Rejection::malformed("name and prefix are mutually exclusive"));
         }
         (Some(name), None) => NameSelection::One(name),
         (None, prefix) => NameSelection::Prefix(prefix.unwrap_or_default().into_owned()),
@@ -138,7 +142,7 @@ async fn unregister(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult
         .await
 }
 
-/// Reads the condition of a registration. Errors name the parameters and headers as HTTP has them.
+/// Reads the condition of a registration. Errors use the HTTP names of the parameters and headers.
 fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, Rejection> {
     let takeover = params.flag(&TAKEOVER)?;
     let token = params.take(&IF_TOKEN);
@@ -156,10 +160,10 @@ fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, Re
         InvalidCondition::IfMatch(why) => {
             Rejection::malformed(format!("If-Match: {}: {why}", tag.unwrap_or_default()))
         }
-        InvalidCondition::IfNoneMatch => Rejection::malformed("If-None-Match takes * alone"),
-        InvalidCondition::Several => {
-            Rejection::malformed("takeover, token, If-Match and If-None-Match exclude one another")
-        }
+        InvalidCondition::IfNoneMatch => Rejection::malformed("If-None-Match accepts only *"),
+        InvalidCondition::Several => Rejection::malformed(
+            "takeover, token, If-Match and If-None-Match are mutually exclusive",
+        ),
     })
 }
 

@@ -23,9 +23,9 @@ use crate::registry::CommandFailure;
 
 const NODE: Param = Param::path("id", Kind::Number { max: u64::MAX }, "The node's id.");
 const BINARY: &str = "application/octet-stream";
-/// Reasons why the cluster cannot be changed at present, or not through this node.
+/// Reasons why the cluster cannot be changed right now, or not through this node.
 const CHANGE_REFUSALS: &[Code] = &[Code::ChangeUnderWay, Code::QuorumAtRisk, Code::NotLeader];
-/// Problems with the node that is to be changed.
+/// Errors about the node that is to be changed.
 const NODE_REFUSALS: &[Code] = &[Code::NodeUnknown, Code::NodeRemoved];
 
 pub fn routes() -> Vec<Route> {
@@ -39,14 +39,15 @@ pub fn routes() -> Vec<Route> {
         .named(
             "cluster",
             "upgrade",
-            "Raises the cluster version to the highest that all members speak. Safe to repeat.",
+            "Raises the cluster version to the highest that all members support. Idempotent.",
         )
         .description(
-            "There is no way back: a release that does not speak this version no longer starts.",
+            "This cannot be undone: a release that does not support this version will no longer \
+             start.",
         )
         .params(&[TIMEOUT])
         .reads_body()
-        .answer::<UpgradeBody>(200, "The cluster version now.")
+        .answer::<UpgradeBody>(200, "The resulting cluster version.")
         .command_problems(&[
             NODE_FAILURES,
             &[Code::ChangeUnderWay, Code::NotLeader, Code::NodeUnfit],
@@ -57,11 +58,11 @@ pub fn routes() -> Vec<Route> {
         .named(
             "cluster",
             "promote_node",
-            "Gives a learner a vote, once it has caught up. Safe to repeat.",
+            "Promotes a learner that has caught up to a voter. Idempotent.",
         )
         .params(&[NODE, TIMEOUT])
         .reads_body()
-        .answer::<MemberBody>(200, "It votes.")
+        .answer::<MemberBody>(200, "The node is a voter.")
         .command_problems(&[
             NODE_FAILURES,
             CHANGE_REFUSALS,
@@ -74,14 +75,14 @@ pub fn routes() -> Vec<Route> {
         .named(
             "cluster",
             "remove_node",
-            "Removes a node for good: its id never returns. Safe to repeat.",
+            "Removes a node permanently. Its id is never reused. Idempotent.",
         )
         .description(
-            "A leader hands over its leadership first. Refused if too few of the remaining voters \
-             are reachable.",
+            "A leader transfers its leadership first. The request is rejected if too few of the \
+             remaining voters are reachable.",
         )
         .params(&[NODE, TIMEOUT])
-        .answer::<RemovedBody>(200, "It is removed.")
+        .answer::<RemovedBody>(200, "The node has been removed.")
         .command_problems(&[
             NODE_FAILURES,
             CHANGE_REFUSALS,
@@ -94,11 +95,11 @@ pub fn routes() -> Vec<Route> {
         .named(
             "cluster",
             "transfer_leader",
-            "Makes a voter the leader: the given one, or else the one that is best prepared.",
+            "Transfers leadership to the given voter, or by default to the most up-to-date voter.",
         )
         .params(&[TIMEOUT])
         .optional_body::<TransferBody>()
-        .answer::<LeaderBody>(200, "Who leads now.")
+        .answer::<LeaderBody>(200, "The new leader.")
         .command_problems(&[
             NODE_FAILURES,
             NODE_REFUSALS,
@@ -108,16 +109,16 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "cluster",
                 "snapshot",
-                "Writes this node's `cp` table to disk now, so that its log can be shortened.",
+                "Takes a snapshot of this node's `cp` table, so that its log can be compacted.",
             )
             .params(&[TIMEOUT])
-            .answer::<SnapshotBody>(200, "It is written.")
+            .answer::<SnapshotBody>(200, "The snapshot is on disk.")
             .command_problems(&[NODE_FAILURES]),
         Route::new(Method::GET, "/v1/cluster/backup", |request, _| Box::pin(backup(request)))
             .named(
                 "cluster",
                 "backup",
-                "Returns the whole `cp` table at one revision, no older than this call, for \
+                "Returns the whole `cp` table at one revision, no older than this request, for \
                  `quorate restore`.",
             )
             .params(&[TIMEOUT])
@@ -171,7 +172,7 @@ async fn backup(request: &HttpRequest<'_>) -> HandlerResult {
     })
 }
 
-/// Makes the change of the cluster's membership that `read` finds in the request and its body.
+/// Applies the membership change that `read` parses from the request body.
 async fn change(
     request: &HttpRequest<'_>,
     body: &mut Body,
@@ -223,29 +224,30 @@ fn refused(refusal: &ChangeRefusal) -> Rejection {
         ChangeRefusal::Unfit { why } => (Code::NodeUnfit, why.clone().into()),
         ChangeRefusal::Behind { node, entries } => (
             Code::NodeBehind,
-            format!("node {node} lacks {entries} entries of the log, or is out of reach").into(),
+            format!("node {node} is {entries} log entries behind, or is unreachable").into(),
         ),
         ChangeRefusal::QuorumAtRisk { voters, in_reach } => {
             let detail = format!(
-                "of {voters} voters only {in_reach} would be in reach, which is no majority: bring \
-                 nodes back, or remove those that are gone, first"
+                "only {in_reach} of {voters} voters would be reachable, which is not a majority: \
+                 first bring the other nodes back, or remove those that are gone"
             );
             (Code::QuorumAtRisk, detail.into())
         }
-        ChangeRefusal::CannotLead { node: Some(node) } => {
-            (Code::CannotLead, format!("node {node} is no voter, out of reach, or behind").into())
-        }
+        ChangeRefusal::CannotLead { node: Some(node) } => (
+            Code::CannotLead,
+            format!("node {node} is not a voter, is unreachable, or is behind").into(),
+        ),
         ChangeRefusal::CannotLead { node: None } => {
             (Code::CannotLead, "there is no other voter to take over".into())
         }
         ChangeRefusal::UnderWay => {
-            (Code::ChangeUnderWay, "nothing was begun; try again in a moment".into())
+            (Code::ChangeUnderWay, "the request was not processed; try again in a moment".into())
         }
     };
     Rejection { code, detail }
 }
 
-/// Parses a node's id in the path. Only the usual form will do, such as 7 and not +7 or 07.
+/// Parses the node id in the path. Only the canonical form is accepted: 7, but not +7 or 07.
 fn path_id(request: &HttpRequest) -> Result<NodeId, Rejection> {
     let text = request.quoted_segment(&NODE).unwrap_or_default();
     let id = text.parse().ok().filter(|id: &NodeId| id.to_string() == text);
@@ -253,9 +255,5 @@ fn path_id(request: &HttpRequest) -> Result<NodeId, Rejection> {
 }
 
 fn check_id(id: u64) -> Result<NodeId, Rejection> {
-    if id == 0 {
-        Err(Rejection::malformed("a node's id is a whole number from 1 on"))
-    } else {
-        Ok(id)
-    }
+    if id == 0 { Err(Rejection::malformed("a node id must be a positive integer")) } else { Ok(id) }
 }

@@ -32,8 +32,8 @@ pub const NAME_ENTRY: &str = "NameEntry";
 pub const MEMBERSHIP: &str = "Membership";
 
 const BEARER: &str = "bearer";
-const MODE: Param = Param::path("mode", Kind::OneOf(&["cp", "ap"]), "Which of the two registries.");
-/// Problems of every route: those of admission.
+const MODE: Param = Param::path("mode", Kind::OneOf(&["cp", "ap"]), "The registry to use.");
+/// The errors of admission control, which every route can return.
 const ADMISSION: &[Code] = &[
     Code::Malformed,
     Code::Unauthorized,
@@ -50,7 +50,7 @@ pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
     Ok(typed(200, JSON, request.context.description.clone()))
 }
 
-/// Returns the text of the document for the routes that each mode has, and those of the node.
+/// Builds the OpenAPI document from the per-mode routes and the node's routes.
 pub(super) fn describe(of_modes: &[Route], of_node: &[Route]) -> Bytes {
     let mut paths = Paths::new();
     let mut schemas = Vec::new();
@@ -78,11 +78,11 @@ pub(super) fn describe(of_modes: &[Route], of_node: &[Route]) -> Bytes {
     components.add_security_scheme(BEARER, SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
     let info = InfoBuilder::new().title("Quorate").version(env!("CARGO_PKG_VERSION"));
     let info = info.description(Some(
-        "A replicated registry of names and groups in two modes: gossip (ap) and Raft (cp). The \
-         paths under /v1/{mode} answer without the mode too, for the server's default one. Every \
-         answer of 400 and above is application/problem+json. Any request may carry the header \
-         Quorate-Cluster-Id; a server of another cluster rejects it with 421. A server that was \
-         started with --credentials requires a bearer token.",
+        "A replicated registry of names and groups in two modes: gossip (ap) and Raft (cp). If you \
+         omit the mode from a path under /v1/{mode}, the server uses its default mode. Every \
+         response with a status of 400 or above is application/problem+json. Any request may carry \
+         the header Quorate-Cluster-Id; a server of another cluster rejects it with 421. A server \
+         that was started with --credentials requires a bearer token.",
     ));
     // The empty requirement is for servers without credentials.
     let security = [SecurityRequirement::new(BEARER, [""; 0]), SecurityRequirement::default()];
@@ -106,14 +106,14 @@ fn method(method: &Method) -> HttpMethod {
     }
 }
 
-/// Completes what a route says of itself with its parameters, problems and common headers.
+/// Completes a route's description with its parameters, errors and common headers.
 fn operation(route: &Route, has_mode: bool) -> Operation {
     let mut operation = route.operation.clone();
     let params = has_mode.then_some(&MODE).into_iter().chain(&route.params);
     operation.parameters = Some(params.map(|param| RefOr::T(parameter(param))).collect::<Vec<_>>())
         .filter(|all| !all.is_empty());
     operation.security = is_public(route.path).then(Vec::new);
-    // There are only two modes.
+    // An unknown mode in the path results in `no_such_route`.
     let other_mode: &[Code] = if has_mode { &[Code::NoSuchRoute] } else { &[] };
     for (status, text) in
         by_status(&[ADMISSION, other_mode, &route.problems].concat(), route.may_be_unknown)
@@ -127,20 +127,29 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
         let is_reply = has_mode && status.starts_with('2');
         let headers = [
             (true, "Quorate-Cluster-Id", "The id of the server's cluster."),
-            (true, "Quorate-Node", "The node that answers."),
+            (true, "Quorate-Node", "The id of the responding node."),
             (status == "429" || status == "503", "Retry-After", "In seconds."),
-            (status == "307", "Location", "The same call at the leader."),
-            (has_mode, "Quorate-Mode", "Which registry answers."),
-            (is_reply, "Quorate-Revision", "The revision of the answer; a watch has none."),
-            (is_reply, "Quorate-Peers", "`ap`: peers in reach, of those known: `2/3`."),
+            (status == "307", "Location", "The URL of the same request on the leader."),
+            (has_mode, "Quorate-Mode", "The mode that handled the request."),
+            (is_reply, "Quorate-Revision", "The revision of the response; a watch has none."),
+            (
+                is_reply,
+                "Quorate-Peers",
+                "`ap`: reachable peers out of all known peers, such as `2/3`.",
+            ),
             (
                 is_reply,
                 "Quorate-Sure",
-                "`ap`: `false` if the answer may lack live entries: the node reaches at most half \
-                 of the servers, or was cut off, paused or started in the last 10 s. Refusals have \
-                 this header, too.",
+                "`ap`: `false` if the response may be missing live entries, because the server \
+                 reaches at most half of the servers, or was partitioned, paused or started in the \
+                 last 10 s. Rejections such as 404 also have this header.",
             ),
-            (is_reply, "Quorate-Acks", "With `w`: how many nodes have it, of how many: `1/2`."),
+            (
+                is_reply,
+                "Quorate-Acks",
+                "With `w`: the servers that have the write out of the number requested, such as \
+                 `1/2`.",
+            ),
             (
                 is_reply,
                 "Quorate-Staleness-Ms",
@@ -212,7 +221,7 @@ fn split_entries(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
     let kinds = [
         (
             NAME_ENTRY,
-            "A name and who holds it.",
+            "A name and its owner.",
             &OF_NAME[..3],
             OF_MEMBER,
             (NamesBody::name(), "names"),

@@ -18,7 +18,7 @@ use crate::live_page;
 /// The text of the page, made once.
 pub struct LivePage {
     text: Bytes,
-    /// The page's Content-Security-Policy, up to the addresses that the page may call.
+    /// The page's Content-Security-Policy, without the node addresses at its end.
     policy: String,
 }
 
@@ -45,7 +45,7 @@ impl LivePage {
     }
 }
 
-/// Serves the page to anybody: its text is in every copy of this program.
+/// Serves the page without authentication, because it contains no secrets.
 pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
     let page = &request.context.page;
     let sources = if request.caller.is_admin() {
@@ -56,7 +56,7 @@ pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
             .map(|source| format!(" {source}"))
             .collect()
     } else {
-        // Callers without a token must not learn the nodes' addresses.
+        // Unauthenticated clients must not learn the nodes' addresses.
         " http: https:".to_owned()
     };
     let policy =
@@ -73,7 +73,7 @@ pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
     Ok(response)
 }
 
-/// Returns a node's address in the form of a policy, which knows no IPv6 addresses.
+/// Formats a node's address as a CSP source. CSP does not support IPv6 addresses.
 fn source(url: &str) -> Option<String> {
     let url = url.parse::<Uri>().ok()?;
     let scheme = url.scheme_str()?;

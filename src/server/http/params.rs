@@ -1,5 +1,5 @@
-//! The parameters of routes. A route lists its [`Param`]s once: the parser refuses all others, and
-//! `/openapi.json` describes these, with the same bounds.
+//! Route parameters. A route declares its [`Param`]s once. The parser rejects undeclared
+//! parameters, and `/openapi.json` is generated from the same declarations.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -41,7 +41,7 @@ pub(super) enum Kind {
     Ident {
         len_max: usize,
     },
-    /// A whole number from 1 on. `u64::MAX` is no limit.
+    /// A positive integer. `u64::MAX` means no limit.
     Number {
         max: u64,
     },
@@ -62,15 +62,15 @@ impl Param {
         Self { name, place: Place::Header, kind: Kind::Text, description }
     }
 
-    /// Returns the same parameter, with what it means for one route.
+    /// Returns the same parameter with a route-specific description.
     pub const fn described(self, description: &'static str) -> Self {
         Self { description, ..self }
     }
 }
 
-/// The time that a call has unless it asks for another.
+/// The default request timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_millis(2_000);
-/// Up to more nodes than any cluster has.
+/// A number of nodes. The limit exceeds the size of any cluster.
 const NODE_COUNT: Kind = Kind::Number { max: 1_000 };
 pub const IDENT: Kind = Kind::Ident { len_max: IDENT_LEN_MAX };
 const KEY_RULES: &str =
@@ -80,32 +80,35 @@ pub const NAME: Param = Param::path("name", IDENT, KEY_RULES);
 pub const GROUP: Param = Param::path("group", IDENT, KEY_RULES);
 pub const MEMBER: Param = Param::path("member", IDENT, KEY_RULES);
 
-pub const TOKEN: Param = Param::query("token", Kind::Text, "412 unless this is the current grant.");
-pub const PREFIX: Param = Param::query("prefix", Kind::Text, "Only those that begin with this.");
+pub const TOKEN: Param =
+    Param::query("token", Kind::Text, "Fail with 412 unless this fencing token is current.");
+pub const PREFIX: Param =
+    Param::query("prefix", Kind::Text, "Only items that begin with this prefix.");
 pub const LIMIT: Param = Param::query(
     "limit",
     Kind::Number { max: PAGE_LIMIT_MAX as u64 },
-    "Entries per page: 100 unless given. A page also ends after 1 MiB of metas.",
+    "Entries per page, 100 by default. A page also ends after 1 MiB of metadata.",
 );
 pub const AFTER: Param =
-    Param::query("after", Kind::Text, "The next page: the `next` of the one before.");
+    Param::query("after", Kind::Text, "The cursor: `next` from the previous page.");
 pub const TIMEOUT: Param = Param::query(
     "timeout_ms",
     Kind::Number { max: 30_000 },
-    "How long the call may take: 2,000 unless given.",
+    "The request's timeout in milliseconds, 2,000 by default.",
 );
 pub const FORWARD: Param = Param::query(
     "forward",
     Kind::OneOf(&["redirect"]),
-    "`cp`: `redirect` = answer 307 with the leader's URL instead of passing the call on.",
+    "`cp`: with `redirect`, respond with 307 and the leader's URL instead of forwarding the \
+     request.",
 );
 pub const MIN_REVISION: Param =
     Param::query("min_revision", Kind::Text, "Wait until this node has applied that revision.");
 const ACKS: Param = Param::query(
     "w",
     NODE_COUNT,
-    "`ap`: wait until this many nodes have stored it; `Quorate-Acks` says how many have. 1 unless \
-     given.",
+    "`ap`: wait until this many servers have the write, 1 by default. `Quorate-Acks` reports how \
+     many have it.",
 );
 const CONSISTENCY: Param = Param::query(
     "consistency",
@@ -115,14 +118,14 @@ const CONSISTENCY: Param = Param::query(
 const READ_NODES: Param = Param::query(
     "r",
     NODE_COUNT,
-    "`ap`, with `consistency=quorum`: catch up first, so that the answer has all that this many \
-     nodes have.",
+    "`ap`, with `consistency=quorum`: catch up first, so that the response includes all writes \
+     known to this many servers.",
 );
 const INCLUDE: Param = Param::query(
     "include",
     Kind::OneOf(&["hidden"]),
-    "`ap`: `hidden` also lists entries whose lease is kept only by nodes that have been silent for \
-     its ttl, marked `hidden`.",
+    "`ap`: `hidden` also lists entries whose lease is tracked only by servers that have been \
+     unreachable for its TTL. These entries are marked `hidden`.",
 );
 
 /// The options of a command.
@@ -133,8 +136,8 @@ pub const ENTRY_OPTIONS: &[Param] =
 /// The options of a query for groups or leases, which are never hidden.
 pub const LIST_OPTIONS: &[Param] = &[TIMEOUT, CONSISTENCY, READ_NODES, MIN_REVISION, FORWARD];
 
-/// The query parameters of a request. Unknown and repeated ones are refused, not ignored. So a
-/// parameter that the route has not declared always reads as not given.
+/// The query parameters of a request. Unknown and repeated parameters are rejected, so reading a
+/// parameter that the route has not declared always returns nothing.
 pub(super) struct Params<'q> {
     mode: Mode,
     given: Vec<(&'static str, Cow<'q, str>)>,
@@ -157,7 +160,7 @@ impl<'q> Params<'q> {
             let Some(param) = known().find(|param| param.name == name) else {
                 let known = known().map(|param| param.name).collect::<Vec<_>>().join(", ");
                 return Err(Rejection::malformed(format!(
-                    "there is no parameter {name:?} here; there are: {known}"
+                    "unknown parameter {name:?}; this path accepts: {known}"
                 )));
             };
             let value = unquote_parameter(value).map_err(unreadable)?;
@@ -207,16 +210,16 @@ impl<'q> Params<'q> {
             {
                 Ok(number)
             }
-            _ => Err(format!("it has to be a whole number from 1 to {max}")),
+            _ => Err(format!("expected a whole number from 1 to {max}")),
         })
     }
 
-    /// Removes and parses `true` or `false`, which is the default.
+    /// Removes and parses a boolean parameter. The default is `false`.
     pub fn flag(&mut self, param: &Param) -> Result<bool, Rejection> {
         match self.take(param).as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(_) => Err(Rejection::malformed(format!("{}= is true or false", param.name))),
+            Some(_) => Err(Rejection::malformed(format!("{}= must be true or false", param.name))),
         }
     }
 
@@ -243,7 +246,7 @@ impl<'q> Params<'q> {
         })
     }
 
-    /// Returns the deadline of a call that begins now.
+    /// Returns the deadline of a request that begins now.
     pub fn deadline(&mut self) -> Result<Instant, Rejection> {
         Ok(Instant::now() + self.number(&TIMEOUT)?.map_or(TIMEOUT_DEFAULT, Duration::from_millis))
     }
@@ -252,7 +255,9 @@ impl<'q> Params<'q> {
     pub fn write_options(&mut self) -> Result<WriteOptions, Rejection> {
         let acks = self.number(&ACKS)?;
         if acks.is_some() && self.mode == Mode::Cp {
-            return Err(Rejection::malformed("w= belongs to ap: cp always waits for a majority"));
+            return Err(Rejection::malformed(
+                "w= is only valid in ap: cp always waits for a majority",
+            ));
         }
         let acks = acks.map_or(1, |acks| acks as usize);
         Ok(WriteOptions { deadline: self.deadline()?, forward: self.forward()?, acks })
@@ -275,7 +280,7 @@ impl<'q> Params<'q> {
             (Mode::Ap, Some("hidden")) => Ok(true),
             (Mode::Ap, Some(_)) => Err(Rejection::malformed("include= can only be hidden")),
             (Mode::Cp, Some(_)) => {
-                Err(Rejection::malformed("include= belongs to ap: cp hides nothing"))
+                Err(Rejection::malformed("include= is only valid in ap: cp hides nothing"))
             }
         }
     }
@@ -289,31 +294,31 @@ impl<'q> Params<'q> {
             (Mode::Cp, Some("stale"), None) => Ok(Consistency::Stale),
             (Mode::Ap, Some("local"), None) => Ok(Consistency::Local),
             (Mode::Ap, Some("quorum"), Some(nodes)) => Ok(Consistency::Quorum(nodes)),
-            (Mode::Cp, _, Some(_)) => Err(Rejection::malformed("r= belongs to ap")),
+            (Mode::Cp, _, Some(_)) => Err(Rejection::malformed("r= is only valid in ap")),
             (Mode::Ap, Some("quorum"), None) => {
                 Err(Rejection::malformed("consistency=quorum needs r=, the number of nodes to ask"))
             }
             (Mode::Ap, None | Some("local"), Some(_)) => {
                 Err(Rejection::malformed("r= needs consistency=quorum"))
             }
-            (Mode::Cp, Some(_), None) => {
-                Err(Rejection::malformed("cp has consistency=linearizable and consistency=stale"))
-            }
+            (Mode::Cp, Some(_), None) => Err(Rejection::malformed(
+                "cp supports consistency=linearizable and consistency=stale",
+            )),
             (Mode::Ap, Some(_), _) => Err(Rejection::malformed(
-                "ap has consistency=local, and consistency=quorum with r=",
+                "ap supports consistency=local, and consistency=quorum with r=",
             )),
         }
     }
 
-    /// Returns whether this node may forward the call to the leader.
+    /// Returns whether this node may forward the request to the leader.
     fn forward(&mut self) -> Result<bool, Rejection> {
         match (self.mode, self.take(&FORWARD).as_deref()) {
             (_, None) => Ok(true),
             (Mode::Cp, Some("redirect")) => Ok(false),
             (Mode::Cp, Some(_)) => Err(Rejection::malformed("forward= can only be redirect")),
-            (Mode::Ap, Some(_)) => {
-                Err(Rejection::malformed("forward= belongs to cp: ap never passes a call on"))
-            }
+            (Mode::Ap, Some(_)) => Err(Rejection::malformed(
+                "forward= is only valid in cp: ap never forwards a request",
+            )),
         }
     }
 }
@@ -342,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_repeated_and_unreadable_parameters_are_refused() {
+    fn unknown_repeated_and_unreadable_parameters_are_rejected() {
         for query in
             ["x=1", "name=a", "limit=1&limit=1", "limit=%zz", "%6Cimit=1&limit=2", "Limit=1"]
         {

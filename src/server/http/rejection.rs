@@ -1,4 +1,4 @@
-//! The reasons why a request is refused before it reaches a registry.
+//! The reasons why a request is rejected before it reaches a registry.
 
 use std::borrow::Cow;
 
@@ -6,7 +6,7 @@ use quorate_api::{Code, IdentError, InvalidCommand};
 
 use crate::service::Forbidden;
 
-/// A refused request. Nothing was applied.
+/// A rejected request. Nothing was applied.
 #[derive(Debug)]
 pub(super) struct Rejection {
     pub code: Code,
@@ -31,7 +31,7 @@ impl Rejection {
     }
 
     pub fn body_late() -> Self {
-        Self { code: Code::BodyLate, detail: "nothing was done".into() }
+        Self { code: Code::BodyLate, detail: "nothing was applied".into() }
     }
 
     /// Rejects a path that exists only where an operator has enabled it.
@@ -52,12 +52,12 @@ impl From<IdentError> for Rejection {
     }
 }
 
-/// For a single call. A batch is `malformed` whatever is wrong with one of its commands.
+/// Applies to single commands. In a batch, every invalid command is reported as `malformed`.
 impl From<InvalidCommand> for Rejection {
     fn from(error: InvalidCommand) -> Self {
         match error {
             InvalidCommand::Meta(IdentError::TooLong { .. }) => {
-                Self::too_large("a meta may have 16 KiB at most")
+                Self::too_large("meta must be at most 16 KiB")
             }
             InvalidCommand::Meta(_) | InvalidCommand::Json(_) => {
                 Self::wrong_shape(error.to_string())

@@ -21,7 +21,7 @@ use crate::service::{Principal, Service};
 /// The longest body, in bytes.
 pub(super) const BODY_LEN_MAX: usize = 1 << 20;
 
-/// An admitted request, with its caller and its share of this node's resources.
+/// An admitted request, with its client and its share of this node's resources.
 pub(super) struct HttpRequest<'a> {
     pub context: &'a ApiContext,
     pub head: &'a Parts,
@@ -40,19 +40,20 @@ impl<'a> HttpRequest<'a> {
         &self.context.state.service
     }
 
-    /// Parses the query. A route that never calls this ignores it.
+    /// Parses the query string. A route that never calls this ignores its query string.
     pub fn params(&self) -> Result<Params<'a>, Rejection> {
         Params::parse(self.head.uri.query(), self.declared, self.mode)
     }
 
-    /// Returns the deadline of a call that has no query parameter but `timeout_ms`.
+    /// Returns the deadline of a request whose only query parameter is `timeout_ms`.
     pub fn deadline(&self) -> Result<Instant, Rejection> {
         self.params()?.deadline()
     }
 
     /// Returns a parameter of the path as it was sent, if the route has it.
     ///
-    /// Routers decode a broken escape as plain text, and two URLs would name one key.
+    /// The router's decoding is not used, because it treats an invalid escape as plain text, which
+    /// would let two URLs name the same key.
     pub fn quoted_segment(&self, param: &Param) -> Option<&'a str> {
         let is_wanted = |part: &str| {
             part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) == Some(param.name)
@@ -93,10 +94,10 @@ impl<'a> HttpRequest<'a> {
         }
         let whole = timeout_at(deadline, collect_body(body, self.permit)).await;
         let whole = whole.map_err(|_| Rejection::body_late())??;
-        // A caller may hold its body back until its token is revoked.
+        // A client could delay its body until after its access token has been revoked.
         if self.service().is_revoked(self.caller) {
-            let detail =
-                "the token was revoked or changed before the body arrived; nothing was done";
+            let detail = "the access token was revoked or changed before the body arrived; nothing \
+                was applied";
             return Err(Rejection { code: Code::BodyLate, detail: detail.into() });
         }
         Ok(whole)
@@ -106,8 +107,8 @@ impl<'a> HttpRequest<'a> {
 async fn collect_body(body: &mut Body, permit: &Permit) -> Result<Bytes, Rejection> {
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
-        let frame =
-            frame.map_err(|error| Rejection::malformed(format!("the body broke off: {error}")))?;
+        let frame = frame
+            .map_err(|error| Rejection::malformed(format!("the body is incomplete: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
         if whole.len() + data.len() > BODY_LEN_MAX {
             return Err(too_large());
@@ -123,10 +124,10 @@ async fn collect_body(body: &mut Body, permit: &Permit) -> Result<Bytes, Rejecti
 }
 
 fn too_large() -> Rejection {
-    Rejection::too_large("a body may have 1 MiB at most")
+    Rejection::too_large("the body must be at most 1 MiB")
 }
 
-/// Parses a body that has to be a JSON object, whatever its Content-Type says.
+/// Parses a body that must be a JSON object, regardless of its Content-Type.
 pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Rejection> {
     if body.is_empty() {
         return Err(Rejection::malformed("the body is empty: expected a JSON object"));

@@ -1,4 +1,4 @@
-//! Answers, problems and streams: status and headers by the table of codes.
+//! Builds responses, errors and streams. The table of error codes determines their status.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -38,14 +38,14 @@ const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
 /// Without this header, nginx holds events back until its buffer is full.
 const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
-/// The bytes of events after which no more are added to one write.
+/// Events are coalesced into one write until it reaches this size.
 const GATHERED_LEN_MAX: usize = 16 * 1024;
 /// The copies that a watch keeps of each name or prefix in its filter, and their overhead in bytes.
 const FILTER_COPIES: usize = 4;
 const FILTER_ITEM_BYTES: usize = 400;
-/// The time for a body that nobody has read to arrive, so that its connection can be used again.
+/// How long to wait for the rest of an unread request body, so that the connection can be reused.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
-/// The longest silence of a stream, so that both sides notice when the other one is gone.
+/// The heartbeat interval of an idle stream, so that each side notices when the other is gone.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 /// The first pause between two comments that probe a reader. It doubles up to [`HEARTBEAT`].
 const PROBE_PAUSE: Duration = Duration::from_millis(5);
@@ -55,7 +55,7 @@ const PREAMBLE: &[u8] = b"retry: 1000\n\n";
 const COMMENT: &[u8] = b":\n\n";
 
 impl Rejection {
-    /// Returns the answer to a request of this method.
+    /// Returns the response to a request of this method.
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let outcome = is_command(method).then_some(Certainty::NotApplied);
         let mut response = problem(&Problem {
@@ -75,7 +75,7 @@ impl Rejection {
     }
 }
 
-/// Returns whether a method may change something, so that its problems have an outcome.
+/// Returns whether a method may change something, so that its errors have an outcome.
 pub(super) fn is_command(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
 }
@@ -84,7 +84,7 @@ pub(super) fn json(status: u16, body: impl Into<Vec<u8>>) -> Response<Body> {
     typed(status, "application/json", with_newline(body.into()))
 }
 
-/// Ends a body with a newline, or a shell would put its prompt on the same line.
+/// Appends a newline, so that a shell prompt after `curl` starts on a new line.
 fn with_newline(mut body: Vec<u8>) -> Vec<u8> {
     body.push(b'\n');
     body
@@ -93,7 +93,7 @@ fn with_newline(mut body: Vec<u8>) -> Vec<u8> {
 fn problem(problem: &Problem) -> Response<Body> {
     let mut response =
         typed(problem.status, "application/problem+json", with_newline(write::problem(problem)));
-    // The metrics count answers by code.
+    // The metrics count responses by code.
     response.extensions_mut().insert(problem.code);
     if matches!(problem.status, 429 | 503) {
         // In seconds: about the time that an election takes.
@@ -102,7 +102,7 @@ fn problem(problem: &Problem) -> Response<Body> {
     response
 }
 
-/// Returns an answer with a content type.
+/// Returns a response with a content type.
 pub(super) fn typed(
     status: u16,
     content_type: &'static str,
@@ -116,13 +116,13 @@ pub(super) fn typed(
     response
 }
 
-/// Lets the connection end after this answer.
+/// Closes the connection after this response.
 pub(super) fn close_after(response: &mut Response<Body>) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
 }
 
-/// Drops what is left of a request's body. If that takes long, the answer says that the connection
-/// ends: the next request could only come after the body.
+/// Discards the rest of a request body. If that takes too long, the response closes the connection,
+/// because the next request could only be read after the body.
 pub(super) async fn discard_body<B>(head: &Parts, body: &mut B, response: &mut Response<Body>)
 where
     B: hyper::body::Body + Unpin,
@@ -139,7 +139,7 @@ where
         Some(())
     };
     let is_whole = match head.headers.contains_key(EXPECT) {
-        // To wait for the body would ask the caller to send it.
+        // Waiting for the body would send `100 Continue`, which asks the client to send it.
         true => discard.now_or_never().flatten().is_some(),
         // Boxed, or every request would carry the space for a future that few need.
         false => matches!(Box::pin(timeout(DISCARD_TIMEOUT, discard)).await, Ok(Some(()))),
@@ -149,14 +149,14 @@ where
     }
 }
 
-/// The part of a stream that its connection watches over. It is an extension of the response.
+/// The handle with which a connection supervises its stream. It is stored as a response extension.
 #[derive(Clone)]
 pub(super) struct StreamHandle {
     pub revocation: Revocation,
-    /// Asks the stream to send something soon, as its reader has closed its side. Only a write
-    /// shows whether the reader has gone, or still reads.
+    /// Asks the stream to send something soon, because the reader has half-closed the connection.
+    /// Only a write shows whether the reader is gone.
     pub probe: Arc<Notify>,
-    /// Notified when the stream has to give way to another caller's.
+    /// Notified when the stream is evicted in favour of another client's stream.
     pub evicted: Arc<Notify>,
     /// The length of the longest chunk since the connection had last sent everything.
     pub longest_chunk: Arc<AtomicUsize>,
@@ -178,7 +178,7 @@ impl HttpRequest<'_> {
         }
     }
 
-    /// Returns an answer that is sent piece by piece. It is cut off if its token is revoked.
+    /// Returns a streaming response, which is aborted if the client's access token is revoked.
     pub fn stream(
         &self,
         content_type: &'static str,
@@ -196,8 +196,8 @@ impl HttpRequest<'_> {
     /// Returns a stream of server-sent events. It ends after the last event, or when the server
     /// stops.
     ///
-    /// The next event is made when the connection has room for it, so that nothing is kept for a
-    /// slow reader.
+    /// The next event is produced only when the connection can send it, so that nothing is buffered
+    /// for a slow reader.
     pub fn event_stream(
         &self,
         permit: StreamPermit,
@@ -261,8 +261,10 @@ pub(super) fn method_not_allowed(
     Parts { method, uri, .. }: &Parts,
     allowed: &HeaderValue,
 ) -> Response<Body> {
-    let detail =
-        format!("{} does not take {method}; the Allow header lists what it does", uri.path());
+    let detail = format!(
+        "{} does not support {method}; the Allow header lists the supported methods",
+        uri.path()
+    );
     let mut response =
         Rejection { code: Code::MethodNotAllowed, detail: detail.into() }.respond(method);
     response.headers_mut().insert(ALLOW, allowed.clone());
@@ -270,7 +272,7 @@ pub(super) fn method_not_allowed(
 }
 
 impl HttpRequest<'_> {
-    /// Returns the answer to a command.
+    /// Returns the response to a command.
     pub fn outcome(
         &self,
         result: Result<Reply<Outcome>, CommandFailure>,
@@ -292,8 +294,7 @@ impl HttpRequest<'_> {
         })
     }
 
-    /// Returns the answer to any call that may change something. `write` makes the body of a
-    /// success.
+    /// Returns the response to a write request. `write` builds the body on success.
     pub fn respond<T>(
         &self,
         result: Result<Reply<T>, CommandFailure>,
@@ -312,7 +313,7 @@ impl HttpRequest<'_> {
         problem(&Problem::refused(refusal, outcome).of_mode(self.mode))
     }
 
-    /// Returns the answer to a watch that could not begin.
+    /// Returns the response to a watch that could not begin.
     pub fn watch_failure(&self, failure: &WatchFailure) -> Response<Body> {
         let oldest = match failure {
             WatchFailure::Compacted { oldest } => oldest,
@@ -321,7 +322,7 @@ impl HttpRequest<'_> {
         problem(&Problem { oldest: Some(oldest), ..Problem::of(Code::RevisionCompacted, None) })
     }
 
-    /// Returns the answer to a query. `group` is the one whose members were asked for.
+    /// Returns the response to a query. `group` is the one whose members were asked for.
     pub fn answer(
         &self,
         group: Option<&Group>,
@@ -346,7 +347,7 @@ impl HttpRequest<'_> {
         })
     }
 
-    /// Returns the answer to a query. `write` makes the body of a success.
+    /// Returns the response to a query. `write` builds the body on success.
     pub fn found<T>(
         &self,
         result: Result<Reply<T>, QueryFailure>,
@@ -382,7 +383,7 @@ impl HttpRequest<'_> {
         response
     }
 
-    /// Returns the answer to a call that failed. `certainty` is none for queries.
+    /// Returns the response to a request that failed. `certainty` is `None` for queries.
     pub fn failure(
         &self,
         reason: &FailureReason,
@@ -399,7 +400,7 @@ impl HttpRequest<'_> {
         match reason {
             FailureReason::NotLeader { leader: known } => leader = *known,
             FailureReason::Behind { applied: reached } => applied = Some(reached),
-            FailureReason::Internal(what) => tracing::error!(what, "a call failed"),
+            FailureReason::Internal(what) => tracing::error!(what, "a request failed"),
             FailureReason::NoLeader
             | FailureReason::NoQuorum
             | FailureReason::Starting
@@ -465,7 +466,7 @@ fn reason_code(reason: &FailureReason) -> Code {
     }
 }
 
-/// Returns the URL of the same call at another node.
+/// Returns the URL of the same request at another node.
 fn location(base: &str, uri: &Uri) -> Option<HeaderValue> {
     let path = uri.path_and_query()?;
     HeaderValue::from_str(&format!("{}{path}", base.trim_end_matches('/'))).ok()
@@ -490,7 +491,7 @@ fn ascii(text: String) -> HeaderValue {
     HeaderValue::from_maybe_shared(Bytes::from(text)).expect("the text is visible ASCII")
 }
 
-/// Returns the answer to a failed query about a node as a whole.
+/// Returns the response to a failed query about a node as a whole.
 pub(super) fn node_failure(reason: &FailureReason) -> Response<Body> {
     let code = reason_code(reason);
     problem(&Problem {

@@ -19,21 +19,21 @@ use super::request::HttpRequest;
 
 pub const JSON: &str = "application/json";
 
-/// Problems with the body of a request.
+/// Errors about the request body.
 const BODY: &[Code] = &[Code::BodyLate, Code::TooLarge, Code::WrongShape];
 /// Failures of a registry.
 pub const FAILURES: &[Code] =
     &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Behind, Code::NotLeader, Code::Timeout];
 /// Failures of a node as a whole.
 pub const NODE_FAILURES: &[Code] = &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Timeout];
-/// Refusals of a call that names a lease.
+/// Rejections of a request that names a lease.
 pub const LEASE_REFUSALS: &[Code] = &[Code::LeaseUnknown, Code::LeaseExpired, Code::LeaseForeign];
-/// Refusals of a call that names an entry.
+/// Rejections of a request that names an entry.
 pub const ENTRY_REFUSALS: &[Code] = &[Code::NotFound, Code::TokenStale];
 
 pub(super) type HandlerResult = Result<http::Response<Body>, Rejection>;
 
-/// Answers a request, or says why it is refused.
+/// Handles a request, or returns a rejection.
 pub(super) type Handler = for<'a> fn(
     &'a HttpRequest<'a>,
     &'a mut Body,
@@ -45,15 +45,15 @@ pub(super) type Schemas = Vec<(String, RefOr<Schema>)>;
 /// One method of one path.
 pub(super) struct Route {
     pub method: Method,
-    /// With its parameters in braces. The routes of a mode leave out `/v1/{mode}`.
+    /// The path, with parameters in braces. Per-mode routes omit the prefix `/v1/{mode}`.
     pub path: &'static str,
     pub params: Vec<Param>,
     pub handler: Handler,
-    /// The texts, the request's body, and the answers below 300.
+    /// The descriptions, the request body, and the successful responses.
     pub operation: Operation,
     /// The schemas that `operation` refers to.
     pub schemas: Schemas,
-    /// The problems of this route, beside those that all routes have.
+    /// The errors of this route, in addition to those of all routes.
     pub problems: Vec<Code>,
     /// True if a failure may leave the outcome unknown, which has a status of its own.
     pub may_be_unknown: bool,
@@ -76,7 +76,7 @@ impl Route {
         }
     }
 
-    /// Names the route. Generated clients make a module of the tag, and a function of the id.
+    /// Names the route. Client generators turn the tag into a module, and the id into a function.
     pub fn named(mut self, tag: &str, id: &str, summary: &str) -> Self {
         self.operation.tags = Some(vec![tag.to_owned()]);
         self.operation.operation_id = Some(id.to_owned());
@@ -99,7 +99,7 @@ impl Route {
         self.with_body::<T>(Required::True)
     }
 
-    /// Describes a body that may be omitted. That is not a body that may be `null`.
+    /// Describes a body that may be omitted, but must not be `null`.
     pub fn optional_body<T: ToSchema>(self) -> Self {
         self.with_body::<T>(Required::False)
     }
@@ -111,17 +111,17 @@ impl Route {
         self.schema::<T>().reads_body()
     }
 
-    /// Adds the problems of reading a body.
+    /// Adds the errors of reading a body.
     pub fn reads_body(self) -> Self {
         self.problems(&[BODY])
     }
 
-    /// Describes an answer with a JSON body.
+    /// Describes a response with a JSON body.
     pub fn answer<T: ToSchema>(self, status: u16, description: &str) -> Self {
         self.schema::<T>().response(status, response(description, JSON, reference::<T>()))
     }
 
-    /// Describes an answer that is one entry, by the name of its schema.
+    /// Describes a response that is one entry, by the name of its schema.
     pub fn entry(self, status: u16, schema: &str, description: &str) -> Self {
         let etag = text_header("The revision of the entry, in double quotes.");
         self.response(
@@ -136,7 +136,7 @@ impl Route {
             .response(200, response(description, "text/event-stream", reference::<T>()))
     }
 
-    /// Describes any other answer. The types that it refers to need [`Route::schema`].
+    /// Describes any other response. The types that it refers to need [`Route::schema`].
     pub fn response(mut self, status: u16, response: ResponseBuilder) -> Self {
         self.operation.responses.responses.insert(status.to_string(), response.build().into());
         self
@@ -148,13 +148,13 @@ impl Route {
         self
     }
 
-    /// Adds problems of a call that is either done or not.
+    /// Adds the errors of a request whose outcome is always known.
     pub fn problems(mut self, codes: &[&[Code]]) -> Self {
         self.problems.extend(codes.concat());
         self
     }
 
-    /// Adds problems of a command, whose outcome may be unknown.
+    /// Adds errors of a command, whose outcome may be unknown.
     pub fn command_problems(self, codes: &[&[Code]]) -> Self {
         Self { may_be_unknown: true, ..self.problems(codes) }
     }

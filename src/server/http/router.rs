@@ -1,7 +1,7 @@
 //! The table of routes: finds the endpoint of a request by its path and method.
 //!
-//! It is axum's matcher without axum's router, which allocates for each request: with that, a
-//! lookup in `ap` took an eighth more instructions.
+//! This uses axum's path matcher directly. axum's router allocates for each request, which added an
+//! eighth to the instructions of an `ap` lookup.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,7 +81,8 @@ struct PathEndpoints {
 }
 
 impl PathEndpoints {
-    /// Returns the endpoint of a method. HEAD has that of GET; the server leaves the body out.
+    /// Returns the endpoint for a method. HEAD uses the GET endpoint, and the server omits the
+    /// body.
     fn find(&self, method: &Method) -> &Endpoint {
         let method = if *method == Method::HEAD { &Method::GET } else { method };
         self.methods
@@ -106,7 +107,7 @@ pub struct HttpApi {
 }
 
 impl HttpApi {
-    /// Answers one request.
+    /// Handles one request.
     #[cfg(test)]
     pub async fn answer<B>(&self, request: Request<B>) -> Response<Body>
     where
@@ -132,8 +133,8 @@ impl HttpApi {
         Err(problem.detail.unwrap_or(problem.title).into_owned())
     }
 
-    /// Answers a request that has come over a connection, or else from within the process.
-    /// This is no `async fn`, because its future would then hold a second copy of the request.
+    /// Handles a request from a connection or from within the process. This is not an `async fn`,
+    /// because its future would then hold a second copy of the request.
     pub(super) fn answer_from(
         &self,
         request: Request<Body>,
@@ -156,8 +157,8 @@ impl HttpApi {
         self.context.streams.end();
     }
 
-    /// Refuses a Host that is no name of this server. With credentials every name will do: a
-    /// foreign web page has none.
+    /// Rejects a Host that is not a name of this server. With credentials any name is accepted,
+    /// because an attacker's web page has no access token.
     pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Rejection> {
         match self.context.state.service.anybody() {
             None => Ok(()),

@@ -37,29 +37,29 @@ use crate::panics::contained;
 use crate::service::{ConnectionTicket, OpenConnections, WaitingService};
 use crate::world::network::{CallerListener, CallerStream};
 
-/// The longest head of a request: a quoted name has 1.5 KiB at most, a cursor 8 KiB.
+/// Maximum size of a request head. An encoded name has at most 1.5 KiB, and a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;
-/// How long calls in flight may take after shutdown has begun.
+/// How long requests in flight may take after shutdown has begun.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after the process has run out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The encrypted bytes that wait for a slow client.
 const TLS_BUFFER_LEN: usize = 32 * 1024;
-/// The answer to a caller that begins with HTTP/2. hyper has none.
+/// The response to a client that starts with HTTP/2, because hyper sends none.
 const NO_HTTP_2: &[u8] =
     b"HTTP/1.1 505 HTTP Version Not Supported\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
 
 /// Limits and timeouts of connections.
 #[derive(Clone)]
 pub struct ServeOptions {
-    /// The server's certificate, if callers have to use TLS. It may be replaced at any time.
+    /// The server's certificate, if clients have to use TLS. It may be replaced at any time.
     pub tls: Option<Arc<ArcSwap<ServerConfig>>>,
     pub limits: ConnectionLimits,
     /// The time for the TLS handshake and the head of the first request together.
     pub handshake_timeout: Duration,
     /// The time for the whole head of a request, and between requests.
     pub head_timeout: Duration,
-    /// The time for a caller to read an answer, or 64 KiB of a longer one.
+    /// The time for a client to read a response, or 64 KiB of a longer one.
     pub answer_timeout: Duration,
 }
 
@@ -75,7 +75,8 @@ impl Default for ServeOptions {
     }
 }
 
-/// Serves the API until `shutdown`. Then streams end at once, and calls have five seconds.
+/// Serves the API until `shutdown`. Streams then end immediately, and other requests get five
+/// seconds to finish.
 pub async fn serve_with(
     options: ServeOptions,
     listener: impl Into<Box<dyn CallerListener>>,
@@ -111,7 +112,7 @@ pub async fn serve_with(
                 }
                 Err(error) if ends_one_connection(&error) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "a connection could not be taken");
+                    tracing::warn!(%error, "cannot accept a connection");
                     sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -128,7 +129,7 @@ pub async fn serve_with(
     let _ = stop.send(true);
     let ended = async { while connections.join_next().await.is_some() {} };
     if timeout(STOP_TIMEOUT, ended).await.is_err() {
-        tracing::warn!("calls were still in flight when the server stopped");
+        tracing::warn!("requests were still in flight when the server stopped");
     }
     Ok(())
 }
@@ -145,7 +146,7 @@ enum Encryption {
     Tls,
     /// No certificate proves the server's name to a browser.
     Plain,
-    /// The server requires TLS, and the caller has begun without.
+    /// The server requires TLS, but the client has sent plain text.
     Missing,
 }
 
@@ -204,9 +205,10 @@ async fn poll_when_woken(event: impl Future<Output = ()>) {
     FuturesUnordered::from_iter([event]).next().await;
 }
 
-/// Returns when the connection's stream is evicted, its token is revoked, or its reader is gone.
+/// Returns when the connection's stream is evicted, its access token is revoked, or its reader is
+/// gone.
 ///
-/// The stream cannot see to that itself: hyper does not poll it while its reader is slow.
+/// The stream cannot check this itself, because hyper does not poll it while its reader is slow.
 async fn until_cut_off(socket: &Socket, last_answer: &SetOnce<StreamHandle>) {
     let stream = last_answer.wait().await;
     let broken = async {
@@ -221,7 +223,7 @@ async fn until_cut_off(socket: &Socket, last_answer: &SetOnce<StreamHandle>) {
     }
 }
 
-/// The parts that answer the requests of one connection.
+/// The state for serving the requests of one connection.
 struct HttpConnection<'a> {
     from: RequestSource<'a>,
     api: &'a ApiSlot,
@@ -258,7 +260,7 @@ impl HttpConnection<'_> {
         }
     }
 
-    /// Makes the TLS handshake if there is one, and answers requests.
+    /// Performs the TLS handshake if TLS is enabled, and serves requests.
     async fn serve(&self, socket: &Socket, mut stopping: watch::Receiver<bool>) {
         let plain = || WriteTimeout::new(socket, self.options.answer_timeout);
         let Some(tls) = &self.options.tls else {
@@ -282,12 +284,12 @@ impl HttpConnection<'_> {
                 self.serve_http(stream, Encryption::Tls, stopping).await;
             }
             Ok(None) => self.serve_http(plain(), Encryption::Missing, stopping).await,
-            // A failed handshake is the caller's fault, and a TLS alert has said why.
+            // A failed handshake is the client's fault, and a TLS alert has said why.
             Err(_) => {}
         }
     }
 
-    /// Answers requests until one side closes the connection.
+    /// Handles requests until one side closes the connection.
     async fn serve_http<S>(
         &self,
         mut stream: S,
@@ -308,7 +310,7 @@ impl HttpConnection<'_> {
             .timer(IdleTimer::new(self.options.head_timeout))
             .header_read_timeout(self.options.head_timeout)
             .max_buf_size(HEAD_LEN_MAX)
-            // Tools like `nc` close their side after the request, and then read the answer.
+            // Tools like `nc` close their side after the request, and then read the response.
             .half_close(true);
         let served = {
             let mut connection = pin!(server.serve_connection(TokioIo::new(&mut stream), service));
@@ -322,7 +324,8 @@ impl HttpConnection<'_> {
                 }
             }
         };
-        // Any other error is the caller's fault too: it hung up, or hyper has answered 400.
+        // Any other error is also the client's fault: it has disconnected, or hyper has responded
+        // with 400.
         if served.is_err_and(|error| error.is_parse_version_h2())
             && stream.write_all(NO_HTTP_2).await.is_ok()
         {
@@ -338,8 +341,9 @@ fn ends_one_connection(error: &io::Error) -> bool {
 
 /// A slot for the API of a node that is still starting. Clones share it.
 ///
-/// Until the API is there, the node answers that it lives, why it does not serve, and `/metrics`.
-/// Before the node stops, `/readyz` alone says so.
+/// Until the slot is filled, the node serves `/livez` and `/metrics`, and rejects other requests
+/// with the reason why it is not ready. While the node drains before stopping, only `/readyz`
+/// fails.
 #[derive(Clone)]
 pub struct ApiSlot {
     node: NodeId,
@@ -400,14 +404,14 @@ impl ApiSlot {
         if let Some(cluster_id) = self.cluster_id.get() {
             cluster_id.add_to(response.headers_mut());
         }
-        // A pooled connection to a stopping node would break in the middle of a later call.
+        // A pooled connection to a stopping node would break in the middle of a later request.
         if !self.waiting.borrow().is_empty() {
             close_after(&mut response);
         }
         response
     }
 
-    /// Returns the API, or else the answer to a request that does not get there.
+    /// Returns the API, or the response for a request that must not reach it.
     fn api_for(
         &self,
         request: &Request<Incoming>,
@@ -415,13 +419,14 @@ impl ApiSlot {
     ) -> Result<&HttpApi, Box<Response<Body>>> {
         let refuse = |rejection: Rejection| Box::new(rejection.respond(request.method()));
         if kind.encryption == Encryption::Missing {
-            return Err(refuse(Rejection::malformed("this server speaks TLS: use https://")));
+            return Err(refuse(Rejection::malformed("this server requires TLS: use https://")));
         }
         if let Some(api) = self.api.get() {
             if kind.encryption == Encryption::Plain {
                 api.check_host(request.uri(), request.headers()).map_err(refuse)?;
             }
-            // Load balancers leave a stopping node while it still answers calls.
+            // Fail the readiness check, so that load balancers drain a stopping node while it still
+            // serves requests.
             if request.uri().path() == "/readyz" && !self.waiting.borrow().is_empty() {
                 return Err(Box::new(self.not_serving(request)));
             }

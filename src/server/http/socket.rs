@@ -15,12 +15,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::world::network::CallerStream;
 
-/// The bytes that a slow caller has to read within the timeout, or else the whole answer. If any
-/// progress would do, a byte now and then would hold a long answer in memory.
+/// The bytes that a slow client must read per timeout, unless the response is shorter. If any
+/// progress were enough, a client could keep a large response in memory by reading an occasional
+/// byte.
 const PORTION_LEN: usize = 64 * 1024;
-/// How long a caller may be silent before a connection that has its last answer is closed.
+/// How long to wait for more input after the last response, before closing the connection.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The most input between two writes that makes no buffer grow. hyper begins with 8 KiB.
+/// Maximum input between two writes that does not grow any buffer. hyper starts with 8 KiB.
 const SHORT_INPUT_LEN: usize = 8_000;
 /// The first byte that a TLS client sends.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -68,7 +69,7 @@ impl Socket {
         Ok(first == [TLS_HANDSHAKE])
     }
 
-    /// Drops the next bytes that arrive. Returns false if the caller sends no more.
+    /// Drops the next bytes that arrive. Returns false if the client sends no more.
     pub async fn discard(&self) -> io::Result<bool> {
         poll_fn(|cx| {
             let mut bytes = [MaybeUninit::uninit(); 16 * 1024];
@@ -79,8 +80,8 @@ impl Socket {
         .await
     }
 
-    /// Sends no more, and waits until the caller does the same. If a socket is closed with unread
-    /// bytes, the caller gets a reset instead of its answer (RFC 9112, 9.6).
+    /// Shuts down the write side, and waits for the client to do the same. If a socket is closed
+    /// with unread input, the client gets a reset instead of its response (RFC 9112, 9.6).
     pub async fn linger(&self) {
         let _ = poll_fn(|cx| Pin::new(&mut *self.stream()).poll_shutdown(cx)).await;
         while let Ok(Ok(true)) = timeout(LINGER_TIMEOUT, self.discard()).await {}
@@ -141,10 +142,9 @@ impl AsyncWrite for &Socket {
 
 type SharedSleep = Arc<Mutex<Pin<Box<tokio::time::Sleep>>>>;
 
-/// A timer for hyper that a connection uses again for each request.
+/// A timer for hyper that is reused for all requests of a connection.
 ///
-/// hyper starts and drops a timer with every request. To postpone a running one costs next to
-/// nothing.
+/// hyper starts and drops a timer for every request. Resetting a running timer is much cheaper.
 pub(super) struct IdleTimer(SharedSleep);
 
 struct IdleSleep(SharedSleep);
@@ -180,8 +180,8 @@ impl Future for IdleSleep {
 
 impl Sleep for IdleSleep {}
 
-/// A stream whose writes fail with `TimedOut` when the other side reads too slowly. No library asks
-/// for a minimum of bytes.
+/// A stream whose writes fail with `TimedOut` if the other side reads too slowly. The timeouts of
+/// existing libraries do not enforce a minimum rate.
 pub(super) struct WriteTimeout<S> {
     stream: S,
     timeout: Duration,
@@ -280,7 +280,8 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
-    /// Returns whether a long answer is written whole to a reader that pauses after so many bytes.
+    /// Returns whether a long response is written whole to a reader that pauses after this many
+    /// bytes.
     async fn is_written(portion: usize) -> bool {
         let timeout = Duration::from_millis(1_500);
         let (ours, mut theirs) = duplex(8 * 1024);
@@ -296,7 +297,7 @@ mod tests {
         });
         let began = Instant::now();
         let written = ours.write_all(&[7; 4 * PORTION_LEN]).await;
-        // The timeout is for each portion: the whole answer takes longer.
+        // The timeout is for each portion: the whole response takes longer.
         assert!(began.elapsed() >= timeout);
         reading.abort();
         written.is_ok()

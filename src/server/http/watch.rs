@@ -1,4 +1,4 @@
-//! Watches: changes as server-sent events, from now on or from where the reader was.
+//! Watches, which stream changes as server-sent events.
 
 use std::str::FromStr;
 
@@ -21,17 +21,20 @@ use crate::service::{Principal, VisibleWatch};
 const AFTER: Param = Param::query(
     "after",
     Kind::Text,
-    "Resume after this position; 410 revision_compacted if it is gone, of another cluster, or in \
-     `ap` of another process.",
+    "Resume after this position. Fails with 410 revision_compacted if the position has been \
+     compacted, comes from another cluster, or (in `ap`) comes from another server process.",
 );
 const INITIAL: Param = Param::query(
     "initial",
     Kind::Flag,
-    "Send the present state first, as `state` events (an empty one if there is nothing) and then \
-     `synced`. Not with after.",
+    "Send the current state first, as `state` events (an empty one if there is nothing) and then \
+     `synced`. Cannot be combined with after.",
 );
-const NAMES: Param =
-    Param::query("name", Kind::Repeated, "This name. This and the next three may be repeated.");
+const NAMES: Param = Param::query(
+    "name",
+    Kind::Repeated,
+    "Watch this name. All four filter parameters may be repeated.",
+);
 const NAME_PREFIXES: Param = Param::query("name_prefix", Kind::Repeated, "Names with this prefix.");
 const GROUPS: Param = Param::query("group", Kind::Repeated, "This group's members.");
 const GROUP_PREFIXES: Param =
@@ -41,7 +44,8 @@ const LAST_EVENT_ID: Param = Param::header(
     "Resume after this position. Overrides after and initial. If the position is gone, the first \
      event is resync.",
 );
-/// Names, groups and prefixes in one filter: every event is compared with all of them.
+/// Maximum number of names, groups and prefixes in a filter. Every event is compared with all of
+/// them.
 const FILTER_LEN_MAX: usize = 256;
 /// The bytes that a watch sends before other tasks get a turn. Without a limit, a request would
 /// wait until a thousand watchers have each sent their whole backlog.
@@ -53,18 +57,18 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "watch",
                 "watch",
-                "Watches names and groups: a stream of server-sent events, until the caller hangs \
-                 up.",
+                "Watches names and groups: a stream of server-sent events, until the client \
+                 disconnects.",
             )
             .description(
                 "Watches everything unless names, groups or prefixes are given. One `change` is \
                  one revision with all its changes. You can resume from any `id` with \
                  `Last-Event-ID` or `after=`: in `cp` at any node, in `ap` at the same process. In \
                  `ap` a stream begins with `sure` or `unsure`, after `resync` if there is one, and \
-                 sends another when that changes. A reader that falls behind gets `resync`. One \
-                 that is too slow for the state or the history that it asked for gets `overflow` \
-                 and is disconnected. A reader that reads nothing for 30 s is disconnected without \
-                 an event.",
+                 sends another when that changes. A reader that falls behind gets `resync`. A \
+                 reader that is too slow to read the state or the history that it requested gets \
+                 `overflow` and is disconnected. A reader that reads nothing for 30 s is \
+                 disconnected without an event.",
             )
             .params(&[
                 AFTER,
@@ -116,11 +120,11 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
         + filter.group_prefixes.len();
     if len > FILTER_LEN_MAX {
         return Err(Rejection::malformed(format!(
-            "a watch may ask for {FILTER_LEN_MAX} names, groups and prefixes"
+            "a watch may select at most {FILTER_LEN_MAX} names, groups and prefixes"
         )));
     }
     if after.is_some() && initial {
-        return Err(Rejection::malformed("after and initial exclude one another"));
+        return Err(Rejection::malformed("after and initial are mutually exclusive"));
     }
     // A browser that reconnects sends its first URL again, so the position in the header wins.
     let (from, initial) = match (last_event_id(request)?, after) {
@@ -131,8 +135,8 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
     Ok(WatchRequest { filter, from, initial })
 }
 
-/// Parses names or groups. Refuses one that the caller may not read before the watch takes a
-/// stream; the service would refuse it too.
+/// Parses names or groups, and checks the read permission before the watch takes a stream permit.
+/// The service checks it again.
 fn readable<T: FromStr<Err = IdentError>>(
     texts: Vec<String>,
     caller: &Principal,
@@ -166,8 +170,8 @@ fn events(messages: VisibleWatch, wants_state: bool) -> impl Stream<Item = Bytes
 
 struct WatchWriter {
     messages: VisibleWatch,
-    /// True until the first `state` event, if the caller has asked for the state. There is such an
-    /// event even if nothing is registered, because some callers wait for it.
+    /// True until the first `state` event, if the client has asked for the state. There is such an
+    /// event even if nothing is registered, because some clients wait for it.
     wants_state: bool,
     has_ended: bool,
     /// The bytes that were sent since the watch last yielded.

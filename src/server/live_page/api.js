@@ -1,10 +1,10 @@
-// Calls to the nodes, and their event streams.
+// HTTP requests to the nodes, and their event streams.
 
 /** The user's access token. It is stored nowhere else. */
 let accessToken = "";
-/** The origins that may get the token. A node names its own URL, and may have been taken over. */
+/** The origins that may receive the access token. A compromised node could advertise any URL. */
 const trustedOrigins = new Set([location.origin]);
-const NO_ANSWER = { title: "The server does not answer.", outcome: "unknown" };
+const NO_RESPONSE = { title: "The server does not respond.", outcome: "unknown" };
 
 export const sleep = (ms) =>
   new Promise((resolve) => {
@@ -21,11 +21,11 @@ export function originOf(url) {
   }
 }
 
-/** Returns whether the user has yet to allow that the token is sent to this URL. */
+/** Returns whether the user still has to consent to sending the access token to this URL. */
 export const needsConsent = (url) => Boolean(accessToken) && !trustedOrigins.has(originOf(url));
 export const trustOrigin = (origin) => trustedOrigins.add(origin);
 
-/** Sends a request. This is the only place where the token leaves the page. */
+/** Sends a request. This is the only place where the access token leaves the page. */
 function send(url, options) {
   const headers = accessToken && !needsConsent(url) ? { Authorization: `Bearer ${accessToken}` } : {};
   return fetch(url, { ...options, headers, cache: "no-store", redirect: "error" });
@@ -35,10 +35,10 @@ export function setAccessToken(token) {
   accessToken = token;
 }
 
-/** Returns why a call failed. The API says "node" where this page says "server". */
+/** Returns why a request failed. The API says "node" where this page says "server". */
 export const reasonOf = ({ title }) => title?.replace(/\bnode(s?)\b/g, "server$1");
 
-/** Sends a call to one node. The status is 0 if no answer came. */
+/** Sends a request to one node. The status is 0 if there was no response. */
 export async function call(url, method, path, body, timeout = 1500) {
   const options = { method, signal: AbortSignal.timeout(timeout) };
   if (body) options.body = JSON.stringify(body);
@@ -46,11 +46,11 @@ export async function call(url, method, path, body, timeout = 1500) {
     const response = await send(url + path, options);
     return { ok: response.ok, status: response.status, body: await response.json() };
   } catch {
-    return { ok: false, status: 0, body: NO_ANSWER };
+    return { ok: false, status: 0, body: NO_RESPONSE };
   }
 }
 
-/** Reads a stream of events until it ends. EventSource could not send a token. */
+/** Reads a stream of events until it ends. EventSource cannot send an access token. */
 export async function readEvents(url, path, signal, onEvent) {
   const response = await send(url + path, { signal });
   if (!response.ok) return;

@@ -9,7 +9,7 @@ import { cutOff } from "./demonstration.js";
 const circle = byId("circle");
 /** The nodes that "Cut off", "Pause" and "Kill" act on. */
 export const selected = new Set();
-/** A pointer that moves more pixels than this drags, and does not click. */
+/** A pointer that moves more pixels than this counts as a drag, not a click. */
 const CLICK_MAX = 8;
 
 /** Returns a node's position, in percent of the circle's width. */

@@ -1,29 +1,29 @@
-// The state of the cluster. The browser polls each node directly, because during a cut no node
-// knows the state of all the others.
+// The state of the cluster. The browser polls each node directly, because during a partition no
+// node knows the state of all the others.
 
 import { call, needsConsent, originOf } from "./api.js";
 import { redraw } from "./display.js";
 
 /** The URL at which `quorate dev` kills, pauses and starts nodes. Empty on other clusters. */
 export const controlUrl = document.documentElement.dataset.control;
-/** A busy node may miss one call. */
+/** A busy node may miss one poll. */
 const MISSES_MAX = 2;
 
-/** The nodes by id. `status` is null without an answer. `faults` is false if they are disabled. */
+/** The nodes by id. `status` is null without a response. `faults` is false if disabled. */
 export const servers = new Map();
 
 export const canCut = () => [...servers.values()].some((server) => server.faults);
 const isStopped = (server) => ["down", "paused"].includes(server.condition);
-/** Returns whether a node answers. A killed or paused one does not, whatever it said last. */
+/** Returns whether a node responds. A killed or paused node is down, despite its last status. */
 export const isUp = (server) => Boolean(server.status) && !isStopped(server);
-export const answeringServers = () => [...servers.values()].filter(isUp);
+export const reachableServers = () => [...servers.values()].filter(isUp);
 
 /** Returns the Raft leader of the latest term, unless it has stopped or lost its majority. */
 export function leaderId() {
-  const statuses = answeringServers().map((server) => server.status);
+  const statuses = reachableServers().map((server) => server.status);
   const id = statuses.filter(({ leader }) => leader).sort((a, b) => b.term - a.term)[0]?.leader;
   const server = servers.get(id);
-  return server && (stateOf(server) === "leads" || isOutOfSight(server)) ? id : undefined;
+  return server && (stateOf(server) === "leader" || isOutOfSight(server)) ? id : undefined;
 }
 
 export const serverIds = () => [...servers.keys()].sort((a, b) => a - b);
@@ -42,9 +42,9 @@ export async function pollCluster() {
     if (!first.ok) return first.status !== 401;
     updateMembers([first.body], first.body.node);
   }
-  const [, ...answers] = await Promise.all([pollControl(), ...[...servers.values()].map(pollServer)]);
-  updateMembers(answeringServers().map((server) => server.status));
-  return answeringServers().length > 0 || !answers.includes(401);
+  const [, ...statusCodes] = await Promise.all([pollControl(), ...[...servers.values()].map(pollServer)]);
+  updateMembers(reachableServers().map((server) => server.status));
+  return reachableServers().length > 0 || !statusCodes.includes(401);
 }
 
 /** Updates the members and their URLs. `home` is the node that served this page. */
@@ -74,7 +74,7 @@ async function pollServer(server) {
   if (isOwn) server.status = status.body;
   else if (status.status || server.misses >= MISSES_MAX) server.status = null;
   const found = await faults;
-  // This page has changed the links meanwhile, so the answer may be older than what it knows.
+  // The page has changed the links in the meantime, so this response may be stale.
   if (server.faults !== known) return status.status;
   if (found?.ok) server.faults = found.body.peers;
   else if (found?.status === 404) server.faults = false;
@@ -83,13 +83,13 @@ async function pollServer(server) {
 
 async function pollControl() {
   if (!controlUrl) return;
-  const answer = await call(controlUrl, "GET", "/nodes");
-  for (const { node: id, condition } of answer.ok ? answer.body : []) {
+  const response = await call(controlUrl, "GET", "/nodes");
+  for (const { node: id, condition } of response.ok ? response.body : []) {
     const server = servers.get(id);
     if (!server) continue;
     const hasChanged = server.condition && server.condition !== condition;
     server.condition = condition;
-    // The rest of the poll waits for a paused node until its call times out.
+    // Redraw now, because the rest of the poll waits until the request to a paused node times out.
     if (hasChanged) redraw();
   }
 }
@@ -97,8 +97,8 @@ async function pollControl() {
 /** Returns whether a node hears this member, even if it is still catching up with it. */
 const isHeard = (member) => ["me", "alive", "catching_up"].includes(member?.state);
 
-/** Returns a node's line in the status of each node that answers. */
-const reportsOn = (id) => answeringServers().flatMap(({ status }) => status.nodes.filter((member) => member.id === id));
+/** Returns what each reachable node reports about this node. */
+const reportsOn = (id) => reachableServers().flatMap(({ status }) => status.nodes.filter((member) => member.id === id));
 
 /** Returns the best state that any peer reports for a node: alive, down or unknown. */
 export function stateSeenByPeers(id) {
@@ -106,7 +106,7 @@ export function stateSeenByPeers(id) {
   return reportsOn(id).some(({ state }) => state === "down") ? "down" : "unknown";
 }
 
-/** Returns whether a node is sure in ap, by its own word. Null if this page does not know. */
+/** Returns whether a node reports itself as sure in ap. Null if this page does not know. */
 export function isSure(server) {
   if (isUp(server)) return server.status.ap.sure;
   return isOutOfSight(server) ? (reportsOn(server.id).find(({ sure }) => sure !== null)?.sure ?? null) : null;
@@ -116,27 +116,28 @@ export function isSure(server) {
 export const hearsTooFew = ({ status }) =>
   Boolean(status) && status.nodes.filter(isHeard).length * 2 <= status.nodes.length;
 
-/** Returns whether a node lives according to its peers, but gives this page no answer. */
+/** Returns whether a node is alive according to its peers, but does not respond to this page. */
 export const isOutOfSight = (server) => !controlUrl && !server.status && stateSeenByPeers(server.id) === "alive";
 
-/** Returns the nodes that the page does not ask until the user lets it send them the token. */
+/** Returns the nodes that are not polled until the user agrees to send them the access token. */
 export const serversAwaitingConsent = () => [...servers.values()].filter(({ url }) => url && needsConsent(url));
 
 /** Returns the label for a node's state. */
 export function stateOf(server) {
   if (server.condition === "down") return "killed";
   if (server.condition === "paused") return "paused";
-  if (!server.status) return controlUrl ? "no answer" : stateSeenByPeers(server.id);
+  if (!server.status) return controlUrl ? "no reply" : stateSeenByPeers(server.id);
   if (!reachesMajority(server)) return "no majority";
   const { leader } = server.status;
-  if (leader === server.id) return "leads";
-  // A follower names its leader for a while after that one has stopped or lost the others.
+  if (leader === server.id) return "leader";
+  // A follower keeps reporting a leader for a while after that leader has stopped or lost its
+  // quorum.
   const named = servers.get(leader);
   if (!named || !reaches(server, leader)) return "no leader";
-  return !isUp(named) || (named.status.quorum && reachesMajority(named)) ? "follows" : "no leader";
+  return !isUp(named) || (named.status.quorum && reachesMajority(named)) ? "follower" : "no leader";
 }
 
-/** Returns whether a node can talk to another one directly, as Raft needs it. */
+/** Returns whether a node can talk to another one directly, as Raft requires. */
 function reaches(server, id) {
   const other = servers.get(id);
   if (other === server) return true;
@@ -146,7 +147,7 @@ function reaches(server, id) {
   return server.status.quorum || isHeard(server.status.nodes.find((member) => member.id === id));
 }
 
-/** Returns whether a node that answers reaches a majority: directly, or through its leader. */
+/** Returns whether a responding node reaches a majority: directly, or through its leader. */
 export function reachesMajority(server) {
   const isEnough = (one) => {
     const voters = one.status.nodes.filter(({ role }) => role !== "learner");
@@ -192,8 +193,8 @@ function connectedGroups(nodes) {
 }
 
 /**
- * Returns the sides of the cluster, the smallest first. A node that does not run joins no two
- * sides, although its links may be open: it belongs to the first side that it has a link to.
+ * Returns the sides of the cluster, the smallest first. A stopped node does not connect two
+ * sides, even if its links are open. It belongs to the first side that it has a link to.
  */
 export function findSides() {
   const running = connectedGroups(serverIds().filter((id) => isUp(servers.get(id))));

@@ -1,4 +1,4 @@
-// The demonstration: cut the cluster, let both sides register one name, heal, see who loses.
+// The demonstration: partition the cluster, register one name on both sides, heal, see who loses.
 
 import { call, sleep } from "./api.js";
 import { redraw, showError } from "./display.js";
@@ -15,7 +15,7 @@ export async function cutOff(side) {
   await setLinks((one, other) => (side.includes(one) !== side.includes(other) ? true : null));
 }
 
-/** Cuts the cluster in two. The Raft leader stays on the large side, so no election is needed. */
+/** Cuts the cluster in two. The Raft leader stays in the majority, so no election is needed. */
 export function cutInTwo() {
   const nodes = serverIds();
   const at = nodes.indexOf(leaderId() ?? nodes[0]);
@@ -41,7 +41,7 @@ export function releaseAfterEpisode() {
   }
 }
 
-/** Releases the name, so that both sides can ask for it after the cut. */
+/** Releases the name, so that both sides can register it during the partition. */
 async function releaseBeforeCut() {
   if (findSides().length > 1) return;
   const first = serverIds().find((id) => isUp(servers.get(id)));
@@ -54,12 +54,12 @@ export async function registerOnBothSides() {
     .map((side) => side.filter((id) => isUp(servers.get(id))))
     .filter((side) => side.length);
   if (runningSides.length < 2) return showError("Each side needs a running server. Start or resume one first.");
-  const [smallSide, largeSide] = [runningSides[0][0], runningSides.at(-1)[0]];
-  await Promise.all([releaseName("ap", smallSide), releaseName("ap", largeSide), releaseName("cp", largeSide)]);
+  const [minorityNode, majorityNode] = [runningSides[0][0], runningSides.at(-1)[0]];
+  await Promise.all([releaseName("ap", minorityNode), releaseName("ap", majorityNode), releaseName("cp", majorityNode)]);
   const blank = { cp: null, ap: null, lease: null, isLoser: false, lost: null };
   setContenders([
-    { ...blank, owner: "alice", at: smallSide },
-    { ...blank, owner: "bob", at: largeSide },
+    { ...blank, owner: "alice", at: minorityNode },
+    { ...blank, owner: "bob", at: majorityNode },
   ]);
   redraw();
   const inAp = async () => {
@@ -72,7 +72,7 @@ async function registerIn(mode, contender) {
   const { url } = servers.get(contender.at);
   const body = { owner: contender.owner };
   if (mode === "ap") {
-    // Its keep-alives will notify the loser.
+    // The loser learns of the conflict through the keep-alives of this lease.
     contender.lease = (await call(url, "POST", "/v1/ap/leases", { ttl_ms: LEASE_MS })).body.lease;
     body.lease = contender.lease;
   } else {
@@ -82,7 +82,7 @@ async function registerIn(mode, contender) {
   redraw();
 }
 
-/** Waits until a node knows whether it has a leader. The large side may have to elect one. */
+/** Waits until a node knows whether it has a leader. The majority may have to elect one. */
 async function waitForElection(id) {
   const side = findSides().find((nodes) => nodes.includes(id));
   const hasMajority = side.filter((other) => isUp(servers.get(other))).length * 2 > servers.size;
@@ -91,7 +91,7 @@ async function waitForElection(id) {
   while (performance.now() < deadline && (await isReady()) !== hasMajority) await sleep(200);
 }
 
-/** Keeps a contender's lease alive at any node that answers. The reply lists lost names. */
+/** Keeps a contender's lease alive at any reachable node. The response lists lost names. */
 export async function keepAlive(contender) {
   const server = [contender.at, ...serverIds()].map((id) => servers.get(id)).find(isUp);
   if (!server) return;
@@ -101,8 +101,8 @@ export async function keepAlive(contender) {
 }
 
 /**
- * Handles a change about a lost conflict. A server ends the loser's entry as soon as it sees the
- * winner. The record follows soon after, and only then does a keep-alive return it.
+ * Handles a change about a lost conflict. A server deletes the loser's entry as soon as it sees
+ * the winner. The record follows soon after, and only then does a keep-alive return it.
  */
 export function onConflictLost({ entry, record }) {
   const { token } = entry ?? record.loser;

@@ -11,7 +11,7 @@ export function onRedraw(listener) {
   redrawListener = listener;
 }
 
-/** Redraws the page at once, so that a change shows before the next poll. */
+/** Redraws the page immediately, so that a change shows before the next poll. */
 export function redraw() {
   redrawListener();
 }

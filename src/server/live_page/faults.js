@@ -21,12 +21,12 @@ export async function setLinks(shouldCut) {
       if (cut) peers[peer] = { outgoing: DROP, incoming: DROP };
       if (cut === false) delete peers[peer];
     }
-    const answer = await call(server.url, "PUT", "/v1/faults", { peers });
-    if (answer.ok) changed.set(server, answer.body.peers);
-    else showError(`Server ${server.id} has not confirmed the change. ${reasonOf(answer.body)}`);
+    const response = await call(server.url, "PUT", "/v1/faults", { peers });
+    if (response.ok) changed.set(server, response.body.peers);
+    else showError(`Server ${server.id} has not confirmed the change. ${reasonOf(response.body)}`);
   };
   await Promise.all([...servers.values()].filter((server) => server.faults && isUp(server)).map(updateServer));
-  // All at once, so that no half of a cut is drawn.
+  // Update all servers together, so that a half-applied partition is never drawn.
   for (const [server, peers] of changed) server.faults = peers;
   redraw();
 }
@@ -40,7 +40,7 @@ export async function healAll() {
   await setLinks(() => false);
   const keepsCuts = ({ condition, faults }) => condition === "paused" && Object.keys(faults ?? {}).length;
   const paused = serverIds().filter((id) => keepsCuts(servers.get(id)));
-  if (paused.length) showError(`A paused server keeps its cuts. Resume ${formatServers(paused)}, and heal again.`);
+  if (paused.length) showError(`The links of a paused server cannot be healed. Resume ${formatServers(paused)}, and heal again.`);
 }
 
 /** Kills, pauses, resumes or restarts nodes. */

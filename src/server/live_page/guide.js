@@ -1,10 +1,10 @@
-// The texts that guide the user: the status, what to try next, and the answer that each owner got.
+// The texts that guide the user: the status, what to try next, and each owner's response.
 
 import { byId, html, setChildren } from "../../web/dom.js";
 import { plural } from "../../web/format.js";
 import { reasonOf } from "./api.js";
 import {
-  answeringServers,
+  reachableServers,
   canCut,
   findSides,
   formatServers,
@@ -26,8 +26,8 @@ import { listWarnings } from "./server_table.js";
 
 /** What each mode does. Shown until somebody asks for the name. */
 const MODE_SUMMARIES = {
-  cp: "A server answers when a majority of all servers agrees.",
-  ap: "Every server answers by itself, and updates the others afterwards.",
+  cp: "A request succeeds only if a majority of the servers agrees.",
+  ap: "Each server responds on its own, and updates the others afterwards.",
 };
 
 /** Turns each part of a text that is in backticks into a `code` element. */
@@ -39,33 +39,30 @@ const childrenOf = (...parts) =>
 const listOf = (items) => items.flatMap((item, at) => [at ? (at === items.length - 1 ? " and " : ", ") : "", item]);
 export const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
 
-/** Returns a sign and a text for the answer that one contender got in one mode. */
-function describeAnswer(contender, mode) {
-  const answer = contender[mode];
+/** Returns a sign and a text for the response that one contender got in one mode. */
+function describeResponse(contender, mode) {
+  const response = contender[mode];
   const owner = ownerTag(contender.owner);
   const asked = [owner, ` asked server ${contender.at}: `];
-  if (!answer) return ["…", asked, "waiting for the answer"];
+  if (!response) return ["…", asked, "waiting for the response"];
   if (mode === "ap" && (contender.isLoser || contender.lost)) return ["✗", owner, describeLoss(contender)];
-  if (answer.ok) return ["✓", asked, "granted"];
-  const { outcome, current } = answer.body;
-  if (outcome === "unknown") return ["?", asked, `unknown, it may have been applied. ${reasonOf(answer.body)}`];
-  const reason = current ? [ownerTag(current.owner), " had it."] : reasonOf(answer.body);
-  return ["✗", asked, "refused, not applied. ", reason];
+  if (response.ok) return ["✓", asked, "granted"];
+  const { outcome, current } = response.body;
+  if (outcome === "unknown") return ["?", asked, `outcome unknown, it may have been applied. ${reasonOf(response.body)}`];
+  const reason = current ? [ownerTag(current.owner), " already owned it."] : reasonOf(response.body);
+  return ["✗", asked, "rejected, not applied. ", reason];
 }
 
-function describeLoss({ isLoser, lost }) {
-  const notices = [
-    isLoser && "the event `ended` with the reason `conflict`",
-    ...(lost ? ["`lost` in its next keep-alive", "a conflict record"] : []),
-  ];
-  const winner = lost ? [" to ", ownerTag(lost.winner.owner)] : "";
-  return [" has lost it", winner, ". It was notified by ", listOf(notices.filter(Boolean)), "."];
+/** The watch event usually arrives first. `lost` is the conflict record from a keep-alive. */
+function describeLoss({ lost }) {
+  if (!lost) return " lost the name. The client was notified.";
+  return [" lost the name to ", ownerTag(lost.winner.owner), ". The client was notified, and the conflict was recorded."];
 }
 
-export function drawAnswers() {
+export function drawResponses() {
   for (const mode of MODES) {
     const lines = contenders.map((contender) => {
-      const [sign, ...parts] = describeAnswer(contender, mode);
+      const [sign, ...parts] = describeResponse(contender, mode);
       const text = html("span", {}, ...childrenOf(parts));
       return html("li", { "data-sign": sign }, html("span", { class: "sign" }, sign), text);
     });
@@ -83,8 +80,8 @@ export function drawAnswers() {
 function describeCluster() {
   const off = serverIds().filter((id) => !isUp(servers.get(id)));
   const leader = leaderId();
-  const leads = leader ? `Server ${leader} leads.` : "No server leads.";
-  if (!answeringServers().length) return ["No server answers.", "This page continues as soon as one does."];
+  const leads = leader ? `Server ${leader} is the leader.` : "There is no leader.";
+  if (!reachableServers().length) return ["No server responds.", "This page updates as soon as one does."];
   const all = plural(servers.size, "server");
   const unseen = off.filter((id) => isOutOfSight(servers.get(id)));
   if (unseen.length) {
@@ -93,24 +90,24 @@ function describeCluster() {
     return [`${status} ${leads}`, describeUnseen(unseen)];
   }
   if (!canCut()) {
-    const answer = servers.size > 1 ? "all of them answer" : "it answers";
-    return [off.length ? `${off.length} of ${all} cannot be reached. ${leads}` : `${all}, and ${answer}. ${leads}`, ""];
+    const health = servers.size > 1 ? "all of them respond" : "it responds";
+    return [off.length ? `${off.length} of ${all} cannot be reached. ${leads}` : `${all}, and ${health}. ${leads}`, ""];
   }
-  if (servers.size < 2) return ["One server alone has no links to cut.", "Start more: `quorate dev --nodes 5`"];
+  if (servers.size < 2) return ["A single server has no links to cut.", "Start more: `quorate dev --nodes 5`"];
   if (findSides().length > 1) return describePartition();
   if (ownersShown("ap").length > 1) return [[describeAp(`\`${NAME}\``), " The servers have yet to agree on one."], ""];
   if (off.length) return describeOff(off, leads);
   const links = serverPairs().filter((pair) => isCut(...pair)).length;
   if (links) {
-    const modes = "In ap, other servers pass changes on. In cp, a server needs its own link to the leader.";
+    const modes = "In ap, other servers relay the changes. In cp, a server needs a direct link to the leader.";
     return [`${plural(links, "link")} cut. ${modes}`, "Cut more links, or drag a line across the circle.", "cut"];
   }
   if (episode.conflict) return describeResolution(episode.conflict.winner, leader);
-  const hint = "Cut the cluster in two: press the button, or drag a line across the circle.";
+  const hint = "Partition the network: press the button, or drag a line across the circle.";
   return [`${all}, and no link is cut. ${leads}`, hint, "cut"];
 }
 
-/** Says why each of these servers does not answer, and how to get it back. */
+/** Says why each of these servers does not respond, and how to get it back. */
 function describeOff(off, leads) {
   const inState = (state) => off.filter((id) => stateOf(servers.get(id)) === state);
   const [killed, paused] = [inState("killed"), inState("paused")];
@@ -120,10 +117,10 @@ function describeOff(off, leads) {
   const status = [
     say(killed, "was killed", "were killed"),
     say(paused, "is paused", "are paused"),
-    say(silent, "does not answer", "do not answer"),
+    say(silent, "does not respond", "do not respond"),
     leads,
   ];
-  const [nodes, button] = killed.length ? [killed, "Start again"] : [paused, "Resume"];
+  const [nodes, button] = killed.length ? [killed, "Restart"] : [paused, "Resume"];
   return [status, nodes.length ? `Choose ${formatServers(nodes)} in the circle, and press "${button}".` : ""];
 }
 
@@ -133,29 +130,29 @@ function describeUnseen(unseen) {
   if (!unreached.length) return "";
   return (
     `Your browser cannot reach ${formatServers(unreached)}, so this page shows what the others report. ` +
-    "For more, give each server an `--advertise-http` that your browser reaches, and this page's address as `--allow-origin`."
+    "To see more, start each server with an `--advertise-http` that your browser can reach, and with this page's address as `--allow-origin`."
   );
 }
 
 function describePartition() {
   const hasTwoOwners = ownersShown("ap").length > 1;
   if (contenders.some((contender) => !contender.cp || !contender.ap)) {
-    return [[listOf(contenders.map(({ owner }) => ownerTag(owner))), ` ask for the name \`${NAME}\`.`], ""];
+    return [[listOf(contenders.map(({ owner }) => ownerTag(owner))), ` are registering \`${NAME}\`.`], ""];
   }
   if (!contenders.length && !hasTwoOwners) {
     const status = `${capitalize(formatServers(findSides()[0]))} can no longer reach the others.`;
-    return [status, `Now let somebody on each side ask for the name \`${NAME}\`.`, "register"];
+    return [status, `Now register the name \`${NAME}\` on both sides.`, "register"];
   }
   const cp = describeCp();
   const status = [cp.text, html("br"), describeAp(cp.namesIt ? "it" : `\`${NAME}\``)];
-  return [status, hasTwoOwners ? "Heal the cut, and see who loses." : "Heal the cut.", "heal"];
+  return [status, hasTwoOwners ? "Heal the partition, and see who loses the name." : "Heal the partition.", "heal"];
 }
 
 /** Says who owns the name in cp, according to the leader. Other servers may lag. */
 function describeCp() {
-  if (!answeringServers().some(reachesMajority)) return { text: "In cp, no server reaches a majority. " };
+  if (!reachableServers().some(reachesMajority)) return { text: "In cp, no server reaches a majority. " };
   const leader = leaderId();
-  if (!leader) return { text: "In cp, no server leads yet. " };
+  if (!leader) return { text: "In cp, there is no leader yet. " };
   if (!shownEntries.has(`cp ${leader}`)) return { text: "" };
   const entry = shownEntries.get(`cp ${leader}`);
   const owner = entry ? ["one owner: ", ownerTag(entry.owner)] : "no owner";
@@ -172,12 +169,12 @@ function describeAp(subject) {
 
 function describeResolution(winner, leader) {
   const loser = contenders.find((contender) => contender.isLoser);
-  const notice = loser ? [", and ", ownerTag(loser.owner), " was notified that it has lost"] : "";
+  const notice = loser ? [", and ", ownerTag(loser.owner), " was notified of the loss"] : "";
   const ap = ["In ap, ", ownerTag(winner), ` has won \`${NAME}\``, notice];
   const hint =
     leader && servers.size > 2
-      ? `Once more? Drag a line that leaves server ${leader}, which leads, on the small side.`
-      : "Once more?";
+      ? `Try again: drag a line that leaves the leader, server ${leader}, in the minority.`
+      : "Try again?";
   return [[ap, ". In cp there was no conflict to resolve."], hint, "cut"];
 }
 
@@ -190,9 +187,9 @@ function describeUnsure() {
   const say = (nodes, why) =>
     nodes.length ? `${capitalize(formatServers(nodes))} ${nodes.length > 1 ? "are" : "is"} unsure in ap, ${why}. ` : "";
   return [
-    say(isolated, "with at most half of the servers in reach"),
-    say(waiting, "as is normal for 10 s after a start, a pause or a cut"),
-    "An unsure server answers, but may lack live services, so it gives Prometheus no list.",
+    say(isolated, "with at most half of the servers reachable"),
+    say(waiting, "as is normal for 10 s after a start, pause or partition"),
+    "An unsure server responds, but may be missing live services, so it gives Prometheus no list.",
   ].join("");
 }
 

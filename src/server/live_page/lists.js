@@ -3,7 +3,7 @@
 import { byId, html, setChildren } from "../../web/dom.js";
 import { formatSeconds } from "../../web/format.js";
 import { call, reasonOf } from "./api.js";
-import { answeringServers, isSure } from "./cluster.js";
+import { reachableServers, isSure } from "./cluster.js";
 import { formatNumber } from "./server_table.js";
 
 const PAGE_LEN = 20;
@@ -12,7 +12,7 @@ const formatTime = (text) => new Date(text).toLocaleString();
 /** The columns of each list, and an entry's cells. `opens` returns the list behind an entry. */
 const LISTS = {
   names: {
-    columns: ["Name", "Owner", "Token", "Lease", "Registered"],
+    columns: ["Name", "Owner", "Fencing token", "Lease", "Registered"],
     cells: (entry) => [entry.name, entry.owner, entry.token, entry.lease, formatTime(entry.registered_at)],
   },
   groups: {
@@ -21,11 +21,11 @@ const LISTS = {
     opens: (entry) => `groups/${encodeURIComponent(entry.group)}/members`,
   },
   members: {
-    columns: ["Member", "Token", "Lease", "Joined"],
+    columns: ["Member", "Fencing token", "Lease", "Joined"],
     cells: (entry) => [entry.member, entry.token, entry.lease, formatTime(entry.joined_at)],
   },
   leases: {
-    columns: ["Lease", "Time to live", "Made by"],
+    columns: ["Lease", "TTL", "Created by"],
     cells: (entry) => [entry.lease, formatSeconds(entry.ttl_ms, 0), entry.credential],
   },
   conflicts: {
@@ -35,8 +35,8 @@ const LISTS = {
 };
 
 /**
- * The list that is shown. `at` is the server that the user has chosen, to see one side of a cut or
- * the other. `pages` has the start of each page, up to the current one.
+ * The list that is shown. `at` is the server that the user has chosen, to see either side of a
+ * partition. `pages` has the start of each page, up to the current one.
  */
 let listView = { list: "names", path: "names", mode: "cp", at: null, prefix: "", pages: [""] };
 
@@ -49,8 +49,8 @@ function changeList(change) {
 
 /** Reloads the current page of the list, unless the list is far off the screen. */
 export async function drawList() {
-  const answering = answeringServers();
-  const server = answering.find(({ id }) => id === listView.at) ?? answering.find(({ home }) => home) ?? answering[0];
+  const reachable = reachableServers();
+  const server = reachable.find(({ id }) => id === listView.at) ?? reachable.find(({ home }) => home) ?? reachable[0];
   if (!server || byId("lists").getBoundingClientRect().top > 2 * innerHeight) return;
   const requested = listView;
   const query = new URLSearchParams({ limit: PAGE_LEN });
@@ -62,7 +62,7 @@ export async function drawList() {
   if (listView === requested) drawEntries(server, ok ? body[listView.list] : [], body);
 }
 
-/** Draws one page, and names the server that it is from: during a cut, others may differ. */
+/** Draws one page, and names its server, because servers may disagree during a partition. */
 function drawEntries(server, found, body) {
   const { next } = body;
   const total = server.status?.[listView.mode]?.[listView.path];
@@ -74,7 +74,7 @@ function drawEntries(server, found, body) {
   const first = (listView.pages.length - 1) * PAGE_LEN + 1;
   const range = `${formatNumber(first)} to ${formatNumber(first + found.length - 1)}${total && !listView.prefix ? ` of ${formatNumber(total)}` : ""}`;
   const source = `Server ${server.id}${listView.mode === "ap" && !isSure(server) ? ", which is unsure" : ""}`;
-  byId("count").textContent = `${source}: ${reasonOf(body) ?? (found.length ? range : "nothing here")}`;
+  byId("count").textContent = `${source}: ${reasonOf(body) ?? (found.length ? range : "no entries")}`;
   byId("next-page").disabled = !next;
   byId("next-page").dataset.after = next ?? "";
   byId("previous-page").disabled = listView.pages.length < 2;
@@ -88,7 +88,7 @@ function groupButton(text, path) {
 }
 
 function drawListControls(server) {
-  const ids = answeringServers().map(({ id }) => id);
+  const ids = reachableServers().map(({ id }) => id);
   setChildren(byId("list-server"), ...ids.map((id) => html("option", { value: id }, `server ${id}`)));
   // Setting the value would move the choice in a menu that is open.
   if (byId("list-server").value !== String(server.id)) byId("list-server").value = server.id;

@@ -25,7 +25,7 @@ import {
 } from "./demonstration.js";
 import { drawCircle, selected, setUpDragging } from "./circle.js";
 import { drawServers } from "./server_table.js";
-import { capitalize, drawAnswers, drawGuide } from "./guide.js";
+import { capitalize, drawResponses, drawGuide } from "./guide.js";
 import { drawList, setUpLists } from "./lists.js";
 
 const POLL_PERIOD = 1_000;
@@ -34,14 +34,14 @@ const FRAME_PERIOD = 100;
 
 /** The ids of the buttons whose action is still running. */
 const busyButtons = new Set();
-/** The origins that the question about the token names. A click allows these and no others. */
+/** The origins listed in the consent prompt. A click allows only these. */
 let askedOrigins = [];
 
 function drawPage() {
   drawCircle();
   drawSelection();
   recordOwners();
-  drawAnswers();
+  drawResponses();
   drawGuide(busyButtons);
   drawServers();
   drawConsent();
@@ -51,7 +51,7 @@ function drawConsent() {
   askedOrigins = [...new Set(serversAwaitingConsent().map(({ url }) => url))];
   byId("consent").hidden = !askedOrigins.length;
   byId("consent-question").textContent =
-    `The other servers say that they are at ${askedOrigins.join(", ")}. If these addresses are yours, this page can ask them too.`;
+    `The other servers advertise the addresses ${askedOrigins.join(", ")}. If you trust these addresses, this page can query them too.`;
 }
 
 function giveConsent() {
@@ -125,7 +125,7 @@ function submitToken(event) {
   setAccessToken(byId("token").value.trim());
   byId("token").value = "";
   refresh().then((isAuthorized) => {
-    byId("token-error").textContent = isAuthorized ? "" : "This server does not know that token.";
+    byId("token-error").textContent = isAuthorized ? "" : "This server does not know that access token.";
   });
 }
 

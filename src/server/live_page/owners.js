@@ -23,7 +23,7 @@ const newEpisode = (began) => ({ began, ended: null, cuts: [], rows: new Map(), 
  * a server stops, has no leader, or shows a new owner. It ends shortly after all is well again.
  *
  * `twoOwners` and `conflict` are about ap. Servers of cp may differ too, but only because one of
- * them lags: it would not answer with the old owner.
+ * them lags: a lookup there would not return the old owner.
  */
 export let episode = newEpisode(null);
 /** All owners that the page has drawn, in the order of their colours. */
@@ -32,7 +32,7 @@ const knownOwners = ["alice", "bob"];
 export const shownEntries = new Map();
 const timelines = {};
 let streams = null;
-/** Alice and Bob, with the answers that they got in this episode. Empty until they have asked. */
+/** Alice and Bob, with the responses that they got in this episode. Empty until they register. */
 export let contenders = [];
 
 export function setContenders(list) {
@@ -101,8 +101,8 @@ function onWatchEvent(mode, id, onLoss, event, data) {
 function currentBar(mode, server) {
   const state = stateOf(server);
   if (document.hidden) return { kind: "silent", text: "not watched" };
-  if (!isUp(server)) return { kind: "silent", text: ["killed", "paused"].includes(state) ? state : "no answer" };
-  // Not "refuses": a call that arrives just after the cut may end with an unknown outcome.
+  if (!isUp(server)) return { kind: "silent", text: ["killed", "paused"].includes(state) ? state : "no reply" };
+  // Do not say "rejects": a request just after the partition may end with an unknown outcome.
   if (mode === "cp" && ["no majority", "no leader"].includes(state)) return { kind: "silent", text: state };
   return { owner: shownEntries.get(`${mode} ${server.id}`)?.owner };
 }
@@ -156,7 +156,7 @@ function sideLabel(sides, id) {
   if (!large) return "";
   if (sides.length > 2) return `side ${sides.findIndex((side) => side.includes(id)) + 1}`;
   if (small.length === large.length) return small.includes(id) ? "one side" : "other side";
-  return small.includes(id) ? "small side" : "large side";
+  return small.includes(id) ? "minority" : "majority";
 }
 
 /**

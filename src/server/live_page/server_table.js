@@ -2,7 +2,7 @@
 
 import { byId, html, setChildren } from "../../web/dom.js";
 import {
-  answeringServers,
+  reachableServers,
   canCut,
   isOutOfSight,
   isSure,
@@ -33,15 +33,15 @@ const formatMillis = (value) =>
 /** Returns how many log entries a server lacks, according to the leader. */
 const entriesBehind = (id) => servers.get(leaderId())?.status?.nodes.find((member) => member.id === id)?.behind;
 
-/** Returns why another server refuses this one, if any does. */
-const refusalOf = (id) =>
-  answeringServers()
+/** Returns why another server rejects this one, if any does. */
+const rejectionOf = (id) =>
+  reachableServers()
     .map((server) => server.status.nodes.find((member) => member.id === id)?.refused)
     .find(Boolean);
 
 /** Returns how many more servers may fail, according to the leader if the browser reaches it. */
 function describeTolerance() {
-  const status = servers.get(leaderId())?.status ?? answeringServers()[0]?.status;
+  const status = servers.get(leaderId())?.status ?? reachableServers()[0]?.status;
   const count = status?.failure_tolerance;
   if (count === undefined) return "";
   if (!status.quorum) return "cp has no quorum";
@@ -72,22 +72,22 @@ function warningsOf(id) {
   const server = servers.get(id);
   const disk = server.status?.disk;
   const isStalled = server.status?.nodes.find((member) => member.id === id)?.disk_stalled_ms;
-  const slow = id === leaderId() ? ". This server leads, so every write of cp waits for it" : "";
+  const slow = id === leaderId() ? ". This server is the leader, so every cp write waits for its disk" : "";
   // In a demonstration, the circle already shows this.
   const isSilent = !isUp(server) && !isOutOfSight(server) && !canCut();
   return [
-    isSilent && `Server ${id} does not answer. Its peers see it as ${stateSeenByPeers(id)}.`,
-    server.status?.suspended && `Server ${id} does not serve: ${server.status.suspended}.`,
-    refusalOf(id) && `Server ${id} is refused: ${refusalOf(id)}`,
+    isSilent && `Server ${id} does not respond. Its peers see it as ${stateSeenByPeers(id)}.`,
+    server.status?.suspended && `Server ${id} is not serving requests: ${server.status.suspended}.`,
+    rejectionOf(id) && `Server ${id} is rejected: ${rejectionOf(id)}`,
     disk?.sync_ms >= SLOW_DISK_MS && `The disk of server ${id} takes ${formatMillis(disk.sync_ms)} for a write${slow}.`,
-    isStalled && `The disk of server ${id} does not answer.`,
+    isStalled && `The disk of server ${id} does not respond.`,
     disk && disk.free_bytes < disk.total_bytes * FREE_DISK_MIN && `The disk of server ${id} is nearly full.`,
-    entriesBehind(id) > BEHIND_MAX && `Server ${id} lacks ${formatNumber(entriesBehind(id))} entries of the log.`,
+    entriesBehind(id) > BEHIND_MAX && `Server ${id} is ${formatNumber(entriesBehind(id))} log entries behind.`,
   ];
 }
 
 /** Returns a sentence for each problem. */
 export function listWarnings() {
-  const stale = isPageStale && "Reload this page to see the servers that have joined since.";
+  const stale = isPageStale && "Reload this page to see the servers that have joined in the meantime.";
   return [...serverIds().flatMap(warningsOf), stale].filter(Boolean);
 }

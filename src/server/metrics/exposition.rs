@@ -26,7 +26,7 @@ use crate::log_queue::STDERR;
 
 pub use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 
-/// The state from which one answer to `/metrics` is made.
+/// The state from which one response to `/metrics` is made.
 #[derive(Debug)]
 pub struct Scrape {
     pub status: ClusterStatus,
@@ -35,7 +35,7 @@ pub struct Scrape {
     pub load: HttpLoad,
 }
 
-/// The resources that HTTP callers have taken, and their limits.
+/// The resources that HTTP clients have taken, and their limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HttpLoad {
     pub requests: usize,
@@ -66,8 +66,8 @@ impl Scrape {
             "1 while this node knows a leader",
             status.leader.is_some(),
         )?;
-        page.gauge("quorate_cp_is_leader", "1 while this node leads", leads)?;
-        page.gauge("quorate_cp_voters", "Servers that have a vote", status.voters().count())?;
+        page.gauge("quorate_cp_is_leader", "1 while this node is the leader", leads)?;
+        page.gauge("quorate_cp_voters", "Number of voters", status.voters().count())?;
         let help =
             "How many more voters may fail before cp loses its quorum, as this node sees them";
         page.gauges(
@@ -75,7 +75,7 @@ impl Scrape {
             help,
             status.failure_tolerance.map(|spare| (NONE, spare)),
         )?;
-        page.gauge("quorate_cp_term", "Raft's term: each election raises it", status.term)?;
+        page.gauge("quorate_cp_term", "The current Raft term", status.term)?;
         page.counter(
             "quorate_cp_leader_changes",
             "New leaders that this node has seen",
@@ -97,7 +97,7 @@ impl Scrape {
             status.nodes.iter().filter_map(|node| Some(([("peer", node.id)], node.behind?)));
         page.gauges(
             "quorate_cp_behind_entries",
-            "Log entries that a node lacks; only the leader knows",
+            "Log entries by which a node lags; reported only by the leader",
             behind,
         )?;
         let peers = || status.nodes.iter().filter(|node| node.state != PeerState::Me);
@@ -118,12 +118,12 @@ impl Scrape {
         let refused = peers().map(|node| ([("peer", node.id)], node.refused.is_some()));
         page.gauges(
             "quorate_peer_refused",
-            "1 while this node and a peer refuse to speak to each other",
+            "1 while this node and a peer reject each other's connections",
             refused,
         )?;
         let rejected = &status.rejected;
         let name = "quorate_peer_connections_rejected";
-        let help = "Connections to the peer port that came from no known node";
+        let help = "Connections to the peer port that did not come from a known node";
         page.counter(name, help, rejected.connections)
     }
 
@@ -132,12 +132,12 @@ impl Scrape {
         let both = |cp, ap| [([("mode", "cp")], cp), ([("mode", "ap")], ap)];
         page.gauges("quorate_names", "Registered names", both(cp.names, ap.names))?;
         page.gauges("quorate_members", "Members of all groups", both(cp.members, ap.members))?;
-        page.gauges("quorate_leases", "Leases that live", both(cp.leases, ap.leases))?;
-        let help = "Leases that this node has ended as the leader, because nobody kept them alive";
+        page.gauges("quorate_leases", "Live leases", both(cp.leases, ap.leases))?;
+        let help = "Leases that expired while this node was the leader";
         page.counter("quorate_cp_leases_expired", help, meter.leases_expired.get())?;
         page.gauge(
             "quorate_ap_is_sure",
-            "0 while this node may lack live entries, and refuses http_sd",
+            "0 while this node may be missing live entries, and rejects http_sd requests",
             ap.sure,
         )?;
         page.gauge("quorate_ap_conflicts", "Records of names that had two owners", ap.conflicts)?;
@@ -157,7 +157,7 @@ impl Scrape {
         let stalled = me.and_then(|me| me.disk_stalled_ms).unwrap_or(0) / 1_000;
         page.gauge(
             "quorate_disk_stalled_seconds",
-            "How long the present write to the Raft log has taken",
+            "How long the current write to the Raft log has taken",
             stalled,
         )?;
         page.gauge("quorate_cp_log_bytes", "Size of the Raft log on disk", cp.log_bytes)?;
@@ -181,7 +181,7 @@ impl Scrape {
                 limit,
             )?;
         }
-        page.gauge("quorate_disk_free_bytes", "Room on the disk of --data", disk.free_bytes)?;
+        page.gauge("quorate_disk_free_bytes", "Free space on the disk of --data", disk.free_bytes)?;
         page.gauge("quorate_disk_size_bytes", "Size of the disk of --data", disk.total_bytes)
     }
 
@@ -210,11 +210,11 @@ impl Scrape {
         let used = shares.map(|(labels, share)| (labels, share.used_bytes));
         page.gauges(
             "quorate_memory_used_bytes",
-            "An estimate of what a share of the budget holds",
+            "Estimated usage of each share of the memory budget",
             used,
         )?;
-        let help = "From 80 % of its limit a table may reject new data. At theirs, other shares \
-            drop their oldest items";
+        let help = "The limit of each share. A table may reject new data from 80 % of its limit; \
+            other shares drop their oldest items when full";
         page.gauges(
             "quorate_memory_limit_bytes",
             help,
@@ -236,7 +236,7 @@ impl Scrape {
         });
         page.counters(
             "quorate_http_requests",
-            "Answered requests; code is that of the problem, if it was one",
+            "Completed requests; code is the error code, if any",
             answered,
         )?;
         page.gauge(
@@ -255,7 +255,7 @@ impl Scrape {
             "--max-connections, or what --memory and the limit of open files allow",
             meter.connections_max.get(),
         )?;
-        let help = "Connections beyond the limit: they got 429, or an answer on the node's health";
+        let help = "Connections over the limit, which got 429 or only a health response";
         page.counter("quorate_http_connections_refused", help, meter.connections_refused.get())?;
         let help = "Connections of the largest holder that were closed to make room for others";
         page.counter("quorate_http_connections_evicted", help, meter.connections_evicted.get())?;
@@ -275,12 +275,12 @@ impl Scrape {
             .map(|(of, bytes)| ([("of", of)], bytes));
         page.gauges(
             "quorate_http_body_bytes",
-            "Bodies in memory: of requests, and of answers that are not sent yet",
+            "Request bodies and unsent responses in memory",
             held,
         )?;
         page.gauge(
             "quorate_http_body_bytes_limit",
-            "The share of --memory for requests, and the one for answers",
+            "The share of --memory for request bodies; responses have an equal share",
             load.bytes_max,
         )?;
         let failed = meter
@@ -293,8 +293,8 @@ impl Scrape {
         page.gauges("quorate_reload_failed", help, failed)?;
         let ends =
             meter.certificates.all().into_iter().map(|(file, ends_at)| ([("file", file)], ends_at));
-        let help =
-            "When the first certificate in a file ends; the label is the flag that names the file";
+        let help = "When the first certificate in a file expires; the label is the flag that names \
+            the file";
         page.gauges("quorate_certificate_expiry_timestamp_seconds", help, ends)
     }
 }
@@ -311,7 +311,8 @@ impl Collector for Scrape {
     }
 }
 
-/// The metrics of a node that waits for its cluster. It reaches no majority, so that alert fires.
+/// The metrics of a node that is waiting for its cluster. They report no quorum, so that the quorum
+/// alert fires.
 #[derive(Debug)]
 pub struct WaitingScrape(pub Meter);
 
@@ -352,7 +353,7 @@ fn process(page: &mut Page, meter: &Meter) -> fmt::Result {
     page.counter("quorate_log_lines_dropped", help, STDERR.dropped())?;
     page.timestamp(
         "process_start_time_seconds",
-        "When this process began",
+        "When this process started",
         meter.started_at.get(),
     )?;
     let memory = resident_bytes().map(|bytes| (NONE, bytes));
@@ -416,7 +417,7 @@ impl Page<'_> {
         self.gauges(name, help, [(NONE, value)])
     }
 
-    /// Writes a time in seconds since 1970, unless it is 0: then the event has not happened yet.
+    /// Writes a Unix timestamp. Zero means that the event has not happened yet, and is omitted.
     fn timestamp(&mut self, name: &str, help: &str, seconds: i64) -> fmt::Result {
         self.gauges(name, help, (seconds > 0).then_some((NONE, seconds)))
     }

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use prometheus_client::encoding::MetricEncoder;
 use tokio::time::Instant;
 
-/// The upper bounds of the buckets in microseconds, from a fast disk's sync to a long call.
+/// The upper bounds of the buckets in microseconds, from a fast disk's sync to a long request.
 const BOUNDS: [u64; 16] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 5_000_000, 10_000_000,

@@ -5,7 +5,7 @@
 //!
 //! - [`exposition`]: the list of all metrics
 //! - [`histogram`]: durations, counted without a lock
-//! - [`requests`]: HTTP requests by route and answer
+//! - [`requests`]: HTTP requests by route and response
 
 pub mod exposition;
 pub mod histogram;
@@ -25,12 +25,12 @@ use self::histogram::Histogram;
 /// Counters and histograms of a node. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Meter {
-    /// Durations of registry calls, by mode.
+    /// Durations of registry requests, by mode.
     pub commands: ByMode,
     pub queries: ByMode,
     pub log_syncs: Arc<Histogram>,
     pub leases_expired: Counter,
-    /// Requests that were refused with `overloaded`.
+    /// Requests that were rejected with `overloaded`.
     pub overloaded: Counter,
     pub connections: Gauge,
     pub connections_max: Gauge,

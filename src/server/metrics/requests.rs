@@ -1,6 +1,6 @@
-//! Counters of requests by route, method and answer.
+//! Counters of requests by route, method and response.
 //!
-//! Their number is fixed: no label is a text that a caller has sent.
+//! The cardinality is bounded, because no label contains client input.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,12 +9,12 @@ use quorate_api::{CODE_TABLE, Code, CodeRow, REDIRECT_STATUS};
 
 /// The last one is for all other methods.
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "DELETE", "other"];
-/// The statuses of successful answers.
+/// The statuses of successful responses.
 const SUCCESSES: [u16; 3] = [200, 201, 204];
 /// The label of requests without a route.
 const NO_ROUTE: &str = "none";
 
-/// The requests that a server has answered.
+/// Counts of completed requests.
 #[derive(Debug)]
 pub struct RequestCounts {
     /// The first is for requests without a route.
@@ -30,7 +30,7 @@ pub struct RequestCount<'r> {
     pub route: &'r str,
     pub method: &'static str,
     pub status: u16,
-    /// Empty for successful answers.
+    /// Empty for successful responses.
     pub code: &'static str,
     pub count: u64,
 }
@@ -42,8 +42,8 @@ impl RequestCounts {
         Self { counts: routes.map(|route| (route, Default::default())).collect() }
     }
 
-    /// Counts an answer. `route` is its index among those given to [`RequestCounts::new`], and
-    /// `code` that of a problem.
+    /// Counts a response. `route` is its index among those given to [`RequestCounts::new`], and
+    /// `code` that of an error.
     pub fn count(&self, route: Option<usize>, method: &str, status: u16, code: Option<Code>) {
         let len = SUCCESSES.len() + 3 * CODE_TABLE.len();
         let (_, methods) = &self.counts[route.map_or(0, |route| route + 1)];
@@ -86,7 +86,7 @@ impl RequestCounts {
     }
 }
 
-/// Returns the statuses of a problem: nothing was applied, the outcome is unknown, see the leader.
+/// Returns the three possible statuses of an error: not applied, unknown outcome, and redirect.
 fn statuses(row: &CodeRow) -> [u16; 3] {
     [row.status, row.unknown.unwrap_or(row.status), REDIRECT_STATUS]
 }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_counted_by_route_method_and_code() {
+    fn responses_are_counted_by_route_method_and_code() {
         let requests =
             RequestCounts::new(["/v1/cp/names/{name}".to_owned(), "/v1/cp/names".to_owned()]);
         for _ in 0..3 {

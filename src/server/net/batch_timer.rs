@@ -1,17 +1,17 @@
-//! Decides when waiting calls go on in one batch.
+//! Decides when pending requests are sent together as one batch.
 
-/// Calls within one interval that still go on alone.
+/// Maximum number of requests in one interval that are sent individually.
 const SINGLE_CALLS_MAX: usize = 3;
 
-/// Decides when a call goes on: at once while there are few calls, in a batch while there are many.
-/// All times are milliseconds from any beginning.
+/// Decides when a request is sent: immediately under light load, and in a batch under heavy load.
+/// All times are milliseconds since an arbitrary epoch.
 #[derive(Clone, Debug)]
 pub struct BatchTimer {
     interval_ms: u64,
-    /// The beginning of the interval in which calls are counted.
+    /// The start of the interval in which requests are counted.
     counted_from_ms: u64,
     calls: usize,
-    /// The time at which the open batch goes on.
+    /// The time at which the open batch is sent.
     batch_due_ms: Option<u64>,
 }
 
@@ -20,7 +20,7 @@ impl BatchTimer {
         Self { interval_ms, counted_from_ms: 0, calls: 0, batch_due_ms: None }
     }
 
-    /// Counts a new call, and returns the time at which it goes on.
+    /// Counts a new request, and returns the time at which to send it.
     pub fn add_call(&mut self, now_ms: u64) -> u64 {
         if let Some(due_ms) = self.batch_due_ms {
             return due_ms.max(now_ms);
@@ -36,12 +36,12 @@ impl BatchTimer {
         self.batch_due_ms.unwrap_or(now_ms)
     }
 
-    /// Notes that a batch of `count` calls has gone on.
+    /// Records that a batch of `count` requests has been sent.
     pub fn end_batch(&mut self, count: usize, now_ms: u64) {
         if self.batch_due_ms.is_some() {
             self.counted_from_ms = now_ms;
             self.calls = 0;
-            // A caller that makes one call after the other must not wait for a batch of one.
+            // A client that sends requests sequentially must not wait for a batch of one.
             self.batch_due_ms = (count > 1).then_some(now_ms + self.interval_ms);
         }
     }
@@ -51,8 +51,8 @@ impl BatchTimer {
 mod tests {
     use super::*;
 
-    /// Returns the batches that independent callers need in a minute, if each makes a call in every
-    /// `period_ms`, and the longest wait of a call.
+    /// Simulates a minute in which each client sends a request every `period_ms`. Returns the
+    /// number of batches, and the longest time that a request waited.
     fn independent_callers(callers: u64, period_ms: u64) -> (usize, u64) {
         let mut timer = BatchTimer::new(50);
         let mut batches = 0;
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn few_calls_do_not_wait_and_many_are_batched() {
+    fn requests_are_batched_only_under_load() {
         assert_eq!(independent_callers(10, 1_000), (600, 0));
         let (batches, longest_ms) = independent_callers(100, 1_000);
         assert!(batches < 1_400, "{batches} for 6,000 calls");
@@ -81,14 +81,14 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_that_makes_one_call_after_the_other_is_hardly_slowed_down() {
+    fn a_sequential_client_is_hardly_slowed_down() {
         let mut timer = BatchTimer::new(50);
         let mut now = 0;
         let mut calls = 0;
         while now < 10_000 {
             now = timer.add_call(now).max(now);
             timer.end_batch(1, now);
-            // The answer takes a millisecond.
+            // The response takes a millisecond.
             now += 1;
             calls += 1;
         }

@@ -1,16 +1,16 @@
-//! The cluster's key. Nodes prove in each handshake that they have it (protocol T1), since their
-//! authority may have signed certificates for others, too.
+//! The cluster key. Nodes prove in each handshake that they have it (protocol T1), because their
+//! certificate authority may also have signed certificates for machines outside the cluster.
 
 use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
 use ring::hmac::{self, HMAC_SHA256};
 
 const KEY_LEN: usize = 32;
 
-/// The cluster's key, or two keys while it is being changed. A node proves the first one, and
-/// accepts a proof of either.
+/// The cluster key, or two keys during a key rotation. A node creates its proofs with the first
+/// key, and accepts proofs that were created with either key.
 pub struct ClusterKeys(Vec<[u8; KEY_LEN]>);
 
-/// The reason for which a text has no cluster key. Never quotes the text.
+/// An error in a cluster key file. The message never quotes the file, which is secret.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterKeysError {
     #[error("line {line}: expected 32 random bytes in hex or base64 (openssl rand -hex 32)")]
@@ -24,7 +24,7 @@ pub enum ClusterKeysError {
 }
 
 impl ClusterKeys {
-    /// Parses one key a line. Empty lines and lines that begin with `#` are skipped.
+    /// Parses one key per line. Empty lines and lines that begin with `#` are skipped.
     pub fn parse(text: &str) -> Result<Self, ClusterKeysError> {
         let mut keys = Vec::new();
         for (line, text) in text.lines().enumerate().map(|(at, text)| (at + 1, text.trim())) {
@@ -44,7 +44,7 @@ impl ClusterKeys {
         }
     }
 
-    /// Returns the proof that the author of a statement has the key.
+    /// Returns the HMAC of a statement, which proves that its author has the key.
     pub(super) fn prove(&self, statement: &[u8]) -> KeyProof {
         let tag = hmac::sign(&hmac::Key::new(HMAC_SHA256, &self.0[0]), statement);
         tag.as_ref().try_into().expect("SHA-256 has 32 bytes")

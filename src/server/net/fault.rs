@@ -1,5 +1,5 @@
-//! Faults that a test has put on the links of this node, for each peer and direction. They act
-//! below gossip, Raft and all other traffic alike.
+//! Faults that a test has injected into this node's links, for each peer and direction. They apply
+//! equally to gossip, Raft and all other peer traffic.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,8 +9,8 @@ use quorate_api::NodeId;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::watch;
 
-/// The delay of a frame that a lossy link drops: Linux's least retransmission time, since a stream
-/// sends lost bytes again.
+/// The delay of a frame that a lossy link drops. TCP retransmits lost bytes, so a loss appears as a
+/// delay of Linux's minimum retransmission timeout.
 const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
 
 /// The fault on one direction of a link.
@@ -18,7 +18,7 @@ const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
 pub struct InjectedFault {
     pub drop: bool,
     pub delay: Duration,
-    /// The share of messages that is lost, from 0 to 1.
+    /// The fraction of messages that are lost, from 0 to 1.
     pub loss: f64,
 }
 
@@ -31,7 +31,7 @@ pub enum Direction {
 
 type Faults = BTreeMap<(NodeId, Direction), InjectedFault>;
 
-/// The faults in force. Clones share them, and a change also counts for messages under way.
+/// The active faults. Clones share them, and a change also affects messages in flight.
 #[derive(Clone)]
 pub struct FaultTable {
     faults: watch::Sender<Arc<Faults>>,
@@ -62,12 +62,12 @@ impl FaultTable {
         self.faults.send_replace(Arc::new(faults.collect()));
     }
 
-    /// Returns all faults in force.
+    /// Returns all active faults.
     pub fn all(&self) -> BTreeMap<(NodeId, Direction), InjectedFault> {
         self.faults.borrow().as_ref().clone()
     }
 
-    /// Decides the effect on a message that passes now.
+    /// Decides the effect on a message that is sent or received now.
     pub(super) fn effect(&self, peer: NodeId, direction: Direction) -> FaultEffect {
         let fault = self.faults.borrow().get(&(peer, direction)).copied().unwrap_or_default();
         if fault.drop {
@@ -83,7 +83,7 @@ impl FaultTable {
         }
     }
 
-    /// Waits until none of these directions is cut.
+    /// Waits until none of these directions is partitioned.
     pub(super) async fn wait_until_healed(&self, peer: NodeId, directions: &[Direction]) {
         let mut faults = self.faults.subscribe();
         let is_healed = |faults: &Arc<Faults>| {
@@ -91,7 +91,7 @@ impl FaultTable {
                 .iter()
                 .any(|direction| faults.get(&(peer, *direction)).is_some_and(|fault| fault.drop))
         };
-        // Fails only when the table is gone, and `self` keeps the table.
+        // This fails only if the table has been dropped, and `self` keeps the table alive.
         let _ = faults.wait_for(is_healed).await;
     }
 }

@@ -1,5 +1,5 @@
-//! The handshake that begins every connection: the dialling node says who it is, and the other one
-//! accepts, or refuses with one line that both operators see (protocol T1).
+//! The handshake that begins every connection (protocol T1). The dialling node identifies itself.
+//! The listening node accepts it, or rejects it with a reason that both nodes log.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
@@ -27,29 +27,30 @@ use crate::panics::contained;
 use crate::world::network::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 
 const MAGIC: [u8; 4] = *b"QRT1";
-/// The longest first frame, which is read before the peer is known.
+/// Maximum length of the first frame, which is read before the peer is authenticated.
 const HELLO_LEN_MAX: usize = 1024;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Handshakes of nodes under way at once; more connections are closed. A node of a large cluster
-/// that has just started has about a hundred.
+/// Maximum number of concurrent handshakes with authenticated nodes. Further connections are
+/// closed. A node that has just started in a large cluster has about a hundred.
 const HANDSHAKES_MAX: usize = 256;
-/// Connections that have not shown a node's certificate and the cluster's key yet.
+/// Maximum number of connections that have not yet presented a node certificate and a proof of the
+/// cluster key.
 const UNPROVEN_MAX: usize = 256;
-/// Each of these two kinds gets at most one in so many file descriptors.
+/// Each of the two limits above is capped at the file descriptor limit divided by this number.
 const DESCRIPTOR_PARTS: usize = 8;
 /// The first bytes of a TLS handshake.
 const TLS_HANDSHAKE: [u8; 2] = [0x16, 0x03];
 /// The first bytes of HTTP requests.
 const HTTP_METHODS: [&[u8]; 5] = [b"GET ", b"HEAD", b"PUT ", b"POST", b"DELE"];
-/// The answer to a client that has taken this port for the HTTP port.
+/// The response to a client that has mistaken this port for the HTTP port.
 const WRONG_PORT: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\n\
     Connection: close\r\n\r\n\
     {\"title\":\"This port is for nodes.\",\"status\":400,\"code\":\"malformed\",\"detail\":\"this \
     port is for other nodes (--peer): clients use the HTTP port \
     (--http)\",\"outcome\":\"not_applied\",\"retryable\":false}\n";
 
-/// The first frame on a connection, from the dialling node. It and its reply are the same in all
-/// protocol versions, since they choose the version.
+/// The first frame on a connection, sent by the dialling node. This frame and its reply have the
+/// same format in all protocol versions, because they negotiate the version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     magic: [u8; 4],
@@ -57,30 +58,31 @@ pub struct Hello {
     pub to: NodeId,
     pub purpose: Purpose,
     pub info: NodeInfo,
-    /// The last start that the node has heard from the other one (protocol T9).
+    /// The last incarnation of the receiver that the sender knows (protocol T9).
     pub known_start: Option<u64>,
-    /// Proves that the node has the cluster's key, if there is one.
+    /// Proves that the sender has the cluster key, if the cluster has one.
     pub proof: Option<KeyProof>,
 }
 
-/// The frame that answers a [`Hello`].
+/// The response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HelloReply {
     Accepted {
         run: u64,
         info: NodeInfo,
         proof: Option<KeyProof>,
-        /// The directory of the accepting node has the start that the [`Hello`] names.
+        /// True if the accepting node's data directory lists the incarnation that the [`Hello`]
+        /// names.
         has_start: bool,
     },
-    /// Refused, with one line for the operator of the dialling node.
+    /// Rejected, with a message for the operator of the dialling node.
     Refused {
         why: String,
-        /// The dialling node was removed from this cluster for good.
+        /// True if the dialling node was permanently removed from this cluster.
         removed: bool,
     },
-    /// Asks whether the directory of the dialling node has this start. That node answers with a
-    /// `bool`, and gets another reply.
+    /// Asks whether the dialling node's data directory lists this incarnation. The dialling node
+    /// responds with a `bool`, and then receives another reply.
     HasStart(u64),
 }
 
@@ -89,12 +91,13 @@ impl Hello {
         Self { magic: MAGIC, from, to, purpose, info, known_start: None, proof: None }
     }
 
-    /// Returns what the dialling node proves. Only the owner of its certificate can use the proof.
+    /// Returns the bytes that the dialling node authenticates with the cluster key. They include
+    /// its name, so only the owner of its certificate can use the proof.
     fn statement(&self) -> Vec<u8> {
         to_payload(&("hello", &self.from, self.to, self.purpose, &self.info))
     }
 
-    /// Returns what the accepting node proves with its answer.
+    /// Returns the bytes that the accepting node authenticates in its response.
     fn reply_statement(&self, run: u64, info: &NodeInfo) -> Vec<u8> {
         to_payload(&("accepted", &self.from, self.to, run, info))
     }
@@ -106,13 +109,13 @@ impl Hello {
         from_payload(payload)
     }
 
-    /// Returns the reason for which this node does not talk to the sender, if there is one.
+    /// Returns the reason why this node must reject the sender, if there is one.
     fn mismatch(&self, shared: &Shared) -> Option<String> {
         let own = &shared.identity;
         let them = describe(self.from.node, &self.info.name);
         let me = shared.describe_me();
         if self.purpose != Purpose::Founding {
-            // The line does not name this cluster's id, since the sender may be anybody.
+            // The message does not reveal this cluster's id, because the sender could be anybody.
             if self.from.cluster != own.cluster {
                 return Some(format!(
                     "{them} and {me} belong to different clusters: check the peer addresses"
@@ -120,7 +123,7 @@ impl Hello {
             }
             if self.to != own.node {
                 return Some(format!(
-                    "{them} took this address for node {}'s, but {me} listens here",
+                    "{them} expected node {} at this address, but {me} listens here",
                     self.to
                 ));
             }
@@ -134,7 +137,7 @@ impl Hello {
             let p = &self.from.policy;
             let q = &own.policy;
             return Some(format!(
-                "{them} decides conflicts by {p}, {me} by {q}: start all nodes with the same \
+                "{them} resolves conflicts by {p}, but {me} by {q}: start all nodes with the same \
                  --conflicts"
             ));
         }
@@ -142,20 +145,21 @@ impl Hello {
     }
 }
 
-/// Returns the highest version that this node and a peer speak, or else a line for both operators.
+/// Returns the highest version that both nodes support, or an error message for both operators.
 fn choose_version(shared: &Shared, them: &str, theirs: &NodeInfo) -> Result<u16, String> {
     let own = shared.own_info().versions;
     own.common(theirs.versions).ok_or_else(|| {
         let me = shared.describe_me();
         let older = if own.max < theirs.versions.max { &me } else { them };
         format!(
-            "{them} speaks {} of the protocol, and {me} {own}: start {older} with a newer release",
+            "{them} supports {} of the protocol, but {me} supports {own}: start {older} with a \
+             newer release",
             theirs.versions
         )
     })
 }
 
-/// Shakes hands over a stream that this node has opened to a peer.
+/// Performs the handshake on a stream that this node has opened to a peer.
 pub(super) async fn dial(
     shared: &Shared,
     to: NodeId,
@@ -170,8 +174,7 @@ pub(super) async fn dial(
     hello.proof = shared.prove(&hello.statement());
     send_message(&mut writer, &hello).await?;
     let mut reader = shared.reader(to, purpose, reader, BytesMut::with_capacity(64 * 1024));
-    // A peer that rejects this node's certificate says so only now: TLS 1.3 sends that with the
-    // first data.
+    // In TLS 1.3, a client learns only on its first read that its certificate was rejected.
     let reply = reader.recv().await.map_err(|e| dial_error(shared, to, them, e))?;
     let mut reply = from_payload::<HelloReply>(&reply)?;
     if let HelloReply::HasStart(start) = reply {
@@ -180,7 +183,7 @@ pub(super) async fn dial(
     }
     match reply {
         HelloReply::HasStart(_) => {
-            Err(invalid("the peer asks for a second start".to_owned()).into())
+            Err(invalid("the peer asked about a second incarnation".to_owned()).into())
         }
         HelloReply::Accepted { run, info, proof, has_start } => {
             let refused = |why: String| {
@@ -206,8 +209,8 @@ pub(super) async fn dial(
             Ok(shared.link(peer, purpose, reader, writer))
         }
         HelloReply::Refused { why, removed } => {
-            // Such refusals can end this node's membership, so they have to come from the peer
-            // itself.
+            // A report of removal can make this node leave the cluster, so it counts only if the
+            // certificate proves that it comes from this peer.
             let is_peer = |certificate: PeerCertificate| {
                 shared.name(to).is_some_and(|name| certificate.is_of(&name))
             };
@@ -229,8 +232,8 @@ async fn dial_tls(
         Ok((certificate, reader, writer)) => Ok((Some(certificate), reader, writer)),
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
             let why = format!(
-                "{them} does not shake hands by TLS: unless it has just stopped, start all nodes \
-                 with --peer-cert, or none"
+                "{them} did not complete the TLS handshake: unless it has just stopped, start all \
+                 nodes with --peer-cert, or none"
             );
             shared.refusals.add_by_me(to, &why);
             Err(DialError::Refused(why))
@@ -253,8 +256,8 @@ fn dial_error(shared: &Shared, to: NodeId, them: &str, error: io::Error) -> Dial
     DialError::Refused(why)
 }
 
-/// Returns an error line if a peer's certificate lacks the name that the peer gives. Without TLS
-/// there is none.
+/// Returns an error message if a peer's certificate lacks the name that the peer claims. Without
+/// TLS, nothing is checked.
 fn certificate_mismatch(
     them: &str,
     name: &str,
@@ -265,11 +268,12 @@ fn certificate_mismatch(
     }
     let name = certificate_name(&name.escape_debug().to_string());
     Some(format!(
-        "{them} shows a certificate that does not have the DNS name {name}: give each node its own"
+        "{them} presented a certificate that does not have the DNS name {name}: give each node its \
+         own certificate"
     ))
 }
 
-/// Accepts connections of peers until the task is aborted.
+/// Accepts connections from peers until the task is aborted.
 pub(super) async fn accept_all(shared: Arc<Shared>, streams: Arc<Mutex<dyn StreamListener>>) {
     let mut streams = streams.lock().await;
     let descriptors = shared.transport.descriptors_max() / DESCRIPTOR_PARTS;
@@ -296,7 +300,7 @@ pub(super) async fn accept_all(shared: Arc<Shared>, streams: Arc<Mutex<dyn Strea
                     }
                 }));
             }
-            // Most likely there are no descriptors left, until other connections close.
+            // The process has probably run out of file descriptors. Wait for connections to close.
             Err(e) => {
                 tracing::warn!("cannot accept a connection: {e}");
                 sleep(Duration::from_millis(100)).await;
@@ -305,7 +309,7 @@ pub(super) async fn accept_all(shared: Arc<Shared>, streams: Arc<Mutex<dyn Strea
     }
 }
 
-/// Shakes hands over a stream that a peer has opened, and hands the link to its acceptor.
+/// Performs the handshake on a stream that a peer has opened, and passes the link to its acceptor.
 async fn accept(
     shared: &Shared,
     stream: IncomingStream,
@@ -322,7 +326,7 @@ async fn accept(
         Ok(payload) => payload,
         Err(e) => {
             if shared.tls.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
-                let why = "it speaks TLS, and this node does not: start all nodes with \
+                let why = "it uses TLS, but this node does not: start all nodes with \
                     --peer-cert, or none";
                 shared.rejected.add(from, why);
             }
@@ -333,29 +337,29 @@ async fn accept(
     let hello = Hello::decode(&payload)?;
     let peer = hello.from.node;
     let them = &describe(hello.from.node, &hello.info.name);
-    // First: without the right certificate and key, nothing else that the peer says counts.
+    // Authenticate first: without a valid certificate and key, nothing in the hello can be trusted.
     let mismatch = certificate_mismatch(them, &hello.info.name, certificate.as_ref())
         .or_else(|| shared.key_mismatch(them, &hello.statement(), hello.proof));
-    // A node may have to wait below, and must not be evicted meanwhile.
+    // An authenticated node may have to wait below, and must not be evicted meanwhile.
     let _permit = if mismatch.is_none() {
         drop(unproven);
         Some(
             permits
                 .try_acquire()
-                .map_err(|_| io::Error::other("too many handshakes are under way"))?,
+                .map_err(|_| io::Error::other("too many handshakes are in progress"))?,
         )
     } else {
         None
     };
     if mismatch.is_none() && me.cluster.is_empty() && hello.purpose != Purpose::Founding {
         shared.refusals.set_claimed(peer);
-        // Held until this node knows its cluster and listens anew: a refusal would count as this
-        // node's word on the peer's membership.
+        // Hold the connection until this node knows its cluster and restarts its listener. The peer
+        // would take a rejection as a statement about its own membership.
         let _ = shared.acceptors.subscribe().wait_for(BTreeMap::is_empty).await;
         return Ok(());
     }
     let mismatch = mismatch.or_else(|| hello.mismatch(shared));
-    // The removed nodes are this cluster's: another cluster's node may have the same id.
+    // Removals apply only within this cluster. A node of another cluster may have the same id.
     let removal =
         shared.removal(peer).filter(|_| mismatch.is_none() && hello.from.cluster == me.cluster);
     let is_removed = removal.is_some();
@@ -368,7 +372,7 @@ async fn accept(
         .last_start(peer, hello.purpose)
         .filter(|_| !matches!(admission, Admission::Refused(_)));
     let has_known = match known.zip(hello.info.start) {
-        // This costs a few round trips, only in the first handshakes after a start.
+        // This costs a few round trips, but only in the first handshakes after a restart.
         Some((known, start)) if start != known => {
             // The member itself may be healthy, so these rejections are not recorded under its id.
             match shared.check_succession(peer, known, start).await {
@@ -392,14 +396,14 @@ async fn accept(
         shared.refusals.add_by_me(peer, &why);
         return refuse(&mut writer, why, is_removed).await;
     }
-    // Through a cut link neither the first packet nor the answer would have come.
+    // Across a real partition, neither the first packet nor the response would have arrived.
     shared.faults.wait_until_healed(peer, &[Direction::Incoming, Direction::Outgoing]).await;
-    // This node may still be starting. The dialling node has a deadline.
+    // This node may still be starting. Waiting is safe, because the dialling node has a deadline.
     let mut acceptors = shared.acceptors.subscribe();
     let waiting = acceptors.wait_for(|acceptors| acceptors.contains_key(&hello.purpose)).await;
     let acceptor = waiting.ok().and_then(|acceptors| acceptors.get(&hello.purpose).cloned());
     let Some(acceptor) = acceptor else { return Ok(()) };
-    // Anybody may ask for the cluster, and could pass as this node with its disk id.
+    // Anybody may open a bootstrap connection, and could use the disk id to impersonate this node.
     let is_anybody = hello.purpose == Purpose::Founding;
     let mut info = shared.own_info();
     if is_anybody {
@@ -421,7 +425,8 @@ async fn accept(
     Ok(())
 }
 
-/// Shakes hands by TLS, if this node uses TLS. None: the peer does not, and was refused.
+/// Performs the TLS handshake, if this node uses TLS. Returns `None` if the peer was rejected
+/// because it does not use TLS.
 async fn accept_tls(
     shared: &Shared,
     IncomingStream { mut reader, writer, from }: IncomingStream,
@@ -437,10 +442,10 @@ async fn accept_tls(
     match tls.load_full().accept((reader, writer)).await {
         Ok((certificate, reader, writer)) => Ok(Some((Some(certificate), reader, writer))),
         Err(e) => {
-            // A peer that rejects this node's certificate may be gone before it has said why.
+            // A peer that rejects this node's certificate may disconnect before its alert arrives.
             let why = match tls_error(&e) {
-                Some(why) => format!("no mutual TLS with it: {why}"),
-                None => format!("it broke off the TLS handshake: {e}"),
+                Some(why) => format!("mutual TLS failed: {why}"),
+                None => format!("it aborted the TLS handshake: {e}"),
             };
             shared.rejected.add(from, &why);
             Err(e)
@@ -448,7 +453,8 @@ async fn accept_tls(
     }
 }
 
-/// Decides about a peer, and again at each change of the members while the peer is not one of them.
+/// Decides whether to admit a peer. For a peer that is not a member yet, the decision is repeated
+/// after each membership change.
 async fn wait_for_admission(shared: &Shared, hello: &Hello) -> Admission {
     let mut changed = shared.members_changed.subscribe();
     loop {
@@ -459,26 +465,27 @@ async fn wait_for_admission(shared: &Shared, hello: &Hello) -> Admission {
     }
 }
 
-/// Refuses a node that does not use TLS, with an answer in plain text.
+/// Rejects a node that does not use TLS, with an unencrypted response.
 async fn refuse_without_tls(
     shared: &Shared,
     mut reader: ReadHalf,
     mut writer: WriteHalf,
     from: SocketAddr,
 ) -> io::Result<()> {
-    shared.rejected.add(from, "it does not speak TLS: start all nodes with --peer-cert, or none");
-    // All of the frame is read: closing a connection with unread bytes resets it, and the answer
-    // might be lost.
+    shared.rejected.add(from, "it does not use TLS: start all nodes with --peer-cert, or none");
+    // Read the whole frame. Closing a connection with unread bytes resets it, which could lose the
+    // response.
     let mut buffer = BytesMut::new();
     if let Err(e) = read_frame(&mut reader, &mut buffer, HELLO_LEN_MAX).await {
         return end_garbage(e, &buffer, reader, writer).await;
     }
     let me = shared.describe_me();
-    let why = format!("{me} speaks TLS with its peers: start all nodes with --peer-cert, or none");
+    let why =
+        format!("{me} requires TLS from its peers: start all nodes with --peer-cert, or none");
     refuse(&mut writer, why, false).await
 }
 
-/// Ends a connection that did not begin with a handshake. Only HTTP clients get an answer.
+/// Closes a connection that did not begin with a handshake. Only HTTP clients get a response.
 async fn end_garbage(
     why: io::Error,
     begun: &[u8],
@@ -490,8 +497,8 @@ async fn end_garbage(
     }
     writer.write_all(WRONG_PORT).await?;
     writer.shutdown().await?;
-    // Reads until the client has hung up, or the handshake times out: a reset might lose the
-    // answer.
+    // Read until the client disconnects or the handshake times out, because a reset could lose the
+    // response.
     tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
 }
 

@@ -1,25 +1,27 @@
-//! The description that a node gives its peers of itself, and of each connection.
+//! How a node describes itself and the purpose of each connection to its peers.
 
 use std::fmt;
 
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// The newest version of all that nodes store and send which this release speaks (protocol V1).
+/// The newest protocol version that this release supports. One version number covers everything
+/// that nodes store and send (protocol V1).
 ///
-/// Version 2 adds the room on a follower's disk to its response to a heartbeat, and the two-phase
-/// commit of a bootstrap.
+/// Version 2 adds a follower's disk capacity to its heartbeat responses, and the two-phase commit
+/// of a bootstrap.
 pub const PROTOCOL_VERSION: u16 = 2;
-/// The oldest one: that of the release before.
+/// The oldest supported version, which is the version of the previous release.
 const PROTOCOL_VERSION_MIN: u16 = 1;
 
 /// This release of the program.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// In place of an id: a node that is in no cluster yet, or whichever node listens at an address.
+/// A placeholder id for a node that has no cluster yet, or for whichever node listens at an
+/// address.
 pub const NO_ID: NodeId = 0;
 
-/// A range of protocol versions, with both ends. The default is what this release speaks.
+/// An inclusive range of protocol versions. The default is the range that this release supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versions {
     pub min: u16,
@@ -33,7 +35,7 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// Returns the highest version that both ranges have.
+    /// Returns the highest version that is in both ranges.
     pub fn common(self, other: Self) -> Option<u16> {
         Some(self.max.min(other.max)).filter(|version| *version >= self.min.max(other.min))
     }
@@ -48,8 +50,8 @@ impl fmt::Display for Versions {
     }
 }
 
-/// Marks the log entries of the next version, which test builds have to show that a cluster
-/// can be upgraded. It takes no bytes, and other builds cannot decode it.
+/// Marks log entries of the next version, which exists only in test builds to test cluster
+/// upgrades. The marker encodes to zero bytes, and other builds cannot decode it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "()")]
 pub struct NextVersion;
@@ -65,7 +67,7 @@ impl TryFrom<()> for NextVersion {
     }
 }
 
-/// Returns the words for a node in a message: by its id or, while it has none, by its name.
+/// Describes a node for use in a message: by its id, or by its name if it has no id yet.
 pub fn describe(node: NodeId, name: &str) -> String {
     if node == NO_ID { format!("node {}", name.escape_debug()) } else { format!("node {node}") }
 }
@@ -75,23 +77,23 @@ pub fn describe(node: NodeId, name: &str) -> String {
 pub struct NodeIdentity {
     /// Empty while the node does not know its cluster yet.
     pub cluster: String,
-    /// [`NO_ID`] until then.
+    /// [`NO_ID`] while the node does not know its cluster yet.
     pub node: NodeId,
-    /// One run of the process: drawn at random when it starts.
+    /// The incarnation: a random number that is chosen each time the process starts.
     pub run: u64,
-    /// The rule by which `ap` conflicts are resolved: the same in the whole cluster.
+    /// The policy that resolves `ap` conflicts. It must be the same on all nodes.
     pub policy: String,
 }
 
-/// The purpose of a connection. Each has connections of its own, so that none waits behind the bulk
-/// of another.
+/// The purpose of a connection. Each purpose has its own connections, so that bulk traffic cannot
+/// cause head-of-line blocking for other traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Purpose {
     Replication,
     Heartbeat,
     /// Votes, pre-votes, leader transfer.
     Election,
-    /// Commands and questions for the leader.
+    /// Commands and queries that are forwarded to the leader.
     Forward,
     Snapshot,
     /// New operations of `ap`.
@@ -101,7 +103,7 @@ pub enum Purpose {
     /// Messages to names and groups.
     Messages,
     Probe,
-    /// Questions to a seed, mostly of a node with an empty disk.
+    /// Bootstrap and join requests to a seed, mostly from a node with an empty data directory.
     Founding,
 }
 
@@ -126,18 +128,18 @@ pub struct NodeInfo {
     /// The node's name. With TLS its certificate has this name.
     pub name: String,
     pub release: String,
-    /// The versions that the node speaks, but none below the cluster version.
+    /// The versions that the node supports, excluding those below the cluster version.
     pub versions: Versions,
-    /// Drawn at random when the data directory was made: another number means that the node has
-    /// lost its data.
+    /// A random id that is chosen when the data directory is created. A changed id means that the
+    /// node has lost its data.
     pub disk: u64,
-    /// The id of this start, which the data directory has (protocol T9). None: there is no
-    /// directory.
+    /// The id of this incarnation, as listed in the data directory (protocol T9). `None` if there
+    /// is no directory.
     pub start: Option<u64>,
     /// The URL for clients, or empty.
     pub http: String,
     /// The HOST:PORT for peers, or empty.
     pub peer: String,
-    /// The memory budget in bytes, if the node says it.
+    /// The memory budget in bytes, if the node reports it.
     pub memory: Option<u64>,
 }

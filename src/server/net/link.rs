@@ -1,5 +1,5 @@
-//! One connection to a peer, cut into frames: length, CRC-32C, payload. The faults in force act
-//! here.
+//! One framed connection to a peer. A frame consists of a length, a CRC-32C and a payload. Injected
+//! faults are applied here.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,14 +17,14 @@ use super::fault::{Direction, FaultEffect, FaultTable};
 use super::peers::LinkGuard;
 use crate::world::network::{ReadHalf, WriteHalf};
 
-/// The longest payload of a frame: room for the answer to a batch whose every command was refused,
-/// each with an entry that has the longest meta.
+/// Maximum length of a frame's payload. It fits the largest response: a batch in which every
+/// command was rejected, and each rejection returns an entry with the largest possible metadata.
 pub const FRAME_LEN_MAX: usize = 32 * 1024 * 1024;
 const HEADER_LEN: usize = 8;
-/// Bytes that a cut or slow link holds for its peer. Then the connection breaks, as it would in the
-/// end with a full socket.
+/// Maximum number of bytes that a partitioned or delayed link buffers. Beyond that the connection
+/// breaks, as a real connection with a full socket buffer eventually would.
 const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Incoming frames that wait for an injected delay at the same time, at most.
+/// Maximum number of incoming frames that wait for an injected delay at the same time.
 const READ_AHEAD_LEN_MAX: usize = 1_000;
 
 /// Appends one frame to `out`. Fails if the payload is longer than [`FRAME_LEN_MAX`].
@@ -55,7 +55,7 @@ pub async fn read_frame(
     let mut frame = buffer.split_to(HEADER_LEN + len);
     let payload = frame.split_off(HEADER_LEN).freeze();
     if crc32c::crc32c(&payload) != crc {
-        return Err(invalid("a frame's checksum does not fit its bytes".to_owned()));
+        return Err(invalid("a frame's checksum does not match its payload".to_owned()));
     }
     Ok(payload)
 }
@@ -66,7 +66,7 @@ async fn fill(
     len: usize,
 ) -> io::Result<()> {
     while buffer.len() < len {
-        // Not `len` at once: a peer may claim any length, and has to send the bytes first.
+        // Grow the buffer gradually, because a peer can claim any length without sending the bytes.
         if buffer.capacity() - buffer.len() == 0 {
             buffer.reserve(64 * 1024);
         }
@@ -85,7 +85,7 @@ pub(super) fn invalid(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// Encodes a message of a handshake, or of founding, as the payload of a frame.
+/// Encodes a handshake or bootstrap message as the payload of a frame.
 pub fn to_payload<T: Serialize>(message: &T) -> Vec<u8> {
     postcard::to_allocvec(message).expect("handshakes are plain data")
 }
@@ -98,10 +98,10 @@ pub fn from_payload<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> io::Result<T> 
 /// A connection after its handshake.
 pub struct Link {
     pub peer: NodeId,
-    /// The run of the peer's process: another number after each restart.
+    /// The peer's incarnation, which changes with each restart.
     pub peer_run: u64,
     pub peer_name: String,
-    /// The highest protocol version that both nodes speak.
+    /// The highest protocol version that both nodes support.
     pub version: u16,
     pub reader: LinkReader,
     pub writer: LinkWriter,
@@ -114,7 +114,7 @@ pub struct LinkReader {
     buffer: BytesMut,
     /// The longest payload that the peer may send.
     len_max: usize,
-    /// Notified when a later connection takes the place of this one.
+    /// Notified when a newer connection replaces this one.
     replaced: Arc<Notify>,
     faults: FaultTable,
     guard: LinkGuard,
@@ -123,7 +123,7 @@ pub struct LinkReader {
 }
 
 impl LinkReader {
-    /// `buffer` has the bytes that were read after the handshake.
+    /// Creates a reader. `buffer` holds any bytes that were already read beyond the handshake.
     pub(super) fn new(
         peer: NodeId,
         reader: ReadHalf,
@@ -144,7 +144,7 @@ impl LinkReader {
         }
     }
 
-    /// Reads no more frames after this notification.
+    /// Makes the reader stop when `replaced` is notified.
     pub(super) fn until(self, replaced: Arc<Notify>) -> Self {
         Self { replaced, ..self }
     }
@@ -153,8 +153,8 @@ impl LinkReader {
         Self { guard, ..self }
     }
 
-    /// Returns the next payload, or `UnexpectedEof` when the peer has closed the connection. After
-    /// an error the link is useless; cancelling loses nothing.
+    /// Returns the next payload, or `UnexpectedEof` if the peer has closed the connection. The link
+    /// is unusable after an error. This method is cancel safe.
     pub async fn recv(&mut self) -> io::Result<Bytes> {
         if self.held.is_empty() {
             let payload = self.read().await?;
@@ -163,8 +163,8 @@ impl LinkReader {
                 effect => self.hold(Ok(payload), effect),
             }
         }
-        // Later frames wait at the same time, as on a long wire. Otherwise their delays would add
-        // up.
+        // Read ahead so that frames are delayed concurrently, as on a link with high latency.
+        // Otherwise their delays would add up.
         let due = self.held[0].1;
         while self.has_room()
             && let Ok(frame) = timeout_at(due, self.read()).await
@@ -191,7 +191,8 @@ impl LinkReader {
         self.held.push_back((frame, Instant::now() + delay));
     }
 
-    /// Returns whether to read on while the first frame is held back. Not after an error.
+    /// Returns whether to keep reading while the first frame is delayed. Reading stops after an
+    /// error.
     fn has_room(&self) -> bool {
         let bytes = self
             .held
@@ -221,7 +222,7 @@ struct HeldFrames {
     frames: VecDeque<(Bytes, Instant)>,
     bytes: usize,
     is_draining: bool,
-    /// Returned by the task that has sent all frames.
+    /// The draining task puts the writer here after it has sent all frames.
     writer: Option<WriteHalf>,
     is_broken: bool,
 }
@@ -243,16 +244,16 @@ impl LinkWriter {
         }
     }
 
-    /// Hands one frame to the kernel. After an error, or if this is cancelled, the peer cannot have
-    /// the whole frame, and the link is useless.
+    /// Writes one frame to the socket. If this fails or is cancelled, the peer cannot have received
+    /// the whole frame, and the link is unusable.
     pub async fn send(&mut self, payload: &[u8]) -> io::Result<()> {
         self.out.clear();
         encode_frame(payload, &mut self.out)?;
         self.flush().await
     }
 
-    /// Hands many frames to the kernel in one write. After an error, or if this is cancelled, some
-    /// of them may have arrived.
+    /// Writes several frames to the socket in one write. If this fails or is cancelled, some of the
+    /// frames may have arrived.
     pub async fn send_all(&mut self, payloads: &[Bytes]) -> io::Result<()> {
         self.out.clear();
         for payload in payloads {
@@ -271,9 +272,10 @@ impl LinkWriter {
         }
         match (self.faults.effect(self.peer, Direction::Outgoing), self.writer.take()) {
             (FaultEffect::Pass, Some(mut writer)) => {
-                // Kept only if all bytes are out: half a frame must not be followed by another.
+                // Put the writer back only after a complete write, because nothing may follow a
+                // partial frame.
                 writer.write_all(&self.out).await?;
-                // TLS keeps the bytes that the kernel did not take at once.
+                // TLS buffers the bytes that the kernel did not accept immediately.
                 writer.flush().await?;
                 self.writer = Some(writer);
                 Ok(())
@@ -331,7 +333,7 @@ async fn drain(
     }
 }
 
-/// Waits until the [`LinkWriter`] is gone.
+/// Waits until the [`LinkWriter`] has been dropped.
 async fn wait_until_dropped(held: &Arc<Mutex<HeldFrames>>) {
     while Arc::strong_count(held) > 1 {
         sleep(Duration::from_millis(100)).await;

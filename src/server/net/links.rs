@@ -1,7 +1,7 @@
 //! All connections of one node to its peers, dialled and accepted.
 //!
-//! A cut link behaves as a cut cable does. A dial hangs until the caller's deadline, and frames on
-//! their way arrive after the heal if the connection is still open.
+//! An injected partition behaves like an unplugged cable. A dial hangs until the caller's deadline,
+//! and frames in flight arrive after the partition heals, if the connection is still open.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -32,14 +32,15 @@ use crate::world::network::{BoundAddress, ReadHalf, Transport, WriteHalf};
 pub use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose};
 pub use super::peers::LEAVE_TIMEOUT;
 
-/// The advice for a node whose directory is lost or damaged. An earlier copy of the directory is no
-/// cure: the node would forget writes that it has acknowledged since, and they could be lost.
+/// The advice for a node whose data directory is lost or damaged. Restoring an earlier copy of the
+/// directory does not help: the node would forget writes that it has acknowledged since, and those
+/// writes could be lost.
 pub const REPLACE_NODE: &str = "start the node with an empty --data, with --replace, and with \
     other nodes as --seeds. If no majority of the nodes is left, see `quorate restore --help`";
 
-/// Accepted connections that wait for their receiver. More wait in the kernel.
+/// Maximum number of accepted connections that wait for their receiver. More wait in the kernel.
 const ACCEPTED_MAX: usize = 64;
-/// The time in which a peer's known incarnation has to respond to keep its place (protocol T9).
+/// The time within which a peer's known incarnation must respond to count as running (protocol T9).
 const INCARNATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of rejected copies that are remembered.
 const COPIES_MAX: usize = 256;
@@ -61,15 +62,15 @@ pub(super) struct Shared {
     pub(super) refusals: RefusalLog,
     /// The last info from each node, this one included.
     infos: Mutex<BTreeMap<NodeId, NodeInfo>>,
-    /// Addresses at which peers are dialled instead of those that the log has.
+    /// Peer addresses that override the addresses in the Raft log.
     addresses: Mutex<BTreeMap<NodeId, String>>,
     rule: OnceLock<Arc<dyn AdmissionRule>>,
     leader_source: OnceLock<Box<dyn Fn() -> Option<NodeId> + Send + Sync>>,
-    /// Incarnations that have run beside their original, each with its rejection. They must not
-    /// take the original's place while that restarts.
+    /// Incarnations that ran on a copy of a running node's data directory, each with its rejection
+    /// message. They must not replace the original while the original restarts.
     copies: Mutex<VecDeque<(u64, String)>>,
     open: OpenLinks,
-    /// Notified when the rule may decide otherwise than before.
+    /// Notified when the admission rule may give a different result than before.
     pub(super) members_changed: watch::Sender<()>,
     pub(super) tls: Option<Arc<ArcSwap<PeerTls>>>,
     keys: Option<Arc<ArcSwap<ClusterKeys>>>,
@@ -94,26 +95,26 @@ pub(super) struct AdmittedPeer {
     pub version: u16,
 }
 
-/// Mutual TLS, and the cluster's key. Changes count from the next connection on.
+/// Mutual TLS and the cluster key. Changes apply to new connections only.
 #[derive(Clone)]
 pub struct PeerSecurity {
     pub tls: Arc<ArcSwap<PeerTls>>,
     pub keys: Arc<ArcSwap<ClusterKeys>>,
 }
 
-/// The reason for which a dial has failed. Nothing but a handshake was sent.
+/// The reason why a dial failed. At most a handshake was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     #[error("unreachable: {0}")]
     Unreachable(#[from] io::Error),
-    /// The two nodes do not fit together, with one line why.
-    #[error("refused: {0}")]
+    /// One node rejected the other, for this reason.
+    #[error("rejected: {0}")]
     Refused(String),
 }
 
 impl DialError {
-    /// Returns whether the peer has refused, or no process listens there. Waiting does not help
-    /// then.
+    /// Returns whether the handshake was rejected or the connection was refused. Waiting does not
+    /// help in those cases.
     pub fn is_refusal(&self) -> bool {
         match self {
             DialError::Unreachable(error) => error.kind() == io::ErrorKind::ConnectionRefused,
@@ -135,7 +136,7 @@ impl Links {
         Ok(Self::new(transport, bound, identity, faults, None))
     }
 
-    /// Listens at an address that is already bound. None: without encryption.
+    /// Listens at an address that is already bound. Without `security`, traffic is not encrypted.
     pub fn new(
         transport: Arc<dyn Transport>,
         bound: BoundAddress,
@@ -197,8 +198,8 @@ impl Links {
         receiver
     }
 
-    /// Opens a connection to a peer at a HOST:PORT, or at the newer address that this node knows.
-    /// With [`NO_ID`], any node may answer. Has no timeout of its own.
+    /// Opens a connection to a peer at a HOST:PORT, or at a newer address if this node knows one.
+    /// With [`NO_ID`], any node may respond. The caller must apply a timeout.
     pub async fn dial(&self, to: NodeId, addr: &str, purpose: Purpose) -> Result<Link, DialError> {
         let shared = &self.shared;
         if let Some(why) = shared.removal(to) {
@@ -210,12 +211,12 @@ impl Links {
         handshake::dial(shared, to, addr, stream, purpose).await
     }
 
-    /// Returns the addresses of a HOST:PORT, at least one. Has no timeout of its own.
+    /// Resolves a HOST:PORT to at least one address. The caller must apply a timeout.
     pub async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         self.shared.transport.resolve(name).await
     }
 
-    /// Returns whether a peer answers before the deadline.
+    /// Returns whether a peer responds before the deadline.
     pub async fn probe(&self, to: NodeId, addr: &str, deadline: Instant) -> bool {
         let echo = timeout_at(deadline, async {
             let mut link = self.dial(to, addr, Purpose::Probe).await.ok()?;
@@ -225,7 +226,7 @@ impl Links {
         matches!(echo.await, Ok(Some(_)))
     }
 
-    /// Returns the peers with which the last handshake was refused, by either side.
+    /// Returns the peers whose last handshake with this node was rejected by either side.
     pub fn refusals(&self) -> watch::Receiver<Refusals> {
         self.shared.refusals.subscribe()
     }
@@ -235,8 +236,8 @@ impl Links {
         self.shared.own_info()
     }
 
-    /// Sets the function that returns the present leader, on which the advice about an older copy
-    /// depends. May be called once.
+    /// Sets the function that returns the current leader. The advice about an older copy of a data
+    /// directory depends on who leads. May be called only once.
     pub fn set_leader_source(&self, leader: impl Fn() -> Option<NodeId> + Send + Sync + 'static) {
         assert!(self.shared.leader_source.set(Box::new(leader)).is_ok(), "one source, set once");
     }
@@ -246,7 +247,7 @@ impl Links {
         self.shared.set_info(self.shared.identity.node, info);
     }
 
-    /// Refuses peers from now on that do not speak the cluster version (protocol V2).
+    /// From now on, rejects peers that do not support the cluster version (protocol V2).
     pub fn require_version(&self, version: u16) {
         if let Some(own) = self
             .shared
@@ -269,12 +270,14 @@ impl Links {
         self.shared.members_changed.send_replace(());
     }
 
-    /// Sets the addresses at which these peers are dialled, until their handshakes name others.
+    /// Sets the addresses at which these peers are dialled, until they advertise other addresses in
+    /// a handshake.
     pub fn set_addresses(&self, addresses: impl IntoIterator<Item = (NodeId, String)>) {
         self.shared.addresses.lock().expect("no panic while held").extend(addresses);
     }
 
-    /// Dials a peer from now on where this incarnation was found, unless the incarnation is a copy.
+    /// Updates a peer's address to where this incarnation was found, unless the incarnation runs on
+    /// a copy of the peer's data directory.
     pub async fn relocate(&self, peer: NodeId, incarnation: u64, address: &str) {
         if let Some(known) =
             self.shared.last_start(peer, Purpose::Probe).filter(|known| *known != incarnation)
@@ -285,22 +288,23 @@ impl Links {
         self.set_addresses([(peer, address.to_owned())]);
     }
 
-    /// Returns the address at which a peer is dialled, if it is not the log's.
+    /// Returns the address that overrides a peer's address in the Raft log, if there is one.
     pub fn address(&self, peer: NodeId) -> Option<String> {
         self.shared.addresses.lock().expect("no panic while held").get(&peer).cloned()
     }
 
-    /// Refuses these nodes from now on, since they were removed from the cluster. An open
-    /// connection to them ends with its next frame, one for `ap`'s operations a little later.
+    /// Rejects these nodes from now on, because they were removed from the cluster. Their open
+    /// connections close at the next frame. Connections for `ap` operations get a short grace
+    /// period.
     pub fn refuse_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
             self.shared.removed.add(node);
-            // The node dials again at once, and learns from the refusals that it has to stop.
+            // The node redials immediately, and learns from the rejections that it must stop.
             self.shared.incoming.close(node, Purpose::Sync);
         }
     }
 
-    /// Refuses a peer for good, with one line for both operators, and ends its connections
+    /// Rejects a peer permanently, with a message for both operators, and closes its connections
     /// (protocol T9).
     pub fn refuse(&self, peer: NodeId, why: &str) {
         if let Some(rule) = self.shared.rule.get() {
@@ -308,16 +312,16 @@ impl Links {
         }
         self.note_refusal(peer, why);
         self.shared.open.end(peer);
-        // The peer dials again at once, and learns why.
+        // The peer redials immediately, and learns the reason.
         self.shared.incoming.close(peer, Purpose::Sync);
     }
 
-    /// Logs and shows why this node does not talk to a peer, until a dial of the peer succeeds.
+    /// Logs why this node rejects a peer, and reports the reason until a dial to the peer succeeds.
     pub fn note_refusal(&self, peer: NodeId, why: &str) {
         self.shared.refusals.add_by_me(peer, why);
     }
 
-    /// Returns the last info from each node that this node has shaken hands with, and its own.
+    /// Returns this node's info, and the info from the latest handshake with each peer.
     pub fn node_infos(&self) -> BTreeMap<NodeId, NodeInfo> {
         self.shared.infos.lock().expect("no panic while held").clone()
     }
@@ -350,7 +354,7 @@ impl Shared {
         self.infos.lock().expect("no panic while held").insert(node, info);
     }
 
-    /// Keeps the info of a member that has dialled this node, and its address for the next dial.
+    /// Stores the info of a member that has dialled this node, and its address for the next dial.
     pub(super) fn set_caller_info(&self, peer: NodeId, info: NodeInfo) {
         if !info.peer.is_empty() {
             self.addresses.lock().expect("no panic while held").insert(peer, info.peer.clone());
@@ -370,7 +374,7 @@ impl Shared {
         LinkReader::new(peer, reader, buffer, len_max, self.faults.clone(), guard)
     }
 
-    /// Makes a link of a connection whose handshake has succeeded.
+    /// Turns a connection into a link after a successful handshake.
     pub(super) fn link(
         &self,
         peer: AdmittedPeer,
@@ -384,7 +388,7 @@ impl Shared {
         Link { peer, peer_run, peer_name, version, reader: reader.guarded_by(guard), writer }
     }
 
-    /// Returns the words for this node in a message.
+    /// Describes this node for use in a message.
     pub(super) fn describe_me(&self) -> String {
         describe(self.identity.node, &self.own_info().name)
     }
@@ -394,12 +398,12 @@ impl Shared {
         self.rule.get()?.name(peer)
     }
 
-    /// Proves that this node has the cluster's key. None: the cluster has none.
+    /// Proves that this node has the cluster key. Returns `None` if the cluster has no key.
     pub(super) fn prove(&self, statement: &[u8]) -> Option<KeyProof> {
         self.keys.as_ref().map(|keys| keys.load().prove(statement))
     }
 
-    /// Returns one line for both operators if a peer has not proved that it has the cluster's key.
+    /// Returns an error message if a peer has not proved that it has the cluster key.
     pub(super) fn key_mismatch(
         &self,
         peer: &str,
@@ -417,7 +421,7 @@ impl Shared {
         })
     }
 
-    /// Returns one line for both operators, if the node was removed.
+    /// Returns an error message if the node was removed from the cluster.
     pub(super) fn removal(&self, node: NodeId) -> Option<String> {
         self.removed.contains(node).then(|| removed_from_cluster(node))
     }
@@ -426,18 +430,19 @@ impl Shared {
         self.rule.get().map_or(Admission::Member, |rule| rule.admission(peer, info, purpose))
     }
 
-    /// Returns whether this node's directory has the id of a start.
+    /// Returns whether this node's data directory lists this incarnation.
     pub(super) fn has_start(&self, start: u64) -> bool {
         self.rule.get().is_none_or(|rule| rule.has_start(start))
     }
 
-    /// Returns the start that a peer's directory must have. Anybody may ask for the cluster.
+    /// Returns the incarnation that a peer's data directory must list. Bootstrap connections are
+    /// exempt, because anybody may open one.
     pub(super) fn last_start(&self, peer: NodeId, purpose: Purpose) -> Option<u64> {
         self.rule.get().filter(|_| purpose != Purpose::Founding)?.last_start(peer)
     }
 
-    /// Looks for an incarnation of a peer at the peer's known address. After an ordinary restart
-    /// the new incarnation responds there, so that nobody waits.
+    /// Looks for an incarnation of a peer at the peer's known address. After an ordinary restart,
+    /// the new incarnation responds there, so the check causes no delay.
     async fn find_incarnation(&self, peer: NodeId, start: u64) -> Incarnation {
         let address = self.addresses.lock().expect("no panic while held").get(&peer).cloned();
         let Some(address) = address else { return Incarnation::Gone };
@@ -459,7 +464,7 @@ impl Shared {
         }
     }
 
-    /// Checks that a new incarnation of a peer may take the place of the known one (protocol T9).
+    /// Checks that a new incarnation of a peer may replace the known one (protocol T9).
     pub(super) async fn check_succession(
         &self,
         peer: NodeId,
@@ -489,8 +494,8 @@ impl Shared {
         }
     }
 
-    /// Completes the admission of a peer, which has said whether its directory has the start
-    /// `known` (protocol T9).
+    /// Completes the admission of a peer that has reported whether its data directory lists the
+    /// incarnation `known` (protocol T9).
     pub(super) fn admit_start(
         &self,
         admission: Admission,
@@ -501,7 +506,7 @@ impl Shared {
     ) -> io::Result<Admission> {
         let is_checked = match admission {
             Admission::Member => true,
-            // No start of an unknown node is noted: anybody could bar its id.
+            // Do not record incarnations of unknown nodes, or anybody could lock out a node id.
             Admission::Guest | Admission::Later => known.is_some(),
             Admission::Refused(_) => false,
         };
@@ -515,48 +520,51 @@ impl Shared {
             };
             return Ok(Admission::Refused(why));
         }
-        // Two copies of a directory have the same past. Only the first one to answer continues it.
+        // Two copies of a directory list the same incarnations. Only the first to respond is
+        // admitted.
         if !rule.note_start(peer, known, start) {
             return Err(io::Error::other(format!(
-                "another process has spoken as node {peer} meanwhile"
+                "another process has connected as node {peer} in the meantime"
             )));
         }
         if known.is_some_and(|known| known != start) {
-            // The process before this one may still run, on another copy.
+            // The previous incarnation may still be running on another copy of the directory.
             self.open.end(peer);
         }
         Ok(admission)
     }
 }
 
-/// The longest frame on a brief connection: room for the addresses of a thousand nodes.
+/// Maximum frame length on a connection for short messages. It fits the addresses of 1,000 nodes.
 const BRIEF_LEN_MAX: usize = 256 * 1024;
-/// Brief connections that are read at the same time, for one member or for all other nodes.
+/// Maximum number of short-message connections per purpose that are read concurrently. The limit
+/// applies to each member, and to all non-members together.
 const BRIEF_MAX: usize = 64;
-/// Other connections that are read at the same time, for all nodes that are no members.
+/// Maximum number of other connections per purpose that are read for all non-members together.
 const GUESTS_MAX: usize = 4;
 
-/// Connections by their place in the order of arrival, each with what ends it.
+/// Connections in order of arrival, each with the signal that closes it.
 type LinksInOrder = BTreeMap<u64, Weak<Notify>>;
 
-/// The connections that peers have opened. Each may hold a long unfinished frame, so only the
-/// latest ones of a peer are read (protocol T7).
+/// The connections that peers have opened. Each may buffer a large incomplete frame, so only a
+/// peer's newest connections are read (protocol T7).
 #[derive(Default)]
 pub(super) struct IncomingLinks {
     arrived: AtomicU64,
-    /// The connections that are read of each member, or of all other nodes.
+    /// The connections that are being read, by member and purpose. Non-members share the key
+    /// `None`.
     read: Mutex<BTreeMap<(Option<NodeId>, Purpose), LinksInOrder>>,
 }
 
 impl IncomingLinks {
-    /// Returns the place of a connection that has just arrived. Its handshake may end after that of
-    /// a later one, when the peer has long given it up.
+    /// Returns the sequence number of a new connection. It is assigned on arrival, because the
+    /// handshake of an abandoned connection may finish after that of a newer one.
     pub(super) fn arrive(&self) -> u64 {
         self.arrived.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Adds a connection of a member or, with none, of any other node. Returns what notifies the
-    /// connection when a later one takes its place.
+    /// Adds a connection from a member, or from a non-member if `member` is `None`. Returns a
+    /// signal that fires when a newer connection replaces this one.
     pub(super) fn add(&self, place: u64, member: Option<NodeId>, purpose: Purpose) -> Arc<Notify> {
         let max = match member {
             _ if purpose.is_brief() => BRIEF_MAX,
@@ -586,24 +594,24 @@ impl IncomingLinks {
     }
 }
 
-/// Returns the line for the operator of a node that was removed.
+/// Returns the message for the operator of a node that was removed.
 pub fn removed_from_cluster(node: NodeId) -> String {
     format!(
-        "node {node} was removed from this cluster, which is final: with an empty --data it joins \
-         as a new node"
+        "node {node} was removed from this cluster permanently: start it with an empty --data to \
+         join as a new node"
     )
 }
 
-/// Returns the line for the operator of a node whose directory has gone back in time.
+/// Returns the message for the operator of a node whose data directory was rolled back.
 pub fn older_copy(node: NodeId) -> String {
     format!(
-        "node {node} runs on an older copy of its data directory, or has run on one, and may no \
-         longer know what it has acknowledged: {REPLACE_NODE}"
+        "node {node} runs on an older copy of its data directory, or has run on one, and may have \
+         lost writes that it acknowledged: {REPLACE_NODE}"
     )
 }
 
-/// Returns the message about an older copy that may be the leader, or may have elected it. Emptying
-/// that copy would take the quorum from the nodes that serve.
+/// Returns the message about a rolled-back node that may be the leader, or may have elected the
+/// leader. Wiping that node would cost the serving nodes their quorum.
 fn older_copy_may_lead(node: NodeId, me: NodeId) -> String {
     format!(
         "node {node} runs on an older copy of its data directory, and node {me} has no leader \
@@ -632,7 +640,7 @@ pub fn running_twice(node: NodeId, address: &str) -> String {
     )
 }
 
-/// Sends back whatever comes on probe connections.
+/// Echoes every frame that arrives on a probe connection.
 async fn answer_probes(mut links: mpsc::Receiver<Link>) {
     while let Some(mut link) = links.recv().await {
         tokio::spawn(async move {

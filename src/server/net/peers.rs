@@ -1,4 +1,4 @@
-//! The peers that this node admits, and those that were refused, rejected or removed.
+//! Tracks which peers this node admits, and which were rejected or removed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,17 +22,17 @@ pub trait AdmissionRule: Send + Sync {
     /// Returns the name of a member.
     fn name(&self, peer: NodeId) -> Option<String>;
 
-    /// Returns whether this node's directory has the id of a start (protocol T9).
+    /// Returns whether this node's data directory lists this incarnation (protocol T9).
     fn has_start(&self, start: u64) -> bool;
 
-    /// Returns the last start that this node has heard from a peer.
+    /// Returns the last incarnation of a peer that this node knows.
     fn last_start(&self, peer: NodeId) -> Option<u64>;
 
-    /// Notes the start of a peer whose directory has the start `known`. Returns false, and notes
-    /// nothing, if a third start was heard meanwhile.
+    /// Records a new incarnation of a peer whose data directory lists the incarnation `known`.
+    /// Returns false, and records nothing, if a third incarnation has connected meanwhile.
     fn note_start(&self, peer: NodeId, known: Option<u64>, start: u64) -> bool;
 
-    /// Refuses a peer from now on, with one line for both operators.
+    /// Rejects a peer from now on, with a message for both operators.
     fn refuse(&self, peer: NodeId, why: &str);
 }
 
@@ -42,16 +42,16 @@ pub enum Admission {
     Member,
     /// Not known as a member, but admitted for this purpose.
     Guest,
-    /// Not known as a member yet: the connection waits until the members change.
+    /// Not known as a member yet. The connection waits until the membership changes.
     Later,
-    /// Refused, with one line for both operators.
+    /// Rejected, with a message for both operators.
     Refused(String),
 }
 
-/// Refusals are remembered for so many ids, since anybody can claim any id.
+/// Maximum number of ids for which rejections are remembered, because anybody can claim any id.
 const REFUSALS_MAX: usize = 1_024;
 
-/// The reason for which a peer has refused this node.
+/// The reason why a peer rejected this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerRefusal {
     pub why: String,
@@ -59,20 +59,21 @@ pub struct PeerRefusal {
     pub as_removed: bool,
 }
 
-/// Failed handshakes that no later handshake has made good.
+/// Rejected handshakes that have not been followed by a successful one.
 #[derive(Clone, Debug, Default)]
 pub struct Refusals {
-    /// Peers that refused this node.
+    /// Peers that rejected this node.
     pub by_peers: BTreeMap<NodeId, PeerRefusal>,
-    /// Peers that this node refused, and why.
+    /// Peers that this node rejected, with the reason.
     pub by_me: BTreeMap<NodeId, String>,
-    /// The last member of a running cluster that took this node, which has no cluster, for a
-    /// member.
+    /// The last node of a running cluster that dialled this node as a fellow member, although this
+    /// node has no cluster.
     pub claimed: Option<(NodeId, Instant)>,
 }
 
 impl Refusals {
-    /// Returns the reason for which this node and the peer do not talk, if one refused the other.
+    /// Returns the reason why this node rejected the peer or was rejected by it, if either
+    /// happened.
     pub fn of(&self, peer: NodeId) -> Option<&str> {
         let by_peer = self.by_peers.get(&peer).map(|refusal| refusal.why.as_str());
         by_peer.or_else(|| self.by_me.get(&peer).map(String::as_str))
@@ -90,11 +91,11 @@ impl RefusalLog {
 
     pub(super) fn add_by_peer(&self, peer: NodeId, refusal: PeerRefusal) {
         self.0.send_if_modified(|all| {
-            // A node that asks its seeds logs what it waits for itself.
+            // A node that is contacting its seeds already logs what it is waiting for.
             if peer == NO_ID || all.by_peers.get(&peer) == Some(&refusal) {
                 return false;
             }
-            tracing::error!(peer, "handshake refused by the peer: {}", refusal.why);
+            tracing::error!(peer, "handshake rejected by the peer: {}", refusal.why);
             all.by_peers.insert(peer, refusal);
             true
         });
@@ -108,7 +109,7 @@ impl RefusalLog {
             {
                 return false;
             }
-            tracing::warn!(peer, "handshake refused: {why}");
+            tracing::warn!(peer, "handshake rejected: {why}");
             all.by_me.insert(peer, why.to_owned());
             true
         });
@@ -118,7 +119,7 @@ impl RefusalLog {
         self.0.send_modify(|all| all.claimed = Some((by, Instant::now())));
     }
 
-    /// Forgets the refusals of a peer, after a handshake that has succeeded.
+    /// Forgets a peer's rejections after a successful handshake.
     pub(super) fn clear(&self, peer: NodeId) {
         self.0.send_if_modified(|all| {
             let [by_peer, by_me] =
@@ -135,7 +136,7 @@ const REJECTED_LOG_PERIOD: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RejectedTraffic {
     pub connections: u64,
-    /// One line about the last of these connections.
+    /// A description of the last of these connections.
     pub last: Option<String>,
 }
 
@@ -145,7 +146,7 @@ pub(super) struct RejectedConnections(Mutex<(RejectedTraffic, Option<Instant>)>)
 
 impl RejectedConnections {
     pub(super) fn add(&self, from: SocketAddr, why: &str) {
-        let line = format!("a connection from {} was refused: {why}", from.ip());
+        let line = format!("a connection from {} was rejected: {why}", from.ip());
         let (traffic, logged_at) = &mut *self.0.lock().expect("no panic while held");
         traffic.connections += 1;
         let may_log = logged_at.is_none_or(|logged_at| logged_at.elapsed() > REJECTED_LOG_PERIOD);
@@ -161,21 +162,22 @@ impl RejectedConnections {
     }
 }
 
-/// The time in which a removed node may still pass on the `ap` writes that it has acknowledged.
+/// The grace period in which a removed node may still send the `ap` writes that it has
+/// acknowledged.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Nodes that were removed from the cluster for good. Clones share the set, which only grows.
+/// Nodes that were permanently removed from the cluster. Clones share the set, which only grows.
 #[derive(Clone, Default)]
 pub(super) struct RemovedNodes {
-    /// False while the set is empty, as it nearly always is: then no frame has to take the lock.
+    /// False while the set is empty, which is the usual case. Frames then avoid taking the lock.
     is_used: Arc<AtomicBool>,
     since: Arc<RwLock<BTreeMap<NodeId, Instant>>>,
-    /// The time after which a removal counts for this clone.
+    /// The delay before a removal takes effect for this clone.
     delay: Duration,
 }
 
 impl RemovedNodes {
-    /// Adds a node, which also counts for open connections.
+    /// Adds a node. This also affects connections that are already open.
     pub(super) fn add(&self, node: NodeId) {
         self.since.write().expect("no panic while held").entry(node).or_insert_with(Instant::now);
         self.is_used.store(true, Ordering::Release);
@@ -207,7 +209,7 @@ impl RemovedNodes {
     }
 }
 
-/// The reasons for which an open connection ends with its next frame.
+/// The conditions that close an open connection at its next frame.
 #[derive(Clone)]
 pub(super) struct LinkGuard {
     removed: RemovedNodes,
@@ -215,12 +217,12 @@ pub(super) struct LinkGuard {
 }
 
 impl LinkGuard {
-    /// Returns the guard for a handshake, which only a removal ends.
+    /// Returns the guard for a handshake, which fails only if the peer is removed.
     pub(super) fn new(removed: RemovedNodes) -> Self {
         Self { removed, is_ended: Arc::default() }
     }
 
-    /// Fails if the connection has ended.
+    /// Fails if the connection must be closed.
     pub(super) fn check(&self, peer: NodeId) -> io::Result<()> {
         match self.is_ended.load(Ordering::Relaxed) {
             false => self.removed.check(peer),
@@ -232,7 +234,7 @@ impl LinkGuard {
     }
 }
 
-/// The open connections of each peer, which can be ended together.
+/// The open connections of each peer, which can be closed together.
 #[derive(Default)]
 pub(super) struct OpenLinks(Mutex<BTreeMap<NodeId, Arc<AtomicBool>>>);
 
@@ -245,7 +247,7 @@ impl OpenLinks {
         LinkGuard { removed, is_ended: peers.entry(peer).or_default().clone() }
     }
 
-    /// Ends the connections that are open now.
+    /// Closes the peer's currently open connections.
     pub(super) fn end(&self, peer: NodeId) {
         if let Some(is_ended) = self.0.lock().expect("no panic while held").remove(&peer) {
             is_ended.store(true, Ordering::Relaxed);

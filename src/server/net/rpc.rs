@@ -1,5 +1,5 @@
-//! Many requests and their answers over one connection. Each request has an id, and a caller that
-//! waits for its answer.
+//! Multiplexes requests and responses over one connection. Each request has an id, which routes the
+//! response to the waiting caller.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -19,40 +19,40 @@ use crate::panics::contained;
 
 const ID_LEN: usize = 8;
 const PAYLOAD_LEN_MAX: usize = FRAME_LEN_MAX - ID_LEN;
-/// Requests or answers in one write.
+/// Maximum number of requests or responses in one write.
 const BATCH_LEN_MAX: usize = 256;
-/// Answers that wait for one connection.
+/// Maximum number of responses that are queued for one connection.
 const ANSWERS_MAX: usize = 1_024;
-/// Bytes of the answers that a peer may leave unread. Then its connection is closed.
+/// Maximum bytes of responses that a peer may leave unread before its connection is closed.
 const UNREAD_BYTES_MAX: usize = 4 * FRAME_LEN_MAX;
-/// Bytes of the requests of one connection that are answered at the same time. More wait in the
-/// connection.
+/// Maximum bytes of requests from one connection that are processed concurrently. Further requests
+/// wait in the socket.
 const ANSWERING_BYTES_MAX: usize = 2 * FRAME_LEN_MAX;
-/// The least size that a request counts with, since its call takes memory too.
+/// The minimum size that is charged for a request, because processing it takes memory too.
 const REQUEST_COST_MIN: usize = 4 * 1_024;
 const LATE_CHECK_PERIOD: Duration = Duration::from_millis(200);
-/// The time without any answer after which a late one counts against the connection. A shorter time
-/// would fail the requests of all callers because one caller has a short deadline.
+/// An overdue response closes the connection only after this long without any response. With a
+/// shorter time, one caller's short deadline would fail the requests of all callers.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason for which there is no answer.
+/// The reason why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RpcError {
-    /// The request has not left this node, and will not.
+    /// The request was not sent, and never will be.
     NotSent,
-    /// As [`NotSent`](Self::NotSent): too many requests wait, or this one is longer than a frame.
+    /// Like [`NotSent`](Self::NotSent), because the queue is full or the request exceeds a frame.
     Overloaded,
     /// The request may have arrived.
     Lost,
 }
 
-/// The effect of a late answer on the connection.
+/// The effect of an overdue response on the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LateAnswer {
-    /// The connection is closed if no other answer has come for a second.
+    /// The connection is closed if no other response has arrived for a second.
     ClosesSilentConnection,
-    /// The connection is closed, so that a request that a cut link holds back never arrives.
+    /// The connection is closed, so that a request that is delayed by a partition never arrives.
     ClosesConnection,
 }
 
@@ -62,7 +62,7 @@ pub struct RpcClient {
     queue: mpsc::Sender<Arc<Request>>,
 }
 
-/// The requests of an [`RpcClient`], for the task that has the connection.
+/// The queued requests of an [`RpcClient`], read by the task that owns the connection.
 pub struct RpcQueue {
     queue: mpsc::Receiver<Arc<Request>>,
     first: Option<Arc<Request>>,
@@ -86,7 +86,7 @@ impl Request {
         }
     }
 
-    /// Moves the request from `QUEUED` to another state. False: it is not `QUEUED` any more.
+    /// Moves the request from `QUEUED` to another state. Returns false if it is no longer `QUEUED`.
     fn leave_queue(&self, to: u8) -> bool {
         self.state.compare_exchange(QUEUED, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
@@ -99,7 +99,7 @@ impl Request {
 }
 
 /// Returns a client, and the queue in which its requests wait for a connection. Requests beyond
-/// `queue_len_max` fail as overload.
+/// `queue_len_max` fail with [`RpcError::Overloaded`].
 pub fn client(queue_len_max: usize) -> (RpcClient, RpcQueue) {
     let (sender, queue) = mpsc::channel(queue_len_max);
     (RpcClient { queue: sender }, RpcQueue { queue, first: None })
@@ -111,7 +111,7 @@ impl RpcClient {
         !self.queue.is_closed()
     }
 
-    /// Sends a request and returns its answer. Dropping the future does not withdraw the request.
+    /// Sends a request and returns its response. Dropping the future does not withdraw the request.
     pub async fn ask(&self, payload: Bytes, deadline: Instant) -> Result<Bytes, RpcError> {
         if payload.len() > PAYLOAD_LEN_MAX {
             return Err(RpcError::Overloaded);
@@ -133,7 +133,7 @@ impl RpcClient {
 }
 
 impl RpcQueue {
-    /// Waits for a request. False: all clients are gone.
+    /// Waits for a request. Returns false if all clients have been dropped.
     pub async fn wait(&mut self) -> bool {
         while self.first.is_none() {
             let Some(request) = self.queue.recv().await else { return false };
@@ -143,7 +143,7 @@ impl RpcQueue {
         true
     }
 
-    /// Fails all requests that wait, because there is no connection.
+    /// Fails all queued requests, because there is no connection.
     pub fn give_up(&mut self) {
         if let Some(first) = self.first.take() {
             first.withdraw();
@@ -153,8 +153,8 @@ impl RpcQueue {
         }
     }
 
-    /// Sends the requests over a connection until it breaks or is closed for a late answer, or all
-    /// clients are gone. Calls `on_answer` at each answer.
+    /// Sends the requests over a connection until it breaks, an overdue response closes it, or all
+    /// clients are dropped. Calls `on_answer` for each response.
     pub async fn carry(
         &mut self,
         link: Link,
@@ -190,8 +190,8 @@ impl RpcQueue {
         lost.into_values().for_each(|(request, _)| request.finish(Err(RpcError::Lost)));
     }
 
-    /// Dials a peer and sends the requests over this connection. While the peer does not answer the
-    /// dial, requests fail at once.
+    /// Dials a peer and sends the requests over that connection. After a dial has timed out,
+    /// requests fail immediately until the peer responds.
     async fn connect(
         mut self,
         links: Links,
@@ -226,7 +226,7 @@ impl RpcQueue {
     }
 }
 
-/// Clients for many peers, with one connection to each. The connections end when this is dropped.
+/// Clients for many peers, with one connection to each. Dropping this closes the connections.
 pub struct RpcClients {
     links: Links,
     purpose: Purpose,
@@ -263,7 +263,7 @@ impl RpcClients {
     }
 }
 
-/// Requests that were sent over a connection and have no answer.
+/// Requests that were sent over a connection and await a response.
 struct InFlight {
     /// The requests by id, with the time at which each was sent.
     requests: BTreeMap<u64, (Arc<Request>, Instant)>,
@@ -271,7 +271,7 @@ struct InFlight {
 }
 
 impl InFlight {
-    /// Returns whether the connection has to be closed for a late answer.
+    /// Returns whether the connection must be closed because of an overdue response.
     fn has_failed(&self, late: LateAnswer) -> bool {
         let now = Instant::now();
         let mut overdue = self.requests.values().filter(|(request, _)| request.deadline < now);
@@ -320,7 +320,7 @@ async fn read_answers(
     }
 }
 
-/// Returns the frame of a request or an answer: the id, and then the payload.
+/// Returns the frame of a request or response: the id, followed by the payload.
 fn with_id(id: u64, payload: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(ID_LEN + payload.len());
     bytes.put_u64_le(id);
@@ -333,8 +333,8 @@ fn split_id(bytes: Bytes) -> Option<(u64, Bytes)> {
     Some((u64::from_le_bytes(*id), bytes.slice(ID_LEN..)))
 }
 
-/// Answers the requests that peers send over these connections. Calls `answer` in the order of the
-/// requests, and awaits the answers all at once; None closes the connection.
+/// Serves the requests that peers send over these connections. Calls `answer` in request order, and
+/// awaits the returned futures concurrently. If `answer` returns `None`, the connection is closed.
 pub async fn serve<F, A>(mut links: mpsc::Receiver<Link>, answer: F)
 where
     F: Fn(NodeId, &[u8]) -> Option<A> + Clone + Send + Sync + 'static,
@@ -393,7 +393,8 @@ where
     tokio::select! {
         () = writing => {}
         () = reading => {}
-        () = overflowing.notified() => tracing::warn!(peer, "the peer does not read its answers"),
+        () = overflowing.notified() => tracing::warn!(peer, "closing the connection, because the \
+            peer does not read its responses"),
     }
 }
 

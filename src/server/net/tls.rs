@@ -1,9 +1,9 @@
 //! TLS: certificates and keys from PEM files, the configuration for clients, and mutual TLS between
 //! nodes.
 //!
-//! A node shows its peers a certificate of the cluster's authority, with a DNS name that has the
-//! node's name. TLS checks the authority; the handshake after it checks the name, and can tell both
-//! operators.
+//! A node presents a certificate that is signed by the cluster's certificate authority (CA), and
+//! whose DNS name contains the node name. TLS verifies only the CA. Our own handshake then verifies
+//! the name, because it can report a mismatch to both operators.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -36,7 +36,7 @@ use x509_cert::der::Decode;
 
 use crate::world::network::{ReadHalf, WriteHalf};
 
-/// The reason for which files are no TLS configuration: one line that names the file.
+/// An error in a certificate or key file. The message names the file.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("cannot read {file}: {source}")]
@@ -47,8 +47,8 @@ pub enum TlsError {
     Unfit { file: String, why: String },
 }
 
-/// Reads the configuration of the server for clients. With a `client_ca`, only clients with a
-/// certificate of this authority are accepted.
+/// Reads the TLS configuration of the HTTP server. With a `client_ca`, clients must present a
+/// certificate that this CA has signed.
 pub fn http_server_config(
     cert: &Path,
     key: &Path,
@@ -72,7 +72,7 @@ pub fn http_server_config(
     Ok(config)
 }
 
-/// Reads a chain of certificates, the node's own first.
+/// Reads a certificate chain, which begins with the node's own certificate.
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let pem = read(file)?;
     let chain = CertificateDer::pem_slice_iter(&pem)
@@ -84,7 +84,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     Ok(chain)
 }
 
-/// Returns the time at which the first certificate of a file expires, in seconds since 1970.
+/// Returns the earliest expiry time of the certificates in a file, in seconds since 1970.
 pub fn expiry(file: &Path) -> Option<u64> {
     let ends = |certificate: CertificateDer| {
         let certificate = Certificate::from_der(&certificate).ok()?;
@@ -94,12 +94,12 @@ pub fn expiry(file: &Path) -> Option<u64> {
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    // The cause is left out: its text might quote a piece of the key.
+    // Omit the cause, because its text might quote a part of the key.
     PrivateKeyDer::from_pem_slice(&read(file)?)
         .map_err(|_| TlsError::Missing { file: file.display().to_string(), what: "private key" })
 }
 
-/// Reads the authorities in a file: several while one takes the place of another.
+/// Reads the CA certificates in a file. There are several during a CA rotation.
 fn roots(file: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file)? {
@@ -128,7 +128,7 @@ pub struct PeerTls {
     dialling: Arc<ClientConfig>,
 }
 
-/// The certificate of a peer, signed by the cluster's authority.
+/// The certificate of a peer, signed by the cluster's CA.
 pub(super) struct PeerCertificate(CertificateDer<'static>);
 
 /// Returns the DNS name that a node's certificate must have.
@@ -137,7 +137,7 @@ pub fn certificate_name(node: &str) -> String {
 }
 
 impl PeerTls {
-    /// Reads this node's certificate and key, and the authority of its peers' certificates.
+    /// Reads this node's certificate and key, and the CA that signs its peers' certificates.
     pub fn read(cert: &Path, key: &Path, ca: &Path, me: &str) -> Result<Self, TlsError> {
         let chain = certificates(cert)?;
         let roots = roots(ca)?;
@@ -146,8 +146,8 @@ impl PeerTls {
             return Err(unfit(
                 cert,
                 format!(
-                    "it does not have the DNS name {name}: use a certificate that has, or another \
-                     --name"
+                    "it does not have the DNS name {name}: use a certificate with that name, or \
+                     change --name"
                 ),
             ));
         }
@@ -172,26 +172,26 @@ impl PeerTls {
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_auth_cert(chain, private_key(key)?)
             .map_err(pair)?;
-        // A resumed session would not check certificates again, although the authority may have
-        // changed.
+        // A resumed session would skip certificate verification, although the CA may have changed.
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         accepting.send_tls13_tickets = 0;
         dialling.resumption = Resumption::disabled();
         Ok(Self { accepting: Arc::new(accepting), dialling: Arc::new(dialling) })
     }
 
-    /// Shakes hands by TLS over a dialled connection. The caller checks whose certificate it is.
+    /// Performs the TLS handshake on a dialled connection. The caller must verify the peer's name.
     pub(super) async fn dial(
         &self,
         stream: (ReadHalf, WriteHalf),
     ) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
-        // Any name will do: the verifier looks only at the authority.
+        // Any name will do, because the verifier checks only the CA.
         let name = ServerName::try_from("quorate").expect("the name is well formed");
         let connector = TlsConnector::from(self.dialling.clone());
         split(connector.connect(name, Duplex::new(stream)).await?.into())
     }
 
-    /// Shakes hands by TLS over an accepted connection. The caller checks whose certificate it is.
+    /// Performs the TLS handshake on an accepted connection. The caller must verify the peer's
+    /// name.
     pub(super) async fn accept(
         &self,
         stream: (ReadHalf, WriteHalf),
@@ -209,12 +209,12 @@ impl PeerCertificate {
     }
 }
 
-/// Returns the error of TLS itself, if the connection did not just break.
+/// Returns the underlying TLS error, or `None` for a plain I/O error.
 pub(super) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Accepts all certificates of the authority, whatever their names.
+/// Accepts every certificate that the CA has signed, regardless of its names.
 struct AuthorityVerifier {
     roots: RootCertStore,
     algorithms: WebPkiSupportedAlgorithms,
@@ -321,7 +321,7 @@ struct Writer(Session);
 
 fn split(stream: TlsStream<Duplex>) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).cloned();
-    // Both configurations demand a certificate: without one the handshake has failed.
+    // Both configurations require a certificate, so a successful handshake always has one.
     let certificate = certificate.ok_or(io::ErrorKind::InvalidData)?;
     let session = Arc::new(Mutex::new(stream));
     Ok((
@@ -363,7 +363,7 @@ impl AsyncWrite for Writer {
     }
 }
 
-/// Closes the connection for the peer when the writing half alone is dropped, as TCP's halves do.
+/// Shuts down the sending direction when the write half is dropped, as a TCP write half does.
 impl Drop for Writer {
     fn drop(&mut self) {
         lock(&self.0).get_mut().0.writer = None;

@@ -1,4 +1,4 @@
-//! Connections at the peer port that have not proved yet that they come from a node (protocol M5).
+//! Connections to the peer port that have not yet authenticated as a node (protocol M5).
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,8 +8,9 @@ use quorate_api::connection_table::{ConnectionId, ConnectionTable, Turnover, sou
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// A bounded set of connections in which the oldest of the largest source gives way. If newcomers
-/// were rejected instead, anybody could keep a restarted node out of its cluster.
+/// A bounded set of connections. When it is full, it evicts the oldest connection of the source
+/// that has the most. If it rejected new connections instead, anybody could keep a restarted node
+/// out of its cluster.
 pub(super) struct UnprovenConnections {
     table: Mutex<ConnectionTable<IpAddr, Arc<Notify>>>,
     /// An evicted connection keeps its permit until it is closed.
@@ -17,11 +18,11 @@ pub(super) struct UnprovenConnections {
     epoch: Instant,
 }
 
-/// The place of one connection among the [`UnprovenConnections`].
+/// The slot of one connection in the [`UnprovenConnections`].
 pub(super) struct UnprovenPlace {
     all: Arc<UnprovenConnections>,
     id: ConnectionId,
-    /// Notified when the connection has to give way.
+    /// Notified when the connection is evicted.
     pub evicted: Arc<Notify>,
     _permit: OwnedSemaphorePermit,
 }
@@ -35,7 +36,8 @@ impl UnprovenConnections {
         })
     }
 
-    /// Adds a connection that has just arrived. Waits briefly if no other one can give way yet.
+    /// Adds a new connection. Waits briefly if the set is full and no connection can be evicted
+    /// yet.
     pub async fn add(self: &Arc<Self>, from: IpAddr) -> UnprovenPlace {
         let permit = loop {
             let wait = self.make_room().unwrap_or(Duration::MAX);
@@ -48,7 +50,7 @@ impl UnprovenConnections {
         UnprovenPlace { all: self.clone(), id, evicted, _permit: permit }
     }
 
-    /// Evicts a connection if there is no room. Returns the time to wait if it is too early.
+    /// Evicts a connection if the set is full. Returns the time to wait if none can be evicted yet.
     fn make_room(&self) -> Option<Duration> {
         if self.permits.available_permits() > 0 {
             return None;

@@ -1,4 +1,4 @@
-//! How a node with an empty disk gets its cluster (protocol T4).
+//! How a node with an empty disk joins or bootstraps a cluster (protocol T4).
 //!
 //! The node asks its seeds until one of them has its disk on record. If they run a cluster, it asks
 //! their leader to add it. If it sees exactly the expected number of empty nodes, they bootstrap a
@@ -24,12 +24,12 @@ use crate::net::links::{DialError, Links, NO_ID};
 use crate::raft::types::ClusterMember;
 use crate::world::World;
 
-/// The pause between two rounds of questions.
+/// The pause between two rounds of requests.
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_REFUSED: Duration = Duration::from_millis(500);
 /// The time after which this node logs that it waits: until then other nodes may still be starting.
 const LOG_AFTER: Duration = Duration::from_secs(3);
-/// The time for which a dial by a running cluster keeps the seeds from bootstrapping another one.
+/// How long a dial from a running cluster prevents the seeds from bootstrapping another cluster.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node with an empty disk.
@@ -38,8 +38,8 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 ///   could make it count for two clusters.
 /// - A coordinator keeps its own proposal in memory, and never returns to one that it has dropped.
 ///   So a proposal that its coordinator no longer shows can never succeed.
-/// - A round of questions begins after the previous round has ended, so that every response is
-///   newer than this node's commitment.
+/// - A round of requests begins after the previous round has ended, so that every response is newer
+///   than this node's commitment.
 #[derive(Clone)]
 pub struct Newcomer {
     pub world: World,
@@ -54,7 +54,7 @@ pub struct Newcomer {
     pub own_proposal: watch::Sender<Option<BootstrapProposal>>,
 }
 
-/// The reason for which a round of questions has not brought a cluster.
+/// The reason why a round of requests did not result in a cluster.
 struct Delay {
     why: String,
     pause: Duration,
@@ -70,14 +70,14 @@ impl Delay {
     }
 }
 
-/// The responses to one round of questions.
+/// The responses to one round of requests.
 #[derive(Default)]
 struct Round {
     /// The distinct nodes with their addresses, in the order of the seeds and then of their names.
     nodes: Vec<(String, SeedReply)>,
     /// The seeds that have led to no node.
     silent_seeds: Vec<String>,
-    /// The reason for which a handshake was rejected.
+    /// The reason why a handshake was rejected.
     rejection: Option<String>,
 }
 
@@ -125,7 +125,7 @@ impl Round {
 }
 
 impl Newcomer {
-    /// Returns this node's response to any question over a link of this version.
+    /// Returns this node's response to any request over a link of this version.
     pub fn answer(&self, version: u16) -> SeedAnswer {
         let disk = self.disk;
         let seeds = self.config.seeds.clone();
@@ -144,24 +144,24 @@ impl Newcomer {
         })
     }
 
-    /// Returns the reason for which this node may not be in a new cluster, if there is one.
+    /// Returns the reason why this node may not be in a new cluster, if there is one.
     fn objection(&self) -> Option<String> {
         let name = &self.name;
         let claimed =
             self.links.refusals().borrow().claimed.filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
         match (&self.config.cluster_id, claimed) {
             (_, Some((peer, _))) => Some(format!(
-                "node {peer} takes node {name} for a member of a running cluster, but the disk of \
+                "node {peer} considers node {name} a member of a running cluster, but the disk of \
                  node {name} is empty: add nodes of that cluster to --seeds. {RESTORE}"
             )),
             (Some(id), None) => Some(format!(
-                "no seed is in a cluster, and node {name} founds none, since it has --cluster-id \
-                 {id}: add a node of that cluster to --seeds, or restore a backup (`quorate \
-                 restore --help`). For a new, empty cluster, leave --cluster-id out"
+                "no seed is in a cluster, and node {name} will not bootstrap one, because it has \
+                 --cluster-id {id}: add a node of that cluster to --seeds, or restore a backup \
+                 (`quorate restore --help`). For a new, empty cluster, leave --cluster-id out"
             )),
             (None, None) => self.config.expected_nodes().is_none().then(|| {
                 format!(
-                    "node {name} has a single seed, so it only joins, and that seed is in no \
+                    "node {name} has a single seed, so it only joins, and that seed is not in a \
                      cluster yet. To bootstrap a new cluster, start all of its servers with \
                      --bootstrap-expect and their number"
                 )
@@ -169,7 +169,8 @@ impl Newcomer {
         }
     }
 
-    /// Returns this node's cluster once there is one. Says in `waiting` why there is none yet.
+    /// Waits until this node has a cluster. In the meantime, `waiting` reports the reason for the
+    /// delay.
     pub async fn find_cluster(&self, waiting: &watch::Sender<String>) -> ClusterRecord {
         let began = Instant::now();
         let mut logged = String::new();
@@ -256,7 +257,7 @@ impl Newcomer {
         round
     }
 
-    /// Runs one round of questions, and joins or bootstraps a cluster if the responses allow it.
+    /// Runs one round of requests, and joins or bootstraps a cluster if the responses allow it.
     async fn try_to_enter(
         &self,
         sightings: &mut Sightings,
@@ -294,7 +295,7 @@ impl Newcomer {
         // The members of a cluster that has grown may not be seeds, but they dial the nodes that
         // they know about once a second.
         if began.elapsed() < self.config.found_after {
-            return Err(Delay::brief("this node looks for a cluster that knows it"));
+            return Err(Delay::brief("this node is looking for an existing cluster that knows it"));
         }
         self.bootstrap(&founders).await
     }
@@ -304,14 +305,16 @@ impl Newcomer {
         let answer = |reply: SeedReply| reply.answer;
         let mut answered = ask(&self.links, leader, &question).await.map(answer);
         if let Ok(SeedAnswer::Leader { others, .. }) = &answered {
-            // A voter that reaches only the leader would cost the majority when that one stops.
+            // If a voter could reach only the leader, the cluster might lose its quorum when the
+            // leader stops.
             let replies =
                 join_all(others.iter().map(|member| ask(&self.links, member, &question))).await;
             if let Some((member, Err(why))) =
                 others.iter().zip(replies).find(|(_, reply)| reply.is_err())
             {
-                let why =
-                    format!("this node joins once it reaches the member at {member}, too ({why})");
+                let why = format!(
+                    "this node will join once it also reaches the member at {member} ({why})"
+                );
                 return Err(Delay::refused(why));
             }
             answered = ask(&self.links, leader, &self.question(Some(address))).await.map(answer);
@@ -321,8 +324,8 @@ impl Newcomer {
             Ok(SeedAnswer::Wait(why)) | Err(DialError::Refused(why)) => Err(Delay::refused(why)),
             Ok(_) => Err(Delay::brief("the leader is changing")),
             Err(DialError::Unreachable(_)) => Err(Delay::refused(format!(
-                "the cluster's leader does not answer at {leader}: check that TCP reaches that \
-                 address from here"
+                "the cluster's leader does not respond at {leader}: check that this address is \
+                 reachable over TCP from here"
             ))),
         }
     }
@@ -331,8 +334,8 @@ impl Newcomer {
     fn check_founders(&self, round: &Round, founders: &[Founder]) -> Result<(), Delay> {
         if !round.silent_seeds.is_empty() {
             return Err(Delay::brief(format!(
-                "no answer from {} of --seeds yet: start those nodes, or check that these resolve \
-                 to their --peer addresses",
+                "no response from {} of --seeds yet: start those nodes, or check that the seeds \
+                 resolve to their --peer addresses",
                 round.silent_seeds.join(", ")
             )));
         }
@@ -433,7 +436,8 @@ impl Newcomer {
         });
         self.own_proposal.send_replace(Some(proposal.clone()));
 
-        // A node of version 1 cannot commit. It takes part only with a list of all founders.
+        // A node of version 1 cannot commit. It takes part only if its seeds list all initial
+        // members.
         let agrees = |founder: &Founder| {
             founder.member.version < PROPOSALS_SINCE_VERSION
                 || founder.state.proposal.as_ref() == Some(&proposal)

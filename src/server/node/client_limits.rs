@@ -4,10 +4,10 @@ use super::config::Config;
 use crate::budget::{Budget, ConnectionLimits, bytes_for_connections};
 use crate::metrics::descriptor_limit;
 
-/// The file descriptors that authenticated connections leave free, but at most half of all. A
-/// quarter is for unauthenticated clients, and the rest for handshakes, peers and files.
+/// The file descriptors that authenticated connections may not use, capped at half of the limit. A
+/// quarter of them is for unauthenticated clients, and the rest for handshakes, peers and files.
 const DESCRIPTORS_RESERVED: usize = 1_024;
-/// One connection in so many carries no stream, so that watchers can still make requests.
+/// One connection in this many carries no stream, so that watchers can still make requests.
 const CONNECTIONS_PER_REQUEST: usize = 8;
 
 /// The limits for the clients of one node.

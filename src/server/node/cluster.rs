@@ -1,5 +1,5 @@
-//! The node's view of its cluster, put together from Raft, gossip and the links, and how the node
-//! follows changes of the members.
+//! The node's view of its cluster, combined from Raft, gossip and the links, and the tasks that
+//! follow membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -179,7 +179,7 @@ impl Cluster for NodeView {
 
     fn joining(&self) -> Option<String> {
         const CATCHING_UP: &str =
-            "this node has not joined its cluster yet: it gets its vote once it has caught up";
+            "this node has not joined its cluster yet: it becomes a voter once it has caught up";
         let rejection = || self.status().nodes.into_iter().find_map(|node| node.refused);
         self.is_joining().then(|| {
             self.promotion_obstacle().or_else(rejection).unwrap_or_else(|| CATCHING_UP.to_owned())
@@ -279,7 +279,7 @@ impl Cluster for NodeView {
     }
 }
 
-/// Returns why a majority of the other members refuses this node, if so.
+/// Returns why a majority of the other members rejects this node, if so.
 fn refused_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) -> Option<String> {
     let me = links.identity().node;
     let peers = members.filter(|id| *id != me).collect::<Vec<_>>();
@@ -290,11 +290,11 @@ fn refused_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) -> 
     ((1 + refusing.count()) * 2 > peers.len()).then_some(why)
 }
 
-/// The time between two dials of a member that this node has refused, and for each dial.
+/// The interval and the timeout for redialling a member that this node has rejected.
 const REDIAL_PERIOD: Duration = Duration::from_secs(2);
 
-/// Dials the members that this node has refused, until the task is aborted. A second process with a
-/// member's id may have caused the refusal, which is shown until a dial succeeds.
+/// Dials the members that this node has rejected, until the task is aborted. A second process with
+/// a member's id may have caused the rejection, which is shown until a dial succeeds.
 pub async fn redial_refused(links: Links, identity: Arc<IdentityStore>) {
     loop {
         sleep(REDIAL_PERIOD).await;
@@ -307,7 +307,7 @@ pub async fn redial_refused(links: Links, identity: Arc<IdentityStore>) {
     }
 }
 
-/// The time between two looks at the memory budgets of the members.
+/// The interval at which the members' memory budgets are checked.
 const BUDGETS_PERIOD: Duration = Duration::from_millis(500);
 
 /// Keeps the budget up to date with what the members said in their handshakes, until the task is
@@ -322,10 +322,10 @@ pub async fn follow_budgets(links: Links, identity: Arc<IdentityStore>, budget: 
     }
 }
 
-/// The period in which refusals are compared with the voters, if no new refusals come.
+/// The interval at which rejections are rechecked against the voters, if no new rejection arrives.
 const REFUSALS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// Passes changes of the members in the log of `cp` on to gossip, the links and the data directory.
+/// Propagates membership changes from the Raft log to gossip, the links and the data directory.
 pub struct Follower {
     pub id: NodeId,
     pub speaks: Versions,
@@ -334,7 +334,7 @@ pub struct Follower {
     pub identity: Arc<IdentityStore>,
     pub gossip: Arc<GossipNode>,
     pub cp: Arc<CpSlot>,
-    /// Set when this node was removed, to a line for its operator.
+    /// Set to a message for the operator when this node is removed.
     pub removed: watch::Sender<Option<String>>,
 }
 
@@ -343,7 +343,7 @@ impl Follower {
     pub async fn run(self) {
         let Some(mut rosters) = self.cp.started().await.map(|cp| cp.roster()) else { return };
         let why = tokio::select! {
-            // The log does not say so if this node was out of reach when it was removed.
+            // A node that was unreachable during its removal never sees the removal in its log.
             why = self.refused_as_removed() => why,
             why = self.follow_log(&mut rosters) => why,
         };
@@ -351,7 +351,7 @@ impl Follower {
         self.removed.send_replace(Some(why));
     }
 
-    /// Returns when a majority of the voters in this node's log refuses the node as removed
+    /// Returns when a majority of the voters in this node's log rejects the node as removed
     /// (protocol T3).
     async fn refused_as_removed(&self) -> String {
         let mut refusals = self.links.refusals();
@@ -369,7 +369,7 @@ impl Follower {
             {
                 return refusal.why.clone();
             }
-            // The first refusals may come before the log has the voters.
+            // The first rejections may come before the log has the voters.
             if let Ok(Err(_)) = timeout(REFUSALS_CHECK_PERIOD, refusals.changed()).await {
                 return pending().await;
             }
@@ -389,8 +389,8 @@ impl Follower {
             if roster.removed.contains(&self.id) {
                 return removed_from_cluster(self.id);
             }
-            // These are the members from before this node has joined. Others may listen at their
-            // addresses by now, and their refusals would end the join.
+            // This membership predates this node's join. Other nodes may use these addresses by
+            // now, and their rejections would abort the join.
             if !members.contains_key(&self.id) {
                 continue;
             }
@@ -400,7 +400,7 @@ impl Follower {
             self.identity
                 .on_disk(move |identity| identity.update(stored.records(), &stored.removed))
                 .await;
-            // This node has gone back to an older release just as the cluster was upgraded.
+            // This fails if the node was downgraded just as the cluster version was raised.
             if let Err(why) =
                 check_version(self.identity.dir(), self.identity.current().version, self.speaks)
             {
@@ -415,7 +415,7 @@ impl Follower {
     }
 }
 
-/// Keeps the admission of both tables informed (protocol M2), until the node is dropped.
+/// Reports the usage of both tables to admission control (protocol M2), until the node is dropped.
 pub async fn observe_usage(node: Weak<NodeView>, credentials: Option<CurrentCredentials>) {
     while let Some(view) = node.upgrade() {
         let tenants = credentials.as_ref().map_or(0, |credentials| credentials.load().writers());

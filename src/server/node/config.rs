@@ -23,22 +23,22 @@ pub const FOUND_AFTER: Duration = Duration::from_secs(2);
 /// The flags of `quorate serve`.
 #[derive(Args, Clone, Debug)]
 pub struct ServeArgs {
-    /// This node's name: unique in the cluster [default: the name in --data; at the first start
-    /// the host name, with the port of --peer unless that is 7501]
+    /// This server's node name, which must be unique in the cluster [default: the name stored in
+    /// --data; on first start, the host name, plus the port of --peer unless that is 7501]
     #[arg(long, env = "QUORATE_NAME", value_parser = node_name)]
     pub name: Option<String>,
     /// The address to listen on for clients
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value = "127.0.0.1:7401")]
     pub http: SocketAddr,
-    /// The address to listen on for other nodes (TCP)
+    /// The address to listen on for other servers (TCP)
     #[arg(long, env = "QUORATE_PEER", value_name = "ADDR", default_value = "127.0.0.1:7501")]
     pub peer: SocketAddr,
-    /// The URL at which clients reach this node [default: --http; with 0.0.0.0, the host at which
-    /// other nodes reach it]
+    /// The URL at which clients reach this server [default: --http; with 0.0.0.0, the host at which
+    /// other servers reach it]
     #[arg(long, env = "QUORATE_ADVERTISE_HTTP", value_name = "URL")]
     pub advertise_http: Option<String>,
-    /// The address at which other nodes reach this node, if it differs from --peer [default: its
-    /// address in --seeds; otherwise --peer, with the host name in place of 0.0.0.0]
+    /// The address at which other servers reach this server, if it differs from --peer [default:
+    /// its address in --seeds; otherwise --peer, with the host name in place of 0.0.0.0]
     #[arg(
         long,
         env = "QUORATE_ADVERTISE_PEER",
@@ -46,12 +46,13 @@ pub struct ServeArgs {
         value_parser = peer_address
     )]
     pub advertise_peer: Option<String>,
-    /// The directory for this node's data; on a real disk
+    /// The directory for this server's data; must be on persistent storage
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-data")]
     pub data: PathBuf,
-    /// The --peer addresses of the first nodes, or one DNS name for all of them; the same on every
-    /// node. A node with an empty --data joins their cluster. If a list has two or more nodes and
-    /// all are empty, they bootstrap a cluster. A single seed needs --bootstrap-expect for that
+    /// The --peer addresses of the initial servers, or one DNS name for all of them; use the same
+    /// value on every server. A server with an empty --data joins their cluster. If two or more
+    /// servers are listed and all are empty, they bootstrap a cluster. To bootstrap from a single
+    /// seed, add --bootstrap-expect
     #[arg(
         long,
         env = "QUORATE_SEEDS",
@@ -60,8 +61,8 @@ pub struct ServeArgs {
         value_parser = peer_address
     )]
     pub seeds: Vec<String>,
-    /// Bootstrap a cluster when --seeds leads to exactly N empty nodes [default: the length of a
-    /// list of two or more seeds]
+    /// Bootstrap a cluster when --seeds resolves to exactly N empty servers [default: the number of
+    /// seeds, if there are two or more]
     #[arg(
         long,
         env = "QUORATE_BOOTSTRAP_EXPECT",
@@ -69,16 +70,17 @@ pub struct ServeArgs {
         value_parser = number::<usize>(1..=1_000)
     )]
     pub bootstrap_expect: Option<usize>,
-    /// Belong to this cluster, and never found one: set it after the first start, so that lost
-    /// disks do not become a new, empty cluster. `quorate cluster` shows the id
+    /// Join only the cluster with this id, and never bootstrap a new one. Set it after the first
+    /// start, so that servers that lose their disks do not form a new, empty cluster.
+    /// `quorate cluster` shows the id
     #[arg(long, env = "QUORATE_CLUSTER_ID", value_name = "ID")]
     pub cluster_id: Option<String>,
-    /// With an empty --data, take the place of the member that has this node's name and address,
-    /// once that has been silent for 10 s
+    /// If --data is empty, replace the member that has this server's name and address, once that
+    /// member has been unreachable for 10 s
     #[arg(long, env = "QUORATE_REPLACE")]
     pub replace: bool,
-    /// As the leader, remove a voter that has been down for this long, if a new node is waiting to
-    /// take its place; the same on every node [default: never]
+    /// As the leader, remove a voter that has been down for this long, if a new server is waiting
+    /// to replace it; use the same value on every server [default: never]
     #[arg(
         long,
         env = "QUORATE_REMOVE_DEAD_AFTER_MS",
@@ -86,18 +88,18 @@ pub struct ServeArgs {
         value_parser = number::<u64>(1_000..=u64::MAX)
     )]
     pub remove_dead_after_ms: Option<u64>,
-    /// Join to receive all data, but without a vote
+    /// Join as a learner, which receives all data but does not vote
     #[arg(long, env = "QUORATE_LEARNER", requires = "seeds")]
     pub learner: bool,
-    /// The default registry, for API paths that name none
+    /// The default mode, for API paths that do not specify one
     #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
     pub mode: Mode,
-    /// The owner that keeps an ap name that was registered on both sides of a partition; the same
-    /// on every node
+    /// Which owner keeps an ap name that was registered on both sides of a partition; use the same
+    /// value on every server
     #[arg(long, env = "QUORATE_CONFLICTS", value_enum, default_value_t = ConflictPolicy::Oldest)]
     pub conflicts: ConflictPolicy,
-    /// How long a follower waits for its leader before it starts an election: two to four times
-    /// this long. It should exceed the round trip between nodes
+    /// The election timeout. A follower starts an election after two to four times this long
+    /// without hearing from the leader. It should exceed the round-trip time between servers
     #[arg(
         long,
         env = "QUORATE_ELECTION_TIMEOUT_MS",
@@ -106,21 +108,22 @@ pub struct ServeArgs {
         value_parser = number::<u64>(100..=60_000)
     )]
     pub election_timeout_ms: u64,
-    /// How long a node with an empty disk waits for a cluster that knows it before it founds one
+    /// How long a server with an empty disk waits to be contacted by an existing cluster before it
+    /// bootstraps a new one
     #[arg(long, hide = true, value_name = "MS", default_value_t = FOUND_AFTER.as_millis() as u64)]
     pub found_after_ms: u64,
-    /// How long /readyz answers 503 before this node stops: time for load balancers to go elsewhere
+    /// How long /readyz returns 503 before this server stops, so that load balancers can drain it
     #[arg(long, env = "QUORATE_DRAIN_MS", value_name = "MS", default_value_t = 0)]
     pub drain_ms: u64,
-    /// After this node was removed from its cluster, do nothing until it is stopped, instead of
-    /// exiting with code 4: for supervisors that restart it whatever the code
+    /// If this server is removed from its cluster, stay idle instead of exiting with code 4; for
+    /// supervisors that restart a process regardless of its exit code
     #[arg(long, env = "QUORATE_IDLE_WHEN_REMOVED")]
     pub idle_when_removed: bool,
-    /// The memory that this node may use, such as 512MiB. A registry that has used its share
-    /// refuses commands that add data [default: the limit of the cgroup, or 1GiB without one]
+    /// The memory that this server may use, such as 512MiB. A registry that has used up its share
+    /// rejects writes that add data [default: the cgroup's limit, or 1GiB if there is none]
     #[arg(long, env = "QUORATE_MEMORY", value_name = "SIZE", value_parser = memory_size)]
     pub memory: Option<usize>,
-    /// Requests handled at once; more are answered 429
+    /// Maximum number of concurrent requests; further requests are rejected with 429
     #[arg(
         long,
         env = "QUORATE_MAX_IN_FLIGHT",
@@ -129,8 +132,8 @@ pub struct ServeArgs {
         value_parser = number::<u32>(1..=u64::MAX)
     )]
     pub max_in_flight: u32,
-    /// Watches and inboxes open at once; beyond that, the credential that holds most gives way
-    /// [default: seven eighths of the connections]
+    /// Maximum number of open watches and inboxes; at the limit, the credential that holds the most
+    /// loses one [default: seven eighths of the connection limit]
     #[arg(
         long,
         env = "QUORATE_MAX_STREAMS",
@@ -138,11 +141,11 @@ pub struct ServeArgs {
         value_parser = number::<u32>(1..=u64::MAX)
     )]
     pub max_streams: Option<u32>,
-    /// A web origin whose pages may call this node (repeat for more)
+    /// A web origin whose pages may send requests to this server (can be repeated)
     #[arg(long, env = "QUORATE_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',')]
     pub allow_origin: Vec<String>,
-    /// A host name of this node, if it has neither TLS nor credentials (repeat for more).
-    /// .example.com stands for all names below it, and * for any name
+    /// A host name that clients may use for this server, if it has neither TLS nor credentials (can
+    /// be repeated). .example.com matches all subdomains, and * matches any name
     #[arg(
         long,
         env = "QUORATE_ALLOW_HOST",
@@ -153,33 +156,33 @@ pub struct ServeArgs {
     pub allow_host: Vec<String>,
     #[command(flatten)]
     pub security: SecurityArgs,
-    /// The form of the log on standard error; RUST_LOG says what is logged (warn, info, …)
+    /// The format of the log on standard error; RUST_LOG sets the level (warn, info, …)
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     pub log_format: LogFormat,
-    /// Let anyone who reaches this node cut its links and stall its disk with /v1/faults; for
+    /// Let anyone who reaches this server cut its links and stall its disk with /v1/faults; for
     /// tests and demonstrations
     #[arg(long, env = "QUORATE_ENABLE_FAULTS")]
     pub enable_faults: bool,
-    /// The address at which `quorate dev` kills and starts this node, for its live page
+    /// The control address of `quorate dev`, which the live page uses to kill and restart servers
     #[arg(long, hide = true, value_name = "ADDR")]
     pub control: Option<SocketAddr>,
-    /// Stop when standard input ends: for programs that start nodes of their own
+    /// Stop when standard input is closed; for programs that start their own servers
     #[arg(long, hide = true)]
     pub exit_with_stdin: bool,
     /// Inject a bug
     #[cfg(feature = "flaws")]
     #[arg(long, hide = true)]
     pub flaw: Vec<crate::flaws::Flaw>,
-    /// Speak the next protocol version, too (only in test builds)
+    /// Also support the next protocol version (only in test builds)
     #[arg(long, hide = true)]
     pub next_version: bool,
 }
 
-/// The form of log lines.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -188,7 +191,7 @@ pub enum LogFormat {
 pub enum ConflictPolicy {
     /// The established owner keeps the name.
     Oldest,
-    /// The latest registration takes it.
+    /// The latest registration wins.
     Newest,
 }
 
@@ -204,13 +207,14 @@ impl ConflictPolicy {
 /// The checked configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// None: the name in the data directory, or else one that is made of the host name.
+    /// Defaults to the name in the data directory, or else to a name derived from the host name.
     pub name: Option<String>,
     pub http: SocketAddr,
     pub peer: SocketAddr,
     pub advertise_http: Option<String>,
     pub data: PathBuf,
-    /// The peer addresses at which this node looks for its cluster. Empty: this node is alone.
+    /// The peer addresses at which this node looks for its cluster. Empty for a single-node
+    /// cluster.
     pub seeds: Vec<String>,
     /// The number of nodes that bootstrap a cluster, if the operator has given it.
     pub bootstrap_expect: Option<usize>,
@@ -218,21 +222,21 @@ pub struct Config {
     pub remove_dead_after: Option<Duration>,
     /// The address at which other nodes reach this node, if it differs from `peer`.
     pub advertise_peer: Option<String>,
-    /// The only cluster that this node may belong to. With it, the node founds none.
+    /// The only cluster that this node may belong to. If set, the node never bootstraps a cluster.
     pub cluster_id: Option<String>,
-    /// With an empty disk, this node asks for the place of the member that has its name.
+    /// If its disk is empty, this node asks to replace the member with the same name.
     pub replaces: bool,
     /// This node joins without a vote.
     pub is_learner: bool,
-    /// The protocol versions that this node speaks.
+    /// The protocol versions that this node supports.
     pub versions: Versions,
     pub mode: Mode,
     pub conflicts: ConflictPolicy,
-    /// The time between the announcement that this node stops and its stop.
+    /// How long this node fails `/readyz` before it stops.
     pub drain: Duration,
     pub election_timeout: Duration,
-    /// The time that a node with an empty disk waits for a cluster that knows it before it founds
-    /// one.
+    /// How long a node with an empty disk waits to be contacted by an existing cluster before it
+    /// bootstraps a new one.
     pub found_after: Duration,
     /// The memory budget, in bytes.
     pub memory: usize,
@@ -250,7 +254,7 @@ pub struct Config {
     /// Tiny thresholds in place of the usual ones. No flag sets them.
     #[doc(hidden)]
     pub thresholds: Option<Thresholds>,
-    /// The most events in each history, beside its share of memory. No flag sets it.
+    /// Maximum number of events in each history, in addition to the memory limit. No flag sets it.
     #[doc(hidden)]
     pub watch_history: usize,
 }
@@ -263,7 +267,8 @@ impl Config {
         FlawSet::default()
     }
 
-    /// Returns the number of empty nodes that bootstrap a cluster, or none if this node only joins.
+    /// Returns the number of empty nodes that bootstrap a cluster, or `None` if this node only
+    /// joins.
     pub(super) fn expected_nodes(&self) -> Option<usize> {
         self.bootstrap_expect.or(match self.seeds.len() {
             0 => Some(1),
@@ -279,14 +284,14 @@ impl Config {
     }
 }
 
-/// The sizes at which a node takes its rarer paths. A simulation draws tiny ones, since a run of
-/// seconds would never reach the usual ones.
+/// The thresholds that trigger rare code paths. The simulation picks tiny values, because a run of
+/// a few seconds would never reach the defaults.
 #[derive(Clone, Copy, Debug)]
 pub struct Thresholds {
-    /// `cp`: log entries after which a snapshot is taken, and those that are kept behind it.
+    /// `cp`: the number of log entries between snapshots, and the number kept after compaction.
     pub snapshot_every: u64,
     pub log_kept: u64,
-    /// `cp`: bytes of the whole log, of its part in memory, and of its journal.
+    /// `cp`: the size limits of the whole log, of its cache, and of its write-ahead log.
     pub log_bytes: u64,
     pub cache_bytes: usize,
     pub journal_bytes: usize,
@@ -295,7 +300,7 @@ pub struct Thresholds {
     pub page_bytes: usize,
 }
 
-/// Flags that do not fit together: one line with the way to fix them.
+/// An invalid combination of flags. The message is one line that says how to fix it.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);
@@ -328,7 +333,7 @@ impl TryFrom<ServeArgs> for Config {
         let mut versions = Versions::default();
         versions.max += u16::from(args.next_version);
         let security = Security::try_from(args.security).map_err(ConfigError)?;
-        // Behind a proxy that ends TLS, a node serves http and is reached by https.
+        // Behind a proxy that terminates TLS, a node serves http but advertises https.
         if let Some(url) = &args.advertise_http
             && !url.starts_with("https://")
             && (!url.starts_with("http://") || security.http_tls.is_some())
@@ -336,7 +341,7 @@ impl TryFrom<ServeArgs> for Config {
             let scheme =
                 if security.http_tls.is_some() { "https://" } else { "http:// or https://" };
             return Err(ConfigError(format!(
-                "--advertise-http {url}: the URL has to begin with {scheme}"
+                "--advertise-http {url}: the URL must begin with {scheme}"
             )));
         }
         Ok(Self {
@@ -349,7 +354,7 @@ impl TryFrom<ServeArgs> for Config {
             bootstrap_expect: args.bootstrap_expect,
             remove_dead_after: args.remove_dead_after_ms.map(Duration::from_millis),
             advertise_peer: args.advertise_peer,
-            // A manifest has the variable before it has the id.
+            // A deployment manifest sets the variable to an empty string until the id is known.
             cluster_id: args.cluster_id.filter(|id| !id.is_empty()),
             replaces: args.replace,
             is_learner: args.learner,

@@ -44,11 +44,11 @@ pub fn host_pattern(text: &str) -> Result<String, String> {
     }
 }
 
-/// The longest name of a node: a label of DNS.
+/// Maximum length of a node name, which is that of a DNS label.
 const NAME_LEN_MAX: usize = 63;
 /// The longest peer address, in bytes: a host name has 253 at most.
 const ADDRESS_LEN_MAX: usize = 260;
-/// The port of `--peer` without the flag.
+/// The default port of `--peer`.
 const PEER_PORT: u16 = 7501;
 
 /// Parses the name of a node. It is a part of a DNS name in the node's certificate, and must not
@@ -59,7 +59,7 @@ pub fn node_name(text: &str) -> Result<String, String> {
     match is_plain && is_label && text.bytes().any(|b| !b.is_ascii_digit()) {
         true => Ok(text.to_owned()),
         false => Err(
-            "expected up to 63 small letters, digits and hyphens, not only digits, such as db-1"
+            "expected up to 63 lowercase letters, digits and hyphens, not only digits, such as db-1"
                 .to_owned(),
         ),
     }

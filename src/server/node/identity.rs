@@ -1,4 +1,4 @@
-//! The identity that a data directory belongs to. It wins over the command line.
+//! The identity stored in a data directory. It takes precedence over the command line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,26 +31,27 @@ const RETRY_PERIOD: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredIdentity {
     format: u32,
-    /// The cluster version, as far as this node has heard. It never falls.
+    /// The highest cluster version that this node has seen. It never decreases.
     pub version: u16,
     pub name: String,
-    /// The id of this disk: drawn at random when the directory was made.
+    /// The id of this disk, chosen at random when the directory was created.
     pub disk: u64,
     /// The cluster's id. Empty until this node is in a cluster.
     pub cluster: String,
     /// The id that the cluster has given this node, or 0 until then.
     pub node: NodeId,
-    /// The nodes up to this id have founded the cluster.
+    /// The nodes up to this id are the cluster's initial members.
     pub founders: NodeId,
     /// The last known members.
     pub members: BTreeMap<NodeId, ClusterMember>,
-    /// This node joins the cluster, and does not have its role yet.
+    /// True while this node is joining the cluster, and does not have its final role yet.
     pub joining: bool,
-    /// Nodes that were removed from the cluster. They are refused from the start on.
+    /// Nodes that were removed from the cluster. They are stored here so that they are rejected
+    /// immediately after a restart.
     pub removed: BTreeSet<NodeId>,
-    /// The last start that this node has heard from each peer itself (protocol T9).
+    /// The id of each peer's latest start, as received directly from that peer (protocol T9).
     last_starts: BTreeMap<NodeId, u64>,
-    /// Peers that this node refuses for good, and why.
+    /// Peers that this node rejects permanently, and why.
     refused: BTreeMap<NodeId, String>,
     /// The only proposal that this node supports while it is in no cluster (protocol T4).
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -113,8 +114,8 @@ impl StoredIdentity {
     }
 }
 
-/// The reason for which this node cannot use a data directory: one line with the way to fix it.
-/// Nothing in the directory was changed.
+/// The reason why this node cannot use a data directory, as one line that says how to fix it. The
+/// directory is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("cannot use the data directory {dir}: {source}; {}", advice(source))]
@@ -132,8 +133,8 @@ pub enum IdentityError {
     )]
     AnotherCluster { dir: String, theirs: String, ours: String },
     #[error(
-        "the cluster of {dir} has version {version}, and this release, {RELEASE}, speaks {speaks}: \
-         {}",
+        "the cluster of {dir} has version {version}, and this release, {RELEASE}, supports \
+         {speaks}: {}",
         if *version > speaks.max {
             "start a newer release"
         } else {
@@ -149,8 +150,8 @@ pub enum IdentityError {
     #[error("{dir}/{FILE} is unreadable ({why}): {REPLACE_NODE}")]
     Damaged { dir: String, why: String },
     #[error(
-        "node {node} was removed from its cluster, which is final: with an empty --data instead of \
-         {dir} it joins as a new node"
+        "node {node} was removed from its cluster permanently: to join as a new node, start it \
+         with an empty --data instead of {dir}"
     )]
     Removed { dir: String, node: NodeId },
     #[error(
@@ -176,12 +177,13 @@ pub struct BootstrapProposal {
     pub members: Vec<ClusterMember>,
 }
 
-/// What a node with an empty disk has to know of its cluster. The founder stores it first.
+/// What a node with an empty disk must learn about its cluster. The bootstrap coordinator stores it
+/// first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRecord {
     /// The cluster's id.
     pub cluster: String,
-    /// The nodes up to this id have founded the cluster.
+    /// The nodes up to this id are the cluster's initial members.
     pub founders: NodeId,
     pub members: BTreeMap<NodeId, ClusterMember>,
 }
@@ -248,8 +250,8 @@ pub fn open(
         Err(e) if e.kind() == io::ErrorKind::NotFound => None,
         Err(e) => return Err(unusable(e)),
     };
-    // A node that is in no cluster yet may change its name. Its disk is then a new one, since a
-    // cluster may have the old name and disk on record.
+    // A node may change its name until it is in a cluster. It then gets a new disk id, because a
+    // cluster may already have recorded the old name and id.
     let Some(found) = found.filter(|found| found.node != NO_ID || found.name == name) else {
         let identity = StoredIdentity::new(name, world.random());
         return write(disk, dir, &identity).map(|()| identity).map_err(unusable);
@@ -282,7 +284,7 @@ pub fn open(
     Ok(found)
 }
 
-/// Refuses a cluster version that this program does not speak (protocol V2).
+/// Rejects a cluster version that this program does not support (protocol V2).
 pub fn check_version(dir: &Path, version: u16, speaks: Versions) -> Result<(), IdentityError> {
     match (speaks.min..=speaks.max).contains(&version) {
         true => Ok(()),
@@ -315,7 +317,7 @@ pub struct IdentityStore {
     starts: Vec<u64>,
     /// Locked while the file is written, so that no older content replaces a newer one.
     writing: tokio::sync::Mutex<()>,
-    /// Notified of changes that nobody waits for.
+    /// Notified of changes that are written in the background.
     changed: Notify,
 }
 
@@ -331,8 +333,7 @@ impl IdentityStore {
         }
     }
 
-    /// Calls a method that writes, away from the threads that serve requests. Returns none if the
-    /// node has stopped before it.
+    /// Runs a write on a blocking thread. Returns `None` if the node stops first.
     pub async fn on_disk<T: Send + 'static>(
         self: &Arc<Self>,
         write: impl FnOnce(&Self) -> T + Send + 'static,
@@ -346,7 +347,7 @@ impl IdentityStore {
         self.identity().clone()
     }
 
-    /// Returns whether this node joins its cluster, and does not have its role yet.
+    /// Returns whether this node is still joining its cluster.
     pub fn is_joining(&self) -> bool {
         self.identity().joining
     }
@@ -362,13 +363,13 @@ impl IdentityStore {
         let version = identity.version.max(version_of(&members));
         let mut next = StoredIdentity { version, members, ..identity.clone() };
         next.removed.extend(removed);
-        // Not by the members: a log that is applied again begins with those of long ago.
+        // Do not prune by `members`, because a log replay starts with old memberships.
         next.last_starts.retain(|node, _| !removed.contains(node));
         next.refused.retain(|node, _| !removed.contains(node));
         if next != *identity {
             *identity = next;
             drop(identity);
-            // A failure is not fatal: the log has the same after the next start.
+            // A failure is not fatal, because the log has the same information after a restart.
             self.write_or_log();
         }
     }
@@ -404,8 +405,8 @@ impl IdentityStore {
         self.write_or_log();
     }
 
-    /// Keeps this directory from being started again. A supervisor would otherwise restart the copy
-    /// until it finds the original down, and takes its place.
+    /// Prevents this directory from being started again. Otherwise a supervisor would keep
+    /// restarting the copy, which would take the original's place as soon as the original was down.
     pub fn mark_as_copy(&self) {
         if let Err(error) = self.world.disk.replace(&self.dir.join(COPY_MARK), b"") {
             tracing::error!("cannot mark {} as a copy: {error}", self.dir.display());
@@ -444,7 +445,7 @@ impl IdentityStore {
 }
 
 impl AdmissionRule for IdentityStore {
-    /// Admits nodes that are unknown here for votes, log entries and snapshots, and nothing else.
+    /// Admits unknown nodes only for votes, log entries and snapshots.
     fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
         let identity = self.identity();
         match (identity.members.get(&peer), purpose) {
@@ -452,10 +453,10 @@ impl AdmissionRule for IdentityStore {
             _ if peer == NO_ID => {
                 Admission::Refused("a node without an id may only ask for its cluster".to_owned())
             }
-            // A certificate proves the name, and the name the id.
+            // The certificate proves the name, and the name determines the id.
             (Some(known), _) if known.name != info.name || known.disk != info.disk => {
                 Admission::Refused(format!(
-                    "a node with another name or disk speaks as node {peer}: find that process, \
+                    "a node with another name or disk claims to be node {peer}: find that process, \
                      and stop it"
                 ))
             }
@@ -501,7 +502,8 @@ impl AdmissionRule for IdentityStore {
 
     fn refuse(&self, peer: NodeId, why: &str) {
         let mut identity = self.identity();
-        // Anybody with the cluster's id can pose as an unknown node, and must not bar its id.
+        // Anyone who knows the cluster id can pose as an unknown node, and must not be able to get
+        // that node's id banned.
         if identity.members.contains_key(&peer)
             && identity.refused.insert(peer, why.to_owned()).is_none()
         {
@@ -574,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_id_with_another_disk_or_name_is_refused_also_after_a_restart() {
+    fn a_known_id_with_another_disk_or_name_is_rejected_also_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         for store in [founded(dir.path()), reopen(dir.path())] {
             assert_eq!(admission(&store, 2, "b", 77, Purpose::Election), Admission::Member);
@@ -601,10 +603,10 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_hangs_holds_up_no_handshake() {
+    fn a_hanging_write_does_not_block_handshakes() {
         let dir = tempfile::tempdir().unwrap();
         let store = Arc::new(founded(dir.path()));
-        // As a write that hangs holds it.
+        // Hold the lock, as a hanging write would.
         let writing = store.writing.try_lock().unwrap();
         let hanging = store.clone();
         let members = with(&store, 3, member("c", 88));
@@ -660,7 +662,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_refused_to_another_node_cluster_and_release_and_is_left_as_it_was() {
+    fn a_directory_of_another_node_cluster_or_release_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         founded(dir.path());
         let path = dir.path().join(FILE);

@@ -15,8 +15,9 @@ use libmimalloc_sys::{mi_collect, mi_option_set_default, mi_option_t, mi_thread_
 /// `mi_option_purge_delay` of mimalloc.h, in milliseconds. The bindings have no name for it.
 const PURGE_DELAY: mi_option_t = 15;
 
-/// Starts a thread that gives freed memory back once a second. Left alone, mimalloc does so in
-/// whichever thread allocates next. That can take 100 ms, and the thread may hold `ap`'s lock.
+/// Starts a thread that returns freed memory to the system once a second. By default, mimalloc does
+/// that in whichever thread allocates next. It can take 100 ms, and that thread may hold `ap`'s
+/// lock.
 pub fn purge_in_background() {
     // SAFETY: the call changes one number, which is not atomic. No other thread runs yet.
     unsafe { mi_option_set_default(PURGE_DELAY, 3_600_000) };
@@ -35,7 +36,7 @@ pub fn cgroup_limit() -> Option<usize> {
     smallest_limit(Path::new("/sys/fs/cgroup"), &fs::read_to_string("/proc/self/cgroup").ok()?)
 }
 
-/// Returns the smallest limit of a cgroup and those above it. `groups` has lines `ID:KIND:PATH`.
+/// Returns the smallest limit of a cgroup and its ancestors. `groups` has lines `ID:KIND:PATH`.
 fn smallest_limit(root: &Path, groups: &str) -> Option<usize> {
     // Version 1 writes "no limit" as the largest multiple of a page.
     const UNLIMITED: usize = usize::MAX / 4;

@@ -1,21 +1,21 @@
-//! One running node: a configuration in, a node out.
+//! Builds and runs one node from its configuration.
 //!
 //! To follow the start of a node, read in this order:
 //!
 //! - [`config`], [`flags`]: flags and environment variables
-//! - [`security`]: certificates, credentials and keys, which are read again when they change
+//! - [`security`]: certificates, credentials and keys, which are reloaded when they change
 //! - [`startup`]: the stages of the start
 //! - [`node`]: the running node, and its stop
 //! - [`cp_slot`]: the `cp` part, which waits for room on a full disk
 //! - [`identity`]: the data directory's node and cluster
-//! - [`starts`]: the ids by which peers tell the directory from an older copy
-//! - [`seeds`]: the questions that a node sends to its seeds
-//! - [`bootstrap`]: how a node with an empty disk gets its cluster
-//! - [`newcomers`]: how members answer such a node, add it, and let it replace its former self
+//! - [`starts`]: the ids by which peers detect an outdated copy of the data directory
+//! - [`seeds`]: the requests that a node sends to its seeds
+//! - [`bootstrap`]: how a node with an empty disk joins or bootstraps a cluster
+//! - [`newcomers`]: how members add such a node, or let it replace a member
 //! - [`seed_check`]: how a member finds peers that have moved, and other clusters
 //! - [`restore`]: a new cluster from a backup
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
-//! - [`monitor`]: the log lines about what happens
+//! - [`monitor`]: logs changes of the node's status
 //! - [`usage`]: who uses the registries
 //! - [`client_limits`]: the limits of connections and streams
 //! - [`memory`]: how freed memory goes back to the system

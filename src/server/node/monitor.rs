@@ -19,21 +19,21 @@ use crate::raft::leadership::DISK_TIMEOUT;
 use crate::service::OpenConnections;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
-/// The median of the latest log writes from which on a disk counts as slow. It counts as fast again
-/// below half of this.
+/// A disk counts as slow when the median of the latest log writes reaches this latency, and as fast
+/// again below half of it.
 const SLOW_MS: f64 = 100.0;
-/// Checks after which a peer that has never answered counts as down, and a cluster without a leader
-/// is logged.
+/// The number of checks before logging a peer that has never responded, or a cluster without a
+/// leader.
 const CHECKS_UNTIL_DOWN: u32 = 10;
 /// Checks after which a node that has not been sure since its start is logged. A healthy start
 /// takes 10 s.
 const CHECKS_UNTIL_UNSURE: u32 = 30;
-/// Checks between two log lines about refused requests.
+/// Checks between two log lines about rejected requests.
 const OVERLOAD_PERIOD: u32 = 60;
 /// The time that a log line waits for the name of a registry's largest user.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The log target of snapshots. A busy node takes many, so their line is held back if it repeats.
-/// Lines with this module's own target never are.
+/// The log target for snapshots. A busy node takes many, so repeated lines are suppressed. Lines
+/// with this module's own target are never suppressed.
 const SNAPSHOTS: &str = concat!(module_path!(), "::snapshots");
 
 /// Logs the events of one node, and counts them in its metrics.
@@ -44,7 +44,7 @@ pub struct Monitor {
     last: LastCheck,
 }
 
-/// The state at the last check. Has no clock, since checks are a second apart.
+/// The state at the last check. It needs no clock, because checks are one second apart.
 #[derive(Default)]
 struct LastCheck {
     leader: Option<(NodeId, u64)>,
@@ -75,7 +75,7 @@ enum SpaceLevel {
     Full,
 }
 
-/// Something that has been wrong for some checks in a row.
+/// A problem that has lasted for several consecutive checks.
 #[derive(Default)]
 struct Trouble {
     checks: u32,
@@ -220,7 +220,7 @@ impl LastCheck {
 
     fn compare_disk_space(&mut self, status: &ClusterStatus) -> Option<Event> {
         let limit = status.disk.table_limit_bytes.map_or(u64::MAX, without_reserve);
-        // As for a table that stays near the limit of the memory.
+        // Use hysteresis, as in `compare_table`.
         let limit = if self.disk_space == SpaceLevel::Enough { limit } else { limit / 10 * 9 };
         let level = match status.memory.cp_table.used_bytes >= limit {
             _ if status.disk.full => SpaceLevel::Full,
@@ -243,7 +243,7 @@ impl LastCheck {
                     let silence = self.silent.entry(*id).or_default();
                     silence.checks += 1;
                     let is_down = *state == PeerState::Down || silence.checks >= CHECKS_UNTIL_DOWN;
-                    // A refusal has its own line, with the true cause.
+                    // A rejected peer is logged separately, with the real cause.
                     if is_down && !silence.is_logged && refused.is_none() {
                         silence.is_logged = true;
                         events.push(Event::Down { node: *id, peer: peer.clone() });
@@ -274,11 +274,11 @@ impl LastCheck {
 
     fn compare_disks(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
         for NodeStatus { id, state, disk_stalled_ms, .. } in &status.nodes {
-            // Only a leader reports the disks of other nodes, and only while they answer it.
+            // Only the leader reports the disks of other nodes, and only while they respond.
             let is_known =
                 *state == PeerState::Me || (*state == PeerState::Alive && status.leader.is_some());
             match disk_stalled_ms.map(Duration::from_millis) {
-                // That has its own line.
+                // A full disk is logged separately.
                 Some(_) if *state == PeerState::Me && status.disk.full => {}
                 Some(stall) if stall >= DISK_TIMEOUT && self.hanging.insert(*id) => {
                     events.push(Event::HangingDisk { node: *id });
@@ -341,38 +341,39 @@ impl Event {
             Event::NewLeader { node, term } => info!(term, "node {node} is the cp leader"),
             Event::NoLeader => {
                 warn!(
-                    "cp has no leader, although a majority answers: look for errors in the logs of \
-                     all nodes"
+                    "cp has no leader, although a majority is reachable: look for errors in the \
+                     logs of all nodes"
                 );
             }
             // Gossip finds the silent nodes only later, and each then gets its own line.
             Event::QuorumLost => warn!(
-                "this node cannot reach a majority of the cluster: cp refuses calls here, ap goes \
-                 on; check the other nodes, their disks, and the network"
+                "this node cannot reach a majority of the cluster: it rejects cp requests, and \
+                 still serves ap; check the other nodes, their disks, and the network"
             ),
             Event::QuorumBack { seconds } => {
                 info!(seconds, "this node reaches a majority of the cluster again")
             }
             Event::Unsure => warn!(
                 "this node is unsure in ap: it reaches at most half of the servers, or was paused. \
-                 Its answers may lack live entries, and http_sd answers 503; see which nodes it \
-                 reaches: quorate cluster"
+                 Its responses may be missing live entries, and http_sd returns 503; see which \
+                 nodes it reaches: quorate cluster"
             ),
             Event::Sure { seconds } => info!(seconds, "this node is sure in ap again"),
             Event::Down { node, peer } => {
                 let own =
                     status.nodes.iter().find(|me| me.id == status.node).map_or("", |me| &me.peer);
                 warn!(
-                    "node {node} does not answer: check that it runs, that TCP reaches {peer} from \
-                     here, and that it reaches this node at {own}, which --advertise-peer changes"
+                    "node {node} does not respond: check that it is running, that {peer} is \
+                     reachable over TCP from here, and that it can reach this node at {own} (set \
+                     with --advertise-peer)"
                 );
             }
-            Event::Up { node, seconds } => info!(seconds, "node {node} answers again"),
+            Event::Up { node, seconds } => info!(seconds, "node {node} responds again"),
             Event::SlowDisk { ms, slowest_ms } => warn!(
                 ms,
                 slowest_ms,
-                "the disk of {data} is slow: cp writes wait for it while this node leads; \
-                 check the disk, or let another node lead: quorate cluster transfer"
+                "the disk of {data} is slow: cp writes wait for it while this node is the leader; \
+                 check the disk, or transfer leadership: quorate cluster transfer"
             ),
             Event::FastDisk => info!("the disk of {data} is fast again"),
             Event::DiskSpace(SpaceLevel::Enough) => info!("the disk of {data} has room again"),
@@ -386,22 +387,22 @@ impl Event {
             ),
             Event::DiskSpace(SpaceLevel::Full) => warn!(
                 free_bytes = status.disk.free_bytes,
-                "the disk of {data} is full: cp has stopped on this node, and ap goes on; cp \
+                "the disk of {data} is full: cp has stopped on this node, and ap keeps running; cp \
                  resumes when you make room on that disk"
             ),
             Event::HangingDisk { node } => warn!(
-                "the disk of node {node} hangs or is full: that node stores nothing of cp, and \
-                 does not count for a majority; check the disk, or replace the node: quorate \
+                "the disk of node {node} hangs or is full: that node cannot store cp writes, and \
+                 does not count towards a majority; check the disk, or replace the node: quorate \
                  cluster remove {node}"
             ),
-            Event::DiskBack { node } => info!("the disk of node {node} answers again"),
+            Event::DiskBack { node } => info!("the disk of node {node} responds again"),
             Event::Snapshot { entry, bytes } => {
                 info!(target: SNAPSHOTS, entry, bytes, "a snapshot of the cp table is on disk");
             }
             Event::Full { mode, bytes } => warn!(
                 bytes,
                 largest_user,
-                "{mode} is full except for its reserve, and rejects new data of its heaviest \
+                "{mode} is full except for its reserve, and rejects new data from its heaviest \
                  writers: see who uses it with `quorate usage`, and delete entries, or give every \
                  server more --memory"
             ),
@@ -409,8 +410,8 @@ impl Event {
             Event::Overload { refused } => warn!(
                 refused,
                 holders = connections.describe_largest(),
-                "this node has refused requests with 429 or evicted connections, since there were \
-                 too many; /metrics shows which limit was reached"
+                "this node has rejected requests with 429 or evicted connections because of \
+                 overload; /metrics shows which limit was reached"
             ),
         }
     }
@@ -444,7 +445,7 @@ mod tests {
     }
 
     /// Returns the status of node 1 of three, without any trouble.
-    fn well() -> ClusterStatus {
+    fn healthy() -> ClusterStatus {
         let node = |id, state| NodeStatus {
             id,
             name: format!("node-{id}"),
@@ -491,15 +492,15 @@ mod tests {
     #[test]
     fn each_event_is_logged_once_and_so_is_its_end() {
         let mut last = LastCheck::default();
-        assert_eq!(last.compare(&well(), 0), [Event::NewLeader { node: 2, term: 1 }]);
-        assert_eq!(last.compare(&well(), 0), []);
-        let mut cut_off = ClusterStatus { quorum: false, leader: None, ..well() };
+        assert_eq!(last.compare(&healthy(), 0), [Event::NewLeader { node: 2, term: 1 }]);
+        assert_eq!(last.compare(&healthy(), 0), []);
+        let mut cut_off = ClusterStatus { quorum: false, leader: None, ..healthy() };
         cut_off.nodes[1].state = PeerState::CatchingUp;
         cut_off.nodes[2].state = PeerState::Down;
         let down = Event::Down { node: 3, peer: "host-3:7501".to_owned() };
         assert_eq!(last.compare(&cut_off, 0), [down, Event::QuorumLost]);
         assert_eq!(last.compare(&cut_off, 0), []);
-        let healed = ClusterStatus { leader: Some(3), term: 2, ..well() };
+        let healed = ClusterStatus { leader: Some(3), term: 2, ..healthy() };
         let back = [
             Event::Up { node: 3, seconds: 2 },
             Event::QuorumBack { seconds: 2 },
@@ -510,9 +511,9 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_has_never_answered_is_given_time() {
+    fn a_peer_that_has_never_responded_is_given_time() {
         let mut last = LastCheck::default();
-        let mut starting = well();
+        let mut starting = healthy();
         starting.nodes[2].state = PeerState::Unknown;
         let events = (0..30).flat_map(|_| last.compare(&starting, 0)).collect::<Vec<_>>();
         assert_eq!(events.len(), 2, "{events:?}");
@@ -521,20 +522,20 @@ mod tests {
 
     #[test]
     fn an_unsure_node_is_logged_unless_it_has_just_started() {
-        let unsure = ClusterStatus { ap: ApStatus::default(), ..well() };
+        let unsure = ClusterStatus { ap: ApStatus::default(), ..healthy() };
         let events = |checks: &[(&ClusterStatus, usize)]| {
             let mut last = LastCheck { leader: Some((2, 1)), ..LastCheck::default() };
             let statuses =
                 checks.iter().flat_map(|(status, times)| std::iter::repeat_n(*status, *times));
             statuses.flat_map(|status| last.compare(status, 0)).collect::<Vec<_>>()
         };
-        assert_eq!(events(&[(&unsure, 12), (&well(), 2)]), []);
+        assert_eq!(events(&[(&unsure, 12), (&healthy(), 2)]), []);
         assert_eq!(
-            events(&[(&unsure, 40), (&well(), 2)]),
+            events(&[(&unsure, 40), (&healthy(), 2)]),
             [Event::Unsure, Event::Sure { seconds: 40 }]
         );
         assert_eq!(
-            events(&[(&well(), 1), (&unsure, 12), (&well(), 2)]),
+            events(&[(&healthy(), 1), (&unsure, 12), (&healthy(), 2)]),
             [Event::Unsure, Event::Sure { seconds: 12 }]
         );
     }
@@ -542,11 +543,11 @@ mod tests {
     #[test]
     fn a_disk_is_slow_until_it_is_clearly_fast() {
         let mut last = LastCheck::default();
-        last.compare(&well(), 0);
+        last.compare(&healthy(), 0);
         let mut check = |ms| {
             let disk =
                 DiskStatus { sync_ms: Some(ms), sync_ms_max: Some(400.0), ..DiskStatus::default() };
-            last.compare(&ClusterStatus { disk, ..well() }, 0)
+            last.compare(&ClusterStatus { disk, ..healthy() }, 0)
         };
         assert_eq!(check(1.0), []);
         assert_eq!(check(300.0), [Event::SlowDisk { ms: 300.0, slowest_ms: 400.0 }]);
@@ -555,11 +556,11 @@ mod tests {
     }
 
     #[test]
-    fn refused_requests_are_logged_once_a_minute_with_their_number() {
+    fn rejected_requests_are_logged_once_a_minute_with_their_number() {
         let mut last = LastCheck::default();
-        last.compare(&well(), 0);
+        last.compare(&healthy(), 0);
         let events =
-            (1..=100).flat_map(|check| last.compare(&well(), 10 * check)).collect::<Vec<_>>();
+            (1..=100).flat_map(|check| last.compare(&healthy(), 10 * check)).collect::<Vec<_>>();
         assert_eq!(events, [Event::Overload { refused: 10 }, Event::Overload { refused: 600 }]);
     }
 
@@ -568,7 +569,7 @@ mod tests {
         let mut last = LastCheck::default();
         let with = |entry| {
             let cp = CpStatus { snapshot: Some(entry), snapshot_bytes: 7, ..CpStatus::default() };
-            ClusterStatus { cp, ..well() }
+            ClusterStatus { cp, ..healthy() }
         };
         last.compare(&with(5), 0);
         assert_eq!(last.compare(&with(5), 0), []);

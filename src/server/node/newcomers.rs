@@ -1,5 +1,5 @@
-//! The answers to nodes with an empty disk. The leader adds them, and lets one take the place of
-//! its former self (protocol T10).
+//! Handles requests from nodes with an empty disk. The leader adds such a node, or lets it replace
+//! the member with the same name (protocol T10).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,13 +26,13 @@ use crate::raft::types::ClusterMember;
 use crate::registry::CommandOptions;
 use crate::service::AUDIT;
 
-/// The time for which a member has to be silent before another node may take its place.
+/// How long a member must be unreachable before another node may replace it.
 const REPLACE_AFTER: Duration = Duration::from_secs(10);
 /// A newcomer has to reach the members that the leader has heard within this time.
 const HEARD_WITHIN: Duration = Duration::from_secs(2);
 
-/// Answers questions until the task is aborted. `answer` gets the name of the node that asks, and
-/// the highest version that both speak.
+/// Serves seed requests until the task is aborted. The handler gets the name of the requesting
+/// node, and the highest version that both nodes support.
 pub async fn answer_all<F, A>(mut accepted: mpsc::Receiver<Link>, answer: F)
 where
     F: Fn(String, u16, SeedQuestion) -> A + Clone + Send + 'static,
@@ -50,18 +50,18 @@ where
     }
 }
 
-/// A member, as newcomers meet it.
+/// A member in its role as a seed for new nodes.
 #[derive(Clone)]
 pub struct Seed {
     pub links: Links,
     pub identity: Arc<IdentityStore>,
     pub cp: Arc<CpSlot>,
-    /// The reason for which this node admits no newcomer (protocol T11).
+    /// The reason why this node admits no newcomer (protocol T11).
     pub suspension: watch::Receiver<Option<String>>,
 }
 
 impl Seed {
-    /// Answers a node. With TLS its certificate has this name.
+    /// Responds to a node's request. With TLS, the node's certificate proves `name`.
     pub async fn answer(self, name: String, version: u16, question: SeedQuestion) -> SeedAnswer {
         self.decide(name, version, question).await.unwrap_or_else(SeedAnswer::Wait)
     }
@@ -122,7 +122,7 @@ impl Seed {
         self.dial_back(&member).await?;
         let deadline = Instant::now() + JOIN_TIMEOUT - 2 * ANSWER_TIMEOUT;
         if replaces {
-            remove_former_self(&raft, &member, deadline).await?;
+            remove_predecessor(&raft, &member, deadline).await?;
         }
         let added =
             change(&raft, MembershipChange::Add { member: member.clone() }, deadline).await?;
@@ -133,7 +133,7 @@ impl Seed {
         Ok(SeedAnswer::Member(ClusterRecord { members, ..me.record() }))
     }
 
-    /// Checks that the newcomer itself answers at its address. A member that nobody can dial would
+    /// Checks that the newcomer itself responds at its address. A member that nobody can dial would
     /// have to be removed by hand.
     async fn dial_back(
         &self,
@@ -146,7 +146,7 @@ impl Seed {
             {
                 return Ok(());
             }
-            Ok(_) => "another node answers there".to_owned(),
+            Ok(_) => "another node responds at that address".to_owned(),
             Err(why) => why.to_string(),
         };
         Err(format!(
@@ -155,9 +155,9 @@ impl Seed {
     }
 }
 
-/// Removes the member that has the newcomer's name and another disk, if there is one. After a crash
-/// the newcomer asks again, and finds the member either there or gone.
-async fn remove_former_self(
+/// Removes the member that has the newcomer's name but a different disk, if there is one. This is
+/// crash-safe, because the newcomer retries and the removal is idempotent.
+async fn remove_predecessor(
     raft: &RaftNode,
     new: &ClusterMember,
     deadline: Instant,
@@ -178,7 +178,8 @@ async fn remove_former_self(
     }
     if raft.registry.silence(*id) < REPLACE_AFTER {
         return Err(format!(
-            "node {name} replaces its former self once that has been silent for {REPLACE_AFTER:?}"
+            "node {name} will replace the member with the same name once that member has been \
+             unreachable for {REPLACE_AFTER:?}"
         ));
     }
     let removed = change(raft, MembershipChange::Remove { node: *id }, deadline).await?;
@@ -188,7 +189,8 @@ async fn remove_former_self(
     Ok(())
 }
 
-/// Changes the members at this node, which leads. The error is a line for the newcomer.
+/// Changes the membership on this node, which is the leader. The error is a message for the
+/// newcomer.
 async fn change(
     raft: &RaftNode,
     change: MembershipChange,
@@ -197,11 +199,11 @@ async fn change(
     match raft.registry.change(change, &CommandOptions::new(deadline)).await {
         Ok(Ok(outcome)) => Ok(outcome),
         Ok(Err(ChangeRefusal::Unfit { why })) => Err(why),
-        Ok(Err(_)) | Err(_) => {
-            Err("the cluster cannot change its members at present: see whether `quorate cluster` \
+        Ok(Err(_)) | Err(_) => Err(
+            "the cluster cannot change its membership right now: check whether `quorate cluster` \
                 shows a majority"
-                .into())
-        }
+                .into(),
+        ),
     }
 }
 
@@ -217,8 +219,9 @@ fn audit(call: &str, by: &ClusterMember, node: NodeId) {
     );
 }
 
-/// Returns the line for a node whose disk is not the one that the cluster knows. The advice has the
-/// id: by its name, a repeated command would remove the member's successor.
+/// Returns the message for a node whose disk id differs from the recorded one. The suggested
+/// command uses the node id, because repeating it with the name would remove the member's
+/// replacement.
 fn empty_disk(id: NodeId, name: &str) -> String {
     format!(
         "node {name} has come back with an empty disk and no longer knows what it has \

@@ -1,4 +1,4 @@
-//! A running node, and its stop.
+//! A running node, and its shutdown.
 
 use std::future::pending;
 use std::io;
@@ -21,9 +21,9 @@ use crate::net::links::Links;
 use crate::raft::node::RaftInsight;
 use crate::service::RefusedCallers;
 
-/// The time that a stopping node gives to the requests under way.
+/// How long a stopping node waits for requests in progress.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time that a stopping leader gives to the election of the next one.
+/// How long a stopping leader waits for its successor to be elected.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node that serves its clients.
@@ -38,7 +38,7 @@ pub struct RunningNode {
     pub(super) cp: Arc<CpSlot>,
     pub(super) gossip: Arc<GossipNode>,
     pub(super) links: Links,
-    /// The reason for which this node does not serve, for its clients. Empty while it serves.
+    /// The reason why this node does not serve, for its clients. Empty while it serves.
     pub(super) waiting: watch::Sender<String>,
     pub(super) stop_http: oneshot::Sender<()>,
     pub(super) serving: JoinHandle<io::Result<()>>,
@@ -70,8 +70,8 @@ impl RunningNode {
         self.cp.get().map(|cp| cp.insight())
     }
 
-    /// Waits until this node has the role that it joins for. Returns a line for the operator, or
-    /// never if the node had its role at its start.
+    /// Waits until this node has finished joining, and returns a message for the operator. Never
+    /// returns if the node was already a full member when it started.
     pub async fn joined(&self) -> String {
         let Some(mut rosters) = self.cp.started().await.map(|cp| cp.roster()) else {
             return pending().await;
@@ -109,8 +109,8 @@ impl RunningNode {
         }
     }
 
-    /// Answers `/readyz` with 503 from now on, transfers the leadership, and goes on serving for
-    /// this time. Each answer closes its connection.
+    /// Starts failing `/readyz` with 503, transfers leadership, and keeps serving for this long.
+    /// Each response closes its connection.
     pub async fn drain(&self, time: Duration) {
         self.waiting.send_replace("this node is about to stop".to_owned());
         if !time.is_zero() {
@@ -124,9 +124,10 @@ impl RunningNode {
         }
     }
 
-    /// Transfers the leadership, finishes the requests under way, and stops.
+    /// Transfers the leadership, finishes the requests in progress, and stops.
     pub async fn stop(self) {
-        // While this node still answers, writes fail only until there is the next leader.
+        // Resign while this node is still serving, so that writes fail only until the next leader
+        // is elected.
         self.resign().await;
         self.tasks.iter().for_each(AbortHandle::abort);
         let _ = self.stop_http.send(());
@@ -138,7 +139,8 @@ impl RunningNode {
         drop(self.api);
         self.refused_callers.log();
         self.gossip.stop().await;
-        // A request that does not end may still hold Raft. The data is safe on disk all the same.
+        // A stuck request may still hold a reference to Raft. The data is durable even without a
+        // clean stop.
         if let Some(raft) = self.cp.take().and_then(Arc::into_inner) {
             raft.stop().await;
         }

@@ -1,5 +1,5 @@
-//! The restore of a cluster, offline: a new data directory with the table of a backup, or of the
-//! last node that is left.
+//! Offline restore: creates the data directory of a new cluster from a backup, or from a surviving
+//! node.
 
 #![allow(
     clippy::disallowed_methods,
@@ -51,7 +51,7 @@ pub struct Restored {
     pub from: (String, u64),
     /// The first revision of the new cluster.
     pub revision: u64,
-    /// The leases with the longest ttls, longest first, each with its first entries.
+    /// The leases with the longest TTLs, longest first, each with its first entries.
     pub longest_leases: Vec<LeaseStatus>,
     /// The number of all leases in the table.
     pub leases: u64,
@@ -77,14 +77,14 @@ pub fn verify_backup(file: &Path) -> Result<VerifiedBackup, BackupError> {
     })
 }
 
-/// The reason for which nothing was restored: one line with the way to fix it.
+/// The reason why nothing was restored, as one line that says how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error(transparent)]
     Backup(#[from] BackupError),
     #[error(
-        "{dir} is not empty: restore into an empty directory, which is then the first node's of a \
-         new cluster"
+        "{dir} is not empty: restore into an empty directory, which becomes the data directory of \
+         a new cluster's first node"
     )]
     NotEmpty { dir: String },
     #[error("cannot use the directory {dir}: {source}; choose another with --data")]
@@ -97,9 +97,9 @@ pub enum RestoreError {
     )]
     SurvivorUnreadable { dir: String, why: String },
     #[error(
-        "this machine's clock is behind the source, whose revision is {revision}, so tokens could \
-         be given out twice: set the clock, or pass --revision-above with a number that is greater \
-         than that revision and than every token given out since"
+        "this machine's clock is behind the source, whose revision is {revision}, so fencing \
+         tokens could be issued twice: set the clock, or pass --revision-above with a number that \
+         is greater than that revision and than every fencing token issued since"
     )]
     ClockBehind { revision: u64 },
     #[error(transparent)]
@@ -118,7 +118,7 @@ pub fn restore<'a>(
     peer: &'a str,
     revision_above: Option<u64>,
 ) -> BoxFuture<'a, Result<Restored, RestoreError>> {
-    // Boxed, so that it is compiled in this crate alone.
+    // Boxed, so that it is compiled only in this crate.
     Box::pin(make_directory(source, dir, name, peer, revision_above))
 }
 
@@ -180,7 +180,8 @@ async fn make_directory(
         term + 1,
     )
     .await?;
-    // The identity comes last: a directory without one, from an unfinished restore, is refused.
+    // Write the identity last, so that the directory of an unfinished restore is rejected at
+    // startup.
     identity::create(dir, cluster.clone(), member)?;
     Ok(Restored { cluster, from, revision, longest_leases, leases })
 }
@@ -195,8 +196,8 @@ fn longest_leases(table: &Table) -> Vec<LeaseStatus> {
     table.longest_leases(LISTED_LEASES).into_iter().filter_map(status).collect()
 }
 
-/// Returns the revision from which a new cluster continues. No cluster makes a change every
-/// microsecond, so the clock is ahead of all that came from this source before.
+/// Returns the first revision of a new cluster. No cluster makes a change every microsecond, so the
+/// time in microseconds exceeds every revision that was previously derived from this source.
 fn first_revision(
     now: SystemTime,
     written_at: Option<SystemTime>,
@@ -212,8 +213,8 @@ fn first_revision(
     }
 }
 
-/// Reads a stopped node's directory, with the id of its cluster and its name. The errors of a
-/// node's start would send the operator to `--data`, or back to this command.
+/// Reads a stopped node's directory, with its cluster id and node name. Startup errors are
+/// translated, because their advice would point the operator to `--data` or back to this command.
 ///
 /// sled writes to whatever it opens, and this may be the last copy of the data. So the files are
 /// copied into the directory `new` first.
@@ -254,7 +255,7 @@ async fn read_survivor(
         }
         RaftStartError::Unusable { source, .. } => unreadable(source.to_string()),
         RaftStartError::OtherNode { .. } | RaftStartError::OtherCluster { .. } => {
-            unreadable("its files are of different nodes".to_owned())
+            unreadable("its files belong to different nodes".to_owned())
         }
         other @ (RaftStartError::OtherVersion { .. } | RaftStartError::Raft(_)) => other.into(),
     })?;
@@ -264,7 +265,7 @@ async fn read_survivor(
 /// Copies the log and the snapshot of a node, unless the node runs.
 fn copy_survivor(data: &Path, copy: &Path, owner: &DataOwner) -> Result<(), RaftStartError> {
     let unusable = |source| RaftStartError::Unusable { path: data.to_owned(), source };
-    // Held until all is copied. If the file is missing, no node holds it.
+    // The lock is held until the copy is complete. If the file is missing, no node is running.
     let lock = File::open(data.join("raft/lock"));
     if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
         return Err(RaftStartError::InUse { path: data.to_owned() });

@@ -1,6 +1,6 @@
 //! The security of a node: certificates, credentials and keys for its clients and its peers.
 //!
-//! All files are read again when they change, or on SIGHUP, so that they can be renewed while the
+//! All files are reloaded when they change, or on SIGHUP, so that they can be renewed while the
 //! node runs.
 
 #![allow(
@@ -42,26 +42,26 @@ pub struct SecurityArgs {
     /// Accept only clients with a certificate from this CA (PEM)
     #[arg(long, env = "QUORATE_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
-    /// Accept only clients with a token from this file, one JSON object per line (see quorate
-    /// credential new)
+    /// Accept only clients with an access token that is listed in this file, one JSON object per
+    /// line (see quorate credential new)
     #[arg(long, env = "QUORATE_CREDENTIALS", value_name = "FILE")]
     pub credentials: Option<PathBuf>,
-    /// This node's certificate for other nodes, with its chain (PEM); its DNS name must be
-    /// NAME.quorate, with its --name
+    /// This server's certificate for other servers, with its chain (PEM); its DNS name must be
+    /// NAME.quorate, where NAME is the value of --name
     #[arg(long, env = "QUORATE_PEER_CERT", value_name = "FILE")]
     pub peer_cert: Option<PathBuf>,
     /// The private key of --peer-cert (PEM)
     #[arg(long, env = "QUORATE_PEER_KEY", value_name = "FILE")]
     pub peer_key: Option<PathBuf>,
-    /// The CA of all nodes' certificates (PEM)
+    /// The CA that signs all peer certificates (PEM)
     #[arg(long, env = "QUORATE_PEER_CA", value_name = "FILE")]
     pub peer_ca: Option<PathBuf>,
-    /// The key that all nodes share and prove to each other: 32 random bytes in hex or base64;
-    /// while you change it, the file has two lines
+    /// The shared secret with which servers authenticate each other: 32 random bytes in hex or
+    /// base64; during a key rotation, the file has two lines
     #[arg(long, env = "QUORATE_CLUSTER_KEY_FILE", value_name = "FILE")]
     pub cluster_key_file: Option<PathBuf>,
-    /// Client connections at once; beyond that, the credential that holds most gives way
-    /// [default: what --memory and the limit of open files allow]
+    /// Maximum number of client connections; at the limit, the credential that holds the most loses
+    /// one [default: what --memory and the limit of open files allow]
     #[arg(
         long,
         env = "QUORATE_MAX_CONNECTIONS",
@@ -71,8 +71,8 @@ pub struct SecurityArgs {
     pub max_connections: Option<u32>,
 }
 
-/// The files and limits, checked to fit together. The default is no protection, which is enough
-/// for a node on a loopback address.
+/// The validated security settings. The default is no protection, which is enough for a node on a
+/// loopback address.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
     pub http_tls: Option<HttpTlsFiles>,
@@ -81,7 +81,7 @@ pub struct Security {
     pub max_connections: Option<usize>,
 }
 
-/// The files of the server for clients.
+/// The TLS files for client connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpTlsFiles {
     pub cert: PathBuf,
@@ -99,7 +99,7 @@ pub struct PeerSecurityFiles {
 }
 
 impl TryFrom<SecurityArgs> for Security {
-    /// One line with the way to fix it.
+    /// One line that says how to fix the flags.
     type Error = String;
     fn try_from(args: SecurityArgs) -> Result<Self, String> {
         let http_tls = match (args.tls_cert, args.tls_key, args.tls_client_ca) {
@@ -148,8 +148,9 @@ impl Security {
         if self.http_tls.is_some() { "https" } else { "http" }
     }
 
-    /// Returns one line for each missing protection of an address that others can reach. Others at
-    /// a loopback address are the users of this machine, and only credentials keep them out.
+    /// Returns a warning for each missing protection of an address that others can reach. A
+    /// loopback address is reachable by this machine's other users, and only credentials keep them
+    /// out.
     pub fn warnings(&self, http: SocketAddr, peer: SocketAddr) -> Vec<String> {
         let mut warnings = Vec::new();
         let mut warn = |missing: bool, at: SocketAddr, what: &str| {
@@ -176,7 +177,7 @@ impl Security {
         if self.peers.is_none() && self.credentials.is_some() && peer.ip().is_loopback() {
             warnings.push(format!(
                 "every user of this machine can join the cluster or pose as a node at {peer}, and \
-                 so do what --credentials forbids: {advice}"
+                 so bypass --credentials: {advice}"
             ));
         }
         warnings
@@ -208,13 +209,13 @@ impl Security {
         Ok(Some(PeerSecurity { tls, keys: keys? }))
     }
 
-    /// Reads the files for clients: the terms of their connections, and the accepted credentials.
+    /// Reads the TLS settings and the credentials for client connections.
     pub(super) fn open_http(
         &self,
         reloader: &mut FileReloader,
         meter: &Meter,
     ) -> Result<(ServeOptions, Option<CurrentCredentials>), String> {
-        let mut terms = ServeOptions::default();
+        let mut options = ServeOptions::default();
         if let Some(HttpTlsFiles { cert, key, client_ca }) = self.http_tls.clone() {
             let files = [&cert, &key].into_iter().chain(&client_ca).cloned().collect();
             let expiries = meter.certificates.clone();
@@ -226,7 +227,7 @@ impl Security {
                 );
                 Ok::<_, TlsError>(read)
             };
-            terms.tls = Some(
+            options.tls = Some(
                 reloader
                     .add("tls-cert", files, read)
                     .map_err(|e| format!("TLS for clients: {e}"))?,
@@ -250,7 +251,7 @@ impl Security {
                 Some(reloader.add_with_salvage("credentials", vec![file], read, salvage)?)
             }
         };
-        Ok((terms, credentials))
+        Ok((options, credentials))
     }
 }
 
@@ -265,7 +266,7 @@ fn note_expiry(certificates: &FileGauges, files: [(&'static str, Option<&PathBuf
 /// The period of the check for changes, which is a `stat` of each file.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// Reads files again when they have changed.
+/// Reloads files when they change.
 pub(super) struct FileReloader {
     /// 1 for files that cannot be used as they are now.
     failures: FileGauges,
@@ -288,8 +289,8 @@ impl FileReloader {
         Self { failures: meter.reload_failures.clone(), items: Vec::new() }
     }
 
-    /// Reads the files of a flag, and reads them again whenever they have changed. If the new
-    /// content is unusable, a line is logged and the old content stays in force.
+    /// Loads the files of a flag, and reloads them whenever they change. If the new content is
+    /// invalid, the error is logged and the old content stays in effect.
     fn add<T: Send + Sync + 'static, E: Display>(
         &mut self,
         flag: &'static str,
@@ -319,8 +320,8 @@ impl FileReloader {
         self.items.push(Box::new(move |trigger| {
             let stamps = stamps(&files);
             let has_changed = stamps != last_stamps;
-            // After an error each check reads again: a new certificate may come shortly before its
-            // key.
+            // After an error, retry on every check, because a new certificate may be written
+            // shortly before its key.
             if !has_changed && last_error.is_none() && trigger == Trigger::Timer {
                 return;
             }
@@ -332,7 +333,7 @@ impl FileReloader {
                 Ok(value) => {
                     reloaded.store(Arc::new(value));
                     last_error = None;
-                    tracing::info!("read again: {names}");
+                    tracing::info!("reloaded {names}");
                 }
                 Err(e) => {
                     let why = e.to_string();
@@ -344,10 +345,10 @@ impl FileReloader {
                         reloaded.store(Arc::new(value));
                         is_salvaged = true;
                         tracing::error!(
-                            "{why}; only the good lines of that file count from now on"
+                            "{why}; only the valid lines of that file are in effect now"
                         );
                     } else if last_error.as_ref() != Some(&why) {
-                        tracing::error!("{why}; what was read before stays in force for now");
+                        tracing::error!("{why}; the previous content stays in effect for now");
                     }
                     last_error = Some(why);
                 }
@@ -357,7 +358,7 @@ impl FileReloader {
         Ok(current)
     }
 
-    /// Checks the files until the returned task is aborted. None: there are no files.
+    /// Checks the files until the returned task is aborted. Returns `None` if there are no files.
     pub(super) fn start(mut self) -> Option<JoinHandle<()>> {
         if self.items.is_empty() {
             return None;
@@ -392,7 +393,7 @@ impl FileReloader {
                 self = match checked.await {
                     Ok(reloader) => reloader,
                     Err(e) => {
-                        tracing::error!("files are not read again any more: {e}");
+                        tracing::error!("files will no longer be reloaded: {e}");
                         return;
                     }
                 };
@@ -414,7 +415,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unusable_file_leaves_the_old_content_in_force_until_it_is_repaired() {
+    fn an_unusable_file_leaves_the_old_content_in_effect_until_it_is_repaired() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("number");
         std::fs::write(&file, "1").unwrap();

@@ -41,7 +41,7 @@ pub struct SeedCheck {
     links: Links,
     config: Arc<Config>,
     identity: Arc<IdentityStore>,
-    /// The identity at the start. While the log is applied again, the store has former members.
+    /// The identity at startup. During log replay, the store temporarily has old memberships.
     at_start: StoredIdentity,
     /// Returns this node's part of a handshake, for an address that it advertises.
     info_at: Box<dyn Fn(String) -> NodeInfo + Send + Sync>,
@@ -75,7 +75,7 @@ impl SeedCheck {
         check
     }
 
-    /// Returns the reason for which this node serves neither mode and admits no newcomer, if any.
+    /// Returns the reason why this node serves neither mode and admits no newcomer, if any.
     pub fn suspension(&self) -> watch::Receiver<Option<String>> {
         self.suspension.subscribe()
     }
@@ -201,7 +201,7 @@ impl SeedCheck {
         }
     }
 
-    /// Returns why a cluster of one must not serve with the present findings.
+    /// Returns why a cluster of one must not serve with the current findings.
     fn find_objection(&self) -> Option<String> {
         let foreign = self.findings.iter().find_map(|(address, finding)| match finding {
             Finding::OtherCluster(name) => {

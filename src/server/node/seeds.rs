@@ -1,4 +1,4 @@
-//! The questions that a node sends to its seeds, and their responses.
+//! The requests that a node sends to its seeds, and their responses.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,19 +13,19 @@ use super::identity::{BootstrapProposal, ClusterRecord};
 use crate::net::link::{from_payload, to_payload};
 use crate::net::links::{DialError, Links, NO_ID, Purpose};
 
-/// The time for a dial and a question, which take five round trips with TLS.
+/// The time for a dial and a request, which take five round trips with TLS.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time in which the leader dials back, and changes the members.
+/// The time that the leader has to dial back and change the membership.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for a DNS lookup. A resolver turns to its second server after five seconds.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The first protocol version with [`SeedAnswer::Bootstrapping`] and [`SeedAnswer::OtherCluster`].
 pub const PROPOSALS_SINCE_VERSION: u16 = 2;
 
-/// The last resort, for the end of a line.
+/// Last-resort advice, appended to error messages.
 pub const RESTORE: &str = "If no majority of the nodes is left, see `quorate restore --help`";
 
-/// The question of a node with an empty disk. The handshake has its name.
+/// The request of a node with an empty disk. The node's name comes from the handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeedQuestion {
     pub disk: u64,
@@ -40,19 +40,19 @@ pub struct SeedQuestion {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SeedAnswer {
-    /// The asked node has an empty disk, too. `objection` is the reason for which it may not be in
-    /// a new cluster.
+    /// The responding node has an empty disk, too. `objection` is the reason why it may not be in a
+    /// new cluster.
     Empty { disk: u64, seeds: Vec<String>, objection: Option<String> },
-    /// The asking node is a member of this cluster.
+    /// The requesting node is a member of this cluster.
     Member(ClusterRecord),
-    /// The asked node is in a cluster, whose leader has this address. The leader itself adds the
-    /// addresses of the members that it hears.
+    /// The responding node is in a cluster whose leader has this address. If the leader itself
+    /// responds, it also lists the members that it has recently heard from.
     Leader { address: String, others: Vec<String> },
-    /// The asking node has to wait, with one line why.
+    /// The requesting node must wait, for this reason.
     Wait(String),
-    /// The asked node has an empty disk. From version 2 on, this replaces `Empty`.
+    /// The responding node has an empty disk. From version 2 on, this replaces `Empty`.
     Bootstrapping(EmptyNode),
-    /// The asked node belongs to another cluster than the one in the question.
+    /// The responding node belongs to another cluster than the one in the request.
     OtherCluster,
 }
 
@@ -61,7 +61,7 @@ pub enum SeedAnswer {
 pub struct EmptyNode {
     pub disk: u64,
     pub seeds: Vec<String>,
-    /// The reason for which the node may not be in a new cluster.
+    /// The reason why the node may not be in a new cluster.
     pub objection: Option<String>,
     /// The number of nodes with which it bootstraps a cluster. None means that it only joins.
     pub expected: Option<usize>,
@@ -70,7 +70,8 @@ pub struct EmptyNode {
 }
 
 impl SeedAnswer {
-    /// Returns the state of the asked node if its disk is empty, whichever version it speaks.
+    /// Returns the state of the responding node if its disk is empty, whichever version it
+    /// supports.
     pub fn empty_node(&self) -> Option<EmptyNode> {
         match self.clone() {
             Self::Bootstrapping(node) => Some(node),
@@ -94,7 +95,7 @@ pub fn wrong_cluster_id(wanted: &str, seed: &str) -> String {
     )
 }
 
-/// An answer, with what the handshake says of the node that gives it.
+/// A response, with the responding node's details from the handshake.
 pub struct SeedReply {
     pub name: String,
     /// The incarnation, which identifies a process that has several addresses.
@@ -128,7 +129,7 @@ pub struct SeedSurvey {
     pub failures: Vec<(String, DialError)>,
 }
 
-/// Sends a question to all addresses of a seed at the same time.
+/// Sends a request to all addresses of a seed at the same time.
 pub async fn survey(
     links: &Links,
     config: &Config,

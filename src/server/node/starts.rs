@@ -10,10 +10,10 @@ const ID_LEN: usize = size_of::<u64>();
 
 /// The file with a random id for each start.
 ///
-/// - An id is on disk before a peer hears it. So no crash makes a directory look like an older
-///   copy.
-/// - No id is ever dropped, at 8 bytes for each start. Otherwise enough restarts would get an older
-///   copy admitted, or an honest node refused.
+/// - An id is durable before any peer learns it, so a crash never makes a directory look like an
+///   older copy.
+/// - Ids are never dropped, which costs 8 bytes per start. Otherwise, after enough restarts, an
+///   older copy could be admitted or a genuine node rejected.
 /// - The file is locked while its node runs. The id of a second process would make the first one
 ///   look like an older copy.
 pub struct StartsFile {
@@ -22,7 +22,7 @@ pub struct StartsFile {
 }
 
 impl StartsFile {
-    /// Opens or creates the file. Returns none if another process has locked it.
+    /// Opens or creates the file. Returns `None` if another process has locked it.
     pub fn lock(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Self>> {
         let path = dir.join(FILE);
         let file = disk.open(&path)?;
@@ -33,10 +33,10 @@ impl StartsFile {
         Ok(Some(Self { file, path }))
     }
 
-    /// Adds the id of this start, once. Returns all ids when it is on disk.
+    /// Appends the id of this start, and returns all ids once it is durable. Call this only once.
     pub fn add(&mut self, disk: &dyn Disk, start: u64) -> io::Result<Vec<u64>> {
         let bytes = disk.read(&self.path)?;
-        // A part of an id is left by a power cut, before any peer heard it, and is overwritten.
+        // A power failure can leave a partial id, which no peer has seen. It is overwritten.
         let (ids, _) = bytes.as_chunks::<ID_LEN>();
         self.file.write_at(&start.to_le_bytes(), (ids.len() * ID_LEN) as u64)?;
         self.file.sync()?;
@@ -50,7 +50,7 @@ mod tests {
     use crate::world::system_disk::SystemDisk;
 
     #[test]
-    fn a_torn_id_costs_no_other_id() {
+    fn a_torn_id_does_not_affect_other_ids() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), [&7_u64.to_le_bytes()[..], b"torn"].concat())
             .unwrap();

@@ -42,7 +42,7 @@ use crate::service::{Backends, CurrentCredentials, OpenConnections, Service, Wai
 use crate::world::World;
 use crate::world::network::BoundAddress;
 
-/// The reason for which a node does not start: one line with the way to fix it.
+/// The reason why a node does not start, as one line that says how to fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]
@@ -66,7 +66,7 @@ impl NodeError {
 }
 
 impl RunningNode {
-    /// Starts a node. The node answers its clients from then on, but may still be looking for its
+    /// Starts a node. When this returns, the node serves clients, but may still be looking for its
     /// peers.
     pub fn start(config: Config, world: World) -> BoxFuture<'static, Result<Self, NodeError>> {
         // An async fn is compiled in each crate that awaits it, with all that it awaits in turn:
@@ -491,7 +491,8 @@ async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterR
     record
 }
 
-/// Returns what a node says about itself, as far as its flags and its directory have it.
+/// Returns the part of this node's handshake information that comes from its flags and data
+/// directory.
 fn own_info(
     config: &Config,
     identity: &StoredIdentity,
@@ -517,8 +518,8 @@ fn own_info(
     }
 }
 
-/// Returns the address that other nodes are given for this one. The address on record counts only
-/// if it can lead to where this node listens.
+/// Returns the peer address that this node advertises. The recorded address is used only if it can
+/// lead to this node's listener.
 fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> String {
     let known =
         identity.members.get(&identity.node).map(|me| &me.addr).filter(|known| leads_to(known, at));
@@ -532,8 +533,8 @@ fn advertised(config: &Config, identity: &StoredIdentity, at: SocketAddr) -> Str
     })
 }
 
-/// Does a part of the start that needs only the disk. If that takes long, the log and `/readyz` say
-/// so.
+/// Runs a startup step that depends only on the disk. If the step is slow, that is reported in the
+/// log and by `/readyz`.
 async fn waiting_for_disk<T>(
     work: impl Future<Output = T>,
     data: &Path,
@@ -545,8 +546,8 @@ async fn waiting_for_disk<T>(
         return done;
     }
     let why = format!(
-        "this node is still reading or writing {}: unless it has much data, check whether that \
-         disk hangs",
+        "this node is still reading or writing {}: unless it holds a lot of data, check whether \
+         that disk hangs",
         data.display()
     );
     tracing::warn!("{why}");
@@ -630,7 +631,7 @@ fn listen_error(what: &'static str, flag: &str, at: SocketAddr, source: io::Erro
             format!("this machine has no such address: choose another {flag}")
         }
         io::ErrorKind::PermissionDenied => {
-            format!("that port needs more rights: choose another {flag}")
+            format!("that port needs more privileges: choose another {flag}")
         }
         _ => format!("choose another {flag}"),
     };

@@ -18,10 +18,11 @@ use crate::registry::{QueryOptions, Registry};
 use crate::room::SizedTable;
 
 const PREFIXES_SHOWN: usize = 20;
-/// The most prefixes that a scan keeps. Each name may have a prefix of its own.
+/// Maximum number of prefixes that a scan keeps. Each name may have a prefix of its own.
 const PREFIXES_MAX: usize = 4_000;
 
-/// Returns who uses a registry, by this node's own copy. Reads all entries, a page at a time.
+/// Returns the usage of a registry, computed from this node's local copy. Reads all entries, a page
+/// at a time.
 pub async fn registry_usage(
     cp: &CpSlot,
     ap: &GossipNode,

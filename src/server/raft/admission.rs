@@ -1,5 +1,5 @@
-//! The checks that the leader makes before it proposes a step: room in the backlog, in memory and
-//! on the disks of a quorum, and the cluster version.
+//! Admission control at the leader. Before it proposes a step, the leader checks the cluster
+//! version, and that there is space in the backlog, in memory and on the disks of a quorum.
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_api::{Action, FailureReason};
@@ -50,7 +50,7 @@ impl RaftRegistry {
         Ok((permit?, room))
     }
 
-    /// Computes the room of a quorum, so that each command does not have to.
+    /// Caches the disk capacity of a quorum, so that it is not computed for each command.
     pub(super) fn refresh_quorum_room(&self) {
         let room = self.leadership.quorum_room(Some(self.disk.state().room));
         *self.quorum_room.lock().expect("no panic while held") = room;
@@ -61,7 +61,7 @@ impl RaftRegistry {
     }
 
     fn disk_room(&self) -> DiskRoom {
-        // The room of a quorum is unknown during an outage, and for one heartbeat after it.
+        // A quorum's capacity is unknown during an outage, and for one heartbeat afterwards.
         self.quorum_room
             .lock()
             .expect("no panic while held")
@@ -76,7 +76,8 @@ impl RaftRegistry {
         (self.view.now().table.usage(), disk.restrict(TableLimits::of_memory(self.budget.table())))
     }
 
-    /// Shows the usage to the admission, once this node has the data that it had before its start.
+    /// Reports the table's usage to admission control, once this node has recovered its data after
+    /// a restart.
     pub(crate) fn observe_usage(&self, tenants: usize) {
         if self.is_recovered(&self.view.now()) && self.leadership.staleness().is_some() {
             let (usage, limits) = self.room();
@@ -84,8 +85,8 @@ impl RaftRegistry {
         }
     }
 
-    /// Rejects a step for which the memory, or the disks of a quorum, have no room. Only the leader
-    /// checks, before it proposes, so replicas never differ (protocol M2 and S4).
+    /// Rejects a step that does not fit in memory, or on the disks of a quorum. Only the leader
+    /// checks this, before it proposes the step, so replicas never diverge (protocol M2 and S4).
     fn reserve_room(&self, proposal: &Proposal) -> Result<Option<Reservation>, CommandFailure> {
         let table = &self.view.now().table;
         let room = self.disk_room();
@@ -109,13 +110,13 @@ impl RaftRegistry {
         reserved.map_err(CommandFailure::NotApplied)
     }
 
-    /// Refuses a step that some member may be unable to apply (protocol V2).
+    /// Rejects a step that some member may be unable to apply (protocol V2).
     pub(super) fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
-        // By the end of the log: a new leader may not have applied the upgrade yet.
+        // Use the latest membership in the log: a new leader may not have applied the upgrade yet.
         let allowed =
             || version_of(self.raft.server_metrics().borrow_watched().membership_config.nodes());
         if proposal.version() > 1 && proposal.version() > allowed() {
-            let why = "this needs a higher cluster version: quorate cluster upgrade";
+            let why = "this command needs a higher cluster version: run `quorate cluster upgrade`";
             return Err(CommandFailure::NotApplied(FailureReason::Internal(why.to_owned())));
         }
         Ok(())

@@ -1,7 +1,8 @@
 //! Limits the bytes that a leader has proposed and not applied yet (protocol C17).
 //!
-//! A request ends at its deadline, but its log entry stays. Heartbeats need no disk, so a leader
-//! whose followers' disks hang would otherwise go on appending until its memory is used up.
+//! A request times out at its deadline, but its log entry remains. Heartbeats need no disk, so
+//! without this limit a leader whose followers' disks hang would keep appending until it runs out
+//! of memory.
 
 use std::sync::Arc;
 
@@ -11,16 +12,18 @@ use super::log::cache::ENTRY_OVERHEAD_BYTES;
 use super::types::{Proposal, STEP_LEN_MAX};
 use crate::room::Reservation;
 
-/// The longest step fits, and so do two group commits: one is gathered while the other is written.
+/// The size of the backlog. It fits the largest step, or two group commits: one that is being
+/// collected while the other is written.
 pub const BACKLOG_BYTES_MAX: usize = STEP_LEN_MAX;
 
-/// The proposals of one node whose outcome is open.
+/// One node's proposals whose outcome is not known yet.
 pub struct Backlog(Arc<Semaphore>);
 
-/// The room of one proposal, which has to be kept until its entry is applied or discarded.
+/// The space reserved for one proposal. It must be held until the entry is applied or discarded.
 pub type BacklogPermit = OwnedSemaphorePermit;
 
-/// The room of one proposal in the backlog and, if that is scarce, in the table.
+/// The space reserved for one proposal in the backlog, and also in the table if that is nearly
+/// full.
 pub type ProposalPermit = (BacklogPermit, Option<Reservation>);
 
 impl Default for Backlog {
@@ -30,12 +33,12 @@ impl Default for Backlog {
 }
 
 impl Backlog {
-    /// Returns room for a proposal, if there is some now.
+    /// Reserves space for a proposal, if it is available now.
     pub fn try_reserve(&self, proposal: &Proposal) -> Option<BacklogPermit> {
         self.0.clone().try_acquire_many_owned(weight(proposal)).ok()
     }
 
-    /// Waits until there is room for a proposal. Proposals get their room in order of arrival.
+    /// Waits until there is space for a proposal. Proposals are served in order of arrival.
     pub async fn reserve(&self, proposal: &Proposal) -> BacklogPermit {
         self.0
             .clone()

@@ -1,7 +1,8 @@
-//! Backups: the table at one revision in one file, and a data directory made from a table.
+//! Backup and restore. A backup is one file that holds the table at one revision. A restore creates
+//! a data directory from a table.
 //!
-//! A file is a magic number, the length and checksum of the head, the head, and the table as a
-//! snapshot has it. Every length is compared with what is there before it is used.
+//! The file consists of a magic number, the length and checksum of the header, the header, and the
+//! table in snapshot format. Every length is checked against the available data before it is used.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,14 +26,14 @@ use crate::raft::table::Table;
 use crate::world::World;
 
 const MAGIC: &[u8; 8] = b"QRTBKUP1";
-/// The head's length and checksum.
+/// The size of the header's length and checksum.
 const PREFIX_LEN: usize = 8;
-/// Highest term in a backup. Elections need higher ones.
+/// The highest term that a backup may have. The limit leaves space for later elections.
 const TERM_MAX: u64 = 1 << 62;
-/// Upper bound of a head's length.
+/// Maximum length of a header.
 const HEAD_LEN_MAX: usize = 4 * 1024;
 
-/// Describes a backup.
+/// The header of a backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHead {
     /// Version of the table's layout.
@@ -42,7 +43,7 @@ pub struct BackupHead {
     /// The cluster that the table is from.
     pub cluster: String,
     pub revision: u64,
-    /// Raft's term at the time. The terms of a restored cluster begin after it.
+    /// The Raft term when the backup was taken. A restored cluster uses only higher terms.
     pub term: u64,
     pub taken_at: UnixMillis,
     len: u64,
@@ -57,11 +58,11 @@ pub enum BackupError {
     #[error("{file} is not a backup: pass a file that `quorate backup` wrote")]
     NoBackup { file: String },
     #[error(
-        "{file} was written by quorate {release}, in a layout that this release does not read: \
-         restore it with that one"
+        "{file} was written by quorate {release}, in a format that this release cannot read: \
+         restore it with the release that wrote it"
     )]
     OtherLayout { file: String, release: String },
-    #[error("{file} is damaged ({why}): take it from another copy, or restore an older backup")]
+    #[error("{file} is damaged ({why}): use another copy of it, or restore an older backup")]
     Damaged { file: String, why: BackupDefect },
 }
 
@@ -73,7 +74,7 @@ pub enum BackupDefect {
     Long,
     Checksum,
     Content,
-    /// The table contradicts itself.
+    /// The table violates one of its invariants.
     Inconsistent(&'static str),
 }
 
@@ -81,8 +82,8 @@ impl fmt::Display for BackupDefect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             BackupDefect::NoBackup => "it is not a backup",
-            BackupDefect::Short => "its end is missing",
-            BackupDefect::Long => "something was added to it",
+            BackupDefect::Short => "it is truncated",
+            BackupDefect::Long => "it has extra bytes at the end",
             BackupDefect::Checksum => "it does not match its checksum",
             BackupDefect::Content => "it has no table",
             BackupDefect::Inconsistent(why) => why,
@@ -90,10 +91,10 @@ impl fmt::Display for BackupDefect {
     }
 }
 
-/// Checks a backup that arrives in pieces. Keeps only the head.
+/// Verifies a backup while it is streamed. Only the header is kept in memory.
 #[derive(Debug, Default)]
 pub struct BackupCheck {
-    /// The bytes so far, until the head is complete.
+    /// The bytes received so far, until the header is complete.
     begin: Vec<u8>,
     head: Option<BackupHead>,
     /// Length of the table so far.
@@ -102,7 +103,7 @@ pub struct BackupCheck {
 }
 
 impl BackupCheck {
-    /// Takes the next bytes. After an error the file is no backup, whatever follows.
+    /// Processes the next bytes. After an error the file is invalid, regardless of what follows.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), BackupDefect> {
         if self.head.is_some() {
             return self.push_table(bytes);
@@ -131,7 +132,7 @@ impl BackupCheck {
         }
     }
 
-    /// Ends the check, and returns the head of a complete backup.
+    /// Finishes the check, and returns the header if the backup is complete.
     pub fn end(self) -> Result<BackupHead, BackupDefect> {
         let head = self.head.ok_or(if self.begin.starts_with(MAGIC) {
             BackupDefect::Short
@@ -145,7 +146,7 @@ impl BackupCheck {
     }
 }
 
-/// Returns the head and the bytes after it, or none if the head is incomplete.
+/// Returns the header and the bytes after it, or `None` if the header is incomplete.
 fn read_head(begin: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupDefect> {
     let (magic, rest) = begin.split_at(begin.len().min(MAGIC.len()));
     if !MAGIC.starts_with(magic) {
@@ -166,8 +167,8 @@ fn read_head(begin: &[u8]) -> Result<Option<(BackupHead, &[u8])>, BackupDefect> 
     Ok(Some((head, table)))
 }
 
-/// A backup that is ready to be written. It is encoded while it is written, and never lies in
-/// memory as a whole.
+/// A backup that is ready to be written. It is encoded while it is streamed, so the whole file is
+/// never in memory.
 pub struct BackupDraft {
     /// Everything before the table.
     begin: Bytes,
@@ -177,7 +178,8 @@ pub struct BackupDraft {
 }
 
 impl BackupDraft {
-    /// Encodes the whole table once, for its length and checksum. Slow for a large table.
+    /// Encodes the whole table once to compute its length and checksum. This is slow for a large
+    /// table.
     pub fn new(
         release: &str,
         cluster: &str,
@@ -219,7 +221,7 @@ impl BackupDraft {
     }
 }
 
-/// Reads a complete and unchanged backup.
+/// Reads a backup, and verifies that it is complete and intact.
 pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
     let file = || path.display().to_string();
     let bytes = offline_world()
@@ -250,10 +252,11 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
     Ok((head, table))
 }
 
-/// How long the disk may take to close.
+/// The time to wait for the log store to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the world of a command that runs without a node. A failed call reports its own error.
+/// Returns the [`World`] for a command that runs without a node. Fatal errors are only logged,
+/// because the failed operation returns an error too.
 fn offline_world() -> World {
     World::system().on_fatal(|line| tracing::error!("{line}"))
 }
@@ -265,8 +268,8 @@ pub struct Survivor {
     pub term: u64,
 }
 
-/// Reads the table of a stopped node. Every entry of its log is applied, even the last ones: they
-/// may have been acknowledged.
+/// Reads the table of a stopped node. All log entries are applied, even those that are not known to
+/// be committed, because they may have been acknowledged.
 pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, RaftStartError> {
     let damaged =
         |why: io::Error| RaftStartError::Damaged { path: data.to_owned(), why: why.to_string() };
@@ -303,8 +306,8 @@ pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, R
     survivor
 }
 
-/// Fills an empty directory with a table, for a node whose first leadership comes after `term`.
-/// Reads everything back and compares it.
+/// Writes a table to an empty data directory, for a node that will first lead in a term after
+/// `term`. Reads the data back to verify it.
 pub async fn restore(
     data: &Path,
     owner: &DataOwner,
@@ -353,11 +356,11 @@ fn write_snapshot(
     let store = open(false).map_err(io::Error::other)?;
     store.build(&meta, &content)?;
     drop(store);
-    // Compares the content from the disk: what cannot be read back was not restored.
+    // Verify the content on disk, because a restore counts only if it can be read back.
     let store = open(true).map_err(io::Error::other)?;
-    let found = store.current().ok_or_else(|| io::Error::other("the snapshot is not there"))?;
+    let found = store.current().ok_or_else(|| io::Error::other("the snapshot is missing"))?;
     if found.meta != meta || store.install(&found.meta, &found.snapshot)? != content {
-        return Err(io::Error::other("what was written is not what is read back"));
+        return Err(io::Error::other("the data that was read back differs from what was written"));
     }
     Ok(())
 }
@@ -394,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_read_back_as_it_was_and_no_flipped_cut_or_added_byte_goes_unnoticed() {
+    fn a_backup_round_trips_and_every_flipped_missing_or_added_byte_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let bytes = written();
@@ -417,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_checked_in_whatever_pieces_it_arrives() {
+    fn a_backup_is_verified_regardless_of_how_it_is_split() {
         let bytes = written();
         let checked = |bytes: &[u8], piece: usize| {
             let mut check = BackupCheck::default();

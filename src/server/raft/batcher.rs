@@ -1,4 +1,4 @@
-//! Makes few batches of many calls: the calls that arrive during one batch go together in the next.
+//! Batches requests: those that arrive while one batch is processed form the next batch.
 //!
 //! Forwarded commands, proposals, read rounds and keep-alives all use this.
 
@@ -12,14 +12,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::net::batch_timer::BatchTimer;
 use crate::registry::CommandFailure;
 
-/// Calls that wait for their batch. More are refused as overload.
+/// Maximum number of queued requests. Further requests are rejected as overloaded.
 const QUEUE_LEN_MAX: usize = 64 * 1024;
-/// Time after which the next batch begins beside this one, whose peer may never answer.
+/// The time after which the next batch starts concurrently, in case a peer never responds.
 const SLOW_BATCH: Duration = Duration::from_millis(20);
-/// Number of looks without a new call before a batch begins.
-const LOOKS_MAX: usize = 3;
+/// The number of polls that find no new request before a batch starts.
+const EMPTY_POLLS_MAX: usize = 3;
 
-/// Gathers calls into batches until it is dropped.
+/// Collects requests into batches until it is dropped.
 pub struct Batcher<Q, A> {
     queue: mpsc::Sender<Call<Q, A>>,
 }
@@ -29,23 +29,23 @@ type Call<Q, A> = (Q, oneshot::Sender<A>);
 /// Limits of one batch.
 pub struct BatchLimits<Q> {
     pub weight: fn(&Q) -> usize,
-    /// Most weight of a batch, unless a single call has more.
+    /// Maximum weight of a batch. A single request that is heavier forms its own batch.
     pub weight_max: usize,
-    /// Delays batches so that more calls join. Without a pace, a batch begins as soon as the last
-    /// one has ended.
+    /// Delays batches so that more requests can join. With `None`, a batch starts as soon as the
+    /// previous one has finished.
     pub pace: Option<BatchTimer>,
 }
 
 impl<Q> BatchLimits<Q> {
-    /// Returns limits that let all waiting calls go together.
+    /// Returns limits that allow all queued requests in one batch.
     pub fn none() -> Self {
         Self { weight: |_| 0, weight_max: 0, pace: None }
     }
 }
 
 impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
-    /// `carry_out` returns one answer for each question, in order.
-    pub fn new<F, R>(limits: BatchLimits<Q>, carry_out: F) -> Self
+    /// Creates a batcher. `execute` must return one response for each request, in order.
+    pub fn new<F, R>(limits: BatchLimits<Q>, execute: F) -> Self
     where
         F: Fn(Vec<Q>) -> R + Send + 'static,
         R: Future<Output = Vec<A>> + Send + 'static,
@@ -53,16 +53,16 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let (queue, calls) = mpsc::channel(QUEUE_LEN_MAX);
         let collector =
             Collector { calls, limits, left_over: None, last_len: 1, began: Instant::now() };
-        tokio::spawn(collector.run(carry_out));
+        tokio::spawn(collector.run(execute));
         Self { queue }
     }
 
-    /// Returns the answer from a batch that begins after this call. Calls that are cancelled before
-    /// are left out.
-    pub async fn call(&self, question: Q) -> Result<A, CommandFailure> {
+    /// Returns the response from a batch that starts after this call. A request that is cancelled
+    /// before its batch starts is skipped.
+    pub async fn call(&self, request: Q) -> Result<A, CommandFailure> {
         let (answer, answered) = oneshot::channel();
         let overloaded = |_| CommandFailure::NotApplied(FailureReason::Overloaded);
-        self.queue.try_send((question, answer)).map_err(overloaded)?;
+        self.queue.try_send((request, answer)).map_err(overloaded)?;
         answered.await.map_err(|_| CommandFailure::Unknown(FailureReason::stopping()))
     }
 }
@@ -70,21 +70,21 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
 struct Collector<Q, A> {
     calls: mpsc::Receiver<Call<Q, A>>,
     limits: BatchLimits<Q>,
-    /// The call that was too much for the last batch.
+    /// The request that did not fit into the previous batch.
     left_over: Option<Call<Q, A>>,
     last_len: usize,
     began: Instant,
 }
 
 impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
-    async fn run<F, R>(mut self, carry_out: F)
+    async fn run<F, R>(mut self, execute: F)
     where
         F: Fn(Vec<Q>) -> R,
         R: Future<Output = Vec<A>> + Send + 'static,
     {
         while let Some(batch) = self.next().await {
-            let (questions, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-            let mut answers = Box::pin(carry_out(questions));
+            let (requests, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let mut answers = Box::pin(execute(requests));
             match timeout(SLOW_BATCH, &mut answers).await {
                 Ok(answers) => deliver(callers, answers),
                 Err(_) => drop(tokio::spawn(async move { deliver(callers, answers.await) })),
@@ -92,10 +92,10 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
         }
     }
 
-    /// Returns the next batch once there is a call, or none at the end.
+    /// Waits for a request and returns the next batch, or `None` once the batcher is dropped.
     async fn next(&mut self) -> Option<Vec<Call<Q, A>>> {
         let first = match self.left_over.take() {
-            // This call has waited long enough.
+            // This request has already waited for one batch.
             Some(first) => first,
             None => {
                 let mut first = self.calls.recv().await?;
@@ -136,13 +136,13 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
             }
             return;
         }
-        // Callers that were answered together often call again together a moment later. A batch
-        // that begins without them makes them wait for the one after it.
-        let mut in_vain = 0;
-        while in_vain < LOOKS_MAX && 1 + self.calls.len() < self.last_len {
+        // Clients that got their responses together often send their next requests together. Wait
+        // briefly for them, or they would have to wait for a whole batch.
+        let mut empty_polls = 0;
+        while empty_polls < EMPTY_POLLS_MAX && 1 + self.calls.len() < self.last_len {
             let before = self.calls.len();
             yield_now().await;
-            in_vain += usize::from(self.calls.len() == before);
+            empty_polls += usize::from(self.calls.len() == before);
         }
     }
 
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waiting_calls_are_batched_up_to_a_weight_without_cancelled_ones() {
+    async fn queued_requests_are_batched_up_to_a_weight_and_cancelled_ones_are_skipped() {
         let (queue, calls) = mpsc::channel(16);
         let limits =
             BatchLimits { weight: |number: &u64| *number as usize, weight_max: 4, pace: None };
@@ -175,7 +175,7 @@ mod tests {
         for number in [1, 9, 2, 1, 3, 9, 1] {
             let (answer, answered) = oneshot::channel::<()>();
             queue.try_send((number, answer)).unwrap();
-            // Callers with a 9 give up.
+            // Requests with the number 9 are cancelled.
             waiting.extend(Some(answered).filter(|_| number != 9));
         }
         drop(queue);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_caller_gets_its_own_answer_even_if_another_batch_never_ends() {
+    async fn each_caller_gets_its_own_response_even_if_another_batch_hangs() {
         let batcher = Batcher::new(BatchLimits::none(), async |numbers: Vec<u64>| {
             if numbers == [0] {
                 pending::<()>().await;
@@ -195,7 +195,7 @@ mod tests {
             numbers.into_iter().map(|number| 2 * number).collect()
         });
         let others = async {
-            // The first call has gone before these come.
+            // Let the first batch start before these requests arrive.
             yield_now().await;
             tokio::join!(batcher.call(1), batcher.call(2), batcher.call(3))
         };

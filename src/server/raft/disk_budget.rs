@@ -1,9 +1,9 @@
 //! Divides the disk between the log and the snapshots, so that there is always room for the
 //! snapshot that lets the log be purged (protocol S4).
 //!
-//! The budget is the free space plus the two files of sled, and so follows what other programs do
-//! to the disk. sled seldom shortens a file, but it reuses the space in it. The factors here are
-//! bounds that `tests/server/disk_budget.rs` checks with the real sled.
+//! The budget is the free space plus sled's two files, so it adapts when other programs use the
+//! disk. sled seldom shrinks a file, but it reuses the space in it. The factors here are upper
+//! bounds that `tests/server/disk_budget.rs` checks against the real sled.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,33 +24,34 @@ const MIB: u64 = 1 << 20;
 pub const FREE_MIN: u64 = MIB;
 /// The free space that is left for deletes when commands that add data are rejected.
 const FREE_FOR_DELETES: u64 = 8 * MIB;
-/// The file of the log is at most so many times as long as its entries, plus [`SLACK_LEN`].
+/// The log file is at most this many times as large as its entries, plus [`SLACK_LEN`].
 const LOG_FACTOR: u64 = 3;
-/// The file of the snapshots is at most so many times as long as the old and the new snapshot
-/// together, plus [`SNAPSHOT_SLACK`]. The new one counts with the size of the table in memory.
-/// The factor that was measured is up to 2.45.
+/// The snapshot file is at most this many times as large as the old and new snapshots together,
+/// plus [`SNAPSHOT_SLACK`]. The new snapshot is estimated by the table's size in memory. The
+/// highest measured factor is 2.45.
 const SNAPSHOT_FACTOR: u64 = 3;
 const SNAPSHOT_SLACK: u64 = 2 * SLACK_LEN;
-/// The log may use one of so many equal parts of the budget.
+/// The log may use the budget divided by this number.
 const LOG_PARTS: u64 = 3;
-/// The smallest limit of a log. A log is measured and purged in steps of [`MARK_BYTES`].
+/// The lowest possible log size limit. A log is measured and purged in units of [`MARK_BYTES`].
 pub const LOG_LIMIT_MIN: u64 = 2 * MARK_BYTES;
-/// The bytes by which the log or the table can pass its limit before the node has noticed.
+/// The bytes by which the log or the table can exceed its limit before the node notices.
 const OVERSHOOT: u64 = BACKLOG_BYTES_MAX as u64;
 
-/// The commands for which a disk has room. Later variants allow more than earlier ones.
+/// A disk's capacity, expressed as the commands that it allows. Later variants allow more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DiskRoom {
-    /// None: the node takes no log entries.
+    /// No commands: the node accepts no log entries.
     Full,
     /// Only deletes. A snapshot does not fit, so the log cannot be purged until the table shrinks.
     Deletes,
-    /// All commands while the table has less than this many bytes, and then those that add nothing.
+    /// All commands while the table is below this many bytes. Above that, only commands that add no
+    /// data.
     Table(u64),
 }
 
 impl DiskRoom {
-    /// The room of a disk that nothing is known of.
+    /// The capacity that is assumed for a disk that has not been measured.
     pub const UNLIMITED: Self = Self::Table(u64::MAX);
 
     /// Returns the size of the table at which commands that add data are rejected.
@@ -64,7 +65,7 @@ impl DiskRoom {
     /// Lowers the limits of a table to those of this disk.
     pub(crate) fn restrict(self, limits: TableLimits) -> TableLimits {
         let limit = usize::try_from(self.table_limit()).unwrap_or(usize::MAX);
-        // The budget has allowed for the overshoot.
+        // The budget already includes the overshoot.
         let ceiling = limit.saturating_add(limit.min(OVERSHOOT as usize));
         TableLimits { shared: limits.shared.min(limit), ceiling: limits.ceiling.min(ceiling) }
     }
@@ -85,7 +86,7 @@ pub struct DiskUsage {
 /// The data of a node, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DataSizes {
-    /// The table in memory. Its snapshot is shorter.
+    /// The size of the table in memory. Its snapshot is smaller.
     pub table: u64,
     /// The current snapshot.
     pub snapshot: u64,
@@ -94,7 +95,7 @@ pub struct DataSizes {
 }
 
 impl DiskUsage {
-    /// Asks the file system. Blocks the thread.
+    /// Queries the file system. Blocks the thread.
     fn of(disk: &dyn Disk, data_dir: &Path) -> Self {
         let len = |file| disk.len(&data_dir.join(file)).unwrap_or(0);
         Self {
@@ -114,19 +115,19 @@ impl DiskUsage {
         self.free() >= FREE_MIN + self.snapshot_growth(current, new)
     }
 
-    /// Returns the most bytes by which the file of the snapshots grows for a new snapshot.
+    /// Returns the maximum number of bytes by which a new snapshot grows the snapshot file.
     fn snapshot_growth(&self, current: u64, new: u64) -> u64 {
         let reusable = self.snapshot_file.saturating_sub(SNAPSHOT_FACTOR * current);
         (SNAPSHOT_FACTOR * new + SNAPSHOT_SLACK).saturating_sub(reusable)
     }
 
-    /// Returns the length up to which the file of the log may grow.
+    /// Returns the size to which the log file may grow.
     fn log_share(&self) -> u64 {
         let budget = self.free() + self.log_file + self.snapshot_file;
         (budget / LOG_PARTS).max(LOG_FACTOR * (LOG_LIMIT_MIN + OVERSHOOT) + SLACK_LEN)
     }
 
-    /// Returns the length of the log at which the node takes no more entries until it has purged.
+    /// Returns the log size at which the node stops accepting entries until it has purged the log.
     pub fn log_limit(&self, data: DataSizes) -> u64 {
         let spare = self
             .free()
@@ -138,8 +139,9 @@ impl DiskUsage {
     /// Returns the commands for which this disk has room.
     pub fn room(&self, data: DataSizes) -> DiskRoom {
         let fits_snapshot = self.fits_snapshot(data.snapshot, data.table);
-        // A log that cannot be purged leaves the last space free, and beyond its own share also
-        // the space for sled's slack. The node needs both to take a shorter snapshot of the leader.
+        // A log that cannot be purged must leave the reserve free. If it has exceeded its share, it
+        // must also leave space for sled's slack. The node needs both to install a smaller snapshot
+        // from the leader.
         let slack = if self.log_file > self.log_share() {
             self.snapshot_growth(data.snapshot, 0)
         } else {
@@ -168,7 +170,7 @@ impl DiskUsage {
 pub struct BudgetState {
     pub usage: DiskUsage,
     pub room: DiskRoom,
-    /// True while the log is above its limit, and a purge is under way.
+    /// True while the log is above its limit, and a purge is in progress.
     pub awaits_purge: bool,
 }
 
@@ -195,7 +197,7 @@ impl DiskBudget {
         }
     }
 
-    /// Asks the file system, away from the threads that serve requests: the question may hang.
+    /// Queries the file system on a blocking thread, because the query may hang.
     pub async fn measure(&self) -> DiskUsage {
         let disk = self.world.disk.clone();
         let data_dir = self.data_dir.clone();
@@ -209,7 +211,7 @@ impl DiskBudget {
         *self.state.borrow()
     }
 
-    /// Returns the last measurement as `/v1/cluster` shows it, without the times of syncs.
+    /// Returns the last measurement as `/v1/cluster` shows it, without the sync latencies.
     pub fn status(&self) -> DiskStatus {
         let BudgetState { usage, room, .. } = self.state();
         DiskStatus {

@@ -1,11 +1,12 @@
 //! How openraft's values are written to disk and sent to peers.
 //!
 //! openraft is built without its `serde` feature, so none of its types can be encoded by accident.
-//! Each value is copied to a record of this file, and the record is encoded with postcard. So the
-//! bytes change only if we change a record, whatever an update of openraft does to its types.
+//! Each value is copied to a record type in this file, and the record is encoded with postcard. The
+//! format therefore changes only if we change a record, regardless of how an update of openraft
+//! changes its types.
 //!
-//! postcard writes no names: the order of the fields is the format. `tests/golden/cp/` has the
-//! bytes of every record.
+//! postcard writes no field names, so the order of the fields defines the format.
+//! `tests/golden/cp/` has the bytes of every record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 
-/// Bytes that are not as they were written.
+/// An error for corrupt data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Damage(pub String);
@@ -26,13 +27,13 @@ impl From<postcard::Error> for Damage {
     }
 }
 
-/// A value of openraft that has a record.
+/// An openraft value that can be converted to and from a record.
 pub trait Encodable: Sized {
     type Record: Serialize + DeserializeOwned;
 
     fn to_record(&self) -> Self::Record;
 
-    /// Fails if the record contradicts itself: a peer or a damaged disk can make any record.
+    /// Fails if the record is inconsistent. A peer or a damaged disk can produce any record.
     fn from_record(record: Self::Record) -> Result<Self, Damage>;
 
     fn encode(&self) -> Vec<u8> {
@@ -117,7 +118,7 @@ impl Encodable for Vote {
 
 #[derive(Serialize, Deserialize)]
 pub struct MembershipRecord {
-    /// One set of voters, or two during a change. None before the first membership.
+    /// One set of voters, or two during joint consensus. Empty before the first membership entry.
     voters: Vec<BTreeSet<NodeId>>,
     /// Voters and learners.
     members: BTreeMap<NodeId, ClusterMember>,
@@ -131,7 +132,7 @@ impl Encodable for RaftMembership {
         MembershipRecord { voters: self.get_joint_config().clone(), members }
     }
 
-    /// Fails for an empty set of voters, and for a voter that is no member.
+    /// Fails for an empty set of voters, and for a voter that is not a member.
     fn from_record(MembershipRecord { voters, members }: MembershipRecord) -> Result<Self, Damage> {
         Self::new(voters, members).map_err(|e| Damage(e.to_string()))
     }

@@ -1,8 +1,9 @@
-//! Requests from a follower to the leader: one connection to each peer, with the commands or
-//! keep-alives of many callers in each request.
+//! Forwards requests from a follower to the leader. There is one connection to each peer, and each
+//! RPC carries the commands or keep-alives of many clients.
 //!
-//! [`RpcError`] says what is known of a request without an answer. A request that never reached the
-//! connection is surely not carried out; for any other, only the leader knows.
+//! [`RpcError`] says what is known about a request that got no response. A request that was never
+//! written to the connection was definitely not executed. For any other request, only the leader
+//! knows.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock, Weak};
@@ -26,32 +27,33 @@ use crate::net::rpc::{self, LateAnswer, RpcClient, RpcError, RpcQueue};
 use crate::raft::step::CommandResult;
 use crate::registry::{CommandFailure, KeepAlive};
 
-/// Requests to one peer that wait for the connection. More are refused as overload.
+/// Maximum number of queued requests for one peer. Further requests are rejected as overloaded.
 const QUEUE_LEN_MAX: usize = 16 * 1024;
-/// How long keep-alives are gathered if there are many.
+/// How long keep-alives are collected into a batch under load.
 pub const KEEP_ALIVE_SPACING_MS: u64 = 50;
-/// Most ids of leases and records in one request or round, unless one caller names more. An id has
-/// at most [`ID_LEN_MAX`](quorate_api::ID_LEN_MAX) bytes, so that a request stays far below
-/// a frame's length.
+/// Maximum number of lease ids and fencing tokens in one RPC or keep-alive round, unless a single
+/// client sends more. An id has at most [`ID_LEN_MAX`](quorate_api::ID_LEN_MAX) bytes, so a request
+/// stays far below the frame limit.
 pub const IDS_MAX: usize = 10_000;
-/// How long a dial may take. With TLS it has four round trips.
+/// The timeout of a dial, which takes four round trips with TLS.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The results of a batch are at most as long as this many results with the longest meta: 1 MiB of
-/// metas, and about as much for the rest. So the answer to one request stays far below a frame.
+/// The results of a client's batch are no larger than this many results with maximum metadata: 1
+/// MiB of metadata, and about as much for the rest. The response to one RPC therefore stays far
+/// below the frame limit.
 const BATCH_RESULTS_WEIGHT_MAX: usize = 128;
-/// Weight of the results that all forwarded batches may wait for. The leader closes a connection on
-/// which too many bytes wait, and the calls of all callers would end as unknown.
-const BATCH_RESULTS_UNDER_WAY_MAX: usize = 16 * BATCH_RESULTS_WEIGHT_MAX;
+/// Maximum total weight of the outstanding results of forwarded batches. The leader closes a
+/// connection with too many unread bytes, which would make the outcome of every request unknown.
+const BATCH_RESULTS_IN_FLIGHT_MAX: usize = 16 * BATCH_RESULTS_WEIGHT_MAX;
 
 /// A request to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardRequest {
     /// Applies a step.
     Command { proposal: Proposal },
-    /// Asks for the index that a state as new as this request has applied.
+    /// Asks for the read index: the log index that a node must apply to serve a linearizable read.
     ReadIndex,
-    /// Makes a node the leader. None: the most up-to-date voter. Requests to change the members are
-    /// not forwarded, or one hostile member could remove all others.
+    /// Transfers the leadership to a node, or to the most up-to-date voter if `to` is `None`.
+    /// Membership changes are never forwarded, or one hostile member could remove all others.
     TransferLead { to: Option<NodeId> },
     /// Keeps leases alive.
     KeepAlive(KeepAlive),
@@ -59,13 +61,13 @@ pub enum ForwardRequest {
     Lease(LeaseId),
 }
 
-/// The leader's answer to a request that it has carried out.
+/// The leader's response to a request that it has executed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardReply {
     /// The result of each command of a step.
     Applied(Vec<CommandResult>),
     Index(u64),
-    /// The lead was transferred, or not.
+    /// The result of a leadership transfer.
     LeadDecided(Result<MembershipOutcome, ChangeRefusal>),
     /// The result for each lease.
     KeptAlive {
@@ -82,18 +84,20 @@ pub enum ForwardReply {
 /// The result of a request to the leader.
 pub type ForwardResult = Result<ForwardReply, CommandFailure>;
 
-/// The failure at a node that does not lead: nothing was done, and another node has to be asked.
+/// The failure at a node that is not the leader. Nothing was applied, so try another node.
 pub const NOT_LEADER: CommandFailure =
     CommandFailure::NotApplied(FailureReason::NotLeader { leader: None });
 
-/// Returns the failure for a reply to another request. This is a bug, and nothing is known of the
-/// command.
+/// Returns the failure for a reply of the wrong type. That is a bug, and the command's outcome is
+/// unknown.
 pub fn unexpected_reply() -> CommandFailure {
-    CommandFailure::Unknown(FailureReason::Internal("the leader answered another question".into()))
+    CommandFailure::Unknown(FailureReason::Internal(
+        "the leader sent an unexpected response".into(),
+    ))
 }
 
 impl ForwardRequest {
-    /// Returns whether it does no harm if the request is carried out twice.
+    /// Returns whether the request is idempotent.
     pub fn is_repeatable(&self) -> bool {
         match self {
             ForwardRequest::ReadIndex | ForwardRequest::KeepAlive(_) | ForwardRequest::Lease(_) => {
@@ -116,8 +120,8 @@ impl ForwardRequest {
         }
     }
 
-    /// Returns the weight of the answer to a batch, and 0 for other requests. A short command may
-    /// be refused with a long meta.
+    /// Returns the weight of the response to a batch, or 0 for other requests. Even a small command
+    /// can be rejected with a response that contains large metadata.
     fn batch_results_weight(&self) -> usize {
         let ForwardRequest::Command { proposal } = self else { return 0 };
         proposal.batch_len().map_or(0, |len| len.min(BATCH_RESULTS_WEIGHT_MAX))
@@ -133,7 +137,7 @@ pub struct Forwarder {
     batch_results: Arc<Semaphore>,
 }
 
-/// Gathers calls into requests: to which peer, what, and until when.
+/// Batches requests into RPCs. Each item is a peer, a request and a deadline.
 type CallBatcher = Batcher<(NodeId, ForwardRequest, Instant), Result<ForwardResult, RpcError>>;
 
 struct Connections {
@@ -171,11 +175,11 @@ impl Forwarder {
             connections,
             commands,
             keep_alives,
-            batch_results: Arc::new(Semaphore::new(BATCH_RESULTS_UNDER_WAY_MAX)),
+            batch_results: Arc::new(Semaphore::new(BATCH_RESULTS_IN_FLIGHT_MAX)),
         }
     }
 
-    /// Sends a request to this peer, and returns its answer.
+    /// Sends a request to this peer, and returns its response.
     pub async fn ask(
         &self,
         peer: NodeId,
@@ -195,7 +199,7 @@ impl Forwarder {
         let _permit = match request.batch_results_weight() as u32 {
             0 => None,
             weight => {
-                // The other half of the time is for the answer.
+                // Leave half of the time for the response.
                 let half = deadline.saturating_duration_since(Instant::now()) / 2;
                 Some(
                     timeout(half, self.batch_results.acquire_many(weight))
@@ -213,13 +217,13 @@ impl Forwarder {
 }
 
 impl Connections {
-    /// Sends the calls for the same peer in one request.
+    /// Sends the requests for the same peer in one RPC.
     async fn forward_all(
         self: Arc<Self>,
         calls: Vec<(NodeId, ForwardRequest, Instant)>,
     ) -> Vec<Result<ForwardResult, RpcError>> {
         let mut answers = Vec::with_capacity(calls.len());
-        // All calls go to one leader, except at the moment when it changes.
+        // All requests go to the same peer, except during a leader change.
         for calls in calls.chunk_by(|(one, ..), (other, ..)| one == other) {
             let requests = calls.iter().map(|(_, request, _)| request).collect::<Vec<_>>();
             let until =
@@ -232,7 +236,7 @@ impl Connections {
         answers
     }
 
-    /// Returns an answer to each request.
+    /// Sends one RPC, and returns a result for each request.
     async fn ask(
         self: &Arc<Self>,
         peer: NodeId,
@@ -242,7 +246,7 @@ impl Connections {
         let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
         let answer = self.client(peer).ask(encode_requests(budget_ms, requests), deadline).await?;
         decode_results(&answer).filter(|results| results.len() == requests.len()).ok_or_else(|| {
-            tracing::warn!(peer, "an answer to a forwarded request cannot be read");
+            tracing::warn!(peer, "the response to a forwarded request cannot be read");
             RpcError::Lost
         })
     }
@@ -264,8 +268,8 @@ impl Connections {
     }
 }
 
-/// Owns the connection to one peer, which is opened for the first request. Ends with the
-/// [`Forwarder`].
+/// Owns the connection to one peer, and opens it on demand. Returns when the [`Forwarder`] is
+/// dropped.
 async fn run_connection(connections: Weak<Connections>, peer: NodeId, mut requests: RpcQueue) {
     while requests.wait().await {
         let Some(strong) = connections.upgrade() else { return };
@@ -290,7 +294,7 @@ async fn run_connection(connections: Weak<Connections>, peer: NodeId, mut reques
     }
 }
 
-/// Encodes requests with the milliseconds that their answer may take.
+/// Encodes requests together with their timeout in milliseconds.
 pub fn encode_requests(budget_ms: u64, requests: &[&ForwardRequest]) -> Bytes {
     postcard::to_stdvec(&(budget_ms, requests)).expect("requests are plain data").into()
 }
@@ -299,22 +303,22 @@ pub fn decode_requests(bytes: &[u8]) -> Option<(u64, Vec<ForwardRequest>)> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// Encodes an answer, which has a result for each request.
+/// Encodes a response, which has a result for each request.
 pub fn encode_results(results: &[ForwardResult]) -> Bytes {
     postcard::to_stdvec(results).expect("results are plain data").into()
 }
 
-/// Decodes an answer. Its texts are from the leader's table, and are not checked again.
+/// Decodes a response. Its strings come from the leader's table, and are not validated again.
 pub fn decode_results(bytes: &[u8]) -> Option<Vec<ForwardResult>> {
     committed::decode(|| postcard::from_bytes(bytes).ok())
 }
 
-/// Returns how many ids a caller names.
+/// Returns the number of lease ids and fencing tokens in a keep-alive.
 pub fn ids_of(keep: &KeepAlive) -> usize {
     keep.leases.len() + keep.tokens.len()
 }
 
-/// Serves the requests of peers, all at the same time. `answer` carries out one.
+/// Serves forwarded requests concurrently. `answer` executes one request.
 pub async fn serve<F, A>(links: mpsc::Receiver<Link>, contacts: Arc<Contacts>, answer: F)
 where
     F: Fn(ForwardRequest, Instant) -> A + Clone + Send + Sync + 'static,

@@ -26,13 +26,13 @@ type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetric
 /// The time after which a disk that has not finished a write counts as hanging.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time after which a leader no longer counts on a follower's disk. It is shorter than
-/// [`DISK_TIMEOUT`], so that a leader does not hand over when all disks begin to hang together.
+/// The time after which a leader considers a follower's disk to be hanging. It is shorter than
+/// [`DISK_TIMEOUT`], so that a leader does not resign when all disks begin to hang together.
 const FOLLOWER_DISK_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// When a leader counts as lost. With a wider `election_min..election_max`, two candidates at once
-/// are rarer; with shorter times, a new leader comes sooner, and a slow one is replaced needlessly
-/// more often.
+/// The heartbeat interval and the election timeouts. A wider `election_min..election_max` makes
+/// split votes rarer. Shorter timeouts speed up failover, but more often replace a leader that is
+/// merely slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     pub heartbeat: Duration,
@@ -48,7 +48,8 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Returns the most time that an election gets. A voter answers when its vote is on disk.
+    /// Returns the maximum time allowed for an election. A voter responds only once its vote is on
+    /// disk.
     pub fn election_limit(&self) -> Duration {
         DISK_TIMEOUT.max(self.election_max * 2)
     }
@@ -72,8 +73,8 @@ pub enum KnownLeader {
 
 /// One node's knowledge of the leader.
 ///
-/// Another node's leadership is known from its messages, and not from openraft. openraft does
-/// nothing while it saves a vote, and a node whose disk hangs would never learn who leads.
+/// A follower identifies the leader by its messages instead of asking openraft. openraft blocks
+/// while it saves a vote, so a node whose disk hangs would never learn who leads.
 pub struct Leadership {
     node: NodeId,
     metrics: ServerMetrics,
@@ -81,9 +82,9 @@ pub struct Leadership {
     view: StateView,
     contacts: Arc<Contacts>,
     timing: Timing,
-    /// True if Raft has stopped, although the node has not. Its last metrics do not say so.
+    /// True if Raft has stopped while the node keeps running. Raft's last metrics do not show that.
     has_stopped: AtomicBool,
-    /// Held by the one waiting call that watches for all others.
+    /// Held by the one waiter that polls for changes on behalf of all others.
     looking: Mutex<()>,
     changed: Notify,
 }
@@ -104,7 +105,7 @@ impl Leadership {
         Self { node, metrics, progress, view, contacts, timing, has_stopped, looking, changed }
     }
 
-    /// Notes that Raft has stopped: from now on this node knows no leader and no majority.
+    /// Records that Raft has stopped. From now on, this node reports no leader and no quorum.
     pub fn stop(&self) {
         self.has_stopped.store(true, Ordering::Relaxed);
     }
@@ -137,8 +138,8 @@ impl Leadership {
             Some(ElectedLeader { term, node }) if node == self.node => {
                 (KnownLeader::ThisNode, term)
             }
-            // The network would keep requests to an unreachable leader and deliver them when nobody
-            // expects them any more. It is better to wait for another leader.
+            // The network could buffer requests to an unreachable leader, and deliver them long
+            // after they timed out. It is better to wait for another leader.
             Some(ElectedLeader { term, node })
                 if self.contacts.leader_silence() < self.timing.election_max =>
             {
@@ -168,20 +169,20 @@ impl Leadership {
             || self.majority_silence(|peer| self.contacts.silence(peer)) < window
     }
 
-    /// Returns whether a majority has lately accepted this node as its leader. Other frames do not
-    /// count: a peer that asks for votes is heard, too.
+    /// Returns whether a majority has recently acknowledged this node as its leader. Other traffic
+    /// does not count, because it includes vote requests from peers that no longer follow.
     pub fn has_majority(&self) -> bool {
         self.majority_silence(|peer| self.contacts.follower_silence(peer))
             < self.timing.election_max
     }
 
-    /// Returns the time within which a majority has spoken, this node included.
+    /// Returns the time since this node last heard from a majority, counting itself.
     fn majority_silence(&self, silence: impl Fn(NodeId) -> Duration) -> Duration {
         self.quorum_value(|id| Reverse(if id == self.node { Duration::ZERO } else { silence(id) }))
             .map_or(Duration::ZERO, |silence| silence.0)
     }
 
-    /// Returns the time within which a quorum whose disks work has accepted this node as its
+    /// Returns the time since a quorum with working disks last acknowledged this node as its
     /// leader. `own_stall` is the time for which this node's disk has been busy with one write.
     pub fn working_quorum_silence(&self, own_stall: Duration) -> Duration {
         if own_stall >= DISK_TIMEOUT {
@@ -193,8 +194,8 @@ impl Leadership {
         })
     }
 
-    /// Returns the room on a follower's disk. None means that the follower is silent, or that its
-    /// disk hangs for another reason than being full.
+    /// Returns the capacity of a follower's disk. Returns `None` if the follower is silent, or if
+    /// its disk hangs although it is not full.
     pub fn follower_room(&self, peer: NodeId) -> Option<DiskRoom> {
         let room = self.contacts.state().rooms.get(&peer).copied().unwrap_or(DiskRoom::UNLIMITED);
         let responds = self.contacts.follower_silence(peer) < self.timing.election_max;
@@ -202,8 +203,8 @@ impl Leadership {
             .then_some(room)
     }
 
-    /// Returns the room that a quorum of the voters has, if this node has `own`. None means that
-    /// too few voters have a working disk.
+    /// Returns the disk capacity that a quorum of voters has, given this node's capacity `own`.
+    /// Returns `None` if too few voters have a working disk.
     pub fn quorum_room(&self, own: Option<DiskRoom>) -> Option<DiskRoom> {
         self.quorum_value(|id| if id == self.node { own } else { self.follower_room(id) }).flatten()
     }
@@ -236,7 +237,7 @@ impl Leadership {
     pub fn staleness(&self) -> Option<Duration> {
         if let (KnownLeader::ThisNode, term) = self.current() {
             let committed = self.progress.borrow_watched().cluster_committed;
-            // A leader's commit index is as new as the last answer of a majority.
+            // A leader's commit index is known to be current as of a majority's last response.
             let age = self.majority_silence(|peer| self.contacts.follower_silence(peer));
             self.contacts.heard_commit(term, committed, age);
         }
@@ -250,17 +251,17 @@ impl Leadership {
         membership.membership().get_node(&node).map(|node| node.addr.clone())
     }
 
-    /// Waits until there is another leader than `tried`, or `tried` is worth another attempt, or
-    /// until `until`. One of the waiting calls watches for all: there may be thousands, just when
-    /// an election needs the processor.
+    /// Waits until the leader differs from `tried`, it is time to retry `tried`, or `until` has
+    /// passed. One waiter polls on behalf of all, because there may be thousands of them just when
+    /// an election needs the CPU.
     pub async fn wait(&self, tried: KnownLeader, until: Instant) {
         const POLL_PERIOD: Duration = Duration::from_millis(20);
-        // Subscribes before the first look, so that no change is missed.
+        // Subscribe before the first check, so that no change is missed.
         let changed = self.changed.notified();
         let before = (tried, self.has_quorum());
         let until = match tried {
             KnownLeader::Nobody => until,
-            // A new leader may write as soon as a majority has answered it once.
+            // A new leader may write as soon as a majority has responded to it once.
             KnownLeader::ThisNode if self.has_majority() => until.min(Instant::now() + POLL_PERIOD),
             KnownLeader::ThisNode | KnownLeader::Other(_) => {
                 until.min(Instant::now() + self.timing.heartbeat)
@@ -288,8 +289,8 @@ impl Leadership {
     }
 }
 
-/// When each peer was last heard over the links of `cp`. A peer that was never heard counts from
-/// the creation of this value.
+/// Tracks when this node last heard from each peer over the `cp` connections. For a peer that has
+/// never sent anything, silence is measured from the creation of this value.
 pub struct Contacts {
     began: Instant,
     peers: RwLock<BTreeMap<NodeId, AtomicU64>>,
@@ -305,15 +306,15 @@ pub struct Contacts {
 struct ContactState {
     /// When each peer last accepted this node as its leader.
     followed_ms: BTreeMap<NodeId, u64>,
-    /// How long each follower's disk had been busy when it last answered a heartbeat.
+    /// How long each follower's disk had been busy when it last responded to a heartbeat.
     stalls: BTreeMap<NodeId, Duration>,
-    /// The room that each follower has reported for its disk.
+    /// The disk capacity that each follower has reported.
     rooms: BTreeMap<NodeId, DiskRoom>,
     /// The report that this node sends as the leader, or else the last one that it has received.
     report: LeaderReport,
     freshness: Freshness,
-    /// How often this node has granted a pre-vote to a candidate that goes before it.
-    ways_given: u64,
+    /// How often this node has yielded, by granting a pre-vote to a candidate with higher priority.
+    yield_count: u64,
 }
 
 impl Default for Contacts {
@@ -334,7 +335,7 @@ impl Contacts {
         self.state.lock().expect("no panic while held")
     }
 
-    /// Notes the incarnation of a peer that has accepted a connection.
+    /// Records the incarnation of a peer that has accepted a connection.
     pub fn note_incarnation(&self, peer: NodeId, incarnation: u64) {
         self.incarnations.send_modify(|known| _ = known.insert(peer, incarnation));
     }
@@ -348,7 +349,7 @@ impl Contacts {
             .await;
     }
 
-    /// Notes a frame from this peer.
+    /// Records a frame from this peer.
     pub fn heard(&self, peer: NodeId) {
         let now = self.now_ms();
         if let Some(last) = self.peers.read().expect("no panic while held").get(&peer) {
@@ -358,13 +359,13 @@ impl Contacts {
         self.peers.write().expect("no panic while held").insert(peer, AtomicU64::new(now));
     }
 
-    /// Notes a message from the leader with this vote. Returns false if a later leader is known.
+    /// Records a message from the leader with this vote. Returns false if a later leader is known.
     pub fn heard_leader(&self, vote: &Vote) -> bool {
         let leader =
             ElectedLeader { term: vote.leader_id().term, node: vote.leader_id().voted_for };
         let is_latest = self.leader().is_none_or(|known| known.term <= leader.term);
         if is_latest {
-            // First, so that those who wait for a leader do not find a silent one.
+            // Store the time first, so that waiters do not wake up to a leader that appears silent.
             self.leader_heard_ms.store(self.now_ms(), Ordering::Relaxed);
             self.note_leader(leader);
         }
@@ -383,9 +384,9 @@ impl Contacts {
         *self.leader.borrow()
     }
 
-    /// Notes the commit index that the leader of this term had so long ago.
+    /// Records the commit index that the leader of this term had `age` ago.
     pub fn heard_commit(&self, term: u64, committed: Option<LogId>, age: Duration) {
-        // Until it has committed an entry of its own, a leader does not know what is committed.
+        // A leader does not know the commit index until it has committed an entry of its own term.
         if let Some(committed) =
             committed.filter(|committed| committed.committed_leader_id().term == term)
             && let Some(at) = Instant::now().checked_sub(age)
@@ -394,18 +395,18 @@ impl Contacts {
         }
     }
 
-    /// Notes that a peer has accepted this node as its leader, by a vote or an answer.
+    /// Records that a peer has acknowledged this node as its leader, with a vote or a response.
     pub fn heard_follower(&self, peer: NodeId) {
         let now = self.now_ms();
         self.state().followed_ms.insert(peer, now);
     }
 
-    /// Notes how long a follower's disk has been busy with one write.
+    /// Records how long a follower's disk has been busy with one write.
     pub fn heard_stall(&self, peer: NodeId, stall: Duration) {
         self.state().stalls.insert(peer, stall);
     }
 
-    /// Notes the room on a follower's disk.
+    /// Records the capacity of a follower's disk.
     pub fn heard_room(&self, peer: NodeId, room: DiskRoom) {
         self.state().rooms.insert(peer, room);
     }
@@ -423,7 +424,7 @@ impl Contacts {
         followed_ms.map_or(Duration::MAX, |then_ms| self.since(then_ms))
     }
 
-    /// Returns the stalls of the followers that have answered within this time.
+    /// Returns the disk stalls of the followers that have responded within this time.
     fn follower_stalls(&self, within: Duration) -> Vec<(NodeId, Duration)> {
         // A node that is restarted on a full disk runs without `cp`, and would look healthy.
         let was_full = |peer| self.state().rooms.get(peer) == Some(&DiskRoom::Full);
@@ -434,14 +435,14 @@ impl Contacts {
         current.map(|(peer, stall)| (*peer, *stall)).collect()
     }
 
-    /// Makes this node's pre-votes under way fail. Over a long distance the requests of two
-    /// candidates cross, and both would stand and split the votes.
-    pub fn give_way(&self) {
-        self.state().ways_given += 1;
+    /// Makes this node's pending pre-votes fail. With high latency, the requests of two candidates
+    /// cross, so both would campaign and split the vote.
+    pub fn yield_to_candidate(&self) {
+        self.state().yield_count += 1;
     }
 
-    pub fn ways_given(&self) -> u64 {
-        self.state().ways_given
+    pub fn yield_count(&self) -> u64 {
+        self.state().yield_count
     }
 
     pub fn report(&self) -> LeaderReport {
@@ -458,12 +459,12 @@ impl Contacts {
         self.since(peers.get(&peer).map_or(0, |last| last.load(Ordering::Relaxed)))
     }
 
-    /// Returns whether this peer was ever heard.
+    /// Returns whether this node has ever heard from this peer.
     pub fn was_heard(&self, peer: NodeId) -> bool {
         self.peers.read().expect("no panic while held").contains_key(&peer)
     }
 
-    /// Returns how long every leader has been silent.
+    /// Returns the time since this node last heard from any leader.
     pub fn leader_silence(&self) -> Duration {
         self.since(self.leader_heard_ms.load(Ordering::Relaxed))
     }
@@ -477,15 +478,15 @@ impl Contacts {
     }
 }
 
-/// This node's contact with a leader. Watchers need to know it, because a node that is cut off has
-/// no events either.
+/// This node's contact with a leader. Without it, watchers could not tell a partitioned node from a
+/// quiet cluster, because neither produces events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaderStatus {
     /// True if this node reaches a majority that has a leader.
     pub has_quorum: bool,
     /// True if this node has not caught up with a leader for two election timeouts.
     pub is_stalled: bool,
-    /// How many times this node has stalled so far, the present time included.
+    /// How many times this node has stalled so far, including the current stall.
     pub stalls: u64,
 }
 
@@ -506,7 +507,7 @@ pub enum StatusChange {
 }
 
 impl LeaderStatusReader {
-    /// A new watcher is also notified of a stall that has already begun.
+    /// Creates a reader, which also reports a stall that has already begun.
     pub fn new(leader_status: watch::Receiver<LeaderStatus>) -> Self {
         let now = *leader_status.borrow();
         Self {
@@ -536,8 +537,8 @@ impl LeaderStatusReader {
         None
     }
 
-    /// Returns when the status may have changed, or false when the node has stopped. Cancelling
-    /// loses nothing.
+    /// Waits until the status may have changed. Returns false if the node has stopped. This method
+    /// is cancel safe.
     pub async fn changed(&mut self) -> bool {
         self.leader_status.changed().await.is_ok()
     }
@@ -590,7 +591,7 @@ mod tests {
         assert_eq!(LeaderStatusReader::new(leader_status).take_change(), None);
         assert_eq!(reader.take_change(), Some(StatusChange::Recovered));
         assert_eq!(reader.take_change(), None);
-        // Over and back again between two looks: the second stall is reported.
+        // If a stall ends and another begins between two checks, the second stall is reported.
         sender.send_replace(stalled(true, 3));
         assert_eq!(reader.take_change(), Some(StatusChange::Stalled));
     }

@@ -1,9 +1,10 @@
-//! Changes of the cluster while it runs: adding, promoting and removing nodes, transferring the
-//! lead, and raising the cluster version.
+//! Online cluster changes: adding, promoting and removing nodes, transferring the leadership, and
+//! raising the cluster version.
 //!
-//! The leader decides from a state that is as new as the request, and proposes on the condition
-//! that the membership has not changed since. So two changes never build on the same past, even
-//! under two leaders. The next leader finishes a change that was interrupted between its two steps.
+//! The leader plans a change from a linearizable read of the membership, and proposes it on the
+//! condition that the membership has not changed since. Two changes are therefore never based on
+//! the same membership, even under two leaders. If a change is interrupted in joint consensus, the
+//! next leader completes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,19 +26,19 @@ use crate::cluster::{
 };
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 
-/// Most entries that a node may lack to be given a vote or the lead: a majority that needs the node
-/// would wait for them.
+/// Maximum number of entries by which a node may lag to become a voter or the leader. Any quorum
+/// that needs the node would have to wait for it to catch up.
 const LAG_MAX: u64 = 1_000;
-/// Most bytes of log that such a node may lack. One entry may be a batch of a thousand commands.
+/// The same limit in bytes, because one entry may be a batch of a thousand commands.
 const LAG_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Pause between two looks at a transfer or a change.
+/// The polling interval during a leadership transfer or a membership change.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// How often the leader compares the members in the log with what their connections say.
+/// How often the leader compares the members' addresses in the log with those in their handshakes.
 const NOTE_PERIOD: Duration = Duration::from_secs(1);
-/// How often the leader looks whether a newcomer has caught up.
+/// How often the leader checks whether a new learner has caught up.
 const PROMOTE_PERIOD: Duration = Duration::from_millis(200);
-/// The time in which a member has to say which versions it speaks.
+/// The time within which a member must report the versions that it supports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Decision = Result<MembershipOutcome, ChangeRefusal>;
@@ -51,8 +52,8 @@ enum Plan {
 }
 
 impl RaftRegistry {
-    /// Makes a change. Another node can only be asked to transfer the lead: for a change of the
-    /// members, the caller has to ask the leader itself.
+    /// Makes a change. Only a leadership transfer is forwarded to the leader. For a membership
+    /// change, the client must contact the leader directly.
     pub async fn change(
         &self,
         change: MembershipChange,
@@ -67,7 +68,7 @@ impl RaftRegistry {
         }
     }
 
-    /// Makes a change at this node, which should lead.
+    /// Makes a change at this node, which is expected to be the leader.
     pub(super) async fn make_change(
         &self,
         change: MembershipChange,
@@ -77,7 +78,7 @@ impl RaftRegistry {
         let Ok(_turn) = timeout_at(deadline, self.change.lock()).await else {
             return Ok(Err(ChangeRefusal::UnderWay));
         };
-        // From the first proposal on, something may have happened.
+        // Once something has been proposed, a failure leaves the outcome unknown.
         let mut proposed = false;
         loop {
             match self.catch_up_roster(deadline).await {
@@ -101,7 +102,7 @@ impl RaftRegistry {
                 }
             };
             let (changes, then) = match planned {
-                // The last leader's unfinished change comes first.
+                // First complete the change that the previous leader left unfinished.
                 _ if roster.is_joint() => (to_uniform(), None),
                 Plan::Answer(decision) => return Ok(decision),
                 Plan::TransferLead(to) => return self.transfer_lead(to, &change, deadline).await,
@@ -127,8 +128,9 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns once this node's roster is as new as the call. Waits for the disk only while the
-    /// members change: a leader whose disk hangs must be able to hand over.
+    /// Waits until this node's roster includes all changes committed before this call. It waits for
+    /// the disk only during a membership change, because a leader whose disk hangs must be able to
+    /// transfer the leadership.
     async fn catch_up_roster(&self, deadline: Instant) -> Result<(), FailureReason> {
         let leads = matches!(timeout_at(deadline, self.reads.leaders_index()).await, Ok(Ok(_)));
         let last = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
@@ -139,8 +141,9 @@ impl RaftRegistry {
         self.catch_up(&QueryOptions { forward: false, ..call }).await
     }
 
-    /// Proposes a change of the membership with this log id, if it is still the last one. The
-    /// proposal goes on after the deadline: between its two steps, everything needs two majorities.
+    /// Proposes a change, provided that the latest membership still has the log id `basis`. The
+    /// proposal continues after the deadline, because stopping in joint consensus would make every
+    /// commit need two majorities.
     async fn propose_change(
         &self,
         changes: Changes,
@@ -163,7 +166,8 @@ impl RaftRegistry {
         match result {
             Ok(_) => ChangeAttempt::Done,
             Err(RaftError::APIError(error)) => match error {
-                // Before the first step or between the two: openraft does not say which.
+                // openraft does not say whether this happened before the joint configuration or
+                // after it.
                 ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_) => {
                     again
                 }
@@ -184,8 +188,8 @@ impl RaftRegistry {
         }
     }
 
-    /// Transfers the lead to another node. To remove the leader, this is the first half: the next
-    /// leader makes the change.
+    /// Transfers the leadership to another node. This is also the first half of removing the
+    /// leader: the next leader then performs the removal.
     async fn transfer_lead(
         &self,
         to: NodeId,
@@ -203,7 +207,7 @@ impl RaftRegistry {
                 {
                     return Ok(Ok(MembershipOutcome::Leads { node: leader }));
                 }
-                // Not the wanted leader: the caller asks it next.
+                // The change is not complete, so the client must retry it at the new leader.
                 KnownLeader::Other(leader) => {
                     return Err(CommandFailure::NotApplied(FailureReason::NotLeader {
                         leader: Some(leader),
@@ -218,7 +222,7 @@ impl RaftRegistry {
         }
     }
 
-    /// Transfers the lead to the best prepared voter, if this node leads. Ends by the deadline.
+    /// Transfers the leadership to the best successor, if this node leads. Returns by the deadline.
     pub async fn resign(&self, deadline: Instant) {
         if self.leadership.leader() != KnownLeader::ThisNode {
             return;
@@ -250,10 +254,10 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns the highest version that each member speaks now, or none if it does not answer.
+    /// Returns the highest version that each member supports now, or `None` if it does not respond.
     async fn ask_versions(&self, roster: &Roster) -> BTreeMap<NodeId, Option<u16>> {
         let ask = async |(id, addr): (NodeId, String)| {
-            // By a new handshake: the member may have gone back to an older release.
+            // Use a new handshake, because the member may have been downgraded since the last one.
             let answers = id == self.node
                 || self.links.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
             (id, self.links.node_infos().get(&id).filter(|_| answers).map(|info| info.versions.max))
@@ -261,10 +265,11 @@ impl RaftRegistry {
         join_all(roster.members().into_iter().map(ask)).await.into_iter().collect()
     }
 
-    /// Gives a vote to each newcomer that has caught up, unless that would raise the quorum while a
-    /// voter is down (protocol T12). Runs until the node stops.
+    /// Promotes each new learner to a voter once it has caught up, unless that would raise the
+    /// quorum while a voter is down (protocol T12). Runs until the node stops.
     pub async fn promote_newcomers(self: Arc<Self>, remove_dead_after: Option<Duration>) {
-        // Both count only within one leadership, because followers do not hear each other.
+        // Both maps are valid only while this node leads, because followers do not talk to each
+        // other.
         let mut down_since = BTreeMap::new();
         let mut waiting_since = BTreeMap::new();
         let mut last_successor = None;
@@ -280,22 +285,24 @@ impl RaftRegistry {
             let is_waiting = |id: &NodeId| !roster.has_joined(*id) && !voters.contains(id);
             note_since(
                 &mut down_since,
-                voters.iter().copied().filter(|voter| !self.is_in_reach(*voter)),
+                voters.iter().copied().filter(|voter| !self.is_reachable(*voter)),
             );
             note_since(&mut waiting_since, roster.members().into_keys().filter(is_waiting));
             let Some((newcomer, since)) =
-                waiting_since.iter().find(|(id, _)| self.is_prepared(**id))
+                waiting_since.iter().find(|(id, _)| self.is_caught_up(**id))
             else {
                 continue;
             };
 
-            // A machine that was destroyed just before its successor started is not down yet.
+            // A machine that was destroyed just before its replacement started does not count as
+            // down yet, so every voter must have responded since the learner appeared.
             let all_respond = down_since.is_empty()
                 && voters.iter().all(|voter| self.silence(*voter) <= since.elapsed());
             let may_promote = all_respond || !one_more_raises_quorum(voters.len());
             let deadline = Instant::now() + self.timing.election_max * 4;
-            // A newcomer replaces a dead voter even if it could be promoted beside it. Otherwise
-            // dead voters accumulate where each new machine is started before an old one stops.
+            // A new learner replaces a dead voter even if it could be promoted without a removal.
+            // Otherwise dead voters accumulate in setups that start each new machine before they
+            // stop an old one.
             if let Some((dead, since)) = down_since.iter().min_by_key(|(_, since)| **since)
                 && remove_dead_after.is_some_and(|limit| since.elapsed() >= limit)
                 && (last_successor != Some(*newcomer) || !may_promote)
@@ -344,8 +351,8 @@ impl RaftRegistry {
                 && let Ok(_turn) = self.change.try_lock()
             {
                 let deadline = Instant::now() + self.timing.election_max * 4;
-                // The links identify a node by its disk, so a node at another address is the same
-                // member.
+                // Handshakes identify a node by its disk id, so this is the same member at a new
+                // address.
                 self.propose_change(
                     ChangeMembers::SetNodes(changed),
                     *roster.membership.log_id(),
@@ -361,8 +368,8 @@ impl RaftRegistry {
         if node == self.node { Duration::ZERO } else { self.contacts.silence(node) }
     }
 
-    /// Returns whether a node was heard lately, and its disk does not hang.
-    fn is_in_reach(&self, node: NodeId) -> bool {
+    /// Returns whether a node has responded recently, and its disk does not hang.
+    fn is_reachable(&self, node: NodeId) -> bool {
         let was_heard = self.silence(node) < self.timing.election_max * 2;
         was_heard && self.disk_stall(node) < Some(DISK_TIMEOUT)
     }
@@ -393,12 +400,12 @@ impl RaftRegistry {
         last.map_or(0, |last| last + 1).saturating_sub(self.next_of(node))
     }
 
-    fn is_prepared(&self, node: NodeId) -> bool {
+    fn is_caught_up(&self, node: NodeId) -> bool {
         let lacks_little =
             || self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX);
-        // A node that was never heard seems to be in reach just after the start of this one.
+        // Just after this node has started, even a peer that has never responded appears reachable.
         self.contacts.was_heard(node)
-            && self.is_in_reach(node)
+            && self.is_reachable(node)
             && self.lag(node) <= LAG_MAX
             && lacks_little()
     }
@@ -408,12 +415,12 @@ impl RaftRegistry {
         let others = roster
             .voters()
             .into_iter()
-            .filter(|voter| *voter != self.node && self.is_prepared(*voter));
+            .filter(|voter| *voter != self.node && self.is_caught_up(*voter));
         others.min_by_key(|voter| (self.lag(*voter), self.disk_stall(*voter)))
     }
 }
 
-/// Makes these nodes the keys of a map. A node that is new there gets the present time.
+/// Sets the keys of the map to exactly these nodes. Newly added nodes get the current time.
 fn note_since(since: &mut BTreeMap<NodeId, Instant>, nodes: impl Iterator<Item = NodeId>) {
     *since =
         nodes.map(|node| (node, since.get(&node).copied().unwrap_or_else(Instant::now))).collect();
@@ -422,25 +429,25 @@ fn note_since(since: &mut BTreeMap<NodeId, Instant>, nodes: impl Iterator<Item =
 /// The result of one proposal.
 enum ChangeAttempt {
     Done,
-    /// Surely nothing: the membership has changed, or cannot be changed at this moment.
+    /// Definitely not applied: the membership has changed, or cannot be changed right now.
     Again,
-    /// Nothing or half of the change. The membership shows which.
+    /// Either not applied, or stopped in joint consensus. The membership shows which.
     Perhaps,
     Unknown(FailureReason),
 }
 
-/// Returns the second step of a change alone.
+/// Returns the change that leaves joint consensus and does nothing else.
 fn to_uniform() -> Changes {
     ChangeMembers::AddVoterIds(BTreeSet::new())
 }
 
-// The roster of these plans is as new as the request.
+// The planning functions below get a roster from a linearizable read.
 
 fn refuse(refusal: ChangeRefusal) -> Plan {
     Plan::Answer(Err(refusal))
 }
 
-/// Returns the refusal for a node that is no member.
+/// Returns a rejection if the node is not a member.
 fn check_member(node: NodeId, roster: &Roster) -> Option<Plan> {
     match roster.address(node) {
         Some(_) => None,
@@ -504,14 +511,14 @@ fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan 
             now: false,
         }));
     }
-    if !leader.is_prepared(node) {
+    if !leader.is_caught_up(node) {
         return refuse(ChangeRefusal::Behind { node, entries: leader.lag(node) });
     }
     if let Some(refusal) = quorum_risk(voters.iter().copied().chain([node]), leader) {
         return refuse(refusal);
     }
     if one_more_raises_quorum(voters.len())
-        && let Some(down) = voters.iter().find(|voter| !leader.is_in_reach(**voter))
+        && let Some(down) = voters.iter().find(|voter| !leader.is_reachable(**voter))
     {
         return refuse(ChangeRefusal::Unfit {
             why: promotion_waits(node, *down, &roster.records()[down].name),
@@ -533,7 +540,7 @@ fn plan_removal(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
     if !voters.contains(&node) {
         return Plan::Propose(ChangeMembers::RemoveNodes([node].into()), removed);
     }
-    // The next leader judges the risk. It may reach a voter that refuses this one (T9).
+    // Let the next leader assess the quorum risk. It may reach a voter that rejects this node (T9).
     if node == leader.node
         && let Some(successor) = leader.best_successor(roster)
     {
@@ -554,13 +561,13 @@ fn plan_transfer(to: Option<NodeId>, roster: &Roster, leader: &RaftRegistry) -> 
         Some(node) if node == leader.node => {
             return Plan::Answer(Ok(MembershipOutcome::Leads { node }));
         }
-        Some(node) => to.filter(|_| roster.voters().contains(&node) && leader.is_prepared(node)),
+        Some(node) => to.filter(|_| roster.voters().contains(&node) && leader.is_caught_up(node)),
         None => leader.best_successor(roster),
     };
     successor.map_or_else(|| refuse(ChangeRefusal::CannotLead { node: to }), Plan::TransferLead)
 }
 
-/// `speaks` has the highest version of each member that answers.
+/// Plans a cluster upgrade. `speaks` has the highest version of each member that responds.
 fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan {
     let members = roster.records();
     let present = roster.version();
@@ -581,13 +588,13 @@ fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan
         }
         (Some(_), name) => refuse(ChangeRefusal::Unfit {
             why: format!(
-                "node {name} speaks nothing above version {present}: start it with the new release \
+                "node {name} supports no version above {present}: start it with the new release \
                  first"
             ),
         }),
         (None, name) => refuse(ChangeRefusal::Unfit {
             why: format!(
-                "node {name} does not answer: start it with the new release first, or remove it"
+                "node {name} does not respond: start it with the new release first, or remove it"
             ),
         }),
     }
@@ -601,14 +608,14 @@ fn role(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Role {
     }
 }
 
-/// Refuses voters of whom no majority is in reach, since they could not finish this change. A dead
-/// node can always be removed while the others are a majority of the rest.
+/// Rejects a new set of voters if no majority of them is reachable, because they could not complete
+/// the change. A dead node can always be removed while a majority of the remaining voters is up.
 fn quorum_risk(
     voters: impl Iterator<Item = NodeId>,
     leader: &RaftRegistry,
 ) -> Option<ChangeRefusal> {
     let voters = voters.collect::<Vec<_>>();
-    let in_reach = voters.iter().filter(|voter| leader.is_in_reach(**voter)).count();
+    let in_reach = voters.iter().filter(|voter| leader.is_reachable(**voter)).count();
     (in_reach * 2 <= voters.len())
         .then_some(ChangeRefusal::QuorumAtRisk { voters: voters.len(), in_reach })
 }

@@ -1,8 +1,8 @@
-//! The messages between Raft nodes, and their bytes.
+//! The messages between Raft nodes, and their encoding.
 //!
-//! A request is a [`RequestHead`] in postcard. Entries or a piece of a snapshot follow the head, so
-//! that the receiver shares the frame's bytes and copies nothing. An answer is a
-//! [`ResponseRecord`]. No message has a version: the handshake has chosen the protocol's.
+//! A request starts with a postcard-encoded [`RequestHead`]. Entries or a snapshot piece follow the
+//! header, so that the receiver can use the frame's bytes without copying them. A response is a
+//! [`ResponseRecord`]. Messages carry no version, because the handshake has negotiated it.
 
 use std::collections::BTreeMap;
 
@@ -23,24 +23,25 @@ use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 #[derive(Debug)]
 pub enum RaftRequest {
     Append(AppendEntriesRequest<TypeConfig>),
-    /// A request without entries, which is answered even if the follower's disk hangs.
+    /// A request without entries. The follower responds to it even if its disk hangs.
     Heartbeat(AppendEntriesRequest<TypeConfig>, LeaderReport),
     Other(SmallRequest),
-    /// The next piece of the snapshot that was announced on this connection. Only the last piece is
-    /// answered.
+    /// The next piece of the snapshot that was announced on this connection. Only the last piece
+    /// gets a response.
     Piece(Bytes),
 }
 
 /// The leader's view of the cluster, which each heartbeat carries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderReport {
-    /// True if a majority answers the leader. If not, the leader must not hold back an election.
+    /// True if a majority responds to the leader. If not, its heartbeats must not prevent an
+    /// election.
     pub has_majority: bool,
     /// The members whose disk has long been busy with one write, and for how many milliseconds.
     pub stalls_ms: BTreeMap<NodeId, u64>,
 }
 
-/// A request of an election, or the announcement of a snapshot.
+/// An election request, or the announcement of a snapshot.
 #[derive(Debug)]
 pub enum SmallRequest {
     Vote(VoteRequest<TypeConfig>),
@@ -60,21 +61,21 @@ pub enum RaftResponse {
     Vote(VoteResponse<TypeConfig>),
     Transfer(TransferLeaderResponse<TypeConfig>),
     Snapshot(SnapshotResponse<TypeConfig>),
-    /// There is no answer, for this reason.
+    /// The request was rejected, for this reason.
     Refused(String),
-    /// The answer to a heartbeat that openraft has not answered: the follower has not voted in a
-    /// later term, and its disk has been busy with one write for this long.
+    /// The response to a heartbeat that openraft has not processed. It confirms that the follower
+    /// has not voted in a later term, and says how long its disk has been busy with one write.
     Alive {
         stall_ms: u64,
     },
-    /// The response to a heartbeat, with the room on the follower's disk. Since version 2.
+    /// The response to a heartbeat, together with the follower's disk capacity. Since version 2.
     WithRoom(DiskRoom, Box<RaftResponse>),
 }
 
 /// The first protocol version that has [`RaftResponse::WithRoom`].
 pub const ROOM_SINCE_VERSION: u16 = 2;
 
-/// The beginning of an encoded request.
+/// The header of an encoded request.
 #[derive(Serialize, Deserialize)]
 enum RequestHead {
     /// The entries from index `first` on follow, laid out as on disk.
@@ -123,13 +124,14 @@ struct Candidacy {
     vote: Vote,
     #[serde(with = "as_record")]
     last: Option<LogId>,
-    /// True if the leader has handed over to the candidate.
+    /// True if the leader is transferring the leadership to the candidate.
     is_transfer: bool,
 }
 
 impl Candidacy {
     fn of(request: &VoteRequest<TypeConfig>) -> Self {
-        // Without `..`: a field that openraft adds must not be dropped unnoticed.
+        // Avoid `..`, so that a field that openraft adds causes a compile error instead of being
+        // dropped.
         let VoteRequest { vote, last_log_id, leadership_transfer } = *request;
         Self { vote, last: last_log_id, is_transfer: leadership_transfer }
     }
@@ -143,7 +145,7 @@ impl Candidacy {
     }
 }
 
-/// An encoded answer. A follower takes all entries or none, so no answer can claim a part of them.
+/// An encoded response. A follower accepts all entries or none, so there is no partial success.
 #[derive(Serialize, Deserialize)]
 enum ResponseRecord {
     Appended,
@@ -265,7 +267,7 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
             ResponseRecord::HigherVote(vote)
         }
         RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_)) => {
-            ResponseRecord::Refused("only a part of the entries was taken".to_owned())
+            ResponseRecord::Refused("only some of the entries were accepted".to_owned())
         }
         RaftResponse::Vote(VoteResponse { vote, vote_granted, last_log_id }) => {
             ResponseRecord::Voted { vote, is_granted: vote_granted, last: last_log_id }
@@ -289,7 +291,7 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
 }
 
 pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
-    let unreadable = |e| Damage(format!("a Raft answer cannot be read: {e}"));
+    let unreadable = |e| Damage(format!("a Raft response cannot be read: {e}"));
     match postcard::take_from_bytes(bytes).map_err(unreadable)? {
         (ResponseRecord::Room(room), rest) => {
             let response = to_response(postcard::from_bytes(rest).map_err(unreadable)?)?;
@@ -322,7 +324,7 @@ fn to_response(record: ResponseRecord) -> Result<RaftResponse, Damage> {
         ResponseRecord::Refused(why) => RaftResponse::Refused(why),
         ResponseRecord::Alive { stall_ms } => RaftResponse::Alive { stall_ms },
         ResponseRecord::Room(_) => {
-            return Err(Damage("a Raft response reports the room twice".to_owned()));
+            return Err(Damage("a Raft response reports the disk capacity twice".to_owned()));
         }
     })
 }

@@ -2,30 +2,30 @@
 //!
 //! To follow a registration, read in this order:
 //!
-//! - [`registry`]: what callers see, and how a call gets to the leader
+//! - [`registry`]: the interface, and how a request reaches the leader
 //! - [`forward`]: requests from a follower to the leader
-//! - [`batcher`]: makes few batches of many calls
+//! - [`batcher`]: combines concurrent requests into batches
 //! - [`admission`]: what the leader checks before it proposes a step
 //! - [`backlog`]: limits what is proposed and not applied yet
 //! - [`propose`]: writes commands to the Raft log
 //! - [`log`]: keeps the log in memory and on disk
-//! - [`network`] and [`rpc`]: send the log to the peers in [`message`]s, and take it in there
-//! - [`state_machine`]: applies the log to the [`table`], [`step`] by step
+//! - [`network`] and [`rpc`]: the sending and the receiving side of Raft's [`message`]s
+//! - [`state_machine`]: applies each log entry's content, a [`step`], to the [`table`]
 //!
-//! Beside that way:
+//! The other modules:
 //!
 //! - [`reads`]: when this node's state is new enough for a linearizable read
-//! - [`watch`]: changes as they happen
-//! - [`lease`]: keeps leases alive and ends them
-//! - [`leadership`]: who leads, and whether this node hears the leader
+//! - [`watch`]: streams of changes
+//! - [`lease`]: renews and expires leases
+//! - [`leadership`]: who leads, and whether this node is in contact with the leader
 //! - [`election`]: when this node campaigns, votes, sends heartbeats and resigns
 //! - [`staleness`]: how old this node's state may be
 //! - [`members`]: adds and removes nodes
 //! - [`snapshot`] and [`snapshot_format`]: the whole table on disk
 //! - [`disk_budget`]: how much of the disk the log and the snapshots may use
-//! - [`trim`]: when a snapshot is taken and the log is cut
-//! - [`backup`]: the table in a file, and a data directory made from one
-//! - [`node`]: configuration, status and stop
+//! - [`trim`]: when a snapshot is taken and the log is purged
+//! - [`backup`]: backup and restore
+//! - [`node`]: configuration, status and shutdown
 //! - [`startup`]: how all these parts are put together
 //! - [`types`]: the types that openraft works with, their [`encoding`], and its [`runtime`]
 

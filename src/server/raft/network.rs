@@ -1,4 +1,4 @@
-//! The calling side of Raft: openraft's network over [`Links`].
+//! The client side of Raft's RPCs: openraft's network traits, implemented over [`Links`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,18 +28,21 @@ use super::types::{ClusterMember, LogId, TypeConfig, Vote};
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose, older_copy};
 
-/// Longer than a slow `fdatasync` takes: a follower answers when the entries are on its disk. With
-/// a shorter timeout, a slow disk would look like a dead peer and be sent everything again.
+/// The timeout of AppendEntries. It must outlast a slow `fdatasync`, because a follower responds
+/// only once the entries are on its disk. With a shorter timeout, a slow follower would look dead,
+/// and the leader would resend everything.
 const REPLICATION_TIMEOUT: Duration = DISK_TIMEOUT;
-/// A follower answers when the snapshot is on its disk.
+/// The timeout of a snapshot's last piece. A follower responds once the snapshot is on its disk.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time after which a dial is given up and begun again.
+/// The time after which a dial is abandoned and retried.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Abandoned requests that may still be answered. With more of them the connection is opened anew.
-const OWED_MAX: u32 = 1;
-/// Time that a new commit index waits for entries to travel with.
+/// Maximum number of abandoned requests that still await a response. Beyond that, the connection is
+/// reopened.
+const ABANDONED_MAX: u32 = 1;
+/// How long a new commit index waits for entries to piggyback on.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
-/// Commit indexes that are sent at once, at the start and after one has waited in vain.
+/// The number of commit index updates that are sent without that delay, both initially and after a
+/// delay in which no entries arrived.
 const PROMPT_COMMITS: u32 = 32;
 
 type Append = AppendEntriesRequest<TypeConfig>;
@@ -54,12 +57,12 @@ pub struct PeerConnection {
     purpose: Purpose,
     /// Used only through `&mut`. The lock is there because openraft requires `Sync`.
     link: Option<std::sync::Mutex<Link>>,
-    /// At most one dial. It outlives the call that began it, because a dial may take longer than a
-    /// heartbeat may.
+    /// At most one dial. It outlives the RPC that started it, because a dial may take longer than
+    /// the timeout of a heartbeat.
     dialling: JoinSet<Result<Link, String>>,
-    /// Number of answers to come for requests that nobody waits for. Answers come in order, so
-    /// these are skipped.
-    owed: u32,
+    /// The number of outstanding responses. Responses arrive in order, so those to abandoned
+    /// requests can be skipped by counting.
+    outstanding: u32,
 }
 
 impl PeerConnection {
@@ -74,23 +77,24 @@ impl PeerConnection {
             purpose,
             link: None,
             dialling: JoinSet::new(),
-            owed: 0,
+            outstanding: 0,
         }
     }
 
-    /// Sends a request under this vote, and returns the answer. Cancelling loses only the answer.
+    /// Sends a request under this vote, and returns the response. Cancelling loses only the
+    /// response.
     async fn call(
         &mut self,
         request: &[u8],
         vote: &Vote,
         time_limit: Duration,
     ) -> Result<RaftResponse, CallError> {
-        if self.owed > OWED_MAX {
+        if self.outstanding > ABANDONED_MAX {
             self.link = None;
         }
         self.begin_dial();
-        // An older connection may have died with the peer's last run. Snapshots are not sent again:
-        // on a new connection their first pieces would be missing.
+        // An existing connection is dead if the peer has restarted, so retry once on a new one.
+        // Snapshots are not retried, because the new connection would lack their earlier pieces.
         let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
         let exchange = async {
             match self.exchange(request).await {
@@ -105,7 +109,7 @@ impl PeerConnection {
             Ok(Ok(RaftResponse::Refused(why))) => Err(failed(why)),
             Ok(Ok(mut answer)) => {
                 rpc::check_response(&mut answer, self.peer, vote).map(|()| answer).map_err(|why| {
-                    tracing::warn!(peer = self.peer, "a Raft answer is refused: {why}");
+                    tracing::warn!(peer = self.peer, "a Raft response was rejected: {why}");
                     failed(why)
                 })
             }
@@ -114,21 +118,21 @@ impl PeerConnection {
                 Err(e)
             }
             Err(_) => Err(RPCError::Unreachable(Unreachable::from_string(format!(
-                "no answer within {time_limit:?}"
+                "no response within {time_limit:?}"
             )))),
         }
     }
 
     async fn exchange(&mut self, request: &[u8]) -> Result<RaftResponse, CallError> {
         let link = self.open().await?;
-        // If this is cancelled in the middle of a frame, the writer refuses more, and the next call
-        // opens a new connection.
+        // If this is cancelled in the middle of a frame, the writer rejects further frames, and the
+        // next RPC opens a new connection.
         link.writer.send(request).await.map_err(failed)?;
-        self.owed += 1;
+        self.outstanding += 1;
         self.answer().await
     }
 
-    /// Returns the answer to the last request.
+    /// Returns the response to the last request.
     async fn answer(&mut self) -> Result<RaftResponse, CallError> {
         let Some(Ok(link)) = self.link.as_mut().map(std::sync::Mutex::get_mut) else {
             return Err(failed("the connection is gone"));
@@ -137,15 +141,18 @@ impl PeerConnection {
             let bytes = tokio::select! {
                 biased;
                 received = link.reader.recv() => received.map_err(failed)?,
-                // A peer that loses power closes no connection, and the timeouts are long.
+                // A peer that loses power does not close its connections, and the timeouts are
+                // long.
                 () = self.contacts.restarted(self.peer, link.peer_run) => {
                     return Err(failed("the peer has restarted"));
                 }
             };
             self.contacts.heard(self.peer);
-            let Some(owed) = self.owed.checked_sub(1) else { return Err(unexpected()) };
-            self.owed = owed;
-            if owed == 0 {
+            let Some(outstanding) = self.outstanding.checked_sub(1) else {
+                return Err(unexpected());
+            };
+            self.outstanding = outstanding;
+            if outstanding == 0 {
                 return match message::decode_response(&bytes).map_err(failed)? {
                     RaftResponse::WithRoom(room, response) => {
                         self.contacts.heard_room(self.peer, room);
@@ -157,9 +164,9 @@ impl PeerConnection {
         }
     }
 
-    /// Begins a dial, unless there is a connection or a dial is under way.
+    /// Starts a dial, unless there is a connection or a dial is in progress.
     fn begin_dial(&mut self) {
-        // The error of a dial that nobody waited for says nothing about the present.
+        // Ignore the error of an abandoned dial, because it is out of date.
         if let Some(Ok(Ok(link))) = self.dialling.try_join_next() {
             self.use_link(link);
         }
@@ -177,12 +184,12 @@ impl PeerConnection {
 
     fn use_link(&mut self, link: Link) {
         self.contacts.note_incarnation(self.peer, link.peer_run);
-        // The peer has gone back to a release that would never correct its last report.
+        // The peer may have been downgraded to a release that would never update its last report.
         if link.version < ROOM_SINCE_VERSION {
             self.contacts.heard_room(self.peer, DiskRoom::UNLIMITED);
         }
         self.link = Some(std::sync::Mutex::new(link));
-        self.owed = 0;
+        self.outstanding = 0;
     }
 
     async fn open(&mut self) -> Result<&mut Link, CallError> {
@@ -197,13 +204,13 @@ impl PeerConnection {
     }
 }
 
-/// The last entry that a peer has acknowledged under one leadership. openraft relies on the peer's
-/// log never going back behind it, and this is checked here.
+/// The last entry that a peer has acknowledged in one term. openraft assumes that a peer never
+/// loses an acknowledged entry, and this type is used to verify that.
 #[derive(Clone, Default)]
 struct AcknowledgedEntry(Arc<std::sync::Mutex<(u64, Option<LogId>)>>);
 
 impl AcknowledgedEntry {
-    /// Notes that the peer has this entry.
+    /// Records that the peer has this entry.
     fn note(&self, vote: &Vote, entry: Option<LogId>) {
         let mut known = self.0.lock().expect("no panic while held");
         let term = vote.leader_id().term;
@@ -217,8 +224,8 @@ impl AcknowledgedEntry {
     }
 }
 
-/// The connections to one peer that all its clients share: openraft makes a new client for every
-/// election and every leadership.
+/// The connections to one peer that all its clients share, because openraft creates a new client
+/// for every election and every term as leader.
 struct SharedConnections {
     addr: String,
     election: Mutex<PeerConnection>,
@@ -226,8 +233,9 @@ struct SharedConnections {
 }
 
 impl SharedConnections {
-    /// Dials for heartbeats while this node is still a candidate. A dial takes several round trips,
-    /// and voters that hear nothing of the winner for so long elect another one.
+    /// Opens the heartbeat connection while this node is still a candidate. A dial takes several
+    /// round trips, and if the voters did not hear from the winner for that long, they would elect
+    /// another leader.
     fn prepare_to_lead(&self) {
         if let Ok(mut heartbeat) = self.heartbeat.try_lock() {
             heartbeat.begin_dial();
@@ -235,7 +243,7 @@ impl SharedConnections {
     }
 }
 
-/// Makes openraft's connections.
+/// Creates openraft's network clients.
 pub struct NetworkFactory {
     links: Links,
     contacts: Arc<Contacts>,
@@ -257,7 +265,7 @@ impl NetworkFactory {
         }
     }
 
-    /// Returns the record of followers that get a snapshot in place of the log.
+    /// Returns the tracker of followers that need a snapshot instead of log entries.
     pub fn slow_followers(&self) -> Arc<SlowFollowers> {
         self.slow_followers.clone()
     }
@@ -305,7 +313,8 @@ pub struct PeerClient {
 }
 
 impl PeerClient {
-    /// Sends a message whose answer waits for the peer's disk. openraft limits the whole call.
+    /// Sends an election message, whose response waits for the peer's disk. openraft applies a
+    /// timeout to the whole RPC.
     async fn elect(
         &mut self,
         request: &SmallRequest,
@@ -320,7 +329,7 @@ impl PeerClient {
             .await
     }
 
-    /// Sends a heartbeat, and notes what the answer says about the peer's disk.
+    /// Sends a heartbeat, and records what the response says about the peer's disk.
     async fn heartbeat(
         &mut self,
         rpc: &Append,
@@ -332,7 +341,7 @@ impl PeerClient {
         let request = message::encode_heartbeat(rpc, contacts.report());
         let (response, stall_ms) =
             match connection.call(&request, &rpc.vote, option.hard_ttl()).await? {
-                // openraft takes the answer to a heartbeat only as proof that it leads.
+                // openraft uses a heartbeat response only as proof of its leadership.
                 RaftResponse::Alive { stall_ms } => {
                     (RaftResponse::Append(AppendEntriesResponse::Success), stall_ms)
                 }
@@ -356,7 +365,7 @@ impl PeerClient {
                 async { self.connection.open().await?.writer.send(&next).await.map_err(failed) };
             let late = |_| {
                 RPCError::Unreachable(Unreachable::from_string(
-                    "the peer does not take the snapshot",
+                    "timed out sending the snapshot to the peer",
                 ))
             };
             timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
@@ -373,16 +382,17 @@ impl PeerClient {
     }
 }
 
-/// Drops a request that has only a commit index if the next request follows at once. This halves
-/// the messages of a steady writer (protocol C9).
+/// Drops a request that carries only a commit index if the next request follows immediately. This
+/// halves the number of messages under a steady write load (protocol C9).
 fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
     stream::unfold((requests.fuse(), PROMPT_COMMITS), |(mut requests, mut prompt)| async move {
         let mut request = requests.next().await?;
         if request.entries.is_empty() && prompt > 0 {
             prompt -= 1;
         } else if request.entries.is_empty() {
-            // Always send the last request taken: openraft counts an answer as proof that it led
-            // when it made that request, and reads rely on this.
+            // Always send the last request that was taken from the stream. openraft treats a
+            // response as proof that it was the leader when it created that request, and reads rely
+            // on this.
             match timeout(COMMIT_DELAY, requests.next()).await {
                 Ok(Some(next)) => request = next,
                 Ok(None) | Err(_) => prompt = PROMPT_COMMITS,
@@ -394,12 +404,12 @@ fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Strea
 
 /// Returns the error after which openraft stops sending entries to a follower, and purges them.
 fn too_far_behind(peer: NodeId) -> CallError {
-    tracing::warn!(peer, "takes the log more slowly than it grows: it gets a snapshot");
+    tracing::warn!(peer, "the follower cannot keep up with the log, so it gets a snapshot");
     failed("the follower is too far behind")
 }
 
 fn unexpected() -> CallError {
-    failed("the answer is to another question")
+    failed("the peer sent an unexpected response")
 }
 
 fn failed(why: impl ToString) -> CallError {
@@ -418,7 +428,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
             return Err(too_far_behind(self.connection.peer));
         }
-        // Before the request: the peer may get the entry over another connection after it answered.
+        // Check this before sending, because the peer may receive the entry over another connection
+        // after it has responded.
         let was_acknowledged = self.acknowledged.covers(&rpc.vote, rpc.prev_log_id);
         let response = match self.connection.purpose {
             Purpose::Heartbeat => self.heartbeat(&rpc, option).await?,
@@ -441,15 +452,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 self.connection
                     .links
                     .refuse(self.connection.peer, &older_copy(self.connection.peer));
-                Err(failed(
-                    "the peer's log has gone back behind what it has acknowledged".to_owned(),
-                ))
+                Err(failed("the peer has lost log entries that it acknowledged".to_owned()))
             }
             RaftResponse::Append(response) => {
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                     self.connection.contacts.heard_follower(self.connection.peer);
                 }
-                // A heartbeat is also answered without a look at the log.
+                // A follower may respond to a heartbeat without checking its log.
                 if response.is_success() && self.connection.purpose != Purpose::Heartbeat {
                     self.acknowledged.note(
                         &rpc.vote,
@@ -498,17 +507,17 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
         self.shared.prepare_to_lead();
-        // Pre-votes are repeated. In a queue they would delay the vote that follows them.
+        // Do not queue pre-votes. They are retried anyway, and would delay the real vote request.
         let busy = |_| {
             RPCError::Unreachable(Unreachable::from_string(
                 "an earlier request still waits for this peer",
             ))
         };
         let mut connection = self.shared.election.try_lock().map_err(busy)?;
-        let ways_given = self.connection.contacts.ways_given();
+        let yield_count = self.connection.contacts.yield_count();
         let request = message::encode_small(&SmallRequest::PreVote(rpc));
         match connection.call(&request, &vote, self.election_timeout).await? {
-            _ if self.connection.contacts.ways_given() != ways_given => {
+            _ if self.connection.contacts.yield_count() != yield_count => {
                 Err(failed("another candidate goes first"))
             }
             RaftResponse::Vote(response) => Ok(response),
@@ -539,7 +548,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             sent = self.send_snapshot(vote, snapshot) => sent.map_err(StreamingError::from),
             closed = cancel => Err(StreamingError::Closed(closed)),
         };
-        // Half a snapshot must not be followed by another one on the same connection.
+        // A partial snapshot must not be followed by another snapshot on the same connection.
         sent.inspect_err(|_| self.connection.link = None)
     }
 }

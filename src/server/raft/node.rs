@@ -1,4 +1,4 @@
-//! A node of `cp`: its configuration, status and stop.
+//! A `cp` node: its configuration, status and shutdown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,38 +39,41 @@ use crate::world::World;
 /// How long a stopping node waits for its disk.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pause before a snapshot is requested again while there is none.
+/// The interval at which a snapshot is requested again until it exists.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(200);
 
-/// Pieces of a backup that are written before the caller takes them.
+/// The number of backup pieces that are buffered ahead of the reader.
 const BACKUP_PIECES_AHEAD: usize = 2;
 
 /// Configuration of a `cp` node.
 #[derive(Clone)]
 pub struct RaftConfig {
     pub node: NodeId,
-    /// The first members, with this node. Once there is a log, the log's members count.
+    /// The initial members, including this node. Once there is a log, its membership is used
+    /// instead.
     pub cluster_members: BTreeMap<NodeId, ClusterMember>,
-    /// True if this node writes the first members to an empty log. The others wait for it.
+    /// True if this node bootstraps the cluster by writing the initial membership to an empty log.
+    /// The other nodes wait for it.
     pub founds: bool,
-    /// The time after which a voter that is down is removed in favour of a waiting newcomer.
+    /// The time after which a voter that is down is replaced by a waiting learner.
     pub remove_dead_after: Option<Duration>,
     /// Directory of `raft/`, `snap/` and the file that names their owner.
     pub data_dir: PathBuf,
     pub timing: Timing,
-    /// Returns what makes the log durable. Tests have slower barriers.
+    /// Creates the barrier that makes the log durable. Tests use slower barriers.
     pub barrier: fn() -> Box<dyn Barrier>,
-    /// Log entries after which a snapshot is taken: fewer if they are long, more if the table is
-    /// large.
+    /// The number of log entries between snapshots. Large entries lower the effective number, and a
+    /// large table raises it.
     pub snapshot_every: u64,
-    /// Log entries kept behind a snapshot, so that a peer that was away for a moment does not need
-    /// the whole table.
+    /// The number of log entries that are kept before a snapshot's index, so that a peer that was
+    /// briefly offline does not need the whole snapshot.
     pub log_kept: u64,
-    /// Bytes at which the log is cut to half, however few entries it has. A longer snapshot raises
-    /// this limit to its own length, and a small disk lowers it.
+    /// The size at which half of the log is purged, regardless of the number of entries. A larger
+    /// snapshot raises this limit to its own size, and a small disk lowers it.
     pub log_bytes_max: u64,
     pub budget: Budget,
-    /// The most events from which a watch can resume, beside the limit of the budget.
+    /// Maximum number of events that are kept for resuming watches. The memory budget also limits
+    /// them.
     pub watch_history: usize,
     /// Time between two progress messages to a watcher.
     pub watch_progress: Duration,
@@ -85,7 +88,7 @@ impl RaftConfig {
     pub fn new(node: NodeId, cluster_members: BTreeMap<NodeId, String>, data_dir: PathBuf) -> Self {
         Self {
             node,
-            // Only one node: candidates that begin together split the votes.
+            // Only one node bootstraps, because simultaneous candidates would split the vote.
             founds: cluster_members.keys().next() == Some(&node),
             remove_dead_after: None,
             cluster_members: cluster_members
@@ -112,7 +115,7 @@ impl RaftConfig {
 /// A node's view of its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// None while no majority is in reach.
+    /// `None` while no majority is reachable.
     pub leader: Option<NodeId>,
     pub quorum: bool,
     pub term: u64,
@@ -134,7 +137,8 @@ pub struct MemberStatus {
     pub disk_stall: Option<Duration>,
 }
 
-/// Indexes of the last purged entry, of the last one in the snapshot, and of the last one of all.
+/// The indexes of the last purged entry, the last entry in the snapshot, and the last entry in the
+/// log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogExtent {
     pub purged: Option<u64>,
@@ -142,14 +146,14 @@ pub struct LogExtent {
     pub last: Option<u64>,
 }
 
-/// The parts of a node's state that Raft's safety is about. For tests that compare nodes.
+/// The parts of a node's state that Raft's safety properties concern, for tests that compare nodes.
 #[derive(Clone)]
 pub struct RaftInsight {
     /// The term in which this node leads, as far as it knows.
     pub leads: Option<u64>,
     /// The last entry of the log, durable or not.
     pub last: Option<LogId>,
-    /// The last entry in the table.
+    /// The last entry that was applied to the table.
     pub applied: Option<LogId>,
     pub table: Table,
     /// The number of snapshots that this process has sent to followers.
@@ -180,8 +184,9 @@ pub(super) fn openraft_config(
     let timing = &config.timing;
     let raft = Config {
         cluster_name,
-        // We send heartbeats and campaign ourselves, as `election/machine.rs` explains. So
-        // these times only say how long openraft waits for the answer to a heartbeat or a vote.
+        // We send heartbeats and campaign ourselves, as `election/machine.rs` explains. These times
+        // therefore only set how long openraft waits for the response to a heartbeat or a vote
+        // request.
         enable_tick: false,
         heartbeat_interval: ms(timing.election_max * 3 / 2),
         election_timeout_min: ms(timing.election_limit()),
@@ -200,32 +205,32 @@ pub(super) fn openraft_config(
     raft.validate().map_err(|e| RaftStartError::Raft(e.to_string()))
 }
 
-/// Ends the node when Raft has ended by itself.
+/// Stops the node if Raft terminates unexpectedly.
 pub async fn end_node_when_raft_fails(raft: Raft, World { fatal, .. }: World) {
-    // These metrics change seldom and end with openraft's task, which publishes the others at every
-    // step.
+    // The server metrics change rarely, and their channel closes when openraft's task exits. The
+    // full metrics would wake this task at every step.
     let mut changes = raft.server_metrics();
     while changes.changed().await.is_ok() {}
     match raft.metrics().borrow_watched().running_state.clone() {
         Err(RaftFatal::Stopped) => {}
         Err(e) => fatal(&format!("Raft has failed: {e}; this node stops")),
-        // The task had no time to say why.
-        Ok(()) => fatal("Raft has ended by a bug, see the lines above; this node stops"),
+        // The task exited without recording an error.
+        Ok(()) => fatal("Raft has crashed because of a bug (see the log above); this node stops"),
     }
 }
 
-/// Stops Raft, and not the node, when a log entry cannot be applied (protocol T6).
+/// Stops Raft, but not the rest of the node, if a log entry cannot be applied (protocol T6).
 pub(super) async fn stop_on_failure(raft: Raft, view: StateView, leadership: Arc<Leadership>) {
     view.wait_for_failure().await;
     if let Some(why) = view.failure() {
-        tracing::error!("cp has stopped on this node, and ap goes on: {why}");
+        tracing::error!("cp has stopped on this node, but ap keeps running: {why}");
         leadership.stop();
         shut_down(raft).await;
     }
 }
 
-/// Stops Raft, and waits for its end. The caller may give up waiting: openraft's own `shutdown`
-/// must not be cancelled, or each pending proposal panics, and so it has a task of its own.
+/// Stops Raft and waits until it has stopped. This is cancel safe: openraft's `shutdown` runs in
+/// its own task, because cancelling it would make each pending proposal panic.
 async fn shut_down(raft: Raft) {
     let _ = tokio::spawn(async move { raft.shutdown().await }).await;
 }
@@ -236,7 +241,7 @@ impl RaftNode {
         let membership = metrics.membership_config.membership();
         let quorum = self.registry.leadership.has_quorum();
         let latest = self.registry.leadership.latest();
-        // A new node hears the leader before its log has any members, and cannot reach it yet.
+        // A new node hears from the leader before its log has a membership, and cannot dial it yet.
         let leader = latest
             .map(|leader| leader.node)
             .filter(|leader| quorum && membership.get_node(leader).is_some());
@@ -317,7 +322,7 @@ impl RaftNode {
         }
     }
 
-    /// Returns the fault that a test has put on this node's disk.
+    /// Returns the disk fault that a test has injected into this node.
     pub fn disk_fault(&self) -> DiskFault {
         self.disk_fault.get()
     }
@@ -343,14 +348,17 @@ impl RaftNode {
         self.registry.view.roster()
     }
 
-    /// Writes a snapshot that is as new as this call. Returns the index of its last entry.
+    /// Writes a snapshot of everything applied before this call. Returns the index of its last
+    /// entry.
     pub async fn take_snapshot(&self, deadline: Instant) -> Result<u64, FailureReason> {
         let internal = |e: &dyn std::fmt::Display| FailureReason::Internal(e.to_string());
         let Some(applied) = self.registry.view.now().applied else {
             return Err(FailureReason::Starting);
         };
         if !self.registry.disk.state().room.fits_snapshot() {
-            return Err(internal(&"this node's disk has no room for a snapshot: make room on it"));
+            return Err(internal(
+                &"this node's disk has no room for a snapshot: free up disk space",
+            ));
         }
         let is_new = |snapshot: Option<LogId>| {
             snapshot.filter(|snapshot| snapshot.index() >= applied.index())
@@ -364,8 +372,9 @@ impl RaftNode {
                 metrics.changed().await.map_err(|e| internal(&e))?;
             }
         };
-        // Requested again and again: a snapshot that was already under way may be too old. But not
-        // at each change of the metrics: a request causes one, and this loop would never wait.
+        // Repeat the request, because a snapshot that was already in progress may be too old. Use a
+        // timer for that: each request changes the metrics, so reacting to them would be a busy
+        // loop.
         let requests = async {
             loop {
                 self.registry.view.want_snapshot(true);
@@ -385,7 +394,7 @@ impl RaftNode {
         taken
     }
 
-    /// Returns the whole table, as new as this call, as a file.
+    /// Returns a backup of the whole table, taken with a linearizable read.
     pub async fn backup(&self, deadline: Instant) -> Result<Backup, FailureReason> {
         let permit =
             self.backups.clone().try_acquire_owned().map_err(|_| FailureReason::Overloaded)?;
@@ -408,7 +417,7 @@ impl RaftNode {
         let (sender, pieces) = mpsc::channel(BACKUP_PIECES_AHEAD);
         let len = draft.len;
         drop(self.registry.world.spawn_blocking(move || {
-            // This fails when the caller has gone.
+            // This fails if the client has disconnected.
             let _ = draft
                 .write(&mut |piece| world.block_on(sender.send(piece)).map_err(io::Error::other));
             drop(permit);
@@ -427,19 +436,19 @@ impl RaftNode {
         }
     }
 
-    /// Stops taking part. On return the data directory is free, unless a call is still under way or
-    /// the disk hangs.
+    /// Stops the node. On return the data directory is unlocked, unless a request is still in
+    /// progress or the disk hangs.
     pub async fn stop(self) {
         self.tasks.iter().for_each(AbortHandle::abort);
         let Self { registry, raft, snapshots, closed, snapshots_closed, .. } = self;
-        // Everything that was acknowledged is on disk, so nothing is lost without this wait.
+        // Do not wait for a hanging disk. Everything that was acknowledged is already durable.
         let time_limit =
             if check_disk(&registry.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
         let until = Instant::now() + time_limit;
         let _ = timeout_at(until, shut_down(raft)).await;
         let world = registry.world.clone();
         drop((registry, snapshots));
-        // A snapshot under way is finished first.
+        // A snapshot in progress is finished first.
         let closing = world.spawn_blocking(move || {
             for closed in [Some(closed), snapshots_closed].into_iter().flatten() {
                 closed.wait(until - Instant::now());

@@ -1,5 +1,5 @@
-//! Writes to the Raft log while this node leads: the commands of many callers in few entries
-//! (protocol C9), and the leader's own notes.
+//! Writes to the Raft log while this node leads. Commands of many clients are combined into few
+//! entries (protocol C9). The leader also proposes internal steps, such as lease expiries.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
         let raft = raft.clone();
         let leadership = leadership.clone();
         async move {
-            // The permits are kept until the entries are decided, even if all callers have gone.
+            // Hold the permits until the entries are decided, even if all clients have given up.
             let (proposals, _permits): (Vec<_>, Vec<_>) = calls.into_iter().unzip();
             let entries = Proposal::join(&proposals).into_iter();
             let results = entries.map(|(step, callers)| {
@@ -45,11 +45,11 @@ pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
 /// Proposes one log entry, and waits until it is applied.
 async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepResult {
     let refused = |reason| match reason {
-        // The majority has just stopped answering, and may be back in a moment.
+        // The majority has only just stopped responding and may be back soon, so allow a retry.
         ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
         reason => not_appended(reason),
     };
-    // openraft would go on appending for seconds, and each outcome would be unknown.
+    // Without this check, openraft would keep appending for seconds, with unknown outcomes.
     if !leadership.has_majority() {
         return Err(refused(ForwardReason::LeaseExpired));
     }
@@ -58,8 +58,8 @@ async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepRe
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
             Err(refused(forward.reason))
         }
-        // Another leader discarded the entry, and may still have it, or this node is stopping. The
-        // outcome will never be known, which is no bug.
+        // The entry was discarded here although another leader may still have it, or this node is
+        // stopping. The outcome is unknown, which is not a bug.
         Err(e) => {
             tracing::debug!("a command was left without an outcome: {e}");
             Err(CommandFailure::Unknown(FailureReason::Timeout))
@@ -67,12 +67,13 @@ async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepRe
     }
 }
 
-/// Divides the results of an entry among its callers.
+/// Distributes the results of a log entry among the requests that it combines.
 fn share(proposed: StepResult, callers: usize) -> Vec<StepResult> {
     match proposed {
         Ok(results) if callers > 1 => results.into_iter().map(|result| Ok(vec![result])).collect(),
         Ok(mut results) => {
-            // Before they are encoded for a follower, together with the results of other callers.
+            // Limit the results' size before they are sent to a follower together with other
+            // results.
             limit_refused_metas(results.iter_mut().map(|result| &mut result.outcome));
             vec![Ok(results)]
         }
@@ -80,8 +81,8 @@ fn share(proposed: StepResult, callers: usize) -> Vec<StepResult> {
     }
 }
 
-/// Returns the failure for an entry that openraft refused before it appended the entry (pinned by a
-/// test).
+/// Returns the failure for an entry that openraft rejected without appending it. A test verifies
+/// that behaviour of openraft.
 fn not_appended(reason: ForwardReason) -> CommandFailure {
     match reason {
         ForwardReason::LeaseExpired => CommandFailure::NotApplied(FailureReason::NoQuorum),
@@ -89,10 +90,15 @@ fn not_appended(reason: ForwardReason) -> CommandFailure {
     }
 }
 
-/// Proposes a leader's own note, only under this leadership, and waits until it is applied.
-pub async fn note(raft: &Raft, leadership: u64, step: &Step) -> Result<(), CommandFailure> {
+/// Proposes an internal step, provided that this node still leads in the term `leadership`, and
+/// waits until it is applied.
+pub async fn propose_internal(
+    raft: &Raft,
+    leadership: u64,
+    step: &Step,
+) -> Result<(), CommandFailure> {
     let stopping = || CommandFailure::Unknown(FailureReason::stopping());
-    let proposal = Proposal::encode(step).expect("notes are short");
+    let proposal = Proposal::encode(step).expect("internal steps are short");
     let (responder, done) = ProgressResponder::complete_only();
     raft.write(proposal)
         .with_leader(leadership)

@@ -1,10 +1,10 @@
-//! Linearizable reads, on any node, many for the price of one.
+//! Batched linearizable reads, on any node.
 //!
-//! ReadIndex (Ongaro's thesis, 6.4): the leader notes its commit index, and a round of heartbeats
-//! proves that it still leads. A node that has applied that index is new enough. One round serves
-//! all reads that arrived *before the round began*. A later read must not join, since a write may
-//! have been acknowledged in between. A failed round is followed by a new one, and no index is used
-//! twice.
+//! This is ReadIndex (Raft dissertation, section 6.4): the leader records its commit index, and a
+//! round of heartbeats proves that it still leads. Any node that has applied that index can serve
+//! the read. One round serves all reads that arrived *before the round began*. A later read must
+//! not join the round, because a write may have been acknowledged in between. After a failed round
+//! a new one starts, and an index is never reused.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use super::state_machine::{Raft, StateView};
 use super::types::TypeConfig;
 use crate::net::rpc::RpcError;
 
-/// A leader's commit index, confirmed for this leadership after the question.
+/// A leader's commit index and term, confirmed by a quorum after the read arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadIndex {
     pub leadership: u64,
@@ -87,12 +87,13 @@ impl Reads {
         Self { served, indexes, leadership }
     }
 
-    /// Returns once this node's state is as new as this call.
+    /// Waits until this node has applied every write that was committed before this call.
     pub async fn catch_up(&self) -> Result<(), FailureReason> {
         self.served.call(()).await?
     }
 
-    /// Returns the index that a state as new as this call has applied. Only the leader knows.
+    /// Returns the read index, which covers every write that was committed before this call. Fails
+    /// unless this node is the leader.
     pub async fn leaders_index(&self) -> Result<ReadIndex, FailureReason> {
         if self.leadership.leader() != KnownLeader::ThisNode {
             return Err(FailureReason::NotLeader { leader: None });
@@ -136,7 +137,8 @@ impl ReadContext {
                 // This node is behind. A new index would be even further ahead.
                 Err(_)
                     if self.leadership.current() == leadership && self.leadership.has_quorum() => {}
-                // The index of a leader that was replaced or cut off may never arrive here.
+                // The index of a deposed or partitioned leader may never be replicated to this
+                // node.
                 Err(_) => return Err(FailureReason::NoLeader),
             }
         }
@@ -150,14 +152,13 @@ impl ReadContext {
     }
 
     async fn leaders_index(&self) -> Result<ReadIndex, FailureReason> {
-        // A round waits for the heartbeats under way, and then for its own.
+        // A round waits for the heartbeats in flight, and then for its own.
         let time_limit = self.timing.election_max * 3 / 2;
-        // Nobody has answered this leader for so long that each round would only end with its
-        // timeout.
+        // Fail early: no quorum has responded for so long that the round would only time out.
         if !self.leadership.has_quorum() {
             return Err(FailureReason::NoQuorum);
         }
-        // Only answers from after this call count.
+        // Only heartbeat responses from after this call count, so no leader lease is involved.
         let option =
             LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(time_limit);
         match self.raft.get_read_linearizer(option).await {
@@ -179,6 +180,6 @@ pub fn check_disk(log: &LogStore) -> Result<(), FailureReason> {
         return Ok(());
     }
     Err(FailureReason::Internal(
-        "this node's disk hangs or is full: ask another node, and check the disk".into(),
+        "this node's disk hangs or is full: use another server, and check the disk".into(),
     ))
 }

@@ -1,8 +1,8 @@
-//! The `cp` registry as its callers see it: every call goes to the node that can answer it, and
-//! every failure says what is known of the command (protocol C3).
+//! The interface of the `cp` registry. Each request is routed to the node that can serve it, and
+//! each failure says whether the command may have been applied (protocol C3).
 //!
-//! The futures of rare paths are boxed. A future has room for all of its paths, and each request
-//! allocates and copies that room.
+//! The futures of rare paths are boxed. A future is as large as its largest path, and each request
+//! would have to allocate and copy that much.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,18 +43,19 @@ use crate::registry::{
 use crate::room::TableAdmission;
 use crate::world::World;
 
-/// Limit of commands under way at this node. A long command counts once for each [`COMMAND_UNIT`]
-/// bytes, and more are refused as overload before anything is done.
+/// Maximum number of commands in flight at this node. A large command counts once for each
+/// [`COMMAND_UNIT`] bytes. Further commands are rejected as overloaded, without being applied.
 const COMMANDS_MAX: usize = 16 * 1024;
 const COMMAND_UNIT: usize = 4 * 1024;
 
-/// How often a call is forwarded while each node says that it does not lead. Others may know of a
-/// new leader sooner, and a leader that is to be removed first transfers the lead.
+/// Maximum number of times that a request is forwarded to a node that is no longer the leader.
+/// Retries are needed because other nodes may learn of a new leader sooner, and because a leader
+/// that is being removed first transfers the leadership.
 const FORWARDS_MAX: u32 = 10;
-/// First pause between two forwards. Each pause is longer by as much.
+/// The pause after the first forwarding attempt. Later pauses grow linearly.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The staleness of a node that has not caught up since it started: more than any caller accepts.
+/// The staleness of a node that has not caught up since it started: more than any client accepts.
 const STALENESS_UNKNOWN_MS: u64 = i32::MAX as u64;
 
 /// One node's side of the `cp` registry.
@@ -78,7 +79,7 @@ pub struct RaftRegistry {
     pub(super) commands: Semaphore,
     pub(super) budget: Budget,
     pub(super) disk: DiskBudget,
-    /// The room on the disks of a quorum as of the last heartbeat, if a quorum has working disks.
+    /// The disk capacity of a quorum as of the last heartbeat, if a quorum has working disks.
     pub(super) quorum_room: std::sync::Mutex<Option<DiskRoom>>,
     pub(super) flaws: FlawSet,
     pub(super) watches: WatchSource,
@@ -104,23 +105,24 @@ impl RaftRegistry {
         (self.leadership.leader() == KnownLeader::ThisNode).then(|| self.view.now().table.clone())
     }
 
-    /// Returns a permit for a command of `len` bytes, unless too much is under way.
+    /// Returns a permit for a command of `len` bytes, unless too many commands are in flight.
     fn admit(&self, len: usize) -> Result<SemaphorePermit<'_>, CommandFailure> {
         let permit = self.commands.try_acquire_many(1 + (len / COMMAND_UNIT) as u32);
         permit.map_err(|_| CommandFailure::NotApplied(FailureReason::Overloaded))
     }
 
-    /// Returns whether this node has applied again what it may have shown before its restart.
+    /// Returns whether this node has reapplied everything that it may have served before its
+    /// restart.
     pub(super) fn is_recovered(&self, state: &PublishedState) -> bool {
         self.log.recovery().is_none_or(|index| state.next_index() > index)
     }
 
-    /// Returns the reason why this node reaches no majority: its own failure, if there is one.
+    /// Returns the error for a missing quorum, or this node's own failure if that is the cause.
     fn no_quorum(&self) -> FailureReason {
         self.view.failure().map_or(FailureReason::NoQuorum, FailureReason::Internal)
     }
 
-    /// Returns once this node's state is as new as the call.
+    /// Waits until this node has applied every write that was committed before this call.
     pub(super) async fn catch_up(&self, call: &QueryOptions) -> Result<(), FailureReason> {
         let deadline = call.deadline;
         let began = Instant::now();
@@ -162,14 +164,14 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns a decimal id, like all numbers of this mode. It is random, so that two nodes choose
-    /// different ones.
+    /// Returns a new lease id, which is decimal like all numbers in this mode. It is random, so
+    /// that two nodes do not choose the same id.
     fn new_lease_id(&self) -> LeaseId {
         self.world.random().to_string().parse().expect("digits make an id")
     }
 
-    /// Returns how much time a lease has left by the leader's clock, once this node's state is as
-    /// new. None means that the lease does not exist.
+    /// Asks the leader for a lease's remaining TTL, and waits until this node has applied the
+    /// leader's read index. Returns `None` if the lease does not exist.
     async fn lease_time_left(
         &self,
         lease: &LeaseId,
@@ -191,8 +193,8 @@ impl RaftRegistry {
         self.view.now().table.renewable(lease, None).is_ok_and(|facts| facts.is_long())
     }
 
-    /// Waits until all entries of a lease that ended by this revision are released (protocol C5).
-    /// Returns the revision then.
+    /// Waits until all entries are released of a lease that was revoked or expired at or before
+    /// this revision (protocol C5). Returns the table's revision at that point.
     async fn wait_until_released(
         &self,
         lease: &LeaseId,
@@ -215,7 +217,7 @@ impl RaftRegistry {
         let WatchRequest { filter, from, initial } = watch;
         match from {
             WatchFrom::Now => {
-                // Changes that were acknowledged before the call must not appear as new ones.
+                // Changes that were acknowledged before the request must not appear as new events.
                 let consistency = Consistency::Linearizable;
                 let call = QueryOptions::new(deadline, consistency);
                 self.catch_up(&call).await.map_err(WatchFailure::Failed)?;
@@ -251,8 +253,9 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns the revision of a position once this node has reached it: it may come from a node
-    /// that was ahead. Returns none if this cluster has never been there (protocol C10).
+    /// Waits until this node has reached a position, which may come from a node that was ahead, and
+    /// returns its revision. Returns `None` if the position is not in this cluster's history
+    /// (protocol C10).
     async fn reach_position(
         &self,
         position: &Position,
@@ -280,7 +283,7 @@ impl RaftRegistry {
         deadline: Instant,
     ) -> Result<u64, FailureReason> {
         let Revision::Cp(wanted) = &position.revision else {
-            return Err(FailureReason::Internal("a revision of the other mode".into()));
+            return Err(FailureReason::Internal("the revision belongs to the other mode".into()));
         };
         let behind =
             || FailureReason::Behind { applied: Revision::Cp(self.view.now().table.revision()) };
@@ -307,8 +310,7 @@ impl Registry for RaftRegistry {
         call: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         let action = match action {
-            // Chosen before the command is forwarded: the table must have the same id on every
-            // node.
+            // Choose the id before proposing, so that every replica stores the same id.
             Action::CreateLease { lease: None, ttl_ms, credential } => {
                 Action::CreateLease { lease: Some(self.new_lease_id()), ttl_ms, credential }
             }
@@ -339,7 +341,7 @@ impl Registry for RaftRegistry {
             )));
         };
         let Some(CommandResult { outcome: value, mut revision }) =
-            self.carry_out(proposal, call).await?.pop()
+            self.execute_step(proposal, call).await?.pop()
         else {
             return Err(CommandFailure::Unknown(FailureReason::Internal(
                 "a command had no outcome".into(),
@@ -370,22 +372,21 @@ impl Registry for RaftRegistry {
         match call.consistency {
             Consistency::Linearizable => self.catch_up(call).await.map_err(QueryFailure)?,
             Consistency::Stale => {
-                // After a restart this state may be older than the one that was shown before.
+                // After a restart, this state may be older than the state that was served before.
                 if let Some(why) = self.view.failure() {
                     return Err(QueryFailure(FailureReason::Internal(why)));
                 }
                 if !self.is_recovered(&self.view.now()) {
                     return Err(QueryFailure(FailureReason::Starting));
                 }
-                // Before the state is taken, which may then be newer than this says, but never
-                // older.
+                // Measure before reading the state, so that the staleness is never underestimated.
                 let staleness_ms =
                     self.leadership.staleness().map(|staleness| staleness.as_millis() as u64);
                 provenance.staleness_ms = Some(staleness_ms.unwrap_or(STALENESS_UNKNOWN_MS));
             }
             Consistency::Local | Consistency::Quorum(_) => {
                 return Err(QueryFailure(FailureReason::Internal(
-                    "a consistency of the other mode".into(),
+                    "this consistency level belongs to the other mode".into(),
                 )));
             }
         }
@@ -412,13 +413,13 @@ impl Registry for RaftRegistry {
             |why: &str| CommandFailure::NotApplied(FailureReason::Internal(why.to_owned()));
         let count = actions.len();
         if count > BATCH_LEN_MAX {
-            return Err(refused("the batch has more commands than one may have"));
+            return Err(refused("the batch has more commands than the limit allows"));
         }
         if actions
             .iter()
             .any(|a| matches!(a, Action::CreateLease { .. } | Action::RevokeLease { .. }))
         {
-            return Err(refused("a batch holds no command of a lease"));
+            return Err(refused("a batch cannot create or revoke a lease"));
         }
         let at = UnixMillis(self.world.clock.wall_ms());
         let is_bound = actions.iter().any(|action| action.lease_bound_to().is_some());
@@ -431,7 +432,7 @@ impl Registry for RaftRegistry {
         let Some(proposal) = Proposal::encode(&step) else {
             return Err(refused("the batch is too long for the log: send it in parts"));
         };
-        let applied = self.carry_out(proposal, call).await?;
+        let applied = self.execute_step(proposal, call).await?;
         match applied.last().map(|last| last.revision) {
             Some(revision) if applied.len() == count => {
                 let value = applied.into_iter().map(|one| one.outcome).collect();
@@ -442,7 +443,7 @@ impl Registry for RaftRegistry {
                 })
             }
             _ => Err(CommandFailure::Unknown(FailureReason::Internal(
-                "a batch had other outcomes than its own".into(),
+                "a batch returned the wrong number of outcomes".into(),
             ))),
         }
     }
@@ -481,7 +482,7 @@ impl Registry for RaftRegistry {
         wants: &dyn Fn(&Name) -> bool,
     ) -> Option<HistoryCheck> {
         let table = &self.view.now().table;
-        // The entries of a long lease vanish from queries before their events exist (protocol C5).
+        // The entries of a large lease vanish from queries before their events exist (protocol C5).
         if !table.ending().is_empty() {
             return None;
         }
@@ -513,7 +514,7 @@ impl Registry for RaftRegistry {
 }
 
 impl RaftRegistry {
-    /// Has the leader carry out a request, wherever the leader is.
+    /// Executes a request at the leader, which may be this node.
     pub(super) async fn at_leader(
         &self,
         request: ForwardRequest,
@@ -566,8 +567,8 @@ impl RaftRegistry {
         Err(if was_lost { Unknown(reason) } else { NotApplied(reason) })
     }
 
-    /// Asks the leader of this term once. Gives up when another one leads: the old leader may be
-    /// frozen, or wait for a disk that hangs (protocol C3).
+    /// Sends a request to the leader of this term, once. Gives up when a new leader is known,
+    /// because the old leader may be paused, or blocked by a hanging disk (protocol C3).
     async fn ask(
         &self,
         target: KnownLeader,
@@ -584,7 +585,7 @@ impl RaftRegistry {
         };
         let replaced = async {
             self.leadership.replaced(term).await;
-            // A leader that has handed over still answers, and then the outcome is known.
+            // Wait briefly: after a leadership transfer, the old leader still reports the outcome.
             match request {
                 ForwardRequest::Command { .. } => sleep(self.timing.election_min / 2).await,
                 ForwardRequest::TransferLead { .. } => sleep(self.timing.election_max).await,
@@ -603,8 +604,8 @@ impl RaftRegistry {
         }
     }
 
-    /// Carries out a step, and returns the result of each of its commands.
-    async fn carry_out(
+    /// Executes a step, and returns the result of each of its commands.
+    async fn execute_step(
         &self,
         proposal: Proposal,
         call: &CommandOptions,
@@ -616,7 +617,7 @@ impl RaftRegistry {
         }
     }
 
-    /// Carries out a request at this node, which should lead.
+    /// Executes a request at this node, which is expected to be the leader.
     async fn answer(&self, request: ForwardRequest, deadline: Instant) -> ForwardResult {
         if self.leadership.leader() != KnownLeader::ThisNode {
             return Err(NOT_LEADER);
@@ -649,7 +650,7 @@ impl RaftRegistry {
         }
     }
 
-    /// Carries out a request from a peer. It is not forwarded again.
+    /// Executes a request that a peer has forwarded. It is not forwarded again.
     pub(super) async fn answer_peer(
         &self,
         request: ForwardRequest,

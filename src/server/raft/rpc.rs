@@ -1,8 +1,7 @@
-//! The server that answers the Raft messages of peers, and the checks of what a peer says
-//! (protocol T2).
+//! The server side of Raft's RPCs, and the validation of messages from peers (protocol T2).
 //!
-//! A connection carries one request after the other. Each purpose has its own connection, so that
-//! heartbeats and votes do not wait behind a megabyte of log.
+//! A connection carries one request at a time. Each purpose has its own connection, so that
+//! heartbeats and votes do not wait behind a megabyte of log entries.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -32,12 +31,13 @@ use crate::net::link::Link;
 use crate::net::links::{Links, choose_history};
 use crate::panics::contained;
 
-/// How long a heartbeat waits for openraft, which answers when all entries are on disk.
+/// How long a heartbeat waits for openraft, which responds only once all entries are on disk.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
-/// How long a node waits for the next piece of a snapshot. Meanwhile it can write no other one.
+/// How long a node waits for the next piece of a snapshot. It cannot write another snapshot
+/// meanwhile.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Answers the Raft messages of peers.
+/// Handles Raft requests from peers.
 #[derive(Clone)]
 pub struct RpcServer {
     pub raft: Raft,
@@ -98,7 +98,7 @@ impl RpcServer {
                 Ok(()) if self.lacks_room_for_snapshot(&request).await => return,
                 Ok(()) => self.answer(request, &mut incoming).await,
                 Err(why) => {
-                    tracing::warn!(peer = link.peer, "a Raft message is refused: {why}");
+                    tracing::warn!(peer = link.peer, "a Raft message was rejected: {why}");
                     Some(RaftResponse::Refused(why))
                 }
             };
@@ -118,8 +118,8 @@ impl RpcServer {
         LogProgress { term: metrics.current_term, committed: metrics.local_committed }
     }
 
-    /// Returns whether a leader's log lacks an entry that this node knows to be committed
-    /// (protocol T9). openraft would take the two logs for equal.
+    /// Returns whether a leader's log lacks an entry that this node knows to be committed (protocol
+    /// T9). openraft would assume that the two logs match.
     fn lacks_committed(&self, request: &RaftRequest, own: LogProgress) -> bool {
         let (RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _), Some(committed)) =
             (request, own.committed)
@@ -128,7 +128,8 @@ impl RpcServer {
         };
         let entries = append.entries.iter().map(|entry| entry.log_id);
         let mut named = entries.chain(append.prev_log_id).chain(append.leader_commit);
-        // A deposed leader may lack anything. A later leader is heard before its vote is on disk.
+        // A deposed leader may legitimately lack entries. Check the contacts as well as the stored
+        // vote, because this node hears from a new leader before that leader's vote is on disk.
         let is_deposed = || {
             let is_later = |leader: ElectedLeader| leader.term > append.vote.leader_id().term;
             self.contacts.leader().is_some_and(is_later) || self.later_vote(&append.vote).is_some()
@@ -153,7 +154,7 @@ impl RpcServer {
         !has_room
     }
 
-    /// Returns none if there is nothing to answer yet.
+    /// Handles a request. Returns `None` if no response is due yet, as in the middle of a snapshot.
     async fn answer(
         &self,
         request: RaftRequest,
@@ -162,7 +163,8 @@ impl RpcServer {
         let refused = |e: &dyn std::fmt::Display| RaftResponse::Refused(e.to_string());
         Some(match request {
             RaftRequest::Heartbeat(request, report) => self.heartbeat(request, report).await,
-            // Each request would wait, with its connection and its entries, until the disk is back.
+            // Otherwise each request would hold its connection and its entries until the disk
+            // recovers.
             _ if self.log.sync_times().stall() >= DISK_TIMEOUT => {
                 refused(&"this node's disk hangs")
             }
@@ -193,7 +195,7 @@ impl RpcServer {
                 .await
                 .map_or_else(|e| refused(&e), RaftResponse::Transfer),
             RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces }) => {
-                // An incomplete snapshot on this connection is given up.
+                // Discard any incomplete snapshot on this connection.
                 *incoming = None;
                 let permit = self.snapshots.reserve().await;
                 match self.snapshots.on_disk(|store| store.draft()).await {
@@ -223,21 +225,22 @@ impl RpcServer {
         })
     }
 
-    /// Answers a heartbeat without waiting for the disk (protocol C14).
+    /// Responds to a heartbeat without waiting for the disk (protocol C14).
     async fn heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
         report: LeaderReport,
     ) -> RaftResponse {
-        // Reads rely on this check. A vote counts only once it is stored, so no later leader has
-        // been elected with this node's help.
+        // Linearizable reads rely on this check. A vote is granted only once it is stored, so if no
+        // later vote is stored, this node has not helped to elect a later leader.
         if let Some(later) = self.later_vote(&request.vote) {
             return RaftResponse::Append(AppendEntriesResponse::HigherVote(later));
         }
-        // openraft gives up this node's candidacy at each heartbeat that it gets.
+        // Hide the heartbeats of a leader without a majority from openraft, which would abandon
+        // this node's campaign at each of them.
         if report.has_majority && self.heard_leader(&request) {
             self.contacts.set_report(report);
-            // Heartbeats would pile up in front of a disk that hangs.
+            // If the disk hangs, heartbeats would pile up in openraft's queue.
             if self.log.stall() < self.timing.election_max
                 && let Ok(answer) = timeout(HEARTBEAT_WAIT, self.raft.append_entries(request)).await
             {
@@ -253,7 +256,7 @@ impl RpcServer {
         self.log.stored_vote().filter(|stored| stored.leader_id().term > vote.leader_id().term)
     }
 
-    /// Notes a leader's request. Returns false if a later leader is known.
+    /// Records contact with a leader. Returns false if a later leader is known.
     fn heard_leader(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let is_latest = self.contacts.heard_leader(&request.vote);
         if is_latest {
@@ -277,7 +280,7 @@ impl RpcServer {
             return None;
         }
         let _permit = arrived.permit;
-        // Checked before openraft has it: an error in the state machine would end this node.
+        // Validate the snapshot first, because an error in the state machine would stop this node.
         let snapshot = match self.snapshots.on_disk(move |_| arrived.draft.finish()).await {
             Ok(snapshot) => Snapshot { meta: arrived.meta, snapshot },
             Err(e) => {
@@ -304,16 +307,16 @@ fn contradicts(entry: LogId, committed: LogId) -> bool {
     }
 }
 
-/// Returns the line for the operators of a leader that lacks committed entries, and of this node.
+/// Returns the message that both nodes log when a leader lacks committed entries.
 fn lost_writes(leader: NodeId, me: NodeId) -> String {
     format!(
-        "node {leader} was elected without writes that node {me} has as acknowledged, so some node \
-         runs on an older copy of its data directory. {}",
+        "node {leader} was elected without writes that node {me} knows to be committed, so some \
+         node runs on an older copy of its data directory. {}",
         choose_history(me)
     )
 }
 
-/// A snapshot of which pieces are still to come.
+/// A partially received snapshot.
 struct IncomingSnapshot {
     vote: Vote,
     meta: SnapshotMeta,
@@ -322,9 +325,9 @@ struct IncomingSnapshot {
     permit: DraftPermit,
 }
 
-/// How far a peer's term may be ahead of this node's. No cluster has so many elections.
+/// How far a peer's term may be ahead of this node's term. No real cluster has that many elections.
 const TERMS_AHEAD_MAX: u64 = 1 << 40;
-/// Highest index of a log. The last index of all would have no next one.
+/// The highest allowed log index, so that later indexes cannot overflow.
 const INDEX_MAX: u64 = 1 << 63;
 
 /// This node's term, and the last entry that it knows to be committed.
@@ -334,8 +337,8 @@ pub struct LogProgress {
     pub committed: Option<LogId>,
 }
 
-/// Checks a request from this peer. openraft trusts its peers: a gap in the entries would end its
-/// task, and a term near the end of the numbers would prevent all later elections.
+/// Validates a request from this peer. openraft trusts its peers: a gap in the entries would crash
+/// its task, and a term close to `u64::MAX` would prevent all later elections.
 pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> Result<(), String> {
     match request {
         RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _) => {
@@ -357,7 +360,8 @@ pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> R
     }
 }
 
-/// Checks this peer's answer to a request that was sent under this vote, and corrects a false vote.
+/// Validates this peer's response to a request that was sent under this vote, and corrects an
+/// impossible vote in it.
 pub fn check_response(
     response: &mut RaftResponse,
     peer: NodeId,
@@ -369,7 +373,7 @@ pub fn check_response(
         RaftResponse::Snapshot(answer) => &mut answer.vote,
         RaftResponse::WithRoom(_, response) => return check_response(response, peer, sent),
         RaftResponse::Append(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict)
-        // No bytes decode to this answer.
+        // The decoder never produces this response.
         | RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_))
         | RaftResponse::Transfer(_)
         | RaftResponse::Alive { .. }
@@ -377,19 +381,18 @@ pub fn check_response(
     };
     let term = vote.leader_id().term;
     let own = sent.leader_id();
-    // Of a vote for this node in a later term, only the term counts. A leader that took the vote
-    // would stop leading, while its heartbeats would still prevent an election.
+    // If the response has a vote for this node in a later term, keep only the term. A leader that
+    // adopted that vote would stop leading, while its heartbeats would still prevent an election.
     if vote.leader_id().voted_for == own.voted_for && term > own.term {
         *vote = Vote::new(term, peer);
     }
     check_distance(term, own.term)
 }
 
-/// Checks that the entries follow each other, and that none of them is newer than the leader that
-/// sends them.
+/// Checks that the entries are consecutive, and that none has a later term than their sender.
 pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), String> {
     // openraft #2245: the request of an old leader may carry the commit index of a newer one. The
-    // follower would take its own, different entry at that index for committed.
+    // follower would then treat its own, different entry at that index as committed.
     check_term(append.leader_commit, &append.vote)?;
     let mut last = append.prev_log_id;
     for entry in &append.entries {
@@ -433,20 +436,22 @@ fn check_snapshot(
 ) -> Result<(), String> {
     check_term(meta.last_log_id, vote)?;
     check_membership(meta.last_membership.membership())?;
-    let Some(last) = meta.last_log_id else { return Err("a snapshot of nothing".to_owned()) };
+    let Some(last) = meta.last_log_id else {
+        return Err("the snapshot covers no log entries".to_owned());
+    };
     let contradicts =
         committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
     if contradicts || last.index() > INDEX_MAX {
-        return Err(format!("a snapshot up to entry {}, which cannot be", last.index()));
+        return Err(format!("the snapshot ends at the impossible index {}", last.index()));
     }
     Ok(())
 }
 
-/// Checks that a peer shows its own vote, as a leader or as a candidate.
+/// Checks that a peer presents its own vote, as a leader or as a candidate.
 fn check_vote(vote: &Vote, leads: bool, peer: NodeId, own_term: u64) -> Result<(), String> {
     let candidate = vote.leader_id();
     if candidate.voted_for != peer || vote.is_committed() != leads {
-        return Err(format!("it shows a vote that is not its own: {vote}"));
+        return Err(format!("the peer sent a vote that is not its own: {vote}"));
     }
     check_distance(candidate.term, own_term)
 }
@@ -462,7 +467,7 @@ fn check_distance(term: u64, own_term: u64) -> Result<(), String> {
 fn check_term(entry: Option<LogId>, vote: &Vote) -> Result<(), String> {
     match entry {
         Some(entry) if term(entry) > vote.leader_id().term => {
-            Err(format!("entry {} is of a later term than {vote}", entry.index()))
+            Err(format!("entry {} has a later term than {vote}", entry.index()))
         }
         _ => Ok(()),
     }

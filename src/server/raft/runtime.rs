@@ -1,8 +1,10 @@
-//! tokio for openraft, without the one thing that would not come from the node's world: chance.
+//! The tokio runtime for openraft, with its randomness removed so that simulations are
+//! deterministic.
 //!
-//! openraft draws its election timeouts, which we do not use (see [`election`](super::election)).
-//! Yet its timer wakes once at such a time, and that changes the order of a simulation's tasks.
-//! openraft's own `DeterministicRng` would need a seed in every task that calls openraft.
+//! openraft chooses random election timeouts, which we do not use (see
+//! [`election`](super::election)). Its timer still fires once after such a timeout, and that
+//! changes the order of tasks in a simulation. openraft's own `DeterministicRng` would need a seed
+//! in every task that calls openraft.
 
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use openraft::{AsyncRuntime, TokioRuntime};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-/// [`TokioRuntime`] with the same random numbers each time.
+/// [`TokioRuntime`] with a fixed random seed.
 #[derive(Debug)]
 pub struct RaftRuntime(TokioRuntime);
 
@@ -21,7 +23,7 @@ impl AsyncRuntime for RaftRuntime {
         SmallRng::seed_from_u64(0)
     }
 
-    // All the rest is passed on.
+    // Everything else is delegated to `TokioRuntime`.
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: Send + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;

@@ -1,14 +1,14 @@
 //! Snapshots on disk, in a sled database of their own, so that the log's `fdatasync` does not wait
 //! for them.
 //!
-//! A snapshot is published in this order: its pieces become durable, then the record that names it
-//! as the current one, and then the old snapshot is deleted, as soon as nobody reads it. So there
-//! is a complete current snapshot at any time, and a slow build never replaces a newer one. Pieces
-//! are written and read one by one, so that a snapshot takes hardly any memory beside the table.
+//! A snapshot is published in three steps: its pieces become durable, then the record that marks it
+//! as current becomes durable, and finally the old snapshot is deleted once nobody reads it. The
+//! current snapshot is therefore always complete, and a slow build never replaces a newer snapshot.
+//! Pieces are written and read one at a time, so a snapshot needs little memory beyond the table.
 //!
-//! The disk budget has room for two snapshots (protocol S4). So a node writes only one at a time,
-//! under a [`DraftPermit`], and first deletes all but the current one, even if a slow peer is still
-//! reading an older one. That peer then begins again with the current snapshot.
+//! The disk budget allows for two snapshots (protocol S4). A node therefore writes only one at a
+//! time, under a [`DraftPermit`]. It first deletes all snapshots except the current one, even if a
+//! slow peer is still reading an older one. That peer then restarts with the current snapshot.
 
 use std::io;
 use std::ops::Range;
@@ -34,23 +34,25 @@ pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 const CURRENT: &[u8] = b"M:current";
 /// First byte of a piece's key.
 const PIECE: &[u8] = b"S";
-/// A piece is stored in rows of this length, since sled keeps some thousand rows in memory.
+/// A piece is stored in small rows, because sled keeps several thousand rows in memory.
 const ROW_LEN: usize = 4 * 1024;
 const ROWS_MAX: u8 = PIECE_LEN_MAX.div_ceil(ROW_LEN) as u8;
 /// The rows of a piece are inserted as empty placeholders this many pieces before they are filled.
 ///
 /// sled splits a leaf at its seventeenth key and writes both halves again, and later moves them out
-/// of the segment that has become mostly garbage. Full rows would so be written nearly four times.
-/// With placeholders, a leaf is split while it is empty, and a row is written once.
+/// of the segment that has become mostly garbage. Each full row would be written nearly four times.
+/// With placeholders, a leaf is split while it is empty, and each row is written once.
 const PLACEHOLDER_PIECES: u32 = 2;
 
-/// The snapshots of one node: the current one, or none yet. Calls block the thread.
+/// The snapshot storage of one node, with at most one current snapshot. Its methods block the
+/// thread.
 pub struct SnapshotStore {
     world: World,
-    /// Locked across syncs, and so not a lock of `std` (see [`crate::world::threads`]).
+    /// This lock is held across syncs, so it must not be a `std` lock (see
+    /// [`crate::world::threads`]).
     disk: tokio::sync::Mutex<SledDatabase>,
     path: PathBuf,
-    /// In memory, because Raft asks for it between two entries that it applies.
+    /// Cached in memory, because openraft asks for it on the task that applies entries.
     current: Mutex<Option<Arc<SnapshotRecord>>>,
     /// Id of the next snapshot.
     next_id: AtomicU64,
@@ -58,20 +60,21 @@ pub struct SnapshotStore {
     /// or when the next snapshot begins.
     garbage: Mutex<Vec<Arc<SnapshotRecord>>>,
     draft_permit: Arc<tokio::sync::Mutex<()>>,
-    /// Dropped after the database, so that a [`CloseSignal`] comes when the database is closed.
+    /// Dropped after the database, so that the [`CloseSignal`] fires once the database is closed.
     _open: oneshot::Sender<()>,
     when_closed: Mutex<Option<CloseSignal>>,
 }
 
-/// The exclusive right to write a snapshot, which is kept until that is published or abandoned.
+/// The exclusive right to write a snapshot. It is held until the snapshot is published or
+/// abandoned.
 pub type DraftPermit = OwnedMutexGuard<()>;
 
 /// A complete snapshot.
 #[derive(Clone)]
 pub enum SnapshotData {
-    /// It is or was the current one.
+    /// A snapshot that is or was the current one.
     Stored(StoredSnapshot),
-    /// It came from the leader.
+    /// A snapshot that was received from the leader.
     Received(Arc<ReceivedSnapshot>),
 }
 
@@ -81,8 +84,8 @@ pub struct ReceivedSnapshot {
     content: SnapshotContent,
 }
 
-/// A snapshot that is or was the current one. Its pieces stay as long as this value, unless it
-/// has been replaced and another snapshot begins.
+/// A snapshot that is or was the current one. Its pieces are kept while this value exists, unless
+/// the snapshot has been replaced and yet another snapshot is started.
 #[derive(Clone)]
 pub struct StoredSnapshot {
     store: Arc<SnapshotStore>,
@@ -110,7 +113,7 @@ pub struct SnapshotRecord {
 }
 
 impl SnapshotData {
-    /// Reads one piece, away from the threads that serve requests.
+    /// Reads one piece on a blocking thread.
     pub async fn read_piece(&self, at: u32) -> io::Result<Bytes> {
         let store = match self {
             SnapshotData::Stored(stored) => &stored.store,
@@ -132,7 +135,7 @@ impl SnapshotData {
         match self {
             SnapshotData::Stored(StoredSnapshot { store, record }) => {
                 let piece = store.piece(record.id, at);
-                // Checked afterwards, because a deletion may have shortened the piece.
+                // Check after the read, because a concurrent deletion may have truncated the piece.
                 if store.keeps(record) {
                     piece
                 } else {
@@ -148,7 +151,10 @@ impl SnapshotDraft {
     /// Writes the next piece.
     pub fn push(&mut self, piece: &[u8]) -> io::Result<()> {
         if piece.len() > PIECE_LEN_MAX {
-            return Err(io::Error::other(format!("a piece of {} bytes", piece.len())));
+            return Err(io::Error::other(format!(
+                "a snapshot piece of {} bytes is too long",
+                piece.len()
+            )));
         }
         let disk = self.store.disk();
         // A shorter piece is the last one.
@@ -188,8 +194,8 @@ impl SnapshotDraft {
 impl Drop for SnapshotDraft {
     fn drop(&mut self) {
         if !self.published.load(Ordering::Relaxed) {
-            // The next writer deletes the pieces: this thread may be one that must not wait for the
-            // disk.
+            // Leave the deletion to the next writer, because this thread may not be allowed to
+            // block.
             let pieces = self.pieces + PLACEHOLDER_PIECES;
             let given_up = SnapshotRecord { id: self.id, pieces, ..SnapshotRecord::default() };
             self.store.garbage().push(Arc::new(given_up));
@@ -198,7 +204,7 @@ impl Drop for SnapshotDraft {
 }
 
 impl SnapshotStore {
-    /// Opens or creates the store. `required` says that the store must exist.
+    /// Opens or creates the store. If `required` is true, the store must already exist.
     pub fn open(
         world: &World,
         path: &Path,
@@ -235,7 +241,7 @@ impl SnapshotStore {
         }))
     }
 
-    /// Begins work on this store, away from the threads that serve requests.
+    /// Runs `work` on a blocking thread. The work starts without the future being polled.
     pub fn on_disk<T, F>(
         self: &Arc<Self>,
         work: F,
@@ -263,7 +269,7 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Returns the signal that the database is closed. None means that it was taken before.
+    /// Takes the signal that fires when the database is closed. Later calls return `None`.
     pub fn when_closed(&self) -> Option<CloseSignal> {
         self.when_closed.lock().expect("no panic while held").take()
     }
@@ -276,7 +282,7 @@ impl SnapshotStore {
         })
     }
 
-    /// Returns whether somebody reads a snapshot, for example to send it to a peer.
+    /// Returns whether a snapshot is being read, for example to send it to a peer.
     pub fn is_read(&self) -> bool {
         let is_read = |record: &Arc<SnapshotRecord>| Arc::strong_count(record) > 1;
         let current =
@@ -284,7 +290,7 @@ impl SnapshotStore {
         current || self.garbage().iter().any(is_read)
     }
 
-    /// Returns the length of the current snapshot in bytes, at most one piece too much.
+    /// Returns the size of the current snapshot in bytes, rounded up to whole pieces.
     pub fn size(&self) -> u64 {
         self.record().map_or(0, |record| u64::from(record.pieces) * PIECE_LEN_MAX as u64)
     }
@@ -323,7 +329,7 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Returns whether the deletion of a snapshot has not begun.
+    /// Returns whether a snapshot is still intact, meaning that its deletion has not started.
     fn keeps(&self, record: &SnapshotRecord) -> bool {
         let current = self.current.lock().expect("no panic while held");
         current.iter().chain(self.garbage().iter()).any(|kept| kept.id == record.id)
@@ -407,7 +413,8 @@ impl SnapshotStore {
         disk.commit()?;
         draft.published.store(true, Ordering::Relaxed);
         let record = Arc::new(record);
-        // Under both locks, so that a reader finds the old snapshot in one place or the other.
+        // Hold both locks, so that a reader always finds the old snapshot in `current` or
+        // `garbage`.
         let mut current = self.current.lock().expect("no panic while held");
         self.garbage().extend(current.replace(record.clone()).filter(|old| old.id != draft.id));
         Ok(record)
@@ -446,7 +453,8 @@ impl SnapshotStore {
             Ok::<_, io::Error>(piece)
         });
         let content = committed::decode(|| snapshot_format::decode(pieces.by_ref()));
-        // Reads on after an error: a wrong checksum explains more than the error that it caused.
+        // Keep reading after a decoding error, because a checksum mismatch is the more useful
+        // report.
         pieces.try_for_each(|piece| piece.map(drop))?;
         if crc != expected {
             return Err(io::Error::other(format!("snapshot {id} does not match its checksum")));
@@ -479,11 +487,11 @@ fn read_record(disk: &SledDatabase) -> io::Result<Option<SnapshotRecord>> {
         Some((&SNAPSHOT_VERSION, record)) => {
             postcard::from_bytes(record).map(Some).map_err(io::Error::other)
         }
-        _ => Err(io::Error::other("the current snapshot is of another version")),
+        _ => Err(io::Error::other("the current snapshot has another version")),
     }
 }
 
-/// Deletes the incomplete snapshots of the last run.
+/// Deletes all snapshots except this one, such as incomplete ones from before a restart.
 fn delete_all_but(disk: &SledDatabase, id: u64) -> io::Result<()> {
     for found in disk.keys(PIECE) {
         let found = found?;

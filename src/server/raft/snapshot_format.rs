@@ -1,5 +1,5 @@
-//! The content of a snapshot and its encoding. Pieces are handed on as soon as they are full, so
-//! that a large table is never in memory a second time as bytes.
+//! The content of a snapshot and its encoding. Pieces are streamed as soon as they are full, so the
+//! encoded form of a large table is never in memory as a whole.
 
 use std::io;
 
@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::types::RemovedNodes;
 use crate::raft::table::Table;
 
-/// Version of the content's encoding, and its first byte. Other versions are refused.
+/// The version of the encoding, which is stored as the first byte. Other versions are rejected.
 pub const SNAPSHOT_VERSION: u8 = 6;
-/// Longest piece: one frame on the wire.
+/// Maximum length of a piece. Each piece is sent as one frame.
 pub const PIECE_LEN_MAX: usize = 60 * 1024;
 
 /// The content of a snapshot. openraft keeps the membership beside it.
@@ -28,39 +28,40 @@ pub fn encode(
     sink: &mut dyn FnMut(Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut failed = None;
-    let pieces = Cutter { sink, failed: &mut failed, current: vec![SNAPSHOT_VERSION] };
+    let pieces = PieceWriter { sink, failed: &mut failed, current: vec![SNAPSHOT_VERSION] };
     let done = postcard::serialize_with_flavor(content, pieces);
     done.map_err(|e| failed.unwrap_or_else(|| io::Error::other(e)))
 }
 
-/// Decodes what [`encode`] wrote, wherever it is cut into pieces.
+/// Decodes what [`encode`] wrote, regardless of how it is split into pieces.
 pub fn decode<P: AsRef<[u8]>>(
     pieces: impl Iterator<Item = io::Result<P>>,
 ) -> io::Result<SnapshotContent> {
-    let mut joiner = Joiner { pieces, failed: None, current: None, at: 0, gathered: Vec::new() };
-    match joiner.byte() {
+    let mut reader =
+        PieceReader { pieces, failed: None, current: None, at: 0, gathered: Vec::new() };
+    match reader.byte() {
         Ok(SNAPSHOT_VERSION) => {}
-        Ok(_) => return Err(io::Error::other("the snapshot is of another version")),
-        Err(e) => return Err(joiner.failed.unwrap_or_else(|| io::Error::other(e))),
+        Ok(_) => return Err(io::Error::other("the snapshot has another version")),
+        Err(e) => return Err(reader.failed.unwrap_or_else(|| io::Error::other(e))),
     }
-    let mut deserializer = postcard::Deserializer::from_flavor(joiner);
+    let mut deserializer = postcard::Deserializer::from_flavor(reader);
     let content = SnapshotContent::deserialize(&mut deserializer);
     match (content, deserializer.finalize().map_err(io::Error::other)?) {
         (_, Err(failed)) => Err(failed),
         (Err(e), Ok(_)) => Err(io::Error::other(e)),
-        (Ok(_), Ok(true)) => Err(io::Error::other("something follows the snapshot")),
+        (Ok(_), Ok(true)) => Err(io::Error::other("the snapshot has trailing bytes")),
         (Ok(content), Ok(false)) => Ok(content),
     }
 }
 
-struct Cutter<'s> {
+struct PieceWriter<'s> {
     sink: &'s mut dyn FnMut(Bytes) -> io::Result<()>,
     /// The sink's error, which postcard's error cannot hold.
     failed: &'s mut Option<io::Error>,
     current: Vec<u8>,
 }
 
-impl Cutter<'_> {
+impl PieceWriter<'_> {
     fn finish_piece(&mut self) -> postcard::Result<()> {
         let piece = std::mem::take(&mut self.current);
         (self.sink)(piece.into()).map_err(|e| {
@@ -70,7 +71,7 @@ impl Cutter<'_> {
     }
 }
 
-impl ser_flavors::Flavor for Cutter<'_> {
+impl ser_flavors::Flavor for PieceWriter<'_> {
     type Output = ();
 
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
@@ -95,9 +96,9 @@ impl ser_flavors::Flavor for Cutter<'_> {
     }
 }
 
-struct Joiner<P, I> {
+struct PieceReader<P, I> {
     pieces: I,
-    /// The error of the pieces, which postcard's error cannot hold.
+    /// The error from reading the pieces, which postcard's error cannot hold.
     failed: Option<io::Error>,
     current: Option<P>,
     at: usize,
@@ -105,8 +106,8 @@ struct Joiner<P, I> {
     gathered: Vec<u8>,
 }
 
-impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> Joiner<P, I> {
-    /// Returns the rest of the present piece, or else the next piece. Nothing means the end.
+impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> PieceReader<P, I> {
+    /// Returns the rest of the current piece, or else the next piece. An empty slice means the end.
     fn rest(&mut self) -> &[u8] {
         while self.current.as_ref().is_none_or(|piece| self.at >= piece.as_ref().len()) {
             self.at = 0;
@@ -130,9 +131,9 @@ impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> Joiner<P, I> {
 }
 
 impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flavors::Flavor<'de>
-    for Joiner<P, I>
+    for PieceReader<P, I>
 {
-    /// True if bytes are left. An error is the one that ended the pieces.
+    /// Whether bytes are left over, or the error from reading the pieces.
     type Remainder = io::Result<bool>;
     type Source = I;
 
@@ -157,7 +158,7 @@ impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flav
                 .as_ref()
                 .map_or(&[], |piece| &piece.as_ref()[from..from + len]));
         }
-        // Grows with the bytes that are there, and trusts no length.
+        // Grow the buffer only as bytes arrive, because `len` is untrusted.
         self.gathered.clear();
         while self.gathered.len() < len {
             let missing = len - self.gathered.len();
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn content_is_decoded_wherever_it_is_cut() {
+    fn content_is_decoded_regardless_of_how_it_is_split() {
         let content = content(1_000);
         let whole = pieces(&content).concat();
         assert!(
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_longer_and_unknown_content_is_refused() {
+    fn truncated_overlong_and_unknown_content_is_rejected() {
         let whole = pieces(&content(10)).concat();
         for len in 0..whole.len() {
             assert!(decode(whole[..len].chunks(5).map(Ok)).is_err(), "cut at {len}");

@@ -4,14 +4,15 @@ use std::collections::VecDeque;
 
 use tokio::time::Instant;
 
-/// Commit indexes that wait to be applied. Beyond that the latest one is replaced, which only makes
-/// the state look older.
+/// Maximum number of commit indexes that wait to be applied. Beyond that, the latest one is
+/// replaced, which can only overestimate the staleness.
 const MARKS_MAX: usize = 64;
 
-/// The last time at which this node's state lacked nothing that was committed.
+/// Tracks the last time at which this node's state included every committed entry.
 ///
-/// To hear the leader is not enough: a node that is behind, or whose disk hangs, hears it too. So a
-/// commit index counts once it is applied, and as of the time when it was heard.
+/// Contact with the leader is not enough, because a node that lags, or whose disk hangs, receives
+/// heartbeats too. A commit index therefore counts only once it is applied, and it shows that the
+/// state was current at the time when the index was received.
 #[derive(Debug, Default)]
 pub struct Freshness {
     /// Commit indexes that are not applied yet, in rising order, each with its time.
@@ -20,7 +21,7 @@ pub struct Freshness {
 }
 
 impl Freshness {
-    /// Notes that nothing beyond this index was committed at this time.
+    /// Records that nothing beyond this index was committed at this time.
     pub fn note(&mut self, committed: u64, at: Instant) {
         match self.marks.back() {
             Some((last, _)) if committed < *last => return,
@@ -32,8 +33,8 @@ impl Freshness {
         self.marks.push_back((committed, at));
     }
 
-    /// Returns that time for a state that has applied all entries before `next`. None means that
-    /// the node has not caught up since it started.
+    /// Returns the last time at which a state with all entries before `next` was current. Returns
+    /// `None` if the node has not caught up since it started.
     pub fn fresh_at(&mut self, next: u64) -> Option<Instant> {
         while let Some((_, at)) =
             self.marks.front().copied().filter(|(committed, _)| *committed < next)

@@ -34,11 +34,11 @@ use crate::feed::Feed;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 
-/// Backups written at once. Each keeps a thread and an old table until its caller has read
-/// everything.
+/// Maximum number of concurrent backups. Each holds a thread and an old version of the table until
+/// its client has read everything.
 const BACKUPS_MAX: usize = 4;
 
-/// Opens the data directory, takes the links of `cp`, and runs.
+/// Opens the data directory, begins to accept `cp` connections, and starts the node.
 pub fn start(
     config: RaftConfig,
     links: Links,
@@ -48,8 +48,8 @@ pub fn start(
 }
 
 async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftStartError> {
-    // Taken at once, so that a peer that connects while the disk is being read waits and is not
-    // refused.
+    // Register the acceptors first, so that a peer that connects during recovery waits instead of
+    // being rejected.
     let purposes = [Purpose::Replication, Purpose::Heartbeat, Purpose::Election, Purpose::Snapshot];
     let incoming = purposes.map(|purpose| links.accept(purpose));
     let forwarded = links.accept(Purpose::Forward);
@@ -300,11 +300,11 @@ fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<A
     ]
 }
 
-/// Writes the first members to an empty log.
+/// Writes the initial membership to an empty log.
 async fn bootstrap(raft: Raft, config: RaftConfig) {
     match raft.initialize(config.cluster_members).await {
         Ok(()) => {}
-        // Written before a crash.
+        // The log was already initialised before a crash.
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(RaftError::Fatal(_)) => {}
         Err(RaftError::APIError(InitializeError::NotInMembers(e))) => {

@@ -1,8 +1,9 @@
 //! The replicated table: applies the log, and publishes the state for readers.
 //!
-//! One task applies. After each batch it publishes a clone of the table, which is cheap because
-//! clones share structure. Readers take the newest state without waiting, and keep it as long as
-//! they like. The changes go into a feed in which an event's number is its revision.
+//! A single task applies entries. After each batch it publishes a clone of the table, which is
+//! cheap because clones share structure. Readers load the latest state without waiting, and may
+//! keep it as long as they like. Changes are appended to a feed, in which events are numbered by
+//! revision.
 
 use std::io;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ pub struct PublishedState {
 }
 
 impl PublishedState {
-    /// Returns the leadership whose entry was applied last.
+    /// Returns the term of the last applied entry.
     pub fn leadership(&self) -> u64 {
         self.applied.map_or(0, |applied| applied.committed_leader_id().term)
     }
@@ -56,7 +57,7 @@ impl PublishedState {
 #[derive(Clone)]
 pub struct StateView {
     published: Arc<ArcSwap<PublishedState>>,
-    /// Index of the next entry to apply, raised after `published`.
+    /// The index of the next entry to apply. It is updated after `published`.
     next: watch::Receiver<u64>,
     events: Feed<ChangeSet>,
     roster: watch::Receiver<Arc<Roster>>,
@@ -70,8 +71,8 @@ impl StateView {
         self.published.load()
     }
 
-    /// Returns a watch on the cluster's members and removed nodes, as of the last membership
-    /// applied here. Raised before [`now`](Self::now).
+    /// Returns a watch on the cluster's members and removed nodes, as of the last membership that
+    /// this node has applied. It is updated before [`now`](Self::now).
     pub fn roster(&self) -> watch::Receiver<Arc<Roster>> {
         self.roster.clone()
     }
@@ -96,8 +97,8 @@ impl StateView {
             .map_err(|_| FailureReason::stopping())
     }
 
-    /// Asks for a snapshot at the next opportunity, even if the last one is being sent. Counts for
-    /// one snapshot.
+    /// Requests one snapshot at the next opportunity, even if the current one is being sent to a
+    /// peer.
     pub fn want_snapshot(&self, wanted: bool) {
         self.snapshot_wanted.store(wanted, Ordering::Relaxed);
     }
@@ -174,8 +175,9 @@ impl StateMachine {
         (machine, view)
     }
 
-    /// Applies a batch, or none of it. An error would end the process, and its next start as well:
-    /// openraft applies the log again before it has started.
+    /// Applies a batch atomically. An entry that cannot be applied is recorded in `failure` instead
+    /// of being returned as an error. An error would stop the process, and also every restart,
+    /// because openraft replays the log during startup.
     async fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let Some((last, _)) = batch.last() else { return Ok(()) };
         if self.failure.borrow().is_some() {
@@ -207,7 +209,7 @@ impl StateMachine {
         for membership in memberships {
             self.roster.send_modify(|roster| Arc::make_mut(roster).follow(membership));
         }
-        // Readers first: a client that has the outcome of a write must see the write.
+        // Publish before responding, so that a client can always read its own write.
         self.publish();
         self.events.append(events.change_sets);
         self.events.publish();
@@ -230,11 +232,11 @@ impl StateMachine {
         Ok(results)
     }
 
-    /// Notes that the entry after the last one cannot be applied. Other replicas may be able to
-    /// apply it, and would differ from this one if it went on.
+    /// Records that the next entry cannot be applied, and freezes the state. Other replicas may be
+    /// able to apply the entry, so skipping it would make this replica diverge.
     fn fail(&mut self, why: &str) {
         let at = self.applied.map_or(0, |applied| applied.index() + 1);
-        // The entry may have changed a part of the table.
+        // Roll back, because the entry may have been applied partially.
         let PublishedState { table, applied } = PublishedState::clone(&self.published.load());
         self.table = table;
         self.applied = applied;
@@ -276,12 +278,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        // With a newer snapshot, the log could be purged beyond the one that a peer is just
-        // receiving. The peer would then need the next one, and so on for ever.
+        // A newer snapshot would allow the log to be purged beyond the snapshot that a peer is
+        // receiving. The peer would then need the newer snapshot too, and might never catch up.
         let is_being_sent = self.snapshots.is_read();
-        // Raft itself never insists, not even when it is asked for a snapshot.
+        // openraft never sets `force`, not even when a snapshot is triggered explicitly.
         let wanted = self.snapshot_wanted.swap(false, Ordering::Relaxed);
-        // A request may arrive just after the snapshot that it asks for, and openraft passes it on.
+        // A request may arrive just after the snapshot was built, and openraft does not filter it
+        // out.
         let exists = self
             .snapshots
             .current()
@@ -320,7 +323,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.roster
             .send_replace(Arc::new(Roster { membership: meta.last_membership.clone(), removed }));
         self.publish();
-        // No event has the changes in between: watches begin anew.
+        // There are no events for the changes that the snapshot skips, so watchers must resync.
         self.events.restart(self.table.revision() + 1);
         Ok(())
     }

@@ -1,31 +1,32 @@
-//! Steps: what the entries of the replicated log do to the table.
+//! Steps. A step is the content of one log entry: an input to the replicated table.
 
 use quorate_api::{Command, CredentialName, LeaseId, Outcome};
 use serde::{Deserialize, Serialize};
 
 use crate::net::identity::NextVersion;
 
-/// The most leases that end in one step.
+/// Maximum number of leases that expire in one step.
 pub const EXPIRE_LEN_MAX: usize = 1_000;
-/// The most entries that one step releases. A lease with more entries ends over several steps.
+/// Maximum number of entries that one step releases. A larger lease takes several steps.
 pub const EXPIRE_RELEASES_MAX: u64 = 10_000;
 
-/// One step of the table. Commands are from clients; the other steps are from the leader, which
-/// keeps the time of the leases.
+/// The content of one log entry. Commands and revocations come from clients. The other steps come
+/// from the leader, which runs the lease timers.
 ///
-/// Steps identify a lease by its number, the revision that created it, as a later lease can have
-/// the same id.
+/// The leader's steps identify a lease by its number, which is the revision that created it,
+/// because a later lease can reuse the id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     Command(Command),
-    /// Applies commands in order, each with its own revision. After a refused one the others go on.
+    /// Applies commands in order, each with its own revision. A rejected command does not stop the
+    /// rest.
     Batch(Vec<Command>),
-    /// Applies the command of a caller who may bind entries only to leases of this credential.
+    /// Applies a command from a client that may bind entries only to leases of this credential.
     CommandBy {
         by: CredentialName,
         command: Command,
     },
-    /// Applies the batch of such a caller.
+    /// Applies a batch from such a client.
     BatchBy {
         by: CredentialName,
         commands: Vec<Command>,
@@ -35,13 +36,13 @@ pub enum Step {
         lease: LeaseId,
         by: Option<CredentialName>,
     },
-    /// Ends expired leases with their entries, each in its own revision. At most
-    /// [`EXPIRE_LEN_MAX`].
+    /// Deletes up to [`EXPIRE_LEN_MAX`] expired leases with their entries, each in its own
+    /// revision.
     Expire {
         leases: Vec<u64>,
     },
-    /// Ends an expired lease with very many entries, and releases some of them. Repeated until no
-    /// entry is left.
+    /// Expires a large lease if it is still live, and releases some of its entries. The leader
+    /// repeats this step until no entry is left.
     Release {
         lease: u64,
         entries_max: u64,
@@ -51,7 +52,8 @@ pub enum Step {
 }
 
 impl Step {
-    /// Returns the credential whose leases the commands may use, unless they may use any.
+    /// Returns the credential whose leases the commands may use, or `None` if they may use any
+    /// lease.
     pub fn credential(&self) -> Option<&CredentialName> {
         match self {
             Step::CommandBy { by, .. } | Step::BatchBy { by, .. } => Some(by),

@@ -1,5 +1,6 @@
-//! Decides when a snapshot is taken, and when the log is purged: openraft counts only entries, and
-//! one entry may have megabytes. Also measures the disk, and drops old events.
+//! Log compaction: decides when to take a snapshot and when to purge the log. openraft's own policy
+//! counts only entries, although one entry may have megabytes. This task also measures the disk,
+//! and drops old watch events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +18,8 @@ use super::state_machine::{Raft, StateView};
 use super::types::LogId;
 use crate::flaws::{FlawSet, injected};
 
-/// How often the length of a quiet log is checked.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
+/// How often the size of an idle log is checked.
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// How often the log is checked while writes wait for a purge.
 const PURGE_POLL_PERIOD: Duration = Duration::from_millis(20);
 /// Shortest time between two snapshots, unless the log is too long.
@@ -29,13 +30,13 @@ const UNCOVERED_BYTES: u64 = 8 * 1024 * 1024;
 /// a restart applies less log, but snapshots of a large table dominate the bytes that are written.
 const SNAPSHOT_SHARE: u64 = 2;
 
-/// Decides which followers get a snapshot in place of the log.
+/// Decides which followers get a snapshot instead of log entries.
 ///
-/// openraft purges no entry that it is still sending, however slow the follower is. So a follower
-/// that is slower than the clients write would make the log grow without end.
+/// openraft never purges an entry that it is still sending, regardless of how slow the follower is.
+/// A follower that cannot keep up with the writes would therefore make the log grow without bound.
 #[derive(Default)]
 pub struct SlowFollowers {
-    /// First entry that is still sent.
+    /// The index of the first entry that is still sent to followers.
     send_from: watch::Sender<u64>,
     /// Number of snapshots that followers have received.
     snapshots: AtomicU64,
@@ -58,7 +59,7 @@ impl SlowFollowers {
         self.snapshots.load(Ordering::Relaxed)
     }
 
-    /// Notes that a follower has received a snapshot.
+    /// Records that a follower has received a snapshot.
     pub fn note_snapshot(&self) {
         self.snapshots.fetch_add(1, Ordering::Relaxed);
     }
@@ -71,10 +72,10 @@ pub struct Trimmer {
     pub snapshots: Arc<SnapshotStore>,
     /// Number of entries after which a snapshot is due, however short they are.
     pub snapshot_every: u64,
-    /// Number of entries that stay in the log although a snapshot covers them, if their bytes fit.
+    /// The number of entries that are kept although a snapshot covers them, subject to `bytes_max`.
     pub entries_kept: u64,
-    /// Bytes at which the log is cut to half. A longer snapshot raises this limit to its own
-    /// length, and a small disk lowers it.
+    /// The size at which half of the log is purged. A larger snapshot raises this limit to its own
+    /// size, and a small disk lowers it.
     pub bytes_max: u64,
     pub view: StateView,
     pub disk: DiskBudget,
@@ -86,15 +87,15 @@ impl Trimmer {
     /// Runs as long as Raft does.
     pub async fn run(self) {
         let began = Instant::now();
-        let mut look = interval(LOOK_PERIOD);
-        // An entry that should be purged and is not, the bytes written by then, and the time.
+        let mut ticks = interval(CHECK_PERIOD);
+        // A pending purge: its index, and the bytes written and the time when it was requested.
         let mut overdue: Option<(u64, u64, Instant)> = None;
         let mut snapshots = 0;
         let mut next_snapshot = began;
         let mut last_in_snapshot = self.raft.watch_snapshot_progress();
         loop {
             tokio::select! {
-                _ = look.tick() => {}
+                _ = ticks.tick() => {}
                 // Between two ticks a fast writer would fill a small disk.
                 () = self.log.grown() => {}
                 () = sleep(PURGE_POLL_PERIOD), if self.disk.state().awaits_purge => {}
@@ -115,15 +116,16 @@ impl Trimmer {
             {
                 return;
             }
-            // A follower that has received a snapshot gets as much time again to catch up.
-            // Otherwise it might need the next one at once, and so on for ever.
+            // Restart the grace period when a follower has received a snapshot. Otherwise it might
+            // need another snapshot immediately, and never catch up.
             let got = self.slow_followers.snapshots();
             let is_new = std::mem::replace(&mut snapshots, got) != got;
             overdue = overdue.filter(|(entry, ..)| !is_new && !self.log.is_purged(*entry));
-            // The other half of the limit is for the writes that come during a snapshot.
+            // The other half of the limit is for the writes that arrive during a snapshot.
             let bytes_max = self.bytes_max.max(self.snapshots.size()).min(log_limit / 2);
             let Some(excess) = self.log.purge_point(bytes_max) else { continue };
-            // Writes must not wait for a slow follower, whether it takes a snapshot or the log.
+            // Writes must not wait for a slow follower, whether it is receiving a snapshot or
+            // entries.
             let is_urgent = self.disk.state().awaits_purge;
             if is_urgent && covered < Some(excess) {
                 self.view.want_snapshot(true);
@@ -137,7 +139,7 @@ impl Trimmer {
             }
             let written = self.log.written();
             let (_, since, requested_at) = *overdue.get_or_insert((upto, written, Instant::now()));
-            if requested_at.elapsed() > LOOK_PERIOD
+            if requested_at.elapsed() > CHECK_PERIOD
                 && let Some(covered) = covered
             {
                 self.resume_purge(covered).await;
@@ -161,7 +163,7 @@ impl Trimmer {
         }
     }
 
-    /// Brings the state of the disk up to date, and returns the most bytes that the log may have.
+    /// Updates the disk budget, and returns the maximum size of the log in bytes.
     pub async fn measure_disk(&self) -> u64 {
         let usage = self.disk.measure().await;
         if injected!(self.flaws, NoDiskBudget) {
@@ -176,8 +178,8 @@ impl Trimmer {
         };
         let room = usage.room(data);
         let log_limit = usage.log_limit(data);
-        // Writes wait only for a purge that can happen. Entries that are not applied may need
-        // further entries to be committed.
+        // Block writes only for a purge that is possible now. Committing the unapplied entries may
+        // require appending further entries.
         let can_purge = |upto| room.fits_snapshot() && upto < state.next_index();
         let awaits_purge = self.log.purge_point(log_limit).is_some_and(can_purge);
         self.log.set_full(room == DiskRoom::Full);

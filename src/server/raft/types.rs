@@ -12,29 +12,30 @@ pub use crate::cluster::ClusterMember;
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
 use crate::raft::step::{CommandResult, Step};
 
-/// Longest encoded step. A batch from the longest request body (1 MiB) always fits.
+/// Maximum length of an encoded step. A batch from the largest request body (1 MiB) always fits.
 pub const STEP_LEN_MAX: usize = 2 * 1024 * 1024;
 /// The length that most steps with one command do not exceed.
 const STEP_LEN_USUAL: usize = 128;
 
-/// Limit of commands from different callers in one log entry, by their
-/// [`weight`](Proposal::weight): a thousand, or 256 KiB.
+/// The maximum total [`weight`](Proposal::weight) of the commands from different clients that share
+/// a log entry: a thousand commands, or 256 KiB.
 pub const COMMANDS_WEIGHT_MAX: usize = 1_000;
 const BYTES_PER_WEIGHT: usize = 256 * 1024 / COMMANDS_WEIGHT_MAX;
 
-/// First byte of steps with one command or many, without and with the caller's credential.
+/// The variant tags of steps with one command or a batch, without and with the client's credential.
 const COMMAND: u8 = 0;
 const BATCH: u8 = 1;
 const COMMAND_BY: u8 = 2;
 const BATCH_BY: u8 = 3;
-/// First byte of the first kind of step that protocol version 1 does not have.
+/// The lowest variant tag that protocol version 1 does not have.
 const AFTER_VERSION_1: u8 = 7;
 
-/// Version of a step's encoding, and its first byte. Other versions are refused.
+/// The version of a step's encoding, which is stored as the first byte. Other versions are
+/// rejected.
 pub const STEP_VERSION: u8 = 4;
 
 openraft::declare_raft_types!(
-    /// openraft's types, filled in. One leader per term, as in the Raft paper.
+    /// openraft's type configuration. There is at most one leader per term, as in the Raft paper.
     pub TypeConfig:
         D = Proposal,
         R = Vec<CommandResult>,
@@ -70,7 +71,7 @@ impl Proposal {
         1 + self.0.len() / BYTES_PER_WEIGHT
     }
 
-    /// Returns the cluster version from which on this step may enter the log.
+    /// Returns the minimum cluster version that this step requires.
     pub fn version(&self) -> u16 {
         if self.0.get(1).is_some_and(|kind| *kind >= AFTER_VERSION_1) {
             NextVersion::NUMBER
@@ -91,8 +92,8 @@ impl Proposal {
         }
     }
 
-    /// Joins neighbouring single commands with the same credential. Returns each step with its
-    /// number of proposals.
+    /// Merges adjacent single commands with the same credential into batches. Returns each step
+    /// with the number of proposals that it contains.
     pub fn join(proposals: &[Self]) -> Vec<(Self, usize)> {
         let alike = |a: &Self, b: &Self| match (a.single(), b.single()) {
             (Some((a, _)), Some((b, _))) => a == b,
@@ -116,8 +117,8 @@ impl Proposal {
         Some(content.split_at(by_len))
     }
 
-    /// Makes one step of single commands without decoding them: an encoded list is its length and
-    /// its items.
+    /// Combines single commands into a batch without decoding them. This works because postcard
+    /// encodes a list as its length followed by its items.
     fn batch(commands: &[Self]) -> Option<Self> {
         let (by, _) = commands.first()?.single()?;
         let len = commands.iter().map(|command| command.0.len()).sum::<usize>();
@@ -131,7 +132,7 @@ impl Proposal {
         Some(Self(bytes.into()))
     }
 
-    /// Takes bytes that [`encode`](Self::encode) made, perhaps at another node.
+    /// Wraps bytes that [`encode`](Self::encode) produced, possibly on another node.
     pub fn from_bytes(bytes: Bytes) -> Self {
         Self(bytes)
     }
@@ -140,16 +141,16 @@ impl Proposal {
         &self.0
     }
 
-    /// Checks a step from a peer: only what a client may request gets into the log. A step that
-    /// cannot be applied would stop `cp` on every node for good.
+    /// Validates a step from a peer, so that only what a client may request enters the log. A step
+    /// that cannot be applied would permanently stop `cp` on every node.
     pub fn check_forwarded(&self) -> Result<(), String> {
         if self.0.len() > STEP_LEN_MAX {
             return Err("the step is too long".to_owned());
         }
         let (step, rest) = self.read()?;
         if !rest.is_empty() {
-            // Joined with other commands, the extra bytes would make them unreadable.
-            return Err("something follows the step".to_owned());
+            // In a merged batch, trailing bytes would corrupt the commands that follow.
+            return Err("the step has trailing bytes".to_owned());
         }
         match step {
             Step::Command(_)
@@ -159,7 +160,7 @@ impl Proposal {
             | Step::Revoke { .. }
             | Step::CommandOfNextVersion(..) => {}
             Step::Expire { .. } | Step::Release { .. } => {
-                return Err("a leader's own notes are not forwarded".to_owned());
+                return Err("the leader's internal steps cannot be forwarded".to_owned());
             }
         }
         let commands = step.commands();
@@ -173,7 +174,7 @@ impl Proposal {
             )
         };
         if commands.iter().any(endless) {
-            Err("the lease would live too long".to_owned())
+            Err("the lease would exceed the maximum TTL".to_owned())
         } else {
             Ok(())
         }
@@ -189,9 +190,9 @@ impl Proposal {
     fn read(&self) -> Result<(Step, &[u8]), String> {
         match self.0.split_first() {
             Some((&STEP_VERSION, rest)) => postcard::take_from_bytes(rest)
-                .map_err(|e| format!("a log entry holds no step: {e}")),
+                .map_err(|e| format!("a log entry cannot be decoded: {e}")),
             Some((version, _)) => Err(format!(
-                "a log entry is of version {version}; this program reads {STEP_VERSION}"
+                "a log entry has version {version}, but this program reads {STEP_VERSION}"
             )),
             None => Err("a log entry is empty".to_owned()),
         }
@@ -240,8 +241,8 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Takes the next membership from the log. Nodes that are missing there count as removed, which
-    /// needs no entry of its own.
+    /// Advances to the next membership in the log. Nodes that it no longer lists count as removed,
+    /// so a removal needs no separate log entry.
     pub fn follow(&mut self, next: StoredMembership) {
         let gone = self.membership.membership().nodes().map(|(id, _)| *id);
         let gone = gone.filter(|id| next.membership().get_node(id).is_none()).collect::<Vec<_>>();
@@ -254,7 +255,7 @@ impl Roster {
         self.membership.membership().nodes().map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
-    /// Returns all that the log has of each member.
+    /// Returns the full record of each member.
     pub fn records(&self) -> BTreeMap<NodeId, ClusterMember> {
         self.membership.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
     }
@@ -264,8 +265,8 @@ impl Roster {
         version_of(self.membership.membership().nodes())
     }
 
-    /// Returns an id that was never used: the number at the end of the name if it can, so that
-    /// `db-4` is node 4.
+    /// Returns an id that was never used. Prefers the number at the end of the name, so that `db-4`
+    /// becomes node 4.
     pub fn unused_id(&self, name: &str) -> NodeId {
         let used =
             self.members().into_keys().chain(self.removed.iter().copied()).collect::<BTreeSet<_>>();
@@ -286,15 +287,15 @@ impl Roster {
         self.membership.membership().voter_ids().collect()
     }
 
-    /// Returns whether a node has joined: as a learner that stays one, or else with a vote that
-    /// counts without the configuration before.
+    /// Returns whether a node has finished joining: it is a permanent learner, or it is a voter and
+    /// joint consensus is over.
     pub fn has_joined(&self, node: NodeId) -> bool {
         let stays_learner =
             self.membership.membership().get_node(&node).is_some_and(|member| member.stays_learner);
         stays_learner || (self.voters().contains(&node) && !self.is_joint())
     }
 
-    /// Returns whether a change from one configuration to another is under way.
+    /// Returns whether the cluster is in joint consensus.
     pub fn is_joint(&self) -> bool {
         self.membership.membership().get_joint_config().len() > 1
     }
@@ -307,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn single_commands_are_joined_to_the_step_that_they_make_together() {
+    fn adjacent_single_commands_are_merged_into_a_batch() {
         let command = |at| {
             let action = Action::Leave {
                 group: "g".parse().unwrap(),
@@ -380,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_leaves_the_membership_is_removed_for_good() {
+    fn a_node_that_leaves_the_membership_is_removed_permanently() {
         let mut roster = Roster::default();
         roster.follow(membership(0, &[&[1, 2, 3]], &[1, 2, 3, 4]));
         assert!(roster.removed.is_empty() && !roster.is_joint());

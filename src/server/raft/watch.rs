@@ -1,5 +1,5 @@
-//! Watches of `cp`: the state, if wanted, and then each revision's changes, in order and without
-//! gaps.
+//! Watches in `cp`: optionally the initial state, and then each revision's changes, in order and
+//! without gaps.
 //!
 //! The state machine appends each revision's changes to a bounded history ([`Feed`]) and never
 //! waits for a reader. All nodes apply the same revisions, so a position is valid at every node. A
@@ -22,7 +22,7 @@ use crate::feed::{Feed, FeedEvent, FollowError, Gone, Reader, StatePin};
 use crate::raft::table::Table;
 use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchStream};
 
-/// Most events taken from the history at once, and kept for a reader beside the history.
+/// Maximum number of events that a watcher fetches from the history and buffers at a time.
 const TAKEN_LEN_MAX: usize = 64;
 /// The bytes that an old table keeps alive for each byte of later events: a change copies not only
 /// its entry, but also the nodes of the tree above the entry.
@@ -39,20 +39,21 @@ pub struct WatchSource {
     pub progress_period: Duration,
 }
 
-/// Returns the number that stands for a cluster in positions. Any caller sees it, while the id
-/// itself helps to pass as a peer.
+/// Returns the number that identifies a cluster in positions. It is a hash, because every client
+/// sees it, and the cluster id itself would help an attacker to impersonate a peer.
 pub fn cluster_hash(cluster: &str) -> u32 {
     let hash = ring::digest::digest(&ring::digest::SHA256, cluster.as_bytes());
     u32::from_be_bytes(*hash.as_ref().first_chunk().expect("a hash has 32 bytes"))
 }
 
 impl WatchSource {
-    /// Returns whether a position is another cluster's.
+    /// Returns whether a position belongs to another cluster.
     pub fn is_foreign(&self, position: &Position) -> bool {
         position.cluster.is_some_and(|cluster| cluster != self.cluster)
     }
 
-    /// Watches the changes after this table, which `initial` sends first.
+    /// Watches the changes after this table's revision. With `initial`, the table's entries are
+    /// sent first.
     pub fn after_state(&self, table: Table, filter: Filter, initial: bool) -> RaftWatch {
         let next = table.revision() + 1;
         let stage = if initial {
@@ -73,7 +74,8 @@ impl WatchSource {
         Ok(self.watch(filter, next, Stage::Changes))
     }
 
-    /// Watches the changes after this revision. If they are gone, the first message says so.
+    /// Watches the changes after this revision. If they have been compacted, the watch begins with
+    /// a resync.
     pub fn resume(&self, revision: u64, filter: Filter) -> RaftWatch {
         self.after(revision, filter.clone()).unwrap_or_else(|_| self.lost(filter))
     }
@@ -83,7 +85,8 @@ impl WatchSource {
         WatchFailure::Compacted { oldest: Revision::Cp(self.feed.bounds().0 - 1) }
     }
 
-    /// Watches the changes from now on, after a message that the history lacks the position.
+    /// Watches the changes from now on, beginning with a resync because the position is not in the
+    /// history.
     pub fn lost(&self, filter: Filter) -> RaftWatch {
         self.watch(filter, 0, Stage::Lost)
     }
@@ -97,8 +100,8 @@ impl WatchSource {
             leader_status: LeaderStatusReader::new(self.leader_status.clone()),
             taken: VecDeque::new(),
             stage,
-            // The first message says where the watch begins: a reader that is cut off at once can
-            // resume there. It also says whether this node reaches a majority.
+            // Send a progress message first, so that a watcher that is disconnected immediately has
+            // a position to resume from. The message also says whether this node has a quorum.
             progress_at: Instant::now(),
             progress_period: self.progress_period,
         }
@@ -110,8 +113,7 @@ pub struct RaftWatch {
     cluster: u32,
     reader: Reader,
     leader_status: LeaderStatusReader,
-    /// Events that were taken from the history and not sent yet: those right before the reader's
-    /// next.
+    /// Events that were fetched but not sent yet. They directly precede the reader's position.
     taken: VecDeque<Arc<FeedEvent<ChangeSet>>>,
     stage: Stage,
     progress_at: Instant,
@@ -122,7 +124,7 @@ enum Stage {
     /// The state is being sent.
     State(Box<StatePages>, Arc<StatePin<ChangeSet>>),
     Changes,
-    /// The requested position is gone, and the watcher does not know yet.
+    /// The requested position is not in the history, and the watcher has not been notified yet.
     Lost,
     Ended,
 }
@@ -131,9 +133,9 @@ enum Stage {
 enum WatchStep {
     Send(WatchMessage),
     SendChange(WatchItem),
-    /// Looks for more.
+    /// Check for more events.
     Continue,
-    /// Waits, because everything is sent.
+    /// Wait, because everything has been sent.
     Wait,
     End,
 }
@@ -151,8 +153,7 @@ impl WatchStream for RaftWatch {
     }
 
     async fn next_item(&mut self) -> Option<WatchItem> {
-        // Everything taken from the history is kept in `self` between two awaits, so that this can
-        // be cancelled anywhere.
+        // Fetched events are stored in `self` across awaits, which makes this method cancel safe.
         loop {
             match self.step() {
                 WatchStep::Send(message) => return Some(WatchItem::Own(message)),
@@ -160,8 +161,8 @@ impl WatchStream for RaftWatch {
                 // Many events that the filter skips must not keep other tasks from running.
                 WatchStep::Continue => tokio::task::yield_now().await,
                 WatchStep::Wait => tokio::select! {
-                    // The reader holds the history, which therefore never ends. The leader status
-                    // ends with the node.
+                    // The reader keeps the history alive, so only the leader status reveals that
+                    // the node has stopped.
                     () = self.reader.changed() => {}
                     alive = self.leader_status.changed() => if !alive {
                         self.stage = Stage::Ended;
@@ -180,8 +181,8 @@ impl RaftWatch {
             Stage::Ended => return WatchStep::End,
             Stage::Lost => return WatchStep::Send(self.resync()),
             Stage::State(pages, _) => {
-                // The changes after the state are gone: better to say so now than after the last
-                // page.
+                // If the changes after this state have been dropped, report that now instead of
+                // after the last page.
                 if let Err(Gone { replaced: false, .. }) = self.reader.read(0) {
                     return WatchStep::Send(self.overflow());
                 }
@@ -204,7 +205,7 @@ impl RaftWatch {
                     position: None,
                 });
             }
-            // Reported at once, before the period is over.
+            // Report the recovery immediately, without waiting for the progress interval.
             Some(StatusChange::Recovered) => return WatchStep::Send(self.progress()),
             None => {}
         }
@@ -214,7 +215,7 @@ impl RaftWatch {
         if let Some(wanted) = self.next_wanted() {
             return WatchStep::SendChange(wanted);
         }
-        // Only published events: a watcher must not know more than a read at this node shows.
+        // Send only published events, so that a watcher is never ahead of a read at this node.
         match self.reader.follow(TAKEN_LEN_MAX) {
             Ok(events) if events.is_empty() => WatchStep::Wait,
             Ok(events) => {
@@ -276,15 +277,15 @@ impl RaftWatch {
     }
 }
 
-/// Most entries on one page.
+/// Maximum number of entries on one page.
 const PAGE_LEN_MAX: usize = 100;
-/// Most bytes of meta on one page, not counting the last entry's.
+/// Maximum bytes of metadata on one page, not counting the last entry.
 const PAGE_BYTES_MAX: usize = 256 * 1024;
-/// Groups looked up at once.
+/// The number of groups that are fetched in one query.
 const GROUPS_LEN_MAX: usize = 100;
 
-/// The state at the beginning of a watch, in pages: names first, then groups, in byte order. Reads
-/// only what the filter wants, so that a narrow watch of a large table is cheap.
+/// The initial state of a watch, in pages: names first, then groups, in byte order. Only the ranges
+/// that match the filter are read, so a narrow watch of a large table is cheap.
 pub struct StatePages {
     table: Table,
     rest: VecDeque<Span>,
@@ -400,8 +401,8 @@ impl PageBuilder {
         }
     }
 
-    /// Takes entries of one list until the page is full. Returns the entry after which the list
-    /// continues, where `next` is the list's own answer.
+    /// Adds entries of one list until the page is full, and returns the cursor at which the list
+    /// continues. `next` is the cursor after all of `entries`.
     fn take_some(&mut self, entries: Vec<Entry>, next: Option<String>) -> Option<String> {
         let mut entries = entries.into_iter().peekable();
         while let Some(entry) = entries.next() {

@@ -14,8 +14,8 @@ use quorate_api::{FailureReason, without_reserve};
 
 use super::growth::Growth;
 
-/// The leases of each credential may gain one of so many parts of the limit even if nothing is
-/// free, as after a heal of two full sides.
+/// Each credential's leases may always grow by the limit divided by this number, even if nothing is
+/// free, for example after two full tables were merged.
 const GUARANTEED_PARTS: usize = 100;
 
 /// The limits of a table, in bytes.
@@ -23,7 +23,7 @@ const GUARANTEED_PARTS: usize = 100;
 pub struct TableLimits {
     /// The room that the accounts share, with the reserve.
     pub shared: usize,
-    /// The size that no command may take the table beyond, whatever the table consists of.
+    /// The hard limit, which no command may exceed regardless of what the table contains.
     pub ceiling: usize,
 }
 
@@ -42,10 +42,10 @@ impl TableLimits {
         self.shared - self.unreserved()
     }
 
-    /// Returns the room that is free after some growth, or none if the table is overfull then.
+    /// Returns the room that is free after some growth, or `None` if the table is overfull then.
     fn free(self, usage: &TableUsage, growth: usize, unleased_growth: usize) -> Option<usize> {
-        // Entries without a lease pass their limit by their last batch, by a heal, or when the
-        // limit falls. That must not cost the reserve.
+        // Entries without a lease can exceed their limit through their last batch, a merge, or a
+        // lowered limit. The excess must not use up the reserve.
         let unleased = (usage.unleased() + unleased_growth).min(self.unreserved());
         let leased = usage.leases.bytes() + growth - unleased_growth;
         Some(
@@ -62,9 +62,9 @@ pub struct TableAdmission(Arc<Mutex<AdmissionState>>);
 
 #[derive(Default)]
 struct AdmissionState {
-    /// The fewest bytes that each account was seen with since the reserve was last free, or since
-    /// the start. A node that starts with a full table cannot tell who has leaked, so it blames
-    /// nobody. Empty only before the first observation.
+    /// Each account's lowest observed usage since the reserve was last free, or since startup. A
+    /// node that starts with a full table cannot tell who has leaked, so it blames nobody. Empty
+    /// only before the first observation.
     baseline: BTreeMap<TableAccount, usize>,
     /// True if at most one credential can create leases, so that it competes with nobody.
     has_one_tenant: bool,
@@ -73,14 +73,14 @@ struct AdmissionState {
 }
 
 /// The room for admitted commands. It has to be kept until they are applied or discarded, because
-/// the commands that are under way together can be larger than the whole reserve.
+/// the commands that are in progress together can be larger than the whole reserve.
 pub struct Reservation {
     admission: TableAdmission,
     growth: Growth,
 }
 
 impl TableAdmission {
-    /// Notes the present usage, and the number of credentials that may write. To be called a few
+    /// Notes the current usage, and the number of credentials that may write. To be called a few
     /// times a second, also at a follower, but not before the node has caught up after its start.
     pub fn observe(&self, usage: &TableUsage, limits: TableLimits, tenants: usize) {
         let mut state = self.state();
@@ -171,7 +171,7 @@ mod tests {
     const LIMITS: TableLimits = TableLimits { shared: 1_000, ceiling: 2_000 };
     const UNLEASED: &str = "";
 
-    /// A table of which only the sizes exist.
+    /// A fake table that tracks only sizes.
     #[derive(Default)]
     struct Sizes {
         admission: TableAdmission,
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_are_under_way_count() {
+    fn commands_in_progress_count_against_the_limit() {
         let table = Sizes::default();
         let first = table.reserve("a", 900);
         assert!(

@@ -11,7 +11,7 @@ pub struct Growth(pub(super) BTreeMap<TableAccount, usize>);
 
 impl Growth {
     /// Returns the growth if all these commands succeed. Deletes among them are not subtracted,
-    /// because a delete may fail. `by` is the caller's credential, unless it may use any lease.
+    /// because a delete may fail. `by` is the client's credential, unless it may use any lease.
     pub fn of<'a, T: SizedTable>(
         actions: impl IntoIterator<Item = &'a Action>,
         by: Option<&CredentialName>,
@@ -72,13 +72,14 @@ fn entry_growth<T: SizedTable>(
 ) -> (TableAccount, usize) {
     let account_of = |lease: Option<&LeaseId>, by: Option<&CredentialName>| match lease {
         None => TableAccount::Unleased,
-        // The caller comes first, because the command that creates the lease may be under way.
+        // Prefer the client's credential, because the command that creates the lease may still be
+        // in progress.
         Some(lease) => TableAccount::Leases(by.cloned().or_else(|| table.credential_of(lease)?)),
     };
     let account = account_of(lease, by);
     let bytes = T::entry_bytes(holder, meta, lease);
-    // An entry that moves to another account is new there. Otherwise a tenant could pass on its
-    // entries to the account without leases, and take its own part again and again.
+    // An entry that moves to another account counts as new there. Otherwise a tenant could move its
+    // entries to the account without leases, and use its own share repeatedly.
     let replaced =
         table.replaced_entry(holder).filter(|old| account_of(old.lease.as_ref(), None) == account);
     let growth = match replaced {

@@ -1,7 +1,7 @@
 //! Registers a name, or joins a group, together with a new lease.
 //!
 //! The request is made of two ordinary commands, so it needs nothing new from the registries. They
-//! need not be atomic: the caller learns the lease's id only from a successful response, and a
+//! need not be atomic: the client learns the lease's id only from a successful response, and a
 //! lease that nobody keeps alive expires. The outcome of the request is that of the entry alone.
 
 use quorate_api::{
@@ -19,7 +19,7 @@ const TOO_LATE: CommandFailure = CommandFailure::NotApplied(FailureReason::Timeo
 
 impl Service {
     /// Creates a lease, and applies a registration or a join under it. All steps share one
-    /// deadline. The request is not idempotent, because a repetition gets another lease.
+    /// deadline. The request is not idempotent, because a retry gets another lease.
     pub async fn acquire(
         &self,
         caller: &Principal,
@@ -38,7 +38,7 @@ impl Service {
         let lease =
             match self.execute(caller, mode, create, WriteOptions { acks: 1, ..options }).await? {
                 Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
-                // Two callers that share a lease could both be granted the name.
+                // Two clients that share a lease could both be granted the name.
                 Ok(_) => {
                     let why = "the generated lease id is in use; send the request again".to_owned();
                     return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(why))));
@@ -59,7 +59,7 @@ impl Service {
         let result = self.execute(caller, mode, action, options).await?;
         match result.as_ref().map(|reply| &reply.value) {
             Ok(Outcome::Granted { .. } | Outcome::Held { .. }) => {}
-            // The second step took longer than the ttl. A new request can succeed.
+            // The second step took longer than the TTL. A new request can succeed.
             Ok(Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown)) => {
                 return Ok(Err(TOO_LATE));
             }
@@ -105,7 +105,7 @@ impl Service {
         })
     }
 
-    /// Revokes the lease of a failed request. If that fails too, the lease expires after its ttl.
+    /// Revokes the lease of a failed request. If that fails too, the lease expires after its TTL.
     /// The audit log is bypassed, because it would report that an admin had revoked a lease.
     async fn discard_lease(&self, mode: Mode, lease: LeaseId, deadline: Instant) {
         let revoke = Action::RevokeLease { lease, by: None };

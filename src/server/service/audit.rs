@@ -1,5 +1,5 @@
-//! The audit log: who has changed the cluster or ended somebody's entry, and whose tokens were
-//! refused. The node that takes a call logs it.
+//! The audit log records who changed the cluster or deleted another client's entry, and whose
+//! access tokens were rejected. The node that receives a request logs it.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -20,13 +20,13 @@ use crate::registry::CommandFailure;
 /// The log target of all lines of the audit log.
 pub const AUDIT: &str = "audit";
 
-/// The shortest time between two summaries of refused tokens.
+/// The minimum interval between two summaries of rejected requests.
 const SUMMARY_PERIOD: Duration = Duration::from_secs(60);
-/// The callers that one summary names. Anybody can be refused, from many addresses.
+/// Maximum number of clients in one summary, because an attacker can use many addresses.
 const CALLERS_MAX: usize = 20;
 
-/// A call that is under way. It is logged when it is dropped, so that a caller who hangs up leaves
-/// a line, too.
+/// A request in progress. It is logged on drop, so that it is recorded even if the client
+/// disconnects.
 pub struct AuditedCall<'a> {
     caller: &'a Principal,
     call: &'static str,
@@ -37,7 +37,7 @@ pub struct AuditedCall<'a> {
 }
 
 impl<'a> AuditedCall<'a> {
-    /// Begins a call that only admins may make.
+    /// Starts the audit record of an admin request.
     pub fn of_admin(caller: &'a Principal, call: &'static str, target: impl Display) -> Self {
         Self {
             caller,
@@ -48,7 +48,7 @@ impl<'a> AuditedCall<'a> {
         }
     }
 
-    /// Begins the deletion of `count` entries under a prefix.
+    /// Starts the audit record for deleting `count` entries under a prefix.
     pub fn of_deletion(
         caller: &'a Principal,
         mode: Mode,
@@ -69,7 +69,7 @@ impl<'a> AuditedCall<'a> {
         }
     }
 
-    /// Ends a deletion with the number of entries that it has deleted.
+    /// Completes the record of a deletion with the number of deleted entries.
     pub fn end_deletion(mut self, result: Result<u64, &CommandFailure>) {
         self.is_notable = !matches!(result, Ok(0) | Err(CommandFailure::NotApplied(_)));
         match result {
@@ -78,14 +78,14 @@ impl<'a> AuditedCall<'a> {
         }
     }
 
-    /// Begins a command. Returns none if it would not be logged.
+    /// Starts the audit record of a command. Returns `None` if the command would not be logged.
     pub fn of_command(caller: &'a Principal, mode: Mode, action: &Action) -> Option<Self> {
         let (call, is_notable) = match action {
             Action::Register { condition: Condition::Takeover | Condition::Present, .. } => {
                 ("takeover", true)
             }
             Action::Register { .. } => ("register", false),
-            // Without a token, these end the entry of whoever has it.
+            // Without a fencing token, these delete the entry regardless of who holds it.
             Action::Unregister { token, .. } => ("unregister", token.is_none()),
             Action::Leave { token, .. } => ("leave", token.is_none()),
             Action::Join { .. } => ("join", false),
@@ -131,7 +131,7 @@ impl<'a> AuditedCall<'a> {
     }
 }
 
-/// Returns the word for a call that has failed.
+/// Returns the logged result of a failed request.
 pub fn result_of(failure: &CommandFailure) -> &'static str {
     match failure {
         CommandFailure::NotApplied(_) => "not applied",
@@ -144,7 +144,8 @@ impl Drop for AuditedCall<'_> {
         let name = self.caller.name();
         let address = self.caller.address().map(tracing::field::display);
         let credential = name.as_ref().map_or("-", CredentialName::as_str);
-        // As quoted text: a name must not be able to forge a line. JSON has its own field `target`.
+        // The target is logged in quotes, so that a name cannot forge a log line. The field is
+        // called `on`, because JSON logs already have a field `target`.
         let call = self.call;
         let on = self.target.as_str();
         let result = self.result.as_str();
@@ -156,19 +157,19 @@ impl Drop for AuditedCall<'_> {
     }
 }
 
-/// The callers whose token was missing, unknown or not enough since the last summary. Clones share
-/// them.
+/// The clients whose access token was missing, unknown or insufficient since the last summary.
+/// Clones share this state.
 #[derive(Clone, Default)]
 pub struct RefusedCallers {
     counts: Arc<Mutex<BTreeMap<RefusedCaller, u64>>>,
     added: Arc<Notify>,
 }
 
-/// The default stands for all callers that did not fit into a summary.
+/// The default stands for all clients that did not fit into a summary.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct RefusedCaller {
     address: Option<IpAddr>,
-    /// None: the caller has shown no valid token.
+    /// `None` if the client presented no valid access token.
     credential: Option<String>,
 }
 
@@ -184,7 +185,8 @@ impl RefusedCallers {
         self.added.notify_one();
     }
 
-    /// Logs the first refusal at once, and further ones once a minute, until the task is aborted.
+    /// Logs the first rejection immediately, and further ones once a minute, until the task is
+    /// aborted.
     pub async fn summarise(self) {
         loop {
             self.added.notified().await;
@@ -193,14 +195,14 @@ impl RefusedCallers {
         }
     }
 
-    /// Logs the refusals since the last summary.
+    /// Logs the rejections since the last summary.
     pub fn log(&self) {
         let counts = std::mem::take(&mut *self.counts.lock().expect("no panic while held"));
         for (RefusedCaller { address, credential }, calls) in counts {
             let why = match (address, &credential) {
-                (None, None) => "refused calls of further callers",
-                (_, None) => "refused calls without a valid token",
-                (_, Some(_)) => "refused calls that the credential does not allow",
+                (None, None) => "rejected requests from other clients",
+                (_, None) => "rejected requests without a valid access token",
+                (_, Some(_)) => "rejected requests that the credential does not allow",
             };
             tracing::warn!(
                 target: AUDIT,

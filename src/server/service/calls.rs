@@ -1,4 +1,4 @@
-//! Calls to the registry of a mode, and messages.
+//! Requests to the registry of a mode, and messages.
 
 use std::sync::Arc;
 
@@ -17,13 +17,13 @@ use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, WatchFailure,
 };
 
-/// A command without an answer may have been applied.
+/// A command without a response may have been applied.
 const NO_ANSWER: CommandFailure = CommandFailure::Unknown(FailureReason::Timeout);
 
 pub(super) type CommandResult<T> = Result<Reply<T>, CommandFailure>;
 
-/// The part of [`CommandOptions`] that a caller may choose. Whose leases it may use is not among
-/// them: the service takes that from the credential.
+/// The part of [`CommandOptions`] that a client may choose. Which leases it may use is determined
+/// by its credential instead.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteOptions {
     pub deadline: Instant,
@@ -39,7 +39,7 @@ impl WriteOptions {
 }
 
 impl Service {
-    /// Applies one command. The credential in a command about a lease is replaced by the caller's.
+    /// Applies one command. The credential in a command about a lease is replaced by the client's.
     pub async fn execute(
         &self,
         caller: &Principal,
@@ -82,8 +82,8 @@ impl Service {
         Ok(result)
     }
 
-    /// Keeps leases alive. `by` is replaced by the caller's credential, and the registry refuses
-    /// the leases of others, each on its own.
+    /// Renews leases. `by` is replaced by the client's credential, and the registry rejects each
+    /// lease that belongs to another credential.
     pub async fn keep_alive(
         &self,
         caller: &Principal,
@@ -97,7 +97,7 @@ impl Service {
             .await)
     }
 
-    /// Answers a query with what the caller may see.
+    /// Executes a query, and returns only what the client may read.
     pub async fn query(
         &self,
         caller: &Principal,
@@ -117,7 +117,8 @@ impl Service {
         Ok(self.meter().queries.of(mode).time(answer).await)
     }
 
-    /// Begins a watch. It may name only what the caller may read; prefixes are filtered instead.
+    /// Opens a watch. Exact names and groups must be readable by the client, while results for
+    /// prefixes are filtered.
     pub async fn watch(
         &self,
         caller: &Principal,
@@ -133,7 +134,8 @@ impl Service {
         Ok(begun.map(|messages| VisibleWatch::new(messages, caller.clone())))
     }
 
-    /// Sends a message, and returns the number of inboxes that got it. None: the name has no owner.
+    /// Sends a message. Returns the number of inboxes that received it, or `None` if the name has
+    /// no owner.
     pub async fn send(
         &self,
         caller: &Principal,
@@ -147,7 +149,8 @@ impl Service {
             .await)
     }
 
-    /// Opens an inbox of any owner. Owners have no permissions; names and groups do.
+    /// Opens the inbox of any owner. Permissions apply to the name or group of each message, not to
+    /// the owner.
     pub fn open_inbox(
         &self,
         caller: &Principal,
@@ -184,8 +187,8 @@ impl Service {
         Ok(self.registry(mode).read_nodes_max())
     }
 
-    /// Checks that this node serves a mode, or both. It takes no caller: load balancers have no
-    /// credential, and the result says nothing about any entry.
+    /// Checks that this node serves one or both modes. This needs no authentication, because load
+    /// balancers have no credential and the result reveals no entry.
     pub async fn ready(&self, mode: Option<Mode>, deadline: Instant) -> Result<(), FailureReason> {
         let serves = async {
             for mode in [Mode::Ap, Mode::Cp]
@@ -200,7 +203,7 @@ impl Service {
     }
 }
 
-/// Refuses a command that the caller may not give, and names the caller in one about a lease.
+/// Checks the client's permission for a command, and sets its credential in lease commands.
 fn authorize(caller: &Principal, action: &mut Action) -> Result<(), Forbidden> {
     caller.check_action(action)?;
     match action {

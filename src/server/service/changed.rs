@@ -1,4 +1,4 @@
-//! The change check, with which a caller confirms a read without repeating it (protocol G3).
+//! The change check, with which a client confirms a read without repeating it (protocol G3).
 
 use quorate_api::{ChangedBody, Mode, Name, NameSelection, Page, Position, Query, Reply};
 use ring::digest::{Context, SHA256};
@@ -8,7 +8,7 @@ use super::principal::{Forbidden, Principal};
 use crate::registry::{QueryFailure, QueryOptions};
 
 impl Service {
-    /// Checks whether any selected name that the caller may read has changed after a position.
+    /// Checks whether any selected name that the client may read has changed after a position.
     pub async fn changed(
         &self,
         caller: &Principal,
@@ -39,7 +39,7 @@ impl Service {
     }
 }
 
-/// Returns a digest of the prefixes that a caller may read, which is the same on every node.
+/// Returns a digest of the prefixes that a client may read, which is the same on every node.
 fn scope(caller: &Principal) -> String {
     let mut digest = Context::new(&SHA256);
     for prefix in caller.readable().chain(caller.is_admin().then_some("")) {

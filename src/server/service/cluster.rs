@@ -1,5 +1,5 @@
-//! Calls to the node as a whole. Any known caller may look; only admins may change the cluster or
-//! take a backup.
+//! Requests about the node and the cluster. Any authenticated client may read the status, but only
+//! admins may change the cluster or take a backup.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::{Service, by_deadline};
 use crate::cluster::{Backup, ChangeRefusal, MembershipChange, MembershipOutcome};
 use crate::registry::{CommandFailure, CommandOptions};
 
-/// The most conflict records that a node keeps.
+/// Maximum number of conflict records that a node keeps.
 const RECORDS_MAX: usize = 100_000;
 
 impl Service {
@@ -21,8 +21,9 @@ impl Service {
         Ok(self.backends.cluster.status())
     }
 
-    /// Returns the nodes' addresses for clients. It takes no caller, since a request's origin is
-    /// compared with them before its credential is read. Do not show them to unknown callers.
+    /// Returns the nodes' client URLs. There is no permission check, because a request's origin is
+    /// compared with these URLs before authentication. Do not reveal them to unauthenticated
+    /// clients.
     pub fn node_urls(&self) -> impl Iterator<Item = (NodeId, String)> + use<> {
         self.backends
             .cluster
@@ -32,23 +33,25 @@ impl Service {
             .filter_map(|node| Some((node.id, node.http?)))
     }
 
-    /// Returns why a majority of the peers refuses this node, if so. It takes no caller, as
-    /// [`Service::ready`] does not.
+    /// Returns the reason if a majority of the peers rejects this node. Like [`Service::ready`],
+    /// this needs no authentication.
     pub fn refused_by_peers(&self) -> Option<String> {
         self.backends.cluster.refused()
     }
 
-    /// Returns why this node and some member refuse each other, if so. It takes no caller either.
+    /// Returns the reason if this node and some member reject each other. This needs no
+    /// authentication.
     pub fn any_refusal(&self) -> Option<String> {
         self.backends.cluster.status().nodes.into_iter().find_map(|node| node.refused)
     }
 
-    /// Returns what this node waits for, if it joins the cluster and does not have its role yet.
+    /// Returns what this node is waiting for, if it is still joining the cluster.
     pub fn joining(&self) -> Option<String> {
         self.backends.cluster.joining()
     }
 
-    /// Returns why this node serves neither mode, if it may be a second cluster.
+    /// Returns the reason if this node has suspended both modes because it may have formed a second
+    /// cluster.
     pub fn suspension(&self) -> Option<String> {
         self.backends.cluster.suspension()
     }
@@ -123,8 +126,8 @@ impl Service {
         Ok(result)
     }
 
-    /// Returns records after a given one whose names the caller may read: as many as wanted, if
-    /// there are so many, or more.
+    /// Returns the conflict records after `after` that the client may read. Returns at least
+    /// `wanted` records if that many exist.
     pub fn conflicts(
         &self,
         caller: &Principal,
@@ -148,7 +151,7 @@ impl Service {
         }
     }
 
-    /// Acknowledges a conflict record, for a caller who may write its name. Returns false if there
+    /// Acknowledges a conflict record, for a client that may write its name. Returns false if there
     /// is no such record.
     pub fn acknowledge_conflict(
         &self,
@@ -161,7 +164,8 @@ impl Service {
                 Ok(records) => records,
                 Err(reason) => return Ok(Err(reason)),
             };
-            // A record that arrives after this look has not been checked.
+            // Return early, because a record that arrived after this lookup would bypass the
+            // permission check.
             let Some(record) = records.iter().find(|record| record.id == *id) else {
                 return Ok(Ok(false));
             };

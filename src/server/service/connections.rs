@@ -1,4 +1,4 @@
-//! The connections and streams of all clients, and who gives way when there is no room
+//! Tracks the connections and streams of all clients, and decides which to evict at a limit
 //! (protocol M5).
 
 use std::collections::BTreeMap;
@@ -128,7 +128,7 @@ impl OpenConnections {
         self.meter.connection_bytes_max.set((limits.bytes + UNAUTHENTICATED_BYTES) as i64);
     }
 
-    /// Adds a connection that has just arrived. Waits briefly if no other one can give way yet.
+    /// Adds a new connection. Waits briefly if no other connection can be evicted yet.
     pub async fn accept(self: &Arc<Self>, from: Option<IpAddr>) -> ConnectionTicket {
         loop {
             while self.awaits_evictions() {
@@ -160,7 +160,7 @@ impl OpenConnections {
         Ok(ConnectionTicket { all: self.clone(), place, evicted })
     }
 
-    /// Adds one of at most `max` streams. Returns none if the caller has had its share.
+    /// Adds one of at most `max` streams. Returns `None` if the client has used up its share.
     pub fn open_stream(self: &Arc<Self>, caller: &Principal, max: usize) -> Option<StreamTicket> {
         let party = Party::of(caller);
         let mut tables = self.tables();
@@ -188,7 +188,7 @@ impl OpenConnections {
         self.tables().is_nearly_full()
     }
 
-    /// Remembers a caller that got 429, for the log.
+    /// Remembers a client that got 429, for the log.
     pub fn note_rejection(&self, caller: &Principal) {
         self.tables().last_rejected = Some(Party::of(caller));
     }
@@ -261,7 +261,7 @@ impl OpenConnections {
     }
 }
 
-/// The right to one open connection. Its owner has to drop it as soon as it is evicted.
+/// A permit for one open connection. Its owner must drop it as soon as it is evicted.
 pub struct ConnectionTicket {
     all: Arc<OpenConnections>,
     /// Only the connection's task takes this lock, so further requests contend for nothing.
@@ -277,8 +277,8 @@ struct Place {
 }
 
 impl ConnectionTicket {
-    /// Attributes the connection to the authenticated caller of its latest request, because a proxy
-    /// uses one connection for many credentials. Returns false if the caller has had its share.
+    /// Attributes the connection to the authenticated client of its latest request, because a proxy
+    /// uses one connection for many credentials. Returns false if the client has used up its share.
     pub fn admit(&self, caller: &Principal) -> bool {
         let mut place = self.place();
         let name = caller.rights().map(|rights| &rights.name);
@@ -315,14 +315,15 @@ impl ConnectionTicket {
     pub fn set_buffered(&self, bytes: usize, is_stalled_stream: bool) {
         let mut place = self.place();
         let mut tables = self.all.tables();
-        // An event cannot be split. Its watcher would be evicted at each attempt to resume.
+        // Cap the charge, because an event cannot be split, and its watcher would otherwise be
+        // evicted on every attempt to resume.
         place.bytes = CONNECTION_BYTES + bytes.min(tables.limits.bytes / 2);
         tables.table_of(&place).set_weight(place.id, place.bytes);
         tables.table_of(&place).set_expendable(place.id, is_stalled_stream);
         self.all.enforce_bytes(&mut tables);
     }
 
-    /// Waits until the connection has to give way.
+    /// Waits until the connection is evicted.
     pub async fn evicted(&self) {
         self.evicted.notified().await;
     }
@@ -344,11 +345,11 @@ impl Drop for ConnectionTicket {
     }
 }
 
-/// The right to one open stream.
+/// A permit for one open stream.
 pub struct StreamTicket {
     all: Arc<OpenConnections>,
     id: ConnectionId,
-    /// Notified when the stream has to give way.
+    /// Notified when the stream is evicted.
     pub evicted: Arc<Notify>,
 }
 

@@ -1,8 +1,8 @@
-//! Credentials, and the callers that they stand for.
+//! Credentials and their access tokens.
 //!
-//! The server's file has one JSON object a line, so that lines can be added and removed by hand.
-//! Empty lines and comments (`#`) are skipped. A name may have two lines with equal rights while
-//! its token is being changed.
+//! The credentials file has one JSON object per line, so that it can be edited by hand. Empty lines
+//! and comments (`#`) are skipped. While an access token is being rotated, a name may have two
+//! lines with equal permissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -19,22 +19,23 @@ use tokio::sync::watch;
 
 use super::principal::{Principal, Rights, TokenHash};
 
-/// The beginning of every token, by which scanners for leaked secrets find it.
+/// The prefix of every access token, which lets secret scanners recognise it.
 const TOKEN_PREFIX: &str = "quorate_";
-/// Random bytes in a token: so many that its hash needs neither salt nor a slow function.
+/// The random bytes in an access token. With this much entropy, the hash needs neither a salt nor a
+/// slow function.
 const TOKEN_LEN: usize = 32;
 
 /// Credentials that may be replaced while a server runs.
 pub type CurrentCredentials = Arc<ArcSwap<Credentials>>;
 
-/// All credentials that a server accepts, by the hashes of their tokens.
+/// All credentials that a server accepts, by the hashes of their access tokens.
 pub struct Credentials {
     entries: Vec<(TokenHash, Principal)>,
     /// Never sends. Its receivers wake up when these credentials are replaced, and so dropped.
     replaced: watch::Sender<()>,
 }
 
-/// The end of a caller's rights, which a stream waits for.
+/// Lets a stream wait for the revocation of its client's access token.
 #[derive(Clone)]
 pub struct Revocation {
     pub(super) credentials: Option<CurrentCredentials>,
@@ -42,7 +43,7 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// Waits until the caller's token is gone, or has other rights.
+    /// Waits until the client's access token is removed, or its permissions change.
     pub async fn wait(&self) {
         let Some(credentials) = &self.credentials else { return pending().await };
         let if_valid =
@@ -55,19 +56,19 @@ impl Revocation {
     }
 }
 
-/// The reason why a file of credentials is refused. It names the line but never quotes it: somebody
-/// may have put a token there.
+/// The reason why a credentials file is invalid. It gives the line number but never quotes the
+/// line, which might contain an access token.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialsError {
     #[error("line {line}: not a credential; `quorate credential new NAME` prints one")]
     Malformed { line: usize },
-    #[error("line {line}: sha256 has to be 64 hexadecimal digits")]
+    #[error("line {line}: sha256 must be 64 hexadecimal digits")]
     NoHash { line: usize },
-    #[error("line {line}: the same token as on an earlier line")]
+    #[error("line {line}: the same access token as on an earlier line")]
     SameToken { line: usize },
-    #[error("line {line}: {name} is listed already, with other rights")]
+    #[error("line {line}: {name} is already listed with different permissions")]
     OtherRights { line: usize, name: CredentialName },
-    #[error("no credential in it: with it, nobody could come in")]
+    #[error("the file contains no credential, so no client could authenticate")]
     Empty,
 }
 
@@ -85,13 +86,13 @@ struct Line {
     admin: bool,
 }
 
-/// A new credential: the token for its holder, and the line for the server's file.
+/// A new credential: the access token for its holder, and the line for the server's file.
 pub struct NewCredential {
     pub token: String,
     pub line: String,
 }
 
-/// Creates a credential with a random token.
+/// Creates a credential with a random access token.
 pub fn create_credential(rights: &Rights) -> NewCredential {
     let mut random = [0; TOKEN_LEN];
     SystemRandom::new().fill(&mut random).expect("the operating system has randomness");
@@ -116,15 +117,15 @@ impl Credentials {
         }
     }
 
-    /// Returns the good lines of a text that [`Credentials::parse`] refuses, so that a mistake in
-    /// one line does not keep a deleted token alive. None: it has only bad lines, and so is most
-    /// likely another file.
+    /// Returns the valid lines of a file that [`Credentials::parse`] rejects, so that a typo in one
+    /// line does not keep a deleted access token valid. Returns `None` if all lines are invalid,
+    /// because it is then probably the wrong file.
     pub fn salvage(text: &str) -> Option<Self> {
         let (credentials, error) = Self::parse_lines(text);
         (error.is_none() || !credentials.entries.is_empty()).then_some(credentials)
     }
 
-    /// Returns the good lines, and the error of the first bad one.
+    /// Returns the valid lines, and the error for the first invalid line.
     fn parse_lines(text: &str) -> (Self, Option<CredentialsError>) {
         let mut entries = Vec::<(TokenHash, Principal)>::new();
         let mut names = BTreeMap::<CredentialName, Principal>::new();
@@ -161,24 +162,24 @@ impl Credentials {
         (Self { entries, replaced: watch::Sender::new(()) }, first_error)
     }
 
-    /// Returns whether a caller's token is here, with the same rights.
+    /// Returns whether a client's access token is here, with the same permissions.
     pub(super) fn has(&self, caller: &Principal) -> bool {
         self.entries
             .iter()
             .any(|(hash, known)| caller.token() == Some(hash) && caller.rights() == known.rights())
     }
 
-    /// Returns the number of credentials that may write something. Two tokens may share one.
+    /// Returns the number of credentials that may write something. Two access tokens may share one.
     pub fn writers(&self) -> usize {
         let writers = self.entries.iter().filter(|(_, caller)| caller.is_writer());
         BTreeSet::from_iter(writers.map(|(_, caller)| caller.name())).len()
     }
 
-    /// Returns the holder of a token.
+    /// Returns the holder of an access token.
     pub fn find(&self, token: &[u8]) -> Option<&Principal> {
         let hash = hash(token);
         let mut found = u64::MAX;
-        // Compare all hashes to the end, so that the timing reveals nothing about a token.
+        // Compare all hashes to the end, so that the timing reveals nothing about an access token.
         for (at, (known, _)) in self.entries.iter().enumerate() {
             found.conditional_assign(&(at as u64), known.ct_eq(&hash));
         }
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_finds_its_own_rights_and_no_others() {
+    fn a_token_finds_its_own_permissions_and_no_others() {
         let team = create_credential(&rights("team", "team/"));
         let other = create_credential(&rights("other", ""));
         let file = format!("# who may come in\n\n{}\n  {}\n", team.line, other.line);
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_good_lines_of_a_bad_file_count_unless_there_are_only_bad_ones() {
+    fn the_valid_lines_of_an_invalid_file_are_used_unless_there_are_none() {
         let team = create_credential(&rights("team", "team/"));
         let salvaged = Credentials::salvage(&format!("oops\n{}\n", team.line)).unwrap();
         assert!(salvaged.find(team.token.as_bytes()).is_some());

@@ -24,7 +24,7 @@ struct Listed {
 }
 
 impl Service {
-    /// Deletes or counts one page of the entries under a prefix. The caller needs the permission to
+    /// Deletes or counts one page of the entries under a prefix. The client needs the permission to
     /// write the whole prefix, also for a dry run, which thus predicts the real one.
     pub async fn delete_prefix(
         &self,
@@ -126,7 +126,7 @@ async fn list_members(
         registry.query(Query::Groups { page }, options).await?;
     let Answer::Groups { groups, mut next } = value else { return Err(not_a_list()) };
 
-    // The cursor is the caller's input, and must not lead out of the prefix that was authorized.
+    // The cursor is the client's input, and must not lead out of the prefix that was authorized.
     let unfinished = within_group
         .filter(|(group, _)| group.starts_with(&request.prefix))
         .and_then(|(group, member)| Some((group.parse::<Group>().ok()?, Some(member.to_owned()))));

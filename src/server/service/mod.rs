@@ -1,18 +1,19 @@
-//! The only way from an API to the registries and the cluster. It knows no HTTP.
+//! The service layer, through which every API reaches the registries and the cluster. It is
+//! independent of HTTP.
 //!
-//! A [`Service`] owns them and never hands them out. Each call that reads or changes anything takes
-//! its caller, checks it, and ends by its deadline. So a route cannot forget a permission. A route
-//! may also check early, to refuse a request before it reads the body.
+//! A [`Service`] owns the backends and never exposes them. Each method that reads or writes data
+//! takes a principal, checks its permissions, and returns by its deadline, so a route cannot forget
+//! a permission check. A route may also check early, to reject a request before reading its body.
 //!
-//! - [`principal`]: callers and their rights
-//! - [`credentials`]: the tokens that stand for callers
-//! - [`connections`]: the connections and streams that callers hold
+//! - [`principal`]: clients and their permissions
+//! - [`credentials`]: credentials and their access tokens
+//! - [`connections`]: the connections and streams that clients hold
 //! - [`audit`]: the log of who did what
 //! - [`calls`]: commands, queries, keep-alives, watches and messages
 //! - [`acquire`]: a name or membership together with a new lease
 //! - [`changed`]: the change check
 //! - [`deletion`]: deletion by prefix
-//! - [`visibility`]: the part of a list or a stream that a caller may read
+//! - [`visibility`]: the part of a list or a stream that a client may read
 //! - [`cluster`]: the cluster's status and members, conflicts, faults
 //! - [`tenants`]: who uses the registries, and revoking the leases of a credential
 
@@ -45,8 +46,8 @@ use crate::messages::Messaging;
 use crate::metrics::Meter;
 use crate::registry::Registry;
 
-/// The time that a call has after its deadline. A registry knows the deadline, and should itself
-/// say by then what it has done.
+/// The grace period after a request's deadline. The registry knows the deadline, and should report
+/// the outcome itself within this time.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(250);
 
 /// The parts of a node that a [`Service`] guards.
@@ -60,7 +61,7 @@ pub struct Backends {
 
 /// The registries and the cluster of a node, behind the permission check.
 ///
-/// Calls return [`Forbidden`] if they were not made, and otherwise their own result.
+/// Methods return [`Forbidden`] if the permission check fails, and otherwise the backend's result.
 pub struct Service {
     backends: Backends,
     credentials: Option<CurrentCredentials>,
@@ -84,27 +85,27 @@ impl Service {
         &self.connections
     }
 
-    /// Requires one of these credentials of every caller.
+    /// Requires every client to present one of these credentials.
     pub fn with_credentials(self, credentials: CurrentCredentials) -> Self {
         Self { credentials: Some(credentials), ..self }
     }
 
-    /// Returns the caller of all calls, or none if callers need a credential.
+    /// Returns the anonymous principal, or `None` if clients need a credential.
     pub fn anybody(&self) -> Option<Principal> {
         self.credentials.is_none().then(Principal::anybody)
     }
 
-    /// Returns the holder of a token.
+    /// Returns the holder of an access token.
     pub fn authenticate(&self, token: &[u8]) -> Option<Principal> {
         self.credentials.as_ref()?.load().find(token).cloned()
     }
 
-    /// Returns whether the caller's token has been revoked, or has other rights by now.
+    /// Returns whether the client's access token has been revoked, or its permissions have changed.
     pub fn is_revoked(&self, caller: &Principal) -> bool {
         self.credentials.as_ref().is_some_and(|credentials| !credentials.load().has(caller))
     }
 
-    /// Returns the means to wait until [`Service::is_revoked`] is true.
+    /// Returns a handle for waiting until [`Service::is_revoked`] is true.
     pub fn revocation(&self, caller: &Principal) -> Revocation {
         Revocation { credentials: self.credentials.clone(), caller: caller.clone() }
     }
@@ -137,7 +138,7 @@ impl WaitingService {
         Self { meter, credentials }
     }
 
-    /// Returns the meter, unless callers need a token and this is none of theirs.
+    /// Returns the meter, unless an access token is required and this one is missing or invalid.
     pub fn meter(&self, token: Option<&[u8]>) -> Option<&Meter> {
         let knows = |known: &CurrentCredentials| {
             token.is_some_and(|token| known.load().find(token).is_some())
@@ -146,7 +147,7 @@ impl WaitingService {
     }
 }
 
-/// Returns the result of a call, or `late` if there is none shortly after the deadline.
+/// Returns the future's result, or `late` if it has not finished shortly after the deadline.
 async fn by_deadline<T, E>(
     deadline: Instant,
     late: E,
@@ -155,7 +156,7 @@ async fn by_deadline<T, E>(
     tokio::select! {
         biased;
         result = call => result,
-        // Not `timeout_at`, which always makes a timer: most lookups are answered before.
+        // `timeout_at` would always create a timer, although most lookups finish on the first poll.
         () = async { sleep_until(deadline + DEADLINE_MARGIN).await } => Err(late),
     }
 }

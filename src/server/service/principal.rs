@@ -1,6 +1,6 @@
-//! The caller of a call, and what it may do: names and groups with the prefixes of its credential,
-//! and the leases that it has created. Admins, and all callers of a server without credentials, may
-//! do everything.
+//! Principals and their permissions. A client may access the names and groups under its
+//! credential's prefixes, and the leases that it has created. Admins, and all clients of a server
+//! without credentials, may do everything.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,18 +8,18 @@ use std::sync::atomic::AtomicUsize;
 
 use quorate_api::{Action, CredentialBody, CredentialName, Query};
 
-/// The rights of a credential. A prefix covers the names and the groups that begin with it; the
-/// empty one covers all.
+/// The permissions of a credential. A prefix covers the names and the groups that begin with it;
+/// the empty one covers all.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rights {
     pub name: CredentialName,
     pub read: Vec<String>,
     pub write: Vec<String>,
-    /// May read and write everything, end all leases, and change the cluster and its faults.
+    /// May read and write everything, revoke any lease, change the cluster, and inject faults.
     pub admin: bool,
 }
 
-/// The caller of a call: the credential that it has shown, and the address that it calls from.
+/// The sender of a request: its credential and its source address.
 #[derive(Clone, Debug)]
 pub struct Principal(Identity, Option<IpAddr>);
 
@@ -27,18 +27,18 @@ pub struct Principal(Identity, Option<IpAddr>);
 enum Identity {
     /// The server has no credentials.
     Anybody,
-    /// The caller has shown no valid credential.
+    /// The client has presented no valid credential.
     Unknown,
     Known(Arc<Account>),
 }
 
-/// A token's rights, and the resources that all requests of its credential have taken.
+/// An access token's permissions, and the resources that all requests of its credential have taken.
 #[derive(Debug)]
 struct Account {
     rights: Rights,
-    /// None for a server's only credential, which leaves no room for others.
+    /// `None` for a server's only credential, which does not have to leave room for others.
     usage: Option<Arc<Usage>>,
-    /// None for a caller that code within the process has named.
+    /// `None` for a principal that was created in-process.
     token: Option<TokenHash>,
 }
 
@@ -48,23 +48,23 @@ pub(super) type TokenHash = [u8; 32];
 #[derive(Debug, Default)]
 pub struct Usage(pub [AtomicUsize; 3]);
 
-/// A call that its caller may not make. Nothing was done.
+/// The error for a request that the client is not permitted to make. Nothing was applied.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this credential may not {0}")]
 pub struct Forbidden(String);
 
 impl Principal {
-    /// Returns the caller of a server without credentials, who may do everything.
+    /// Returns the principal for a server without credentials, which may do everything.
     pub(super) fn anybody() -> Self {
         Self(Identity::Anybody, None)
     }
 
-    /// Returns a caller without a valid credential, who may do nothing.
+    /// Returns the principal for an unauthenticated client, which may do nothing.
     pub fn unknown() -> Self {
         Self(Identity::Unknown, None)
     }
 
-    /// Returns the caller with these rights.
+    /// Returns a principal with these permissions.
     pub fn with(rights: Rights) -> Self {
         Self(
             Identity::Known(Arc::new(Account { rights, usage: Some(Arc::default()), token: None })),
@@ -72,7 +72,7 @@ impl Principal {
         )
     }
 
-    /// Returns the same caller as the holder of a token. The two share their usage.
+    /// Returns a copy that is tied to an access token. The copy shares this principal's usage.
     pub(super) fn holding(&self, token: TokenHash) -> Self {
         let Some(Account { rights, usage, .. }) = self.account() else { return self.clone() };
         Self(
@@ -85,7 +85,7 @@ impl Principal {
         )
     }
 
-    /// Returns the same caller as the holder of a server's only credential.
+    /// Returns a copy without usage tracking, for a server's only credential.
     pub(super) fn without_competitors(&self) -> Self {
         let Some(Account { rights, token, .. }) = self.account() else { return self.clone() };
         Self(
@@ -98,7 +98,7 @@ impl Principal {
         )
     }
 
-    /// Returns the same caller at this address.
+    /// Sets the source address.
     pub fn at(self, address: Option<IpAddr>) -> Self {
         Self(self.0, address)
     }
@@ -115,7 +115,7 @@ impl Principal {
         matches!(self.0, Identity::Anybody) || self.rights().is_some_and(|rights| rights.admin)
     }
 
-    /// Returns the resources that the caller's credential has taken, if it competes with others.
+    /// Returns the resources that the client's credential has taken, if it competes with others.
     pub fn usage(&self) -> Option<&Usage> {
         self.account()?.usage.as_deref()
     }
@@ -131,18 +131,18 @@ impl Principal {
         }
     }
 
-    /// Returns the name that the caller's new leases belong to.
+    /// Returns the name that the client's new leases belong to.
     pub(super) fn name(&self) -> Option<CredentialName> {
         self.rights().map(|rights| rights.name.clone())
     }
 
-    /// Returns the name whose leases the caller may use, or none if the caller may use all.
+    /// Returns the credential whose leases the client may use, or `None` if it may use all leases.
     pub(super) fn lease_scope(&self) -> Result<Option<CredentialName>, Forbidden> {
         self.check_known()?;
         Ok(if self.is_admin() { None } else { self.name() })
     }
 
-    /// Returns the prefixes that a caller who is no admin may read: also those that it may write.
+    /// Returns the prefixes that a non-admin client may read, which include its writable prefixes.
     pub(super) fn readable(&self) -> impl Iterator<Item = &str> {
         self.rights()
             .into_iter()
@@ -150,8 +150,8 @@ impl Principal {
             .map(String::as_str)
     }
 
-    /// Returns the caller's rights. Lists leave out what it may not read, so only these rights tell
-    /// a caller whether a key is absent or hidden from it.
+    /// Returns the client's permissions. Lists leave out what it may not read, so only these
+    /// permissions tell a client whether a key is absent or hidden from it.
     pub fn describe(&self) -> Result<CredentialBody, Forbidden> {
         self.check_known()?;
         let name = self.name().map(String::from);
@@ -167,34 +167,34 @@ impl Principal {
         self.is_admin() || self.readable().any(|prefix| key.starts_with(prefix))
     }
 
-    /// Refuses a caller without a valid credential, if the server has credentials.
+    /// Rejects a client without a valid credential, if the server has credentials.
     pub(super) fn check_known(&self) -> Result<(), Forbidden> {
         check(!matches!(self.0, Identity::Unknown), "use", "this server")
     }
 
-    /// Refuses callers who are not admins, who alone may change the cluster and its faults.
+    /// Rejects a client that is not an admin. Only admins may change the cluster or inject faults.
     pub fn check_admin(&self) -> Result<(), Forbidden> {
         check(self.is_admin(), "change", "the cluster")
     }
 
-    /// Refuses a name or group that the caller may not read.
+    /// Rejects a name or group that the client may not read.
     pub fn check_read(&self, key: &str) -> Result<(), Forbidden> {
         check(self.may_read(key), "read", key)
     }
 
-    /// Refuses a name or group that the caller may not write.
+    /// Rejects a name or group that the client may not write.
     pub fn check_write(&self, key: &str) -> Result<(), Forbidden> {
         let covers =
             |rights: &Rights| rights.write.iter().any(|prefix| key.starts_with(prefix.as_str()));
         check(self.is_admin() || self.rights().is_some_and(covers), "write", key)
     }
 
-    /// Returns whether the caller may write any name or group.
+    /// Returns whether the client may write any name or group.
     pub(super) fn is_writer(&self) -> bool {
         self.is_admin() || self.rights().is_some_and(|rights| !rights.write.is_empty())
     }
 
-    /// Rejects a caller who may write nothing, and so has no use for this resource.
+    /// Rejects a client that may write nothing, and so has no use for this resource.
     pub(super) fn check_writer(&self, resource: &str) -> Result<(), Forbidden> {
         match self.is_writer() {
             true => Ok(()),
@@ -204,7 +204,7 @@ impl Principal {
         }
     }
 
-    /// Rejects a caller who is not an admin. `action` completes "this credential may not".
+    /// Rejects a client that is not an admin. `action` completes "this credential may not".
     pub(super) fn check_admin_for(&self, action: &str) -> Result<(), Forbidden> {
         if self.is_admin() {
             Ok(())
@@ -213,7 +213,8 @@ impl Principal {
         }
     }
 
-    /// Refuses a command by its name or group. Only the registry knows who made a lease.
+    /// Checks the permission for a command's name or group. The registry checks lease ownership,
+    /// because only it knows who created a lease.
     pub fn check_action(&self, action: &Action) -> Result<(), Forbidden> {
         match action {
             Action::Register { name, .. } | Action::Unregister { name, .. } => {
@@ -227,7 +228,7 @@ impl Principal {
         }
     }
 
-    /// Refuses a query for something that the caller may not see. Lists are filtered instead.
+    /// Rejects a query for something that the client may not see. Lists are filtered instead.
     pub(super) fn check_query(&self, query: &Query) -> Result<(), Forbidden> {
         match query {
             Query::Whereis { name, .. } => self.check_read(name.as_str()),
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_caller_may_do_nothing() {
+    fn an_unknown_client_may_do_nothing() {
         let unknown = Principal::unknown();
         assert!(!unknown.is_admin() && !unknown.may_read("") && unknown.check_write("").is_err());
         assert!(unknown.lease_scope().is_err(), "no name would stand for all leases");

@@ -12,7 +12,7 @@ use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions, Registry};
 
-/// The most leases that one request revokes.
+/// Maximum number of leases that one request revokes.
 const REVOKE_LEN_MAX: usize = 250;
 
 impl Service {
@@ -82,7 +82,8 @@ async fn revoke_page(
         )));
     };
 
-    // On behalf of the credential, because another tenant may have taken a listed id by now.
+    // Revoke on behalf of the credential, because another tenant may have reused a listed id by
+    // now.
     let options = CommandOptions::new(deadline);
     let revoke = |lease| {
         registry.execute(Action::RevokeLease { lease, by: Some(credential.clone()) }, &options)

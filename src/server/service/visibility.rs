@@ -1,4 +1,4 @@
-//! Leaves out of lists and watches what a caller may not read.
+//! Filters lists and watches down to what a client may read.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::registry::{
     QueryFailure, QueryOptions, Registry, StreamBacklog, WatchItem, WatchStream,
 };
 
-/// A watch that has only what its caller may read.
+/// A watch that has only what its client may read.
 pub struct VisibleWatch {
     messages: Box<dyn WatchStream>,
     caller: Principal,
@@ -42,7 +42,8 @@ impl VisibleWatch {
             }
 
             let mut message = item.into_message();
-            // Of changes with one position only the first has it, and the caller may not see that.
+            // If several changes share a position, only the first carries it, and that change may
+            // have been filtered out.
             if let WatchEvent::Change(_) = message.event {
                 message.position = message.position.or(skipped);
             }
@@ -56,7 +57,7 @@ impl VisibleWatch {
                 }
                 None => self.skipped = message.position,
             }
-            // A caller that may read nothing would hold this thread for a scan of the whole table.
+            // A client that may read nothing would hold this thread for a scan of the whole table.
             if is_state {
                 tokio::task::yield_now().await;
             }
@@ -64,7 +65,7 @@ impl VisibleWatch {
     }
 }
 
-/// Returns the answer to a query as far as a caller who is no admin may see it.
+/// Executes a query for a non-admin client, and returns only what the client may read.
 pub(super) async fn query(
     registry: &dyn Registry,
     query: Query,
@@ -94,7 +95,7 @@ fn hide_foreign_lease(answer: &mut Answer, caller: &Principal) {
             status.entries.retain(|entry| may_read(caller, entry));
         }
         Answer::Lease(_) => *answer = Answer::Refused(Refusal::LeaseForeign),
-        // The caller may read what it has asked for, or the query would have been refused.
+        // The client may read what it has asked for, or the query would have been rejected.
         Answer::Entry(_)
         | Answer::Entries { .. }
         | Answer::Groups { .. }
@@ -103,7 +104,7 @@ fn hide_foreign_lease(answer: &mut Answer, caller: &Principal) {
     }
 }
 
-/// Returns whether an event is a change set of which the caller may see everything.
+/// Returns whether an event is a change set of which the client may see everything.
 fn is_all_visible(event: &WatchEvent, caller: &Principal) -> bool {
     let WatchEvent::Change(set) = event else { return false };
     caller.is_admin()
@@ -114,7 +115,7 @@ fn visible_changes(set: &Arc<ChangeSet>, caller: &Principal) -> Option<Arc<Chang
     ChangeSet::part(set, |subject| caller.may_read(key(subject)))
 }
 
-/// Returns the part of a watch's event that the caller may see, if there is any.
+/// Returns the part of a watch's event that the client may see, if there is any.
 fn visible_event(mut event: WatchEvent, caller: &Principal) -> Option<WatchEvent> {
     if caller.is_admin() {
         return Some(event);
@@ -144,10 +145,10 @@ fn key(subject: Subject<'_>) -> &str {
     }
 }
 
-/// Joins the pages of several prefixes to one page.
+/// Combines the pages of several prefixes into one page.
 ///
-/// The registry is never asked for anything else: the page is as full as an admin's, and its `next`
-/// reveals nothing. The revision is that of the first prefix.
+/// Only readable prefixes are queried, so the page is as full as an admin's, and its `next` reveals
+/// no other key. The page has the revision of the first prefix.
 async fn list_readable(
     registry: &dyn Registry,
     whole: &Page,
@@ -199,7 +200,7 @@ fn readable_pages(page: &Page, mut prefixes: Vec<&str>) -> Vec<Page> {
     pages
 }
 
-/// Returns how many more items fit on a page. None do if the answer has a next page.
+/// Returns how many more items fit on a page. None do if the response has a next page.
 fn room(answer: &Answer, limit: usize) -> usize {
     match answer {
         Answer::Entries { entries, next: None }
@@ -227,7 +228,7 @@ fn set_next(answer: &mut Answer) {
     }
 }
 
-/// Appends a page to an answer. A refusal replaces it.
+/// Appends a page to a response. A rejection replaces it.
 fn append(answer: &mut Answer, page: Answer) {
     match (answer, page) {
         (Answer::Entries { entries, next }, Answer::Entries { entries: others, next: then }) => {

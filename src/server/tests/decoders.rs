@@ -22,7 +22,8 @@ use crate::raft::types::{LogId, Proposal, SnapshotMeta, Vote};
 #[global_allocator]
 static ALLOCATOR: Recording<MiMalloc> = Recording(MiMalloc);
 
-/// The most that serde and the maps allocate ahead, whatever the claimed length: about a megabyte.
+/// The maximum that serde and the maps preallocate, regardless of the claimed length: about a
+/// megabyte.
 const AHEAD_MAX: usize = 2 << 20;
 /// The largest ratio of an element's size in memory to its size in the message.
 const GROWTH_MAX: usize = 64;
@@ -151,7 +152,7 @@ fn tables() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_decoder_that_trusts_a_length_is_found_out() {
+fn a_decoder_that_trusts_a_length_is_detected() {
     let trusting = |bytes: &[u8]| {
         if let Ok((claimed, _)) =
             postcard::take_from_bytes::<u64>(bytes.get(1..).unwrap_or_default())
@@ -163,7 +164,7 @@ fn a_decoder_that_trusts_a_length_is_found_out() {
 }
 
 #[tokio::test]
-async fn a_frame_is_allocated_as_its_bytes_come_and_a_length_beyond_the_limit_is_refused() {
+async fn a_frame_is_allocated_as_its_bytes_come_and_a_length_beyond_the_limit_is_rejected() {
     for (len, max) in [(30_000_000_u32, FRAME_LEN_MAX), (u32::MAX, FRAME_LEN_MAX), (1_000, 999)] {
         let bytes = [&len.to_le_bytes()[..], &[0; 4], &[7; 100]].concat();
         LARGEST.set(0);

@@ -79,7 +79,7 @@ async fn nodes(apart: bool) -> Vec<Node> {
     nodes_beside(apart, Members::new()).await.0
 }
 
-/// Starts three nodes beside these members, and returns the addresses of all.
+/// Starts three nodes in addition to these members, and returns the addresses of all.
 async fn nodes_beside(apart: bool, mut members: Members) -> (Vec<Node>, Members) {
     let registries = [(); 3].map(|()| Arc::new(Reference::default()));
     let mut all = Vec::new();
@@ -194,7 +194,7 @@ async fn until_none(node: &Node, name: &Recipient) {
 
 #[tokio::test]
 async fn a_silent_peer_does_not_delay_every_message() {
-    // This peer accepts connections, and never answers.
+    // This peer accepts connections, and never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let members = Members::from([(4, silent.local_addr().unwrap().to_string())]);
     let (nodes, _) = nodes_beside(false, members).await;
@@ -241,7 +241,7 @@ async fn a_node_that_knows_that_a_grant_has_ended_drops_messages_to_it() {
 }
 
 #[tokio::test]
-async fn a_message_sent_into_a_cut_does_not_arrive_after_the_heal() {
+async fn a_message_sent_during_a_partition_does_not_arrive_after_it_heals() {
     let nodes = nodes(false).await;
     let name = Recipient::Name("n".parse().unwrap());
     nodes[0].execute(register("n", "a")).await;
@@ -252,8 +252,8 @@ async fn a_message_sent_into_a_cut_does_not_arrive_after_the_heal() {
     nodes[0].links.faults().set([((2, Direction::Outgoing), cut)]);
     let began = Instant::now();
     assert_eq!(nodes[0].send(&name, "stale").await, Some(0));
-    assert!(began.elapsed() < SOON / 2, "a cut peer held the sender up");
-    // The message is lost for good once the connection is closed.
+    assert!(began.elapsed() < SOON / 2, "a partitioned peer delayed the sender");
+    // The message is lost permanently once the connection is closed.
     tokio::time::sleep(Duration::from_secs(1)).await;
     nodes[0].links.faults().set([]);
     let text = nodes[0].send_until(&name, 1).await;

@@ -110,7 +110,7 @@ async fn a_reader_notices_older_events_and_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn m4_a_crowd_gets_a_lone_event_at_once_and_further_ones_together() {
+async fn m4_many_readers_get_a_single_event_immediately_and_further_events_in_batches() {
     let feed = Feed::of_events(100, usize::MAX);
     let watch = |name: &str| {
         feed.reader(&Filter { names: vec![name.parse().unwrap()], ..Filter::default() })
@@ -129,7 +129,7 @@ async fn m4_a_crowd_gets_a_lone_event_at_once_and_further_ones_together() {
 }
 
 #[test]
-fn a_history_of_large_metas_is_short() {
+fn a_history_of_large_metadata_is_short() {
     let feed = Feed::of_events(usize::MAX, 30 << 20);
     let meta = |at: usize| format!("{{\"k\":\"{at:016000}\"}}").parse::<Meta>().unwrap();
     let holder = Holder::Owner("n".parse().unwrap(), "o".parse().unwrap());
@@ -198,7 +198,7 @@ fn publish_many(feed: &Feed<ChangeSet>, count: usize) {
     feed.publish();
 }
 
-/// Lets a tenth of a second pass for each round, in which so many events are written and read.
+/// Lets a tenth of a second pass for each round, in which this many events are written and read.
 async fn race(
     reader: &mut Reader,
     feed: &Feed<ChangeSet>,
@@ -236,7 +236,7 @@ async fn m4_a_late_reader_still_gets_one_large_event_and_one_full_batch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn m4_unwanted_events_are_no_backlog() {
+async fn m4_unwanted_events_do_not_count_as_backlog() {
     let (feed, mut reader) =
         followed(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
     publish(&feed, name("quiet"));

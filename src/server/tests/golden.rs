@@ -8,7 +8,7 @@ use test_support::root;
 use crate::net::identity::PROTOCOL_VERSION;
 
 #[test]
-fn other_bytes_and_another_reading_of_the_same_bytes_are_found() {
+fn changed_bytes_and_a_changed_decoding_are_detected() {
     let directory = test_support::temporary();
     let path = directory.path().join("number-1.txt");
     fs::write(&path, "seven: 01 07*40\n").unwrap();
@@ -24,7 +24,7 @@ fn other_bytes_and_another_reading_of_the_same_bytes_are_found() {
     assert_eq!([passes(7, 0), passes(8, 0), passes(7, 1)], [true, false, false]);
 }
 
-/// A release also speaks the protocol version before its own, with the same code.
+/// A release also supports the protocol version before its own, with the same code.
 #[test]
 fn the_protocol_has_all_messages_of_its_previous_version_unchanged() {
     for format in ["net", "cp", "ap"] {

@@ -1,4 +1,4 @@
-//! The machine's clocks, beside the monotonic one of tokio.
+//! The machine's clocks, other than tokio's monotonic clock.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,7 +8,7 @@ use rustix::time::{ClockId, clock_gettime};
 pub trait Clock: Send + Sync + 'static {
     /// Returns the milliseconds since the Unix epoch, which may jump in either direction.
     fn wall_ms(&self) -> u64;
-    /// Returns the milliseconds since the machine started, with the time that it was suspended.
+    /// Returns the milliseconds since the machine booted, including any time in suspension.
     fn boot_ms(&self) -> u64;
 }
 

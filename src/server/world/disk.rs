@@ -1,7 +1,7 @@
 //! Files and databases. Every call blocks its thread, and any of them may hang.
 //!
-//! A power cut keeps the content of a file up to its last sync, and the names in a directory up to
-//! its last sync. Of anything later, any part may survive.
+//! After a power failure, a file has the content of its last sync, and a directory has the names of
+//! its last sync. Any part of the later changes may also survive.
 
 use std::any::Any;
 use std::io;
@@ -19,7 +19,7 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
-    /// Returns the length of a file or directory, or none if there is none.
+    /// Returns the length of a file or directory, or `None` if it does not exist.
     fn len(&self, path: &Path) -> Option<u64>;
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
@@ -37,7 +37,7 @@ pub trait Disk: Send + Sync + 'static {
         self.len(path).is_some()
     }
 
-    /// Replaces a file whole or not at all, even if the power fails. It is durable on return.
+    /// Replaces a file atomically, even if the power fails. The new content is durable on return.
     fn replace(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let new = path.with_extension("new");
         self.remove(&new)?;
@@ -55,21 +55,21 @@ pub trait DiskFile: Any + Send + Sync {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Makes the content and the length durable.
     fn sync(&self) -> io::Result<()>;
-    /// Locks the file against other processes until it is closed. False: one of them has the lock.
+    /// Locks the file until it is closed. Returns false if another process holds the lock.
     fn try_lock(&self) -> io::Result<bool>;
 }
 
 /// A key and its value.
 pub type DatabaseRow = (Vec<u8>, Vec<u8>);
 
-/// Keys in byte order. After a crash it has all changes up to some instant, and none after it.
+/// A key-value store with keys in byte order. After a crash it recovers a prefix of its writes.
 pub trait Database: Send {
     fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
     /// Returns the rows from `start` on. The database may be changed meanwhile.
     fn scan(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<DatabaseRow>>>;
     /// Returns the keys from `start` on.
     fn keys(&self, start: &[u8]) -> Box<dyn Iterator<Item = io::Result<Vec<u8>>>>;
-    /// Returns the last row whose key is not after this one.
+    /// Returns the last row whose key is less than or equal to this key.
     fn at_or_before(&self, key: &[u8]) -> io::Result<Option<DatabaseRow>>;
     /// Sets a key, or removes it.
     fn set(&self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<()>;
@@ -86,7 +86,7 @@ pub enum DatabaseError {
     Damaged(String),
 }
 
-/// Bytes of a disk: free for this program, and in total.
+/// The space on a disk in bytes: available to this program, and in total.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
     pub free: u64,
@@ -98,10 +98,10 @@ pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Returns what to do about an error in the data directory that keeps a node from starting.
+/// Returns advice for an error in the data directory that prevents a node from starting.
 pub fn advice(error: &io::Error) -> &'static str {
     match is_disk_full(error) {
-        // With another directory this node would have lost its data.
+        // Do not suggest another `--data`, because the node would lose its data.
         true => "make room on that disk, or move the directory to a larger one",
         false => "choose another --data, or check its permissions",
     }

@@ -1,14 +1,14 @@
-//! All that a node knows of the world outside: network, disk, clocks, threads and chance.
+//! A node's only access to its environment: network, disk, clocks, threads and randomness.
 //!
-//! A node gets its [`World`] as an argument, so that a simulation can run a whole cluster in one
-//! thread from one seed. `clippy.toml` forbids the direct calls everywhere else in this crate.
-//! Timeouts are tokio's, whose clock a simulation controls.
+//! A node gets its [`World`] as an argument, so that a deterministic simulation can run a whole
+//! cluster in one thread from one seed. `clippy.toml` forbids direct access everywhere else in this
+//! crate. Timeouts use tokio's clock, which the simulation controls.
 //!
 //! - [`network`]: TCP streams between addresses
 //! - [`disk`]: files and databases. In production they are [`system_disk`] and [`sled`], which
 //!   needs `real_syncs` and `waiting_writes` on Linux
 //! - [`clock`]: the wall clock, and the time since boot
-//! - [`threads`]: work that blocks, and how it waits
+//! - [`threads`]: blocking work, and how it waits
 
 #![allow(
     clippy::disallowed_methods,
@@ -41,22 +41,22 @@ use self::system_disk::SystemDisk;
 use self::threads::{SystemThreads, Threads};
 use crate::panics::end_process;
 
-/// The surroundings of one node. Clones share them.
+/// The environment of one node. Clones share it.
 #[derive(Clone)]
 pub struct World {
     pub network: Arc<dyn Transport>,
     pub disk: Arc<dyn Disk>,
     pub clock: Arc<dyn Clock>,
     pub threads: Arc<dyn Threads>,
-    /// Returns 64 random bits. In production nobody can guess them.
+    /// Returns 64 random bits, which are unpredictable in production.
     pub random: Arc<dyn Fn() -> u64 + Send + Sync>,
-    /// Called with one line when the disk or Raft has failed. Must not return in production: after
-    /// a failed `fsync` this node's answers cannot be trusted.
+    /// Called with a message when the disk or Raft has failed. It must not return in production,
+    /// because this node's responses cannot be trusted after a failed `fsync`.
     pub fatal: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
 impl World {
-    /// Returns the real world, in which a fatal error ends the process.
+    /// Returns the real environment, in which a fatal error exits the process.
     pub fn system() -> Self {
         Self {
             network: Arc::new(SystemTransport::default()),
@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// Returns the same world with another effect of a fatal error.
+    /// Replaces the handler for fatal errors.
     pub fn on_fatal(self, fatal: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { fatal: Arc::new(fatal), ..self }
     }
@@ -82,8 +82,8 @@ impl World {
         self.random() as f64 / u64::MAX as f64
     }
 
-    /// Begins work that blocks, away from the threads that serve requests. The work goes on if the
-    /// future is dropped. It fails if the work has panicked, or the node has stopped before it.
+    /// Runs blocking work on a separate thread. The work continues if the future is dropped. The
+    /// future fails if the work panics, or if the node stops before the work has run.
     pub fn spawn_blocking<T, F>(&self, work: F) -> impl Future<Output = io::Result<T>> + use<T, F>
     where
         T: Send + 'static,
@@ -91,7 +91,9 @@ impl World {
     {
         let (done, result) = oneshot::channel();
         self.threads.spawn_blocking(Box::new(move || drop(done.send(work()))));
-        async { result.await.map_err(|_| io::Error::other("the work has ended without a result")) }
+        async {
+            result.await.map_err(|_| io::Error::other("a background task stopped without a result"))
+        }
     }
 
     /// Blocks this thread until a future is ready. The future must not need a timer or a socket.
@@ -105,7 +107,8 @@ impl World {
         timeout: Option<Duration>,
         future: impl Future<Output = T>,
     ) -> Option<T> {
-        // A task's budget would never be filled again while its thread waits here.
+        // Disable tokio's cooperative budget, which would never be refilled while this thread
+        // blocks.
         let mut future = pin!(unconstrained(future));
         let mut result = None;
         self.threads.wait(timeout, &mut |context| -> Poll<()> {

@@ -20,7 +20,7 @@ pub type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 /// A network: the real one, or one that a test simulates.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
-    /// Listens for callers of the HTTP API. Port 0 picks a free port.
+    /// Listens for HTTP clients. Port 0 picks a free port.
     async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn CallerListener>>;
     /// Listens for peers. Port 0 picks a free port.
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress>;
@@ -28,7 +28,7 @@ pub trait Transport: Send + Sync + 'static {
     async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>>;
     /// Opens a stream to a HOST:PORT, whose address is looked up at each call.
     async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)>;
-    /// Returns how many streams and files may be open at once.
+    /// Returns how many streams and files may be open at the same time.
     fn descriptors_max(&self) -> usize {
         usize::MAX
     }
@@ -41,7 +41,7 @@ pub struct BoundAddress {
     pub streams: Arc<tokio::sync::Mutex<dyn StreamListener>>,
 }
 
-/// A stream that somebody has opened to this node.
+/// An incoming stream on the peer port.
 pub struct IncomingStream {
     pub reader: ReadHalf,
     pub writer: WriteHalf,
@@ -60,9 +60,9 @@ pub trait CallerListener: Send {
     -> Poll<io::Result<Box<dyn CallerStream>>>;
 }
 
-/// A connection from a caller of the HTTP API.
+/// A connection from an HTTP client.
 pub trait CallerStream: AsyncRead + AsyncWrite + Send + Unpin {
-    /// Returns the caller's address, unless the connection has broken.
+    /// Returns the client's address, unless the connection has broken.
     fn caller(&self) -> Option<IpAddr>;
     /// Reads bytes, and leaves them in the stream.
     fn poll_peek(
@@ -84,10 +84,10 @@ impl CallerListener for TcpListener {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<Box<dyn CallerStream>>> {
         TcpListener::poll_accept(self, context).map_ok(|(stream, _)| {
-            // Answers are written whole: waiting to fill a segment would only delay them.
+            // Responses are written whole, so Nagle's algorithm would only delay them.
             let _ = stream.set_nodelay(true);
-            // The kernel would keep megabytes for a caller that does not read, and they count for
-            // this node's cgroup.
+            // Otherwise the kernel would buffer megabytes for a client that does not read, and
+            // charge them to this node's cgroup.
             #[cfg(target_os = "linux")]
             let _ = SockRef::from(&stream).set_tcp_notsent_lowat(16 * 1024);
             Box::new(stream) as Box<dyn CallerStream>
@@ -122,27 +122,28 @@ impl CallerStream for TcpStream {
 /// The operating system's TCP.
 #[derive(Debug, Default)]
 pub struct SystemTransport {
-    /// The address at which a stream last reached each name that has several. A silent address
+    /// The last address that worked, for each host name that has several. An unresponsive address
     /// would otherwise delay every dial.
     reached: Mutex<BTreeMap<String, SocketAddr>>,
 }
 
-/// The time after which a connection breaks if the peer does not acknowledge bytes, or takes none.
-/// TCP alone would stay silent after a cut for up to as long again as the cut lasted.
+/// The time after which a connection is closed if the peer does not acknowledge data, or accepts
+/// none. After a partition heals, TCP's backoff could otherwise stall the connection for as long as
+/// the partition lasted.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time after which an idle connection is checked, and then the time between two checks. The
-/// other side may have given up a cut connection without a packet.
+/// The idle time before the first TCP keep-alive probe, and the interval between probes. During a
+/// partition, the peer may have dropped the connection without this node noticing.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(30);
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(5);
-/// The time after which another attempt to connect begins. TCP repeats a lost first packet only
-/// after one second, and then after two more.
+/// The time after which another connection attempt starts. TCP retransmits a lost SYN only after
+/// one second, and then after two more.
 const NEXT_ATTEMPT_AFTER: Duration = Duration::from_millis(250);
 const CONNECT_ATTEMPTS_MAX: usize = 8;
-/// The kernel's buffer for the input of one client, which Linux doubles. Left alone it grows to
-/// megabytes, and they count for this node's cgroup.
+/// The kernel's receive buffer for one client, which Linux doubles. By default it would grow to
+/// megabytes, which are charged to this node's cgroup.
 const RECEIVE_BUFFER_LEN: u32 = 32 * 1024;
-/// The connections that wait to be accepted.
+/// Maximum number of connections that wait to be accepted.
 const BACKLOG_LEN: u32 = 1_024;
 
 #[async_trait]
@@ -182,7 +183,7 @@ impl Transport for SystemTransport {
                 attempts.shutdown().await;
             }
             let to = addresses.clone();
-            // The first address may be silent, so the next attempt begins with another one.
+            // The first address may be unresponsive, so the next attempt begins with another one.
             addresses.rotate_left(1);
             attempts.spawn(async move { TcpStream::connect(&to[..]).await });
             if let Ok(Some(connected)) = timeout(NEXT_ATTEMPT_AFTER, attempts.join_next()).await {
@@ -200,13 +201,13 @@ impl Transport for SystemTransport {
 
 fn bound_socket(at: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if at.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // A node that is restarted takes its port again, although old connections linger there.
+    // Let a restarted node bind its port while old connections are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(at)?;
     Ok(socket)
 }
 
-/// Names that are remembered: more than any cluster has nodes.
+/// Maximum number of host names that are remembered, which exceeds the size of any cluster.
 const NAMES_MAX: usize = 4_096;
 
 /// Returns the addresses of a HOST:PORT, at least one. The one that was last reached comes first.
@@ -228,8 +229,8 @@ fn split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {
     )?;
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT))?;
-    // Pings are too few for fast retransmission, and three doubled timeouts would make a peer down.
-    // Some sandboxes lack the option, which is no reason to have no connection.
+    // Pings are too sparse to trigger fast retransmit, and three rounds of exponential backoff
+    // would get a peer marked as down. Ignore errors, because some sandboxes lack this option.
     #[cfg(target_os = "linux")]
     let _ = socket.set_tcp_thin_linear_timeouts(true);
     let (reader, writer) = stream.into_split();

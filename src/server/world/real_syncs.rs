@@ -24,8 +24,8 @@ use super::disk::Disk;
 use super::sled::is_unfinished_index;
 use super::system_disk::SystemDisk;
 
-/// Makes the whole file durable, which includes all that the original function promises. Returns 0,
-/// or -1 with an `errno`.
+/// Makes the whole file durable, which covers everything that the original function guarantees.
+/// Returns 0, or -1 with an `errno`.
 #[unsafe(no_mangle)]
 extern "C" fn sync_file_range(file: c_int, _offset: i64, _len: i64, _flags: c_uint) -> c_int {
     #[cfg(feature = "flaws")]

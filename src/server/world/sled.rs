@@ -11,26 +11,27 @@ use std::{fs, io, thread};
 use super::disk::{Database, DatabaseError, DatabaseRow, Disk};
 use crate::panics;
 
-/// So large that no leaf of sixteen full values becomes a blob file, which sled never syncs: that
-/// begins at a quarter of a segment. Each database has buffers of this length.
+/// sled's segment size. sled moves anything above a quarter of a segment to a blob file, which it
+/// never syncs, so a leaf of sixteen maximum-size values must stay below that. Each database has
+/// buffers of this size.
 pub const SEGMENT_LEN: usize = 1024 * 1024;
-/// Cache for sled's own pages. Reads of the log come from the log's own cache. Whatever this says,
-/// sled keeps a page in each of its 256 shards, which is why values are short.
+/// The size of sled's page cache. It is small, because the log has its own cache. Regardless of
+/// this setting, sled keeps a page in each of its 256 shards, which is why our values are short.
 const CACHE_LEN: u64 = 4 * 1024 * 1024;
-/// Reads that follow each use of a key, see [`let_evict`].
+/// The number of extra reads for each access to a key. See [`let_evict`].
 const EVICTING_READS: usize = 8;
-/// A change weighs one for each so many bytes of its value, and one more because sled may rewrite
-/// the page that has the key.
+/// The weight of a change is its value's size divided by this number, plus one because sled may
+/// rewrite the page that has the key.
 const BYTES_PER_WEIGHT: usize = 4 * 1024;
-/// The weight at which changes wait for the disk. It is that of 48 full rows of the log, which
-/// become about two segments.
+/// The total weight of unflushed changes that forces a flush. It corresponds to 48 full rows of the
+/// log, or about two segments.
 const UNFLUSHED_WEIGHT_MAX: usize = 144;
-/// Time after which a locked database counts as another process's.
+/// The time after which a locked database is assumed to be in use by another process.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The file with sled's settings. sled writes it when it is missing, and never syncs it.
 const SETTINGS_FILE: &str = "conf";
 
-/// Injects a bug into the whole process: sled's syncs are not made real.
+/// Injects a bug into the whole process: sled's `sync_file_range` is not replaced by `fdatasync`.
 #[cfg(feature = "flaws")]
 pub static KEEPS_RANGE_SYNCS: AtomicBool = AtomicBool::new(false);
 
@@ -68,7 +69,9 @@ pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, Da
     let tree = catch_panic(|| db.open_tree("quorate"))?
         .map_err(|e| DatabaseError::Damaged(e.to_string()))?;
     if fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some()) {
-        return Err(DatabaseError::Damaged("it holds blob files, which we never write".into()));
+        return Err(DatabaseError::Damaged(
+            "it contains blob files, which Quorate never writes".into(),
+        ));
     }
     Ok(Box::new(SledTree { tree, db, unflushed: Cell::new(0) }))
 }
@@ -116,8 +119,9 @@ impl Database for SledTree {
     }
 }
 
-/// Makes sled keep to its cache. A shard evicts pages only after each 64 uses of its pages. Ours
-/// are used a few times each, so several times as many would stay in memory.
+/// Makes sled respect its cache size. A shard evicts pages only once per 64 accesses. We access
+/// each page only a few times, so without extra reads the cache would grow to several times its
+/// limit.
 fn let_evict(tree: &sled::Tree, key: &[u8]) -> io::Result<()> {
     (0..EVICTING_READS).try_for_each(|_| tree.contains_key(key).map(drop)).map_err(to_io)
 }
@@ -197,7 +201,7 @@ fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
     })
 }
 
-/// Turns a panic of sled, which panics on some kinds of damage, into an error of one line.
+/// Turns a panic into a one-line error, because sled panics on some kinds of corruption.
 fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DatabaseError> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -212,7 +216,7 @@ fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DatabaseError> {
     let result = panics::catch(work);
     CATCHES_PANIC.set(false);
     result.map_err(|why| {
-        DatabaseError::Damaged(format!("sled gave up: {}", why.lines().next().unwrap_or("")))
+        DatabaseError::Damaged(format!("sled panicked: {}", why.lines().next().unwrap_or("")))
     })
 }
 

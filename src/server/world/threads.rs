@@ -1,7 +1,8 @@
-//! Work that blocks.
+//! Blocking work.
 //!
-//! In a simulation such work shares one thread with everything else, and gives it up only in
-//! [`Threads::wait`] and in calls to the disk. So it must not hold a lock of `std` across those.
+//! In a simulation, blocking work shares one thread with everything else, and yields only in
+//! [`Threads::wait`] and in disk operations. It must therefore not hold a `std` lock across those
+//! calls.
 
 use std::io;
 use std::sync::Arc;
@@ -11,13 +12,13 @@ use std::time::{Duration, Instant};
 
 pub type BlockingWork = Box<dyn FnOnce() + Send>;
 
-/// The threads of a node, beside those of its runtime.
+/// The threads of a node, other than those of its async runtime.
 pub trait Threads: Send + Sync + 'static {
     /// Starts a thread that may live as long as the node.
     fn spawn_thread(&self, name: &str, work: BlockingWork) -> io::Result<()>;
     /// Runs a piece of work on a thread of a pool.
     fn spawn_blocking(&self, work: BlockingWork);
-    /// Blocks this thread until `poll` is ready, or for the timeout.
+    /// Blocks this thread until `poll` is ready, or the timeout has elapsed.
     fn wait(&self, timeout: Option<Duration>, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>);
 }
 

@@ -1,16 +1,16 @@
-//! Makes sled wait for room on a full disk, by replacing a function of the C library in this
+//! Makes sled wait for free space on a full disk, by replacing a function of the C library in this
 //! program, as [`real_syncs`](super::real_syncs) does (protocol S5).
 //!
-//! Another program can fill the disk between any check and sled's next write. After a failed write
+//! Another program can fill the disk between any check and sled's next write. After a failed write,
 //! sled rejects every further call, and a flush that is waiting for that write may never return.
-//! But a write that has found no room has changed nothing, so it is safe to repeat, unlike a failed
-//! sync. To the node, a full disk is then a disk that hangs.
+//! But a write that fails for lack of space has changed nothing, so it can be retried safely,
+//! unlike a failed sync. To the node, a full disk then looks like a hanging disk.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-/// The directories whose files wait for room. All other writes fail as usual.
+/// The directories in which writes wait for free space. All other writes fail as usual.
 static DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 pub(super) fn add_directory(directory: &Path) {
@@ -50,7 +50,8 @@ mod linux {
                 return written as isize;
             }
             let error = io::Error::last_os_error();
-            // SAFETY: only an open descriptor finds a full disk, and the caller keeps it open.
+            // SAFETY: only a write to an open descriptor reports a full disk, and the caller keeps
+            // it open.
             if !is_disk_full(&error) || !waits(unsafe { BorrowedFd::borrow_raw(file) }) {
                 // SAFETY: the pointer is to the `errno` of this thread.
                 unsafe { *libc::__errno_location() = error.raw_os_error().unwrap_or(libc::EIO) };

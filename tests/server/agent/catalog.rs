@@ -69,7 +69,7 @@ fn the_catalog_lists_members_as_instances_that_pass_their_check() {
 }
 
 #[test]
-fn a_blocking_query_ends_when_its_own_service_changes_or_its_time_is_up() {
+fn a_blocking_query_returns_when_its_service_changes_or_it_times_out() {
     let (nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);
     let web = "/v1/health/service/web";
@@ -109,7 +109,7 @@ fn a_blocking_query_ends_when_its_own_service_changes_or_its_time_is_up() {
 }
 
 #[test]
-fn blocking_queries_leave_room_for_other_calls_and_end_with_their_callers() {
+fn blocking_queries_leave_room_for_other_requests_and_end_when_clients_disconnect() {
     const BLOCKING_QUERIES_MAX: u64 = 120;
     const CONNECTIONS_MAX: u64 = 160;
     let (_nodes, agent) = node_and_agent(&["--memory", "64MiB"]);
@@ -120,7 +120,7 @@ fn blocking_queries_leave_room_for_other_calls_and_end_with_their_callers() {
     let waiting = (1..BLOCKING_QUERIES_MAX).map(|_| agent.send(&call, "", b"")).collect::<Vec<_>>();
     agent.wait_blocking(BLOCKING_QUERIES_MAX);
 
-    // One more of the same kind returns early, but not so early that its caller would spin.
+    // One more query of the same kind returns early, but late enough to avoid a busy loop.
     let began = Instant::now();
     assert_eq!(index(&agent.call(&call, "")), unchanged);
     assert!(began.elapsed() >= Duration::from_secs(1));
@@ -128,7 +128,7 @@ fn blocking_queries_leave_room_for_other_calls_and_end_with_their_callers() {
     let of_key = agent.block("/v1/kv/a", "5m");
     assert_eq!(index(&oldest.answer()), unchanged);
 
-    // Connections beyond the limit displace each other, and no blocking query.
+    // Connections beyond the limit evict each other, but never a blocking query.
     let idle =
         (0..CONNECTIONS_MAX).map(|_| TcpStream::connect(agent.consul).unwrap()).collect::<Vec<_>>();
     let mut first = &idle[0];

@@ -1,4 +1,5 @@
-//! The copy stays through faults of the servers, and denies only what it would know (protocol G1).
+//! The agent's copy survives server faults, and reports a service as absent only when the agent can
+//! be certain (protocol G1).
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ fn assert_lists(agent: &Agent, members: &[&str]) {
     assert_eq!(agent.records("web.service.quorate", RecordType::A), hosts);
 }
 
-/// Asserts that both ports give an error for a service, and the catalog this reason.
+/// Asserts that both ports return an error for a service, and that the catalog gives this reason.
 #[track_caller]
 fn assert_uncertain(agent: &Agent, service: &str, reason: &str) {
     assert_error(&agent.get(&format!("/v1/health/service/{service}")), 500, reason);
@@ -57,7 +58,7 @@ fn agents_of_both_modes() -> (Nodes, [Agent; 2]) {
 }
 
 /// Replaces a cluster of one node by a new one at the same ports.
-fn build_anew(nodes: &mut Nodes) {
+fn rebuild_cluster(nodes: &mut Nodes) {
     nodes.kill(0);
     fs::remove_dir_all(nodes.data(0)).unwrap();
     nodes.restart(0);
@@ -72,7 +73,7 @@ fn wait_new_cluster(agent: &Agent) {
 }
 
 #[test]
-fn without_servers_the_copy_stays_in_both_modes_and_denies_only_unknown_addresses() {
+fn without_servers_the_copy_is_kept_and_only_unknown_addresses_get_nxdomain() {
     let (mut nodes, agents) = agents_of_both_modes();
     agents.iter().for_each(|agent| assert_absent(agent, "db"));
     nodes.kill(0);
@@ -85,7 +86,7 @@ fn without_servers_the_copy_stays_in_both_modes_and_denies_only_unknown_addresse
         assert_eq!(agent.code("db.name.quorate", RecordType::SRV), ResponseCode::ServFail);
         assert_eq!(agent.get("/v1/catalog/services").header("X-Consul-Knownleader"), Some("false"));
         assert_eq!(agent.get("/readyz").status, 200);
-        // Keys are never answered from the copy.
+        // Keys are never served from the copy.
         assert_error(&agent.get("/v1/kv/a?stale"), 500, "");
     }
     nodes.restart(0);
@@ -95,7 +96,7 @@ fn without_servers_the_copy_stays_in_both_modes_and_denies_only_unknown_addresse
 }
 
 #[test]
-fn an_agent_answers_nothing_before_it_has_had_a_whole_state() {
+fn an_agent_lists_no_services_until_it_has_loaded_a_complete_state() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     join(port, "ap", "web", &WEB[..1], &[]);
@@ -112,7 +113,7 @@ fn an_agent_answers_nothing_before_it_has_had_a_whole_state() {
 }
 
 #[test]
-fn after_a_restart_of_all_servers_in_ap_the_first_member_does_not_stand_alone() {
+fn after_a_full_ap_restart_the_first_member_to_rejoin_does_not_displace_the_others() {
     let (mut nodes, [_, agent]) = agents_of_both_modes();
     let port = nodes.http_port(0);
     nodes.kill(0);
@@ -122,19 +123,19 @@ fn after_a_restart_of_all_servers_in_ap_the_first_member_does_not_stand_alone() 
     agent.wait_members("new", &["10.0.0.9:80"]);
     assert_lists(&agent, &WEB);
     assert_uncertain(&agent, "db", "the server is unsure");
-    // A deliberate leave counts also at an unsure server.
+    // An explicit leave takes effect even at an unsure server.
     leave(port, "ap", "web", WEB[2]);
     agent.wait_members("web", &WEB[..2]);
     assert!(is_unsure(port), "the test was too slow");
 }
 
 #[test]
-fn a_new_cp_cluster_does_not_take_the_services_away_at_once() {
+fn a_new_cp_cluster_does_not_remove_the_old_services_immediately() {
     let (mut nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);
     join(port, "cp", "web", &WEB, &[]);
     agent.wait_members("web", &WEB);
-    build_anew(&mut nodes);
+    rebuild_cluster(&mut nodes);
     wait_new_cluster(&agent);
     join(port, "cp", "web", &WEB[..1], &[]);
     join(port, "cp", "new", &["10.0.0.9:80"], &[]);
@@ -145,11 +146,11 @@ fn a_new_cp_cluster_does_not_take_the_services_away_at_once() {
 
 #[test]
 #[ignore = "long: waits for a sure server twice, and 30 s for the services of a new cluster"]
-fn members_that_do_not_come_back_leave_the_copy_in_the_end() {
+fn members_that_do_not_rejoin_are_eventually_removed_from_the_copy() {
     let (mut nodes, [cp, ap]) = agents_of_both_modes();
     let port = nodes.http_port(0);
     let began = Instant::now();
-    build_anew(&mut nodes);
+    rebuild_cluster(&mut nodes);
     wait_new_cluster(&cp);
     let noticed = Instant::now();
     MODES.iter().for_each(|mode| join(port, mode, "web", &WEB[..1], &[]));
@@ -158,7 +159,7 @@ fn members_that_do_not_come_back_leave_the_copy_in_the_end() {
     ap.wait_current(true);
     assert_absent(&ap, "db");
 
-    // A new stream neither ends the wait nor begins it anew. Its `progress` events come too late.
+    // A new stream neither ends nor restarts the grace period. Its `progress` events come too late.
     nodes.kill(0);
     nodes.restart(0);
     cp.wait_members("web", &WEB[..1]);
@@ -184,7 +185,7 @@ fn the_copy_follows_the_majority_and_a_minority_returns_no_empty_list() {
     assert_lists(&stays, &WEB[..1]);
     assert_uncertain(&stays, "db", "may be out of date");
 
-    // The agent chooses its first server at random, so only now has it certainly had to move.
+    // The agent picks its first server at random, so a second partition guarantees a failover.
     nodes.heal(0);
     nodes.cut_off(1);
     join(ports[2], "cp", "web", &WEB[2..], &[]);
@@ -209,7 +210,7 @@ fn a_group_outside_the_prefixes_gets_an_error() {
 }
 
 #[test]
-fn a_group_outside_the_rights_gets_an_error_also_after_they_have_changed() {
+fn a_forbidden_group_gets_an_error_even_after_permissions_change() {
     let writer = Credential::new("writer", &[], &[""]);
     let reader = Credential::new("reader", &["web"], &[]);
     let node = GuardedNode::start(&[&writer.line, &reader.line]);
@@ -234,7 +235,7 @@ fn a_group_outside_the_rights_gets_an_error_also_after_they_have_changed() {
         });
         assert_uncertain(agent, "web", "may not read");
         assert_eq!(agent.code("web.service.quorate", RecordType::A), ResponseCode::ServFail);
-        // It joined before the agent had the right, so no change reports it.
+        // This member joined before the agent had permission to read it, so no event reports it.
         agent.wait_members("db", &WEB[1..2]);
     }
 

@@ -1,4 +1,4 @@
-//! The agent's answers in DNS.
+//! The agent's DNS responses.
 
 use std::collections::BTreeSet;
 
@@ -70,7 +70,7 @@ fn a_service_is_found_by_its_addresses_ports_and_tags() {
 }
 
 #[test]
-fn a_name_leads_to_its_owner_while_that_is_an_address() {
+fn a_name_resolves_to_its_owner_if_the_owner_is_an_address() {
     let (nodes, agent) = node_and_agent(&[]);
     let port = nodes.http_port(0);
     let take = |owner| {
@@ -125,7 +125,7 @@ fn an_absent_name_differs_from_an_absent_type_and_from_a_foreign_name() {
             (code, 0),
             "{name} {kind}"
         );
-        // Without this record a resolver chooses for how long it believes the absence.
+        // Without the SOA record, a resolver would choose its own TTL for negative caching.
         let [soa] = &response.authorities[..] else { panic!("{response}") };
         assert!(
             soa.ttl == 1 && matches!(&soa.data, RData::SOA(soa) if soa.minimum == 1),
@@ -158,14 +158,14 @@ fn an_absent_name_differs_from_an_absent_type_and_from_a_foreign_name() {
 }
 
 #[test]
-fn the_domain_and_the_datacenter_can_be_chosen_and_case_does_not_count() {
+fn the_domain_and_the_datacenter_are_configurable_and_case_insensitive() {
     let (nodes, agent) = node_and_agent(&["--domain", "Consul.", "--datacenter", "eu"]);
     join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80"], &[]);
     agent.wait_members("web?dc=eu", &["10.0.0.1:80"]);
     assert_eq!(agent.records("web.service.eu.consul", SRV), ["1 1 80 0a000001.addr.eu.consul."]);
     assert_eq!(agent.code("web.service.quorate", A), ResponseCode::Refused);
     assert_eq!(agent.get("/v1/catalog/datacenters").json(), json!(["eu"]));
-    // Resolvers mix the case at random, and drop an answer that has another one.
+    // Resolvers randomise the case of a query, and drop a response that does not preserve it.
     let response = agent.ask("wEb.SerVice.cOnsul", A);
     assert_eq!(response.queries[0].name.to_ascii(), "wEb.SerVice.cOnsul.");
     assert_eq!(data(&response.answers), ["10.0.0.1"]);

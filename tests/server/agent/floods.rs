@@ -1,4 +1,4 @@
-//! A hostile caller at the same address as the honest ones (protocol G5).
+//! A hostile client that shares its address with honest clients (protocol G5).
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
@@ -16,13 +16,13 @@ use crate::nodes::Nodes;
 const GROWTH_MEBIBYTES_MAX: u64 = 64 - 24;
 
 #[test]
-fn floods_neither_exceed_the_budget_nor_lock_honest_callers_out() {
+fn floods_neither_exceed_the_budget_nor_lock_out_honest_clients() {
     survive_floods(600, 8);
 }
 
 #[test]
 #[ignore = "long: it opens 25,000 connections"]
-fn large_floods_neither_exceed_the_budget_nor_lock_honest_callers_out() {
+fn large_floods_neither_exceed_the_budget_nor_lock_out_honest_clients() {
     survive_floods(5_000, 40);
 }
 
@@ -99,7 +99,7 @@ fn survive_floods(connections: usize, unread_responses: usize) {
             assert_eq!(agent.members("big").unwrap().len(), 70, "{name}");
         }
 
-        // Without the pages of the program, which is several times larger in a test build.
+        // Exclude the executable's own pages, because a test build is several times larger.
         let peak = mebibytes(pid, "VmHWM:") - mebibytes(pid, "RssFile:");
         assert!(peak < at_rest + GROWTH_MEBIBYTES_MAX, "{name}: from {at_rest} to {peak} MiB");
         drop(flood);

@@ -1,4 +1,4 @@
-//! Valid messages with random changes, and random bytes, at both ports. The seeds are fixed.
+//! Fuzzes both ports with mutated messages and random bytes, from fixed seeds.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::support::{ANSWER_TIMEOUT, Agent, framed, join, node_and_agent, query};
 
-/// Texts at the edges of what the parsers take.
+/// Fragments that are likely to hit edge cases in the parsers.
 const PIECES: [&str; 20] = [
     "%",
     "%00",
@@ -36,7 +36,7 @@ const PIECES: [&str; 20] = [
     "\u{c0}\u{c}",
 ];
 
-/// Returns a message after one to three changes, or now and then random bytes.
+/// Returns the message with one to three mutations or, occasionally, random bytes.
 fn mutate(random: &mut StdRng, valid: &[u8]) -> Vec<u8> {
     if random.random_ratio(1, 20) {
         return (0..random.random_range(0..600)).map(|_| random.random()).collect();
@@ -79,7 +79,7 @@ fn exchange(address: SocketAddr, bytes: &[u8], hangs_up: bool) -> Vec<u8> {
     answer
 }
 
-/// A panic ends only one connection or query, so only the log shows it.
+/// Also checks the log, because a panic would affect only one connection or query.
 fn assert_still_serves(agent: &Agent) {
     assert_eq!(agent.records("web.service.quorate", RecordType::A), ["10.0.0.1"]);
     assert_eq!(agent.by_tcp(&[query("web.service.quorate", RecordType::A)])[0].answers.len(), 1);
@@ -88,7 +88,7 @@ fn assert_still_serves(agent: &Agent) {
 }
 
 #[test]
-fn no_bytes_at_the_dns_port_break_the_agent() {
+fn the_agent_survives_fuzzing_of_its_dns_port() {
     let (nodes, agent) = node_and_agent(&[]);
     join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80", "[::1]:80", "a..b:80"], &["blue"]);
     agent.wait_members("web", &["10.0.0.1:80", "[::1]:80", "a..b:80"]);
@@ -114,7 +114,8 @@ fn no_bytes_at_the_dns_port_break_the_agent() {
         if bytes.starts_with(&marker[..2]) {
             continue;
         }
-        // Answers come in order, so the marker's shows that the query before it has had none.
+        // Responses arrive in order, so the response to the marker shows that no earlier response
+        // is still to come.
         socket.send(&bytes).unwrap();
         socket.send(&marker).unwrap();
         let mut answers = Vec::new();
@@ -127,7 +128,7 @@ fn no_bytes_at_the_dns_port_break_the_agent() {
                 Message::from_vec(&buffer[..len]).unwrap_or_else(|why| panic!("{why}: {bytes:?}")),
             );
         }
-        // Answering a response could begin a loop between two servers.
+        // Responding to a response could start a loop between two servers.
         let is_query = bytes.len() >= 12 && bytes[2] & 0x80 == 0;
         assert_eq!(answers.len(), usize::from(is_query), "{bytes:?}");
         for answer in answers {
@@ -142,12 +143,15 @@ fn no_bytes_at_the_dns_port_break_the_agent() {
             );
         }
     }
-    assert!(codes.is_superset(&[0, 1, 3, 4, 5].into()), "the changes reach too little: {codes:?}");
+    assert!(
+        codes.is_superset(&[0, 1, 3, 4, 5].into()),
+        "the mutations cover too few cases: {codes:?}"
+    );
     assert_still_serves(&agent);
 }
 
 #[test]
-fn no_bytes_at_the_consul_port_break_the_agent() {
+fn the_agent_survives_fuzzing_of_its_consul_port() {
     let (nodes, agent) = node_and_agent(&[]);
     join(nodes.http_port(0), "cp", "web", &["10.0.0.1:80"], &["blue"]);
     agent.wait_members("web", &["10.0.0.1:80"]);
@@ -179,7 +183,7 @@ fn no_bytes_at_the_consul_port_break_the_agent() {
         let (method, path, body) = valid.choose(&mut random).unwrap();
         let mut path = path.as_bytes().to_vec();
         let mut body = body.as_bytes().to_vec();
-        // Most changes leave the frame of the request whole, so that they reach our own parsers.
+        // Most mutations keep the HTTP framing intact, so that they reach our own parsers.
         let breaks_frame = random.random_ratio(1, 5);
         let part = if !body.is_empty() && random.random() { &mut body } else { &mut path };
         *part = mutate(&mut random, part);
@@ -199,14 +203,14 @@ fn no_bytes_at_the_consul_port_break_the_agent() {
             let (head, body) = answer.split_once("\r\n\r\n").expect(&context);
             let status = head[9..12].parse::<u16>().unwrap();
             assert!(status == 200 || !body.contains('\n'), "{context}");
-            // Programs try a 500 again and again, so bad input must not get one.
+            // Programs retry after a 500, so invalid input must get another status.
             assert!(status != 500 || body.starts_with("invalid session"), "{context}");
             statuses.insert(status);
         }
     }
     assert!(
         statuses.is_superset(&[200, 400, 404, 501].into()),
-        "the changes reach too little: {statuses:?}"
+        "the mutations cover too few cases: {statuses:?}"
     );
     assert_still_serves(&agent);
 }

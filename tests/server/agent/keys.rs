@@ -15,10 +15,10 @@ use super::support::{
 use crate::nodes::Nodes;
 use crate::security::SingleNode;
 
-/// The 5 s after which a blocking read fails, and time for a busy machine.
+/// The 5 s after which a blocking read fails, plus slack for a busy machine.
 const FAILS_WITHIN: Duration = Duration::from_secs(8);
 
-/// Returns the `ModifyIndex` of a key. Patroni needs it to be the index of the answer, too.
+/// Returns the `ModifyIndex` of a key. Patroni requires it to equal the index of the response.
 #[track_caller]
 fn modify_index(agent: &Agent, key: &str) -> u64 {
     let answer = agent.get(&format!("/v1/kv/{key}"));
@@ -51,7 +51,7 @@ fn a_key_keeps_its_bytes_and_flags_and_cas_compares_its_index() {
             !agent.write("PUT /v1/kv/a?cas=0", "one") && !agent.write("DELETE /v1/kv/a?cas=0", "")
         );
         assert!(agent.write("PUT /v1/kv/a", "one"));
-        assert_eq!(modify_index(&agent, "a"), first, "the same value is no change");
+        assert_eq!(modify_index(&agent, "a"), first, "the same value keeps the index");
         assert!(agent.write(&format!("PUT /v1/kv/a?cas={first}"), "two"));
         assert!(!agent.write(&format!("PUT /v1/kv/a?cas={first}"), "three"));
         assert!(!agent.write(&format!("DELETE /v1/kv/a?cas={first}"), ""));
@@ -103,7 +103,7 @@ fn keys_are_listed_and_deleted_by_prefix_and_other_names_can_only_be_read() {
 }
 
 #[test]
-fn a_cas_that_is_overtaken_after_its_read_changes_nothing() {
+fn a_cas_that_loses_a_race_after_its_read_changes_nothing() {
     let nodes = Nodes::start(1, &[]);
     let relay = Relay::start(nodes.http_port(0));
     for mode in MODES {
@@ -130,7 +130,7 @@ fn a_cas_that_is_overtaken_after_its_read_changes_nothing() {
             assert_eq!(stale.answer().body, "false", "{mode} {method} {values:?}");
             assert_eq!(fast.value("a").as_deref(), values.last().copied());
         }
-        // A write without a condition begins again, and wins.
+        // An unconditional write is retried, and succeeds.
         relay.set(RelayFault::HoldNextCommand);
         let plain = slow.send("PUT /v1/kv/a", "", b"last");
         relay.wait_for(RelayFault::Holding);
@@ -144,7 +144,7 @@ fn a_cas_that_is_overtaken_after_its_read_changes_nothing() {
 }
 
 #[test]
-fn a_write_whose_answer_is_lost_is_an_error_and_never_false() {
+fn a_write_whose_response_is_lost_returns_an_error_and_never_false() {
     let nodes = Nodes::start(1, &[]);
     let relay = Relay::start(nodes.http_port(0));
     for mode in MODES {
@@ -166,7 +166,7 @@ fn a_write_whose_answer_is_lost_is_an_error_and_never_false() {
 }
 
 #[test]
-fn a_blocking_read_ends_when_its_own_keys_change() {
+fn a_blocking_read_returns_when_its_own_keys_change() {
     let nodes = Nodes::start(1, &[]);
     // The watch of the last agent does not report these keys.
     for flags in [["--mode", "cp"], ["--mode", "ap"], ["--prefix", "other"]] {
@@ -199,7 +199,7 @@ fn a_blocking_read_fails_when_its_agent_is_cut_off_unless_it_is_stale() {
     let nodes = Nodes::start(1, &[]);
     let relay = Relay::start(nodes.http_port(0));
     let healthy = Agent::start(&[nodes.http_port(0)], &[]);
-    // Going from one silent server to the next must not begin the 5 s anew.
+    // Failing over between unresponsive servers must not reset the 5 s timeout.
     let agents = MODES.map(|mode| Agent::start(&[relay.port; 3], &["--mode", mode]));
     let confirmed = healthy.block("/v1/kv/a", "5m");
     let stale = agents[0].block("/v1/kv/a?stale", "5m");
@@ -236,7 +236,7 @@ fn a_blocking_read_fails_when_its_server_is_paused_or_in_a_minority() {
 }
 
 #[test]
-fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agent() {
+fn keys_and_sessions_use_the_permissions_of_the_client_and_never_of_the_agent() {
     let own = Credential::new("agent", &[], &[""]);
     let team = Credential::new("team", &["shared/"], &["team/"]);
     let node = GuardedNode::start(&[&own.line, &team.line]);
@@ -257,7 +257,7 @@ fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agen
         "PUT /v1/kv/shared/b?flags=1".to_owned(),
         "DELETE /v1/kv/shared/a?pretty".to_owned(),
         "DELETE /v1/kv/shared/?recurse".to_owned(),
-        // These would send no command: the list is empty for this caller, and the key is absent.
+        // These deletes would send no command to a server, because the client sees no matching key.
         "DELETE /v1/kv/secret?recurse".to_owned(),
         "DELETE /v1/kv/shared/absent?pretty".to_owned(),
         format!("PUT /v1/kv/team/a?acquire={session}"),
@@ -289,7 +289,7 @@ fn keys_and_sessions_have_the_rights_of_their_caller_and_never_those_of_the_agen
 }
 
 #[test]
-fn callers_do_not_write_under_the_certificate_of_the_agent() {
+fn clients_cannot_write_with_the_certificate_of_the_agent() {
     let dir = temporary();
     let authority = Authority::new();
     let ca = authority.file(dir.path(), "ca").display().to_string();

@@ -1,12 +1,12 @@
-//! `quorate agent` beside real nodes, called over real sockets (protocol G1 to G7).
+//! Tests `quorate agent` with real nodes, over real sockets (protocol G1 to G7).
 //!
-//! - [`support`], [`relay`]: an agent's process, and a faulty way to its server
-//! - [`dns`], [`catalog`]: the answers from the copy
-//! - [`copy`]: the copy through faults of the servers
-//! - [`keys`], [`sessions`]: the calls that go to the servers
+//! - [`support`], [`relay`]: an agent process, and a proxy that injects faults
+//! - [`dns`], [`catalog`]: queries that are served from the agent's copy of the registry
+//! - [`copy`]: that copy during server faults
+//! - [`keys`], [`sessions`]: requests that are forwarded to the servers
 //! - [`registration`], [`registration_faults`]: services that register themselves
-//! - [`prefixes`], [`floods`]: the cost of many keys, and of hostile callers
-//! - [`process`], [`fuzz`]: start, end and health, and input that is refused
+//! - [`prefixes`], [`floods`]: the cost of many keys, and of hostile clients
+//! - [`process`], [`fuzz`]: startup, shutdown, health and invalid input
 
 mod catalog;
 mod copy;

@@ -52,7 +52,7 @@ fn an_idle_blocking_query_transfers_no_value_while_other_keys_change() {
 }
 
 #[test]
-fn a_blocking_list_notices_that_the_permissions_of_its_caller_have_changed() {
+fn a_blocking_list_notices_a_change_of_its_clients_permissions() {
     let own = Credential::new("agent", &[], &[""]);
     let team = Credential::new("team", &["app/a"], &[]);
     let node = GuardedNode::start(&[&own.line, &team.line]);
@@ -72,7 +72,7 @@ fn a_blocking_list_notices_that_the_permissions_of_its_caller_have_changed() {
 }
 
 #[test]
-fn a_prefix_that_fits_into_no_response_is_listed_and_deleted() {
+fn a_prefix_too_large_for_one_response_is_listed_and_deleted() {
     list_and_delete(1_100, 3_000);
 }
 
@@ -103,7 +103,7 @@ fn list_and_delete(count: usize, value_len: usize) {
         }
         assert_error(&agent.get("/v1/kv/big/?recurse"), 413, "--memory");
 
-        // A foreign name on the last page keeps the first page from being deleted.
+        // A name on the last page that no agent wrote prevents the deletion of the first page too.
         let foreign = format!("{mode}/names/big%2Fz");
         at_server(port, "PUT", &foreign, &json!({ "owner": "worker-7" }));
         assert_error(&agent.call("DELETE /v1/kv/big/?recurse", ""), 409, "quorate unregister");

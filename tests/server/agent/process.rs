@@ -1,4 +1,4 @@
-//! The agent as a program: its start, its end, its health, and what it refuses.
+//! The agent's startup, shutdown and health endpoints, and the requests that it rejects.
 
 use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
@@ -15,7 +15,7 @@ use crate::dev::{Dev, free_ports};
 use crate::nodes::{Nodes, free_port, quorate, stderr};
 
 #[test]
-fn what_the_agent_lacks_is_refused_in_one_line_and_no_parameter_is_ignored() {
+fn unsupported_requests_get_a_one_line_error_and_no_parameter_is_ignored() {
     let (_nodes, agent) = node_and_agent(&["--allow-host", "agent.example.com"]);
     let large = "x".repeat(17_000);
     let binary = "\0".repeat(13_000);
@@ -66,11 +66,11 @@ fn what_the_agent_lacks_is_refused_in_one_line_and_no_parameter_is_ignored() {
     assert_error(&with("Host: evil.example.com:8500"), 403, "--allow-host evil.example.com");
     assert_eq!(with("Host: agent.example.com:8500").status, 200);
     // Many programs show only the status.
-    until("the log has the refusal", || agent.log().contains("quorate run --check"));
+    until("the rejection is logged", || agent.log().contains("quorate run --check"));
 }
 
 #[test]
-fn an_agent_lives_before_its_servers_and_is_ready_once_it_has_a_copy() {
+fn an_agent_is_live_without_servers_and_ready_once_it_has_a_copy() {
     let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
     let agent = Agent::start(&[nodes.http_port(0)], &[]);
     assert_eq!(agent.get("/livez").status, 200);
@@ -141,7 +141,7 @@ fn an_agent_that_cannot_start_says_which_flag_to_change() {
 }
 
 #[test]
-fn sigterm_and_sigint_end_an_agent_with_0_and_sighup_does_not_end_it() {
+fn an_agent_exits_with_0_on_sigterm_and_sigint_and_survives_sighup() {
     for signal in [Signal::TERM, Signal::INT] {
         let (_nodes, mut agent) = node_and_agent(&[]);
         agent.signal(Signal::HUP);
@@ -154,7 +154,7 @@ fn sigterm_and_sigint_end_an_agent_with_0_and_sighup_does_not_end_it() {
 }
 
 #[test]
-fn beside_dev_an_agent_needs_no_endpoints_and_its_default_ports_are_consuls_on_loopback() {
+fn an_agent_defaults_to_the_dev_cluster_and_to_consuls_ports_on_loopback() {
     let dir = temporary();
     let port = free_ports();
     let _dev = Dev::start(&dir, port, &["--nodes", "1"]);

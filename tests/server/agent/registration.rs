@@ -224,7 +224,7 @@ fn a_registration_that_cannot_work_as_in_consul_is_rejected_with_a_reason() {
     }
     assert_eq!(agent.get("/v1/agent/services").json(), json!({}));
 
-    // An access token that has used up its room can still register again and drain.
+    // An access token that has used up its quota can still re-register and drain its services.
     let large = |port: u16| web(&port.to_string(), port, json!({ "Tags": ["x".repeat(15_000)] }));
     let rejected = (1..30)
         .map(|port| agent.call(REGISTER, &large(port).to_string()))
@@ -236,7 +236,7 @@ fn a_registration_that_cannot_work_as_in_consul_is_rejected_with_a_reason() {
 }
 
 #[test]
-fn the_access_token_of_the_caller_decides_what_it_may_register_change_and_see() {
+fn a_clients_access_token_decides_what_it_may_register_change_and_see() {
     let own = Credential::new("agent", &[], &[""]);
     let [owner, colleague] =
         ["owner", "colleague"].map(|name| Credential::new(name, &[], &["web"]));

@@ -1,4 +1,4 @@
-//! Registrations through faults of the agent, its disk and the servers (protocol G6 and G7).
+//! Registrations during faults of the agent, its disk and the servers (protocol G6 and G7).
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -65,7 +65,7 @@ fn restart_without_a_gap(servers: usize, time: Duration) {
 
             let server = [nodes.http_port(round % servers)];
             if round == 1 {
-                // This stands for a service that was deregistered just before the crash.
+                // This simulates a service that was deregistered just before the crash.
                 at_server(
                     server[0],
                     "PUT",
@@ -99,7 +99,7 @@ fn a_restart_of_the_agent_changes_nothing_in_the_catalog() {
 
 #[test]
 #[ignore = "long: it waits until the leases of the earlier agents have expired"]
-fn the_lease_of_an_earlier_agent_takes_no_member_with_it() {
+fn the_expiry_of_an_earlier_agents_lease_removes_no_member() {
     restart_without_a_gap(3, Duration::from_secs(14));
 }
 
@@ -263,7 +263,7 @@ fn a_member_whose_leave_was_lost_does_not_stay_under_the_shared_lease() {
 
 #[test]
 #[ignore = "long: it waits for several leases to expire"]
-fn services_return_after_a_restart_of_all_servers_and_go_with_their_agent() {
+fn services_rejoin_after_a_restart_of_all_servers_and_expire_without_their_agent() {
     for mode in MODES {
         let mut nodes = Nodes::start(3, &[]);
         let ports = [0, 1, 2].map(|at| nodes.http_port(at));

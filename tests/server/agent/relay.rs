@@ -1,4 +1,4 @@
-//! A proxy between an agent and its server, which loses or holds back what a test chooses.
+//! A proxy between an agent and its server, which drops or delays traffic as a test chooses.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -8,20 +8,20 @@ use std::thread;
 
 use test_support::until;
 
-/// The present fault of a relay.
+/// The fault that a relay is currently injecting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RelayFault {
     None,
     /// Connections stay open, and nothing passes.
     Silence,
-    /// The next command arrives, and its connection is closed in place of its answer.
+    /// The next command reaches the server, but its connection is closed before the response.
     LoseNextAnswer,
-    /// The next command waits in the relay, which makes the fault `Holding`.
+    /// The relay holds back the next command, and changes the fault to `Holding`.
     HoldNextCommand,
     Holding,
 }
 
-/// A port that leads to a server's.
+/// A TCP proxy in front of one server.
 pub struct Relay {
     pub port: u16,
     shared: Arc<RelayState>,
@@ -56,7 +56,7 @@ impl Relay {
         Self { port, shared }
     }
 
-    /// Waits until so many more `GET` requests have passed. Returns the bytes of both directions.
+    /// Waits for `queries` more `GET` requests. Returns the bytes transferred in both directions.
     #[track_caller]
     pub fn bytes_during(&self, queries: usize) -> usize {
         self.shared.bytes.store(0, Ordering::SeqCst);
@@ -95,21 +95,29 @@ impl RelayState {
         });
     }
 
-    /// Copies bytes until the connection ends or `goes_on` says no, and then closes both sides.
-    fn copy(&self, mut from: &TcpStream, mut to: &TcpStream, goes_on: impl Fn(&[u8]) -> bool) {
+    /// Copies bytes until the connection closes or `should_continue` returns false, then closes
+    /// both sides.
+    fn copy(
+        &self,
+        mut from: &TcpStream,
+        mut to: &TcpStream,
+        should_continue: impl Fn(&[u8]) -> bool,
+    ) {
         let mut buffer = [0; 16_384];
         while let Ok(len @ 1..) = from.read(&mut buffer) {
             self.bytes.fetch_add(len, Ordering::SeqCst);
             self.queries.fetch_add(buffer[..len].starts_with(b"GET ").into(), Ordering::SeqCst);
             let is_silent = *self.fault.lock().unwrap() == RelayFault::Silence;
-            if !is_silent && (!goes_on(&buffer[..len]) || to.write_all(&buffer[..len]).is_err()) {
+            if !is_silent
+                && (!should_continue(&buffer[..len]) || to.write_all(&buffer[..len]).is_err())
+            {
                 break;
             }
         }
         let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
     }
 
-    /// Waits while a command is held. Returns whether its answer is to be lost.
+    /// Waits while a command is held. Returns whether to drop its response.
     fn on_command(&self) -> bool {
         let mut fault = self.fault.lock().unwrap();
         match *fault {

@@ -42,7 +42,7 @@ fn a_lock_has_one_holder_at_all_agents_until_it_is_released_or_its_session_is_de
         assert!(one.write(&format!("PUT /v1/session/destroy/{second}"), ""));
         assert!(one.value("lock").is_none() && acquire(&one, &first));
 
-        // Patroni makes a new session only after these two answers.
+        // Patroni creates a new session only if it gets exactly these two responses.
         assert_error(&other.call(&format!("PUT /v1/session/renew/{second}"), ""), 404, "not found");
         let refused = other.call(&format!("PUT /v1/kv/lock?acquire={second}"), "");
         assert!(
@@ -103,7 +103,7 @@ fn during_the_lock_delay_a_lock_is_shown_as_lost_and_nobody_can_take_it() {
     assert_eq!(lost.status, 200, "the key is still there");
     assert_eq!(lost.json()[0].get("Session"), None);
     assert!(began.elapsed() >= Duration::from_secs(4), "{:?}", began.elapsed());
-    // The key looks free, and would end with this value in it.
+    // The key looks unlocked, but a value written now would be deleted when the delay ends.
     for call in [
         "PUT /v1/kv/lock".to_owned(),
         format!("PUT /v1/kv/lock?cas={}", lost.json()[0]["ModifyIndex"]),

@@ -18,7 +18,7 @@ use test_support::{temporary, until};
 
 use crate::nodes::{Answer, Nodes, QUORATE, http};
 
-/// The longest wait for an answer that has to come.
+/// The timeout for a response that a test expects.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 pub const MODES: [&str; 2] = ["cp", "ap"];
 
@@ -102,7 +102,7 @@ impl Agent {
 
 /// The Consul port.
 impl Agent {
-    /// Sends a request. `call` is its method and path, and each header ends with its line.
+    /// Sends a request. `call` is its method and path, and each header must end with CRLF.
     pub fn send(&self, call: &str, headers: &str, body: &[u8]) -> PendingAnswer {
         let mut socket = TcpStream::connect(self.consul).unwrap();
         socket.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
@@ -122,7 +122,7 @@ impl Agent {
         self.call(&format!("GET {path}"), "")
     }
 
-    /// Begins a blocking query at the index that the path has now.
+    /// Starts a blocking query at the current index of the path.
     pub fn block(&self, path: &str, wait: &str) -> PendingAnswer {
         let separator = if path.contains('?') { '&' } else { '?' };
         self.send(
@@ -132,7 +132,7 @@ impl Agent {
         )
     }
 
-    /// Makes a call whose answer is `true` or `false`.
+    /// Sends a request whose response is `true` or `false`.
     #[track_caller]
     pub fn write(&self, call: &str, body: &str) -> bool {
         let answer = self.call(call, body);
@@ -160,7 +160,7 @@ impl Agent {
         (answer.status == 200).then_some(answer.body)
     }
 
-    /// Returns the members that the catalog lists for a service, or the line of its 500.
+    /// Returns the members that the catalog lists for a service, or the error message of a 500.
     #[track_caller]
     pub fn members(&self, service: &str) -> Result<Vec<String>, String> {
         let answer = self.get(&format!("/v1/health/service/{service}"));
@@ -186,7 +186,7 @@ impl Agent {
         self.ask(name, kind).metadata.response_code
     }
 
-    /// Returns the sorted data of an answer that is no error.
+    /// Returns the sorted record data of a query that must succeed.
     #[track_caller]
     pub fn records(&self, name: &str, kind: RecordType) -> Vec<String> {
         let response = self.ask(name, kind);
@@ -245,7 +245,7 @@ pub struct PendingAnswer(TcpStream);
 impl PendingAnswer {
     pub fn answer(mut self) -> Answer {
         let mut bytes = Vec::new();
-        // An agent that has not read a whole body resets the connection after its answer.
+        // If the agent has not read the whole body, it resets the connection after responding.
         let ended = self.0.read_to_end(&mut bytes);
         let text = String::from_utf8_lossy(&bytes);
         let (head, body) =
@@ -267,7 +267,7 @@ pub fn index(answer: &Answer) -> u64 {
         .unwrap()
 }
 
-/// Returns the members in an answer of `health/service`.
+/// Returns the members in a response from `health/service`.
 pub fn member_ids(answer: &Answer) -> Vec<String> {
     answer
         .json()
@@ -278,7 +278,7 @@ pub fn member_ids(answer: &Answer) -> Vec<String> {
         .collect()
 }
 
-/// Asserts that an answer is an error of one line with this text in it.
+/// Asserts that a response is a one-line error that contains this text.
 #[track_caller]
 pub fn assert_error(answer: &Answer, status: u16, text: &str) {
     assert!(
@@ -293,7 +293,7 @@ pub fn query(name: &str, kind: RecordType) -> Message {
     message
 }
 
-/// Returns a DNS message as TCP carries it.
+/// Adds the length prefix that a DNS message needs over TCP.
 pub fn framed(message: &[u8]) -> Vec<u8> {
     [&(message.len() as u16).to_be_bytes(), message].concat()
 }
@@ -314,7 +314,7 @@ pub fn data(records: &[Record]) -> Vec<String> {
     data
 }
 
-/// Makes a call at a server that has to succeed. The path is below `/v1/`.
+/// Sends a request directly to a server, and asserts success. The path is relative to `/v1/`.
 #[track_caller]
 pub fn at_server(port: u16, method: &str, path: &str, body: &Value) -> Value {
     let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -385,7 +385,7 @@ pub fn web(id: &str, port: u16, mut fields: Value) -> Value {
     fields
 }
 
-/// A token, and its line for the file of a server.
+/// An access token, and its line for a server's credentials file.
 pub struct Credential {
     pub token: String,
     pub line: String,
@@ -405,7 +405,7 @@ impl Credential {
     }
 }
 
-/// A node that requires tokens.
+/// A node that requires access tokens.
 pub struct GuardedNode {
     pub nodes: Nodes,
     file: PathBuf,

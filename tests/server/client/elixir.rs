@@ -9,12 +9,12 @@ use test_support::{root, skipped, temporary};
 use crate::dev::{Dev, free_ports};
 use crate::nodes::{QUORATE, free_port, stderr};
 
-/// Succeeds if the client has a library for JSON.
+/// Succeeds if a JSON library is available.
 const HAS_JSON: &str =
     "System.halt(if Enum.any?([:json, :jiffy], &Code.ensure_loaded?/1), do: 0, else: 1)";
 
-/// Tests that cut servers run one after the other, and mostly wait. So the files are divided among
-/// this many clusters.
+/// The number of clusters among which the test files are divided. Tests that partition a cluster
+/// must run sequentially, and spend most of their time waiting.
 const PARTITIONS: usize = 2;
 
 /// Erlang's port mapper. If the test did not start its own, Erlang would start one that outlives
@@ -66,7 +66,7 @@ fn the_elixir_client_passes_its_tests() {
 fn assert_partition_passes(partition: usize, epmd_port: &str) {
     let dir = temporary();
     let cluster = Dev::start(&dir, free_ports(), &[]);
-    cluster.says("Ctrl-C ends the cluster");
+    cluster.says("Ctrl-C stops the cluster");
     let output = Command::new("mix")
         .args(["test", "--warnings-as-errors", "--partitions", &PARTITIONS.to_string()])
         .env("MIX_TEST_PARTITION", partition.to_string())
@@ -78,8 +78,8 @@ fn assert_partition_passes(partition: usize, epmd_port: &str) {
         .env("ERL_CRASH_DUMP", dir.path().join("crash.dump"))
         .env("LC_ALL", "C.UTF-8")
         .env("ERL_EPMD_PORT", epmd_port)
-        // Erlang's idle schedulers spin and yield. On a busy machine the kernel then lets them wait
-        // for hundreds of milliseconds, which the tests would take for a late client.
+        // Erlang's idle schedulers spin and yield. On a busy machine the kernel then deschedules
+        // them for hundreds of milliseconds, which would look like a late client.
         .env("ERL_FLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
         .env("QUORATE", QUORATE)
         .env("QUORATE_DEV_PORT", cluster.port.to_string())

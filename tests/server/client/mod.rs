@@ -1,7 +1,7 @@
 //! The Rust client against real nodes, and the clients for Elixir and Python.
 //!
-//! Tests start in the order of their names. Those of Elixir and Python are the longest, so it
-//! matters that they start early.
+//! Tests start in alphabetical order, and the Elixir and Python tests take longest, so the name of
+//! this module should sort early.
 
 pub mod elixir;
 mod inboxes;

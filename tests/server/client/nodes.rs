@@ -18,7 +18,7 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
 use crate::nodes::{Nodes, free_port};
 
-/// The timeout of calls, long enough for a slow machine.
+/// The request timeout, long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn urls(nodes: &Nodes) -> Vec<String> {
@@ -34,7 +34,7 @@ fn is_unreachable(error: &Error) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_are_answered_by_the_servers_that_are_left() {
+async fn requests_fail_over_to_the_remaining_servers() {
     let mut nodes = Nodes::start(3, &[]);
     let nowhere = format!("http://127.0.0.1:{}", free_port());
     let all = [nowhere].into_iter().chain(urls(&nodes)).collect::<Vec<_>>();
@@ -62,7 +62,7 @@ async fn calls_are_answered_by_the_servers_that_are_left() {
         assert!(matches!(client.register("", "a").send().await, Err(Error::Invalid(_))));
         assert_eq!(client.call(Call::cluster()).await.unwrap().nodes.len(), 3);
     }
-    // The server that answered last is killed, and another one answers the next call.
+    // After the server that responded last is killed, another server handles the next request.
     for mode in Mode::ALL {
         // In `ap` other nodes must have the name before the first one is killed.
         let client = client(urls(&nodes), mode).with_acks(3);
@@ -151,7 +151,7 @@ async fn only_servers_with_a_certificate_from_the_roots_are_trusted() {
     let trusted = build(format!("https://localhost:{port}"), &authority);
     trusted.register("x", "a").send().await.unwrap();
     assert_eq!(trusted.whereis("x").await.unwrap().unwrap().holder_text(), "a");
-    // With another authority, or a name that is not in the certificate, nothing is sent.
+    // With another CA, or a host name that is not in the certificate, nothing is sent.
     for untrusted in [
         build(format!("https://localhost:{port}"), &other_authority),
         build(format!("https://127.0.0.1:{port}"), &authority),

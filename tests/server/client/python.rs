@@ -11,7 +11,7 @@ use crate::doc_examples::lacks;
 use crate::nodes::{Nodes, QUORATE, stderr};
 use crate::security::{SingleNode, new_credential};
 
-/// The tests that start a cluster of their own. They mostly wait, so they run beside the others.
+/// The tests that start their own cluster. They mostly wait, so they run in parallel with the rest.
 const AVAILABILITY: [&str; 2] = ["tests/test_availability.py", "tests/test_stopping.py"];
 
 /// Returns the command that runs the Python client's tests, or none if Python is missing.
@@ -39,7 +39,7 @@ fn passes(mut tests: Command) {
 }
 
 #[test]
-fn the_python_client_keeps_its_promises() {
+fn the_python_client_passes_its_tests() {
     let nodes = Nodes::start(3, &["--enable-faults"]);
     let urls =
         nodes.ports.iter().map(|(http, _)| format!("http://127.0.0.1:{http}")).collect::<Vec<_>>();
@@ -62,7 +62,7 @@ fn the_python_client_is_as_available_as_the_ap_servers() {
 }
 
 #[test]
-fn the_python_client_shows_its_token_and_certificate() {
+fn the_python_client_presents_its_access_token_and_certificate() {
     let dir = temporary();
     let authority = Authority::new();
     let clients = Authority::new();

@@ -1,5 +1,5 @@
-//! A fault of the registry does not take services away: 20 real [`services`] and five servers, with
-//! a load balancer that polls `http_sd` at each server.
+//! Services stay discoverable during registry faults. The tests run 20 real [`services`] and five
+//! servers, and poll `http_sd` on each server as a load balancer would.
 
 mod services;
 
@@ -20,7 +20,7 @@ const PROGRAMS: [Program; 5] =
     [Program::Run, Program::Python, Program::Elixir, Program::Run, Program::Python];
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 
-/// Servers and services. The services end first.
+/// Servers and services. The services are dropped first.
 struct Site {
     services: Vec<Service>,
     nodes: Nodes,
@@ -28,7 +28,7 @@ struct Site {
 }
 
 impl Site {
-    /// Starts the servers. None: a program is not installed.
+    /// Starts the servers. Returns `None` if a required program is not installed.
     fn new(ttl_seconds: u64) -> Option<Self> {
         if lacks("python3") || lacks("elixir") {
             return None;
@@ -71,7 +71,7 @@ impl Site {
         self.services.iter().map(|service| service.member.clone()).collect()
     }
 
-    /// Returns the targets that a server gives a load balancer. None: it gives no 200.
+    /// Returns a server's `http_sd` targets, or `None` if it does not respond with 200.
     fn targets(&self, at: usize) -> Option<BTreeSet<String>> {
         let answer = http(self.nodes.http_port(at), "GET", "/v1/ap/groups/web/http_sd", "").ok()?;
         assert!([200, 503].contains(&answer.status), "{answer:?}");
@@ -92,7 +92,8 @@ impl Site {
         entries.map(|entry| entry[field].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Polls every server once. Asserts that no 200 lacks a service, and returns who gave one.
+    /// Polls every server once, and asserts that each successful response lists all services.
+    /// Returns the servers that responded successfully.
     fn poll(&self) -> Vec<usize> {
         sleep(POLL_PERIOD);
         let answers = (0..SERVERS).filter_map(|at| Some((at, self.targets(at)?)));
@@ -117,12 +118,13 @@ impl Site {
         self.services.iter_mut().for_each(Service::assert_runs);
     }
 
-    /// Polls until every server gives a 200.
+    /// Polls until every server responds with 200.
     fn wait_until_all_answer(&self) {
-        until("every server answers", || self.poll().len() == SERVERS);
+        until("every server responds", || self.poll().len() == SERVERS);
     }
 
-    /// Asserts that all services are everywhere in the end, and that none has seen another leave.
+    /// Asserts that all servers and watchers eventually list all services, and that no watcher saw
+    /// a service leave.
     fn assert_nobody_left(&mut self) {
         self.wait_until_all_are_everywhere();
         self.services.iter().for_each(Service::assert_saw_nobody_leave);
@@ -135,7 +137,7 @@ impl Site {
 
 #[test]
 #[ignore = "long: two minutes"]
-fn a_server_that_is_cut_off_takes_no_service_away() {
+fn services_stay_listed_while_a_server_is_isolated() {
     let Some(mut site) = Site::with_services(10) else { return };
     // The first endpoint of every service.
     site.nodes.cut_off(0);
@@ -163,7 +165,7 @@ fn a_server_that_is_cut_off_takes_no_service_away() {
 
 #[test]
 #[ignore = "long: two minutes"]
-fn a_restart_of_all_servers_takes_no_service_away() {
+fn services_stay_listed_through_a_restart_of_all_servers() {
     let Some(mut site) = Site::with_services(60) else { return };
     site.nodes.kill_all();
     (0..SERVERS).for_each(|at| site.nodes.restart(at));
@@ -171,7 +173,7 @@ fn a_restart_of_all_servers_takes_no_service_away() {
     site.wait_until_all_answer();
     println!("every server lists all services after {:?}", restart.elapsed());
     assert!(restart.elapsed() < Duration::from_secs(15));
-    // Until the old leases would have run out.
+    // Keep polling until the old leases would have expired.
     while restart.elapsed() < site.ttl {
         assert_eq!(site.poll().len(), SERVERS);
     }
@@ -180,10 +182,11 @@ fn a_restart_of_all_servers_takes_no_service_away() {
 
 #[test]
 #[ignore = "long: one minute"]
-fn a_majority_that_forms_without_the_server_of_the_services_has_them_before_it_is_sure() {
-    // With this ttl every client renews as rarely as it ever does.
+fn a_new_majority_learns_the_services_of_an_isolated_server_before_it_is_sure() {
+    // With this TTL, every client uses its longest keep-alive interval.
     let Some(mut site) = Site::new(20) else { return };
-    // The services stay at their first endpoint: the other two are never sure while it is not.
+    // The services never fail over, because whenever their first endpoint is unsure, so are the
+    // other two.
     site.nodes.wait_all_sure();
     site.add(PROGRAMS.len(), &[0, 3, 4].map(|at| site.nodes.http_port(at)));
     site.wait_until_all_are_everywhere();
@@ -203,7 +206,7 @@ fn a_majority_that_forms_without_the_server_of_the_services_has_them_before_it_i
         (1..SERVERS).all(|at| members(at) == site.members())
     });
     println!("the majority has all services after {:?}", heal.elapsed());
-    until("the majority answers", || site.poll() == [1, 2, 3, 4]);
+    until("the majority responds", || site.poll() == [1, 2, 3, 4]);
     site.heal();
     site.wait_until_all_answer();
     site.assert_nobody_left();
@@ -211,12 +214,12 @@ fn a_majority_that_forms_without_the_server_of_the_services_has_them_before_it_i
 
 #[test]
 #[ignore = "long: two minutes"]
-fn each_side_of_a_split_lists_its_own_services_and_accepts_new_ones() {
+fn each_side_of_a_partition_lists_its_own_services_and_accepts_new_ones() {
     let Some(mut site) = Site::new(10) else { return };
     let ports = site.ports();
     let sides = [0..2, 2..SERVERS];
-    // Every service has all endpoints in one order, and reaches those of the other side by a
-    // network.
+    // All services list the servers in the same order, and reach the servers of the other side
+    // through a network that can be partitioned.
     let networks = [Network::to(&ports[2..]), Network::to(&ports[..2])];
     let endpoints =
         [[&ports[..2], &networks[0].ports].concat(), [&networks[1].ports, &ports[2..]].concat()];

@@ -1,4 +1,4 @@
-//! Real services. Each stays in the group `web`, watches it, and writes down who joins and leaves.
+//! Real services. Each stays in the group `web`, watches it, and records joins and leaves.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ pub enum Program {
     /// `quorate watch` under `quorate run`.
     Run,
     Python,
-    /// A process that also has its member as a name.
+    /// A process that also registers a name equal to its member id.
     Elixir,
 }
 
@@ -73,7 +73,7 @@ impl Service {
         Self { program, member, job, output, errors }
     }
 
-    /// Returns what the watcher has reported, in order: whether a member is there, and which.
+    /// Returns the watcher's reports in order, as pairs of "is present" and the member.
     fn reports(&self) -> Vec<(bool, String)> {
         let output = fs::read_to_string(&self.output).unwrap();
         let report = |line: &str| {

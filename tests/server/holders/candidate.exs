@@ -1,4 +1,5 @@
-# A candidate whose process appends its token to a file. It asks nothing: the client has to stop it.
+# A candidate whose process appends its fencing token to a file. It never checks whether it still
+# holds the name, so the client library has to stop it.
 defmodule Worker do
   use GenServer
 

@@ -1,4 +1,4 @@
-"""A candidate that appends its token to a file while it leads."""
+"""A candidate that appends its fencing token to a file while it is the leader."""
 
 import os
 import time
@@ -7,7 +7,7 @@ import quorate
 
 client = quorate.Client(os.environ["QUORATE_ENDPOINTS"])
 tokens = os.open(os.environ["HOLDERS_FILE"], os.O_WRONLY | os.O_APPEND)
-# The planted flaw: a leader that never asks whether it still leads.
+# The injected bug: a leader that never checks whether it is still the leader.
 is_careless = "HOLDERS_FLAW" in os.environ
 while True:
     try:

@@ -1,4 +1,5 @@
-//! The programs that want the name `job`. Each appends its token to one file while it has the name.
+//! The programs that compete for the name `job`. While it holds the name, each program appends its
+//! fencing token to a shared file.
 
 use std::fs::File;
 use std::io::Write;
@@ -14,9 +15,9 @@ use crate::client::elixir;
 use crate::nodes::QUORATE;
 
 pub const TTL: Duration = Duration::from_secs(4);
-/// The test that is the Rust candidate if it finds the candidates' variables.
+/// The test that acts as the Rust candidate when the candidate environment variables are set.
 const RUST_CANDIDATE: &str = "holders::no_old_token_follows_a_newer_one";
-/// The worker under `lock` has a session of its own and no parent, and ignores SIGTERM.
+/// The worker under `lock` runs as an orphan in its own session, and ignores SIGTERM.
 const WORKER: &str = r#"trap '' TERM
     (setsid sh -c 'while echo $QUORATE_FENCING_TOKEN Lock >> "$HOLDERS_FILE"; do
         sleep 0.02; done' &)
@@ -38,7 +39,7 @@ pub enum Program {
     Elixir,
 }
 
-/// A program on a machine of its own, under a supervisor.
+/// A supervised program with its own simulated network.
 pub struct Candidate {
     pub program: Program,
     pub network: Network,
@@ -48,7 +49,7 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Starts a candidate of the election, or else the worker of a recipe that has this number.
+    /// Starts an election candidate or, if `worker` is set, that worker of a recipe.
     pub fn start(
         program: Program,
         worker: Option<(Recipe, usize)>,
@@ -123,7 +124,7 @@ fn command(program: Program, runs_recipe: bool, dir: &Path) -> Command {
     }
 }
 
-/// Becomes the Rust candidate, if this process was started as that.
+/// Runs the Rust candidate if this process was started as one.
 pub fn run_rust_candidate_if_asked() {
     let Some(file) = std::env::var_os("HOLDERS_FILE") else { return };
     let mut file = File::options().append(true).open(file).unwrap();

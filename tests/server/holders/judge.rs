@@ -1,4 +1,4 @@
-//! The judge of the file of tokens: no old token follows a newer one.
+//! Checks that a stale fencing token never follows a newer one in the shared file.
 
 use std::ops::Range;
 
@@ -6,11 +6,11 @@ use std::ops::Range;
 #[derive(Clone, Debug)]
 pub struct Allowance {
     pub bytes: Range<usize>,
-    /// How many lines with an old token may be there.
+    /// Maximum number of lines with a stale fencing token in this range.
     pub lines: usize,
 }
 
-/// Returns the token and the program of a line.
+/// Returns the fencing token and the program name in a line.
 pub fn parse(line: &str) -> (u64, &str) {
     let parsed = line
         .trim_end()
@@ -19,7 +19,7 @@ pub fn parse(line: &str) -> (u64, &str) {
     parsed.unwrap_or_else(|| panic!("not a token and a program: {line:?}"))
 }
 
-/// Returns the number of old tokens that were allowed, or describes the first one that is not.
+/// Returns the number of permitted stale fencing tokens, or describes the first violation.
 pub fn judge(file: &str, mut allowances: Vec<Allowance>) -> Result<usize, String> {
     let mut offset = 0;
     let mut newest = (0, "");
@@ -32,7 +32,7 @@ pub fn judge(file: &str, mut allowances: Vec<Allowance>) -> Result<usize, String
             let covers = |allowance: &&mut Allowance| {
                 allowance.bytes.contains(&offset) && allowance.lines > 0
             };
-            // Two programs with one token are never allowed.
+            // Two programs must never share a fencing token.
             match allowances.iter_mut().find(covers).filter(|_| token < newest.0) {
                 Some(allowance) => allowance.lines -= 1,
                 None => {

@@ -1,11 +1,11 @@
-//! One job, one holder: real programs under `lock` and each client's election, through faults.
+//! Tests mutual exclusion under faults, with real programs that use `lock` or a client's election.
 //!
-//! - [`candidates`]: the programs, which append their tokens to one file
+//! - [`candidates`]: the programs, which append their fencing tokens to a shared file
 //! - this file: the faults, and the progress that is required during and after each
-//! - [`judge`]: the verdict on the file
+//! - [`judge`]: checks the order of the fencing tokens in that file
 //! - [`recipes`]: the same for a semaphore and for a pool of shards
 //!
-//! `QUORATE_HOLDERS_SECONDS` sets the length, and `QUORATE_HOLDERS_SEED` the order of the faults.
+//! `QUORATE_HOLDERS_SECONDS` sets the duration, and `QUORATE_HOLDERS_SEED` the order of the faults.
 
 mod candidates;
 mod judge;
@@ -31,10 +31,10 @@ const PROGRAMS: [Program; 4] = [Program::Lock, Program::Rust, Program::Python, P
 const SERVERS: usize = 3;
 /// The time for a round trip and for the scheduler of a busy machine.
 const SLACK: Duration = Duration::from_millis(700);
-/// The time between SIGTERM and SIGKILL after a forced end, by docs/cli.md.
+/// The time between SIGTERM and SIGKILL after a forced release, according to docs/cli.md.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A fault that costs the holder its name.
+/// A fault that makes the holder lose its name.
 #[derive(Clone, Copy, Debug)]
 enum HolderFault {
     Kill,
@@ -112,8 +112,8 @@ impl Run {
         });
     }
 
-    /// Waits until a program writes a line with a token above this one. Returns the token and the
-    /// candidate.
+    /// Waits until a program writes a fencing token greater than `above`. Returns that fencing
+    /// token and the index of the candidate.
     fn wait_for_work(&mut self, above: u64) -> (u64, usize) {
         let from = self.len();
         let mut found = None;
@@ -137,7 +137,8 @@ impl Run {
         found.unwrap()
     }
 
-    /// Lets time pass, and allows so many old tokens from an offset until then.
+    /// Waits for `time`, and permits up to `lines` stale fencing tokens between the offset `from`
+    /// and the new end of the file.
     fn allow(&mut self, from: usize, time: Duration, lines: usize) {
         self.pass(time);
         self.allowances.push(Allowance { bytes: from..self.len(), lines });
@@ -157,8 +158,8 @@ impl Run {
         answer.unwrap().json()
     }
 
-    /// Takes the name from the holder by the next fault of its program. Only the next candidate
-    /// reaches the servers meanwhile, so that each program has its turn.
+    /// Injects the next fault for the holder's program, so that the holder loses the name.
+    /// Meanwhile only the next candidate can reach the servers, so that each program gets a turn.
     fn disturb_holder(&mut self, fault_of: impl FnOnce(Program) -> HolderFault) {
         let (token, at) = self.wait_for_work(0);
         let program = self.candidates[at].program;
@@ -170,7 +171,7 @@ impl Run {
         }
         let holder = &self.candidates[at];
         let from = self.len();
-        // A worker under `lock` must end without any help from its process group.
+        // A worker under `lock` must stop even if the signal is not sent to its process group.
         let is_alone = program == Program::Lock && *[true, false].choose(&mut self.random).unwrap();
         let signal = |signal| {
             if is_alone { holder.job.signal(signal) } else { holder.job.signal_group(signal) }
@@ -206,7 +207,8 @@ impl Run {
             candidate.output.unblock();
             candidate.job.signal_group(Signal::CONT);
         }
-        // A frozen client may finish the step that it has checked. A BEAM runs for a moment.
+        // After a pause, a client may finish the step for which it has already checked its lease.
+        // An Elixir process runs briefly before it is stopped.
         let lines = match (fault, program) {
             (HolderFault::Pause, Program::Rust | Program::Python) => 1,
             (HolderFault::Pause, Program::Elixir) => usize::MAX,
@@ -245,11 +247,11 @@ impl Run {
         }
         let has_majority = !matches!(fault, ServerFault::KillAll);
         if has_majority {
-            // Keep-alives write nothing, so only this call meets the disk.
+            // Keep-alives do not write to disk, so this request is needed to trigger the fault.
             let path = format!("/v1/cp/names/write-{}", self.len());
             self.call("PUT", &path, r#"{"owner":"operator"}"#);
         }
-        // After one ttl only a holder that reaches a working cluster can be at work.
+        // After one TTL, a holder can still be working only if it reaches a working cluster.
         self.pass(TTL);
         if has_majority {
             wait_for_progress(self);
@@ -297,7 +299,7 @@ fn variable(name: &str) -> Option<u64> {
         .map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
-/// Returns all faults in random order, again and again.
+/// Returns an endless sequence of random permutations of the faults.
 fn shuffled<T: Copy>(mut faults: [T; 6], seed: u64) -> impl Iterator<Item = T> {
     let mut random = StdRng::seed_from_u64(seed);
     std::iter::repeat_with(move || {
@@ -318,7 +320,7 @@ fn no_old_token_follows_a_newer_one() {
     let length = Duration::from_secs(variable("QUORATE_HOLDERS_SECONDS").unwrap_or(180));
     println!("QUORATE_HOLDERS_SEED={seed}");
     let mut run = Run::start(&PROGRAMS, false, seed);
-    // In six rounds each program meets each fault, and so do the servers.
+    // Six rounds expose each program, and the servers, to each fault.
     let mut holder_faults =
         PROGRAMS.map(|program| shuffled(HOLDER_FAULTS, seed.wrapping_add(1 + program as u64)));
     let begun = Instant::now();
@@ -337,16 +339,19 @@ fn no_old_token_follows_a_newer_one() {
         println!("{program:?} has written {lines} lines");
         assert!(lines > 0, "{program:?} never had the name");
     }
-    println!("{allowed} old tokens came after forced ends and pauses, within the documented times");
+    println!(
+        "{allowed} stale fencing tokens followed forced releases and pauses, within the documented \
+         times"
+    );
 }
 
 #[test]
-#[ignore = "long: waits for leases to end"]
-fn a_leader_that_never_asks_whether_it_leads_is_convicted() {
+#[ignore = "long: waits for leases to expire"]
+fn a_leader_that_never_checks_its_lease_is_detected() {
     if lacks("python3") {
         return;
     }
-    // Neither allowance may hide the flaw.
+    // Neither allowance may hide the injected bug.
     for fault in [HolderFault::Cut, HolderFault::Pause, HolderFault::Unregister] {
         let mut run = Run::start(&[Program::Python, Program::Lock], true, 0);
         while run.wait_for_work(0).1 != 0 {

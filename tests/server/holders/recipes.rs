@@ -1,4 +1,4 @@
-//! Workers in all three languages share a semaphore, or a pool of shards, through faults.
+//! Workers in all three languages share a semaphore, or a pool of shards, under faults.
 //!
 //! While a worker works, it appends lines of the form `RESOURCE TOKEN WORKER` to one file. The
 //! order of the lines is the only clock.
@@ -165,7 +165,7 @@ impl Workers {
         grants(&self.run) - before
     }
 
-    /// Hits a worker while it works, and waits until the others have taken its work over.
+    /// Injects a fault into a busy worker, and waits until the others have taken over its work.
     fn disturb(&mut self, number: usize, fault: WorkerFault) {
         self.wait_for_worker(number);
         let worker = &self.run.candidates[number];
@@ -185,7 +185,8 @@ impl Workers {
         self.run.candidates[number].job.signal_group(Signal::CONT);
         self.run.pass(SLACK);
         if fault == WorkerFault::Pause && program != Program::Lock {
-            // A frozen handler may finish the step that it has checked. A BEAM runs for a moment.
+            // After a pause, a handler may finish the step for which it has already checked its
+            // lease. An Elixir process runs briefly before it is stopped.
             let mut tokens = BTreeSet::new();
             let own = work_since(&self.run, from).into_iter().filter(|work| work.worker == number);
             let excused =
@@ -194,7 +195,7 @@ impl Workers {
         }
     }
 
-    /// Lets every worker meet every fault, and the servers too.
+    /// Exposes every worker, and the servers, to every fault.
     fn survive_all_faults(&mut self, seed: u64) {
         let kinds = [WorkerFault::Kill, WorkerFault::Partition, WorkerFault::Pause];
         let numbers = 0..self.run.candidates.len();
@@ -287,7 +288,7 @@ fn each_check_of_the_recipes_detects_an_injected_bug() {
         assert!(workers.verdict().is_err(), "the pool passes after {fault:?}");
     }
 
-    // This plays a worker that gives up all its shards whenever the pool changes.
+    // This simulates a worker that releases all its shards whenever the pool changes.
     let mut workers = Workers::start(Recipe::Shards, &[Program::Rust; 4], false, seed);
     assert!(workers.count_moves(|workers| workers.disturb(0, WorkerFault::Kill)) > 2);
 }

@@ -16,7 +16,7 @@ pub struct ConfinedNodes {
 }
 
 impl ConfinedNodes {
-    /// Starts the nodes. Without the right to create cgroups, they only get the same budget.
+    /// Starts the nodes. If cgroups cannot be created, the nodes get the same budget unenforced.
     pub fn start(flags: &[&str]) -> Self {
         let ports =
             (0..3).map(|_| (crate::nodes::free_port(), crate::nodes::free_port())).collect();
@@ -49,8 +49,8 @@ impl Drop for ConfinedNodes {
     }
 }
 
-/// Creates a cgroup without swap, as close to that of this process as possible. Version 2 limits no
-/// children of a cgroup that has processes.
+/// Creates a cgroup without swap, as close as possible to this process's cgroup. In cgroup v2, a
+/// cgroup that contains processes cannot have children with limits.
 fn create(name: &str) -> Option<PathBuf> {
     let own = fs::read_to_string("/proc/self/cgroup").ok()?;
     let path_of = |kind: &str| own.lines().find_map(|line| Some(line.split_once(kind)?.1));

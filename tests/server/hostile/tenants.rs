@@ -1,4 +1,4 @@
-//! Clients that take all they can get, beside an honest tenant who must notice only delays.
+//! Greedy clients compete with an honest tenant, who must see nothing worse than delays.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -33,8 +33,8 @@ fn get(token: &str, path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n")
 }
 
-/// Opens connections, sends one of the texts on each, and never reads. Half of them come from the
-/// honest tenant's address, and the others from many addresses. Returns their number.
+/// Opens connections, sends one of the texts on each, and never reads. Half of the connections use
+/// the honest tenant's address, and the rest use many addresses. Returns the number opened.
 async fn flood(port: u16, texts: Vec<String>, seed: u64, until: Instant) -> usize {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut held = VecDeque::new();
@@ -66,8 +66,8 @@ async fn flood(port: u16, texts: Vec<String>, seed: u64, until: Instant) -> usiz
     opened
 }
 
-/// Creates leases of one day, and names with and without them, far beyond the room for them.
-/// Returns the number of requests that were rejected for lack of room.
+/// Creates one-day leases, and names with and without a lease, far beyond the registry's capacity.
+/// Returns the number of requests that were rejected for lack of space.
 fn leak(token: &str, mode: &str, ports: &[u16], until: Instant) -> usize {
     let mut rejected = 0;
     let mut last_lease = Value::Null;
@@ -108,7 +108,7 @@ fn leak(token: &str, mode: &str, ports: &[u16], until: Instant) -> usize {
     rejected
 }
 
-/// Creates leases of one day with a credential that may write nothing.
+/// Tries to create one-day leases with a credential that has no write permission.
 fn hoard_leases(token: &str, ports: &[u16], until: Instant) {
     for round in (0..).take_while(|_| Instant::now() < until) {
         let path = format!("/v1/{}/leases", MODES[round % 2]);
@@ -138,7 +138,8 @@ impl HonestTenant<'_> {
         }
     }
 
-    /// Repeats a request that is delayed. Any other failure, such as a full registry, is a panic.
+    /// Retries a request that is only delayed. Panics on any other failure, such as a full
+    /// registry.
     fn request(&mut self, method: &str, path: &str, body: Value) -> Value {
         let path = format!("/v1/{}/{path}", self.mode);
         self.retry(&path, |tenant| {
@@ -207,7 +208,7 @@ fn play_honest_tenant(token: &str, mode: &str, ports: &[u16], is_over: &AtomicBo
 
 #[test]
 #[ignore = "long: a minute of greedy clients"]
-fn no_client_takes_the_registry_away_from_an_honest_tenant() {
+fn greedy_clients_cannot_starve_an_honest_tenant() {
     let seed = setting("QUORATE_HOSTILE_SEED", 1);
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();

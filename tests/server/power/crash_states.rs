@@ -51,7 +51,7 @@ impl NodeState {
     }
 }
 
-/// A node whose disk is in memory, and gets other files before each start.
+/// A node with an in-memory disk, whose files are replaced before each start.
 struct TestNode {
     nodes: Nodes,
     recorder: Recorder,
@@ -99,7 +99,7 @@ impl TestNode {
         Ok(next.expect("there is a first crash"))
     }
 
-    /// Starts the node on these files, lets it write so many bytes, and stops it.
+    /// Starts the node on these files, writes `bytes` bytes to it, and stops it.
     fn record(&mut self, state: &NodeState, bytes: usize) -> Result<Vec<Event>, String> {
         self.replace_files(&state.disk, Survival::Everything, 0);
         self.recorder.start(&mut self.nodes, 0);
@@ -156,7 +156,7 @@ impl TestNode {
     /// Returns the state after a crash.
     fn crash(&self, state: &NodeState, survival: Survival, seed: u64) -> NodeState {
         if survival == Survival::Everything {
-            // Only the process was killed, so the next power failure can still take these writes.
+            // Only the process was killed, so the next power failure can still lose these writes.
             return state.clone();
         }
         self.replace_files(&state.disk, survival, seed);
@@ -174,7 +174,8 @@ impl TestNode {
         disk.write_crash_state(self.nodes.dir.path(), survival, seed);
     }
 
-    /// Starts the node on these files, and takes its power right after it has acknowledged a batch.
+    /// Starts the node on these files, and simulates a power failure right after it has
+    /// acknowledged a batch.
     fn check_first_acknowledgement(&mut self, state: &NodeState) -> Result<(), String> {
         let events = self.record(state, 1)?;
         let acknowledged =
@@ -239,7 +240,7 @@ fn a_power_failure_or_a_kill_before_any_sync_of_the_first_two_starts_loses_nothi
     println!("crashed and killed before each of {syncs} syncs");
 }
 
-/// Runs the seeds with this remainder by 2, so that two tests share the work.
+/// Runs either the even or the odd seeds, so that two tests share the work.
 fn check_a_thousand_crash_states(remainder: u64) {
     if !enter_own_mounts() {
         return;

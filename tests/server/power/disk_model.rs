@@ -1,11 +1,11 @@
 //! The states in which a power failure may leave a node's files.
 //!
-//! The model promises no more than POSIX does, which is less than ext4 and XFS do:
+//! The model guarantees only what POSIX does, which is less than ext4 and XFS guarantee:
 //!
 //! - A sync of a file makes its content and length durable, but not its name.
 //! - A sync of a directory makes the names in it durable.
-//! - Of everything else any subset survives: any sectors of any writes, any changes of length, and
-//!   any changes of names. Only a sector and a rename are atomic.
+//! - Any subset of the unsynced changes may survive: sectors of writes, changes of length, and
+//!   changes of names. Only sector writes and renames are atomic.
 //!
 //! Pillai et al., "All File Systems Are Not Created Equal" (OSDI 2014), describe this method.
 
@@ -22,7 +22,7 @@ use super::recorder::Event;
 
 const SECTOR_LEN: u64 = 512;
 
-/// The files below a root directory, each with what is durable and what is not.
+/// The files under a root directory, each with its durable content and its unsynced changes.
 #[derive(Clone, Default)]
 pub struct DiskModel {
     inodes: Vec<Inode>,
@@ -55,7 +55,7 @@ pub enum Survival {
     Everything,
     /// No file grows, and everything else survives. ext4 does this after `sync_file_range`.
     Overwrites,
-    /// Names and lengths survive, and no bytes. New parts of files read as zeros.
+    /// Names and lengths survive, but data does not. New parts of files read as zeros.
     Metadata,
     /// Nothing survives.
     Nothing,
@@ -129,7 +129,7 @@ impl DiskModel {
         }
     }
 
-    /// Creates a file or directory, unless the kernel will find it or will not find its parent.
+    /// Creates a file or directory, unless it already exists or its parent is missing.
     fn create(&mut self, path: &Path, is_directory: bool) {
         if !self.names.contains_key(path) && has_parent(&self.names, path) {
             self.inodes.push(Inode { is_directory, ..Inode::default() });
@@ -157,7 +157,7 @@ impl DiskModel {
         }
     }
 
-    /// Returns the paths at which a process would not read the same in both models.
+    /// Returns the paths whose visible content differs between the two models.
     pub fn differences<'a>(&'a self, other: &'a Self) -> BTreeSet<&'a PathBuf> {
         let paths = self.names.keys().chain(other.names.keys()).collect::<BTreeSet<_>>();
         paths.into_iter().filter(|path| self.content(path) != other.content(path)).collect()
@@ -172,7 +172,7 @@ impl DiskModel {
         Some(inode.durable)
     }
 
-    /// Writes the files as a crash leaves them into a root directory that does not have them.
+    /// Writes the files, as a crash would leave them, into `root`. They must not exist there yet.
     pub fn write_crash_state(&self, root: &Path, survival: Survival, seed: u64) {
         let random = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut names = self.durable_names.clone();
@@ -208,7 +208,7 @@ impl Inode {
         }
     }
 
-    /// Does what `Vec::resize` does, which takes too long in a test build.
+    /// Replaces `Vec::resize`, which is too slow in a test build.
     fn set_len(&mut self, len: usize) {
         self.durable.extend_from_slice(&vec![0; len.saturating_sub(self.durable.len())]);
         self.durable.truncate(len);

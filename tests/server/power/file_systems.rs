@@ -21,7 +21,7 @@ use super::{
 };
 use crate::nodes::Nodes;
 
-/// The most bytes that a round writes before the power fails wherever the nodes are.
+/// Maximum bytes written in one round. The power then fails even if no matching sync was reached.
 const ROUND_BYTES_MAX: usize = 64 << 20;
 /// The time that the other nodes get to reach their syncs once one node is blocked.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ const ROUNDS: [Round; 14] = [
 
 struct Round {
     matches: fn(&SyncKind) -> bool,
-    /// The power fails before one of the first so many matching syncs.
+    /// The power fails before one of the first `among` matching syncs.
     among: usize,
     /// True if the last node of three is not started, so that it falls behind.
     leaves_one_out: bool,
@@ -95,7 +95,7 @@ impl Cluster {
         let recorders = &recorders[..count];
         let blocked = || recorders.iter().filter_map(Recorder::blocked);
         let ports = (0..count).map(|at| nodes.http_port(at)).collect::<Vec<_>>();
-        // Batches follow each other without a gap, so nothing is written unless the last is known.
+        // Batch numbers must be consecutive, so write only if the last stored batch is known.
         let bytes_max = if blocked().count() == 0 { ROUND_BYTES_MAX } else { 0 };
         *acknowledged = thread::scope(|scope| {
             let writer = scope.spawn(|| workload.write(&ports, *acknowledged, bytes_max, |_| {}));

@@ -1,7 +1,7 @@
-//! Power failures of real nodes with real sled, at the sizes that production has. After each one
-//! the node has to start again, and has to have every write that it acknowledged.
+//! Tests power failures with real nodes and real sled, at production data sizes. After each
+//! failure, the node must restart with every write that it acknowledged.
 //!
-//! - [`workload`]: writes at full speed, and the check of what is left of them
+//! - [`workload`]: writes at full speed, and checks which writes survived
 //! - [`recorder`]: records a node's writes and syncs, and blocks it just before a sync
 //! - [`disk_model`]: the states in which a power failure may leave the recorded files
 //! - [`crash_states`]: restarts nodes from such states
@@ -33,7 +33,7 @@ use super::nodes::{Nodes, QUORATE, free_port};
 
 /// The flags of a node in which sled's `sync_file_range` is not replaced, as in release 0.2.0.
 const WITHOUT_REAL_SYNCS: &[&str] = &["--flaw", "range-syncs"];
-/// The time in which each test has to detect that.
+/// The time within which each test must detect that injected bug.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const EVIDENCE_IS_IN: &str = "the files are in ";
 
@@ -60,15 +60,16 @@ fn seeds() -> impl Iterator<Item = u64> {
         .map_or(1, |seed| seed.parse().expect("QUORATE_FIRST_SEED is a number"))..
 }
 
-/// Copies the files of a failure to a directory that stays, and returns the failure with its path.
+/// Copies the files of a failure to a permanent directory, and appends its path to the message.
 fn keep_evidence(failure: &str, copy_to: impl FnOnce(&Path)) -> String {
     let kept = temporary().keep();
     copy_to(&kept);
     format!("{failure}\n{EVIDENCE_IS_IN}{}", kept.display())
 }
 
-/// Checks that in time one of the seeds fails because a node finds its data damaged. Other failures
-/// do not count: sled may also panic on such data, but so might a node for another reason.
+/// Checks that, before the timeout, some seed fails because a node detects damaged data. Other
+/// failures do not count: sled may panic on damaged data, but a panic could also have another
+/// cause.
 fn assert_detects_damage(mut run_seed: impl FnMut(u64) -> Result<(), String>) {
     let began = Instant::now();
     for seed in seeds().take_while(|_| began.elapsed() < DETECTION_TIMEOUT) {
@@ -137,7 +138,7 @@ fn check_syncs(program: &Path, flags: &[&str]) -> Result<(), String> {
 }
 
 #[test]
-fn sled_makes_its_writes_and_its_index_durable_before_it_goes_on() {
+fn sled_makes_its_writes_and_its_index_durable_before_it_continues() {
     assert_syncs_are_real(&program());
     let failure = check_syncs(Path::new(QUORATE), WITHOUT_REAL_SYNCS).unwrap_err();
     assert!(failure.contains("but only"), "{failure}");

@@ -21,7 +21,7 @@ use quorate_referee::internals::systems::{ChildSpawner, Syscall, SyscallDecision
 
 use crate::nodes::Nodes;
 
-/// The calls that are recorded. The test of crash states fails if a node changes a file otherwise.
+/// The recorded system calls. The crash-state test fails if a node changes a file in any other way.
 const RECORDED: [i64; 10] = [
     SYS_mkdir,
     SYS_openat,
@@ -34,11 +34,11 @@ const RECORDED: [i64; 10] = [
     SYS_fsync,
     SYS_fdatasync,
 ];
-/// The calls that fail as on a file system that lacks them, so that the node does without.
+/// These system calls fail as unsupported, so that the node falls back to recorded ones.
 const UNSUPPORTED: [i64; 3] = [SYS_fallocate, SYS_copy_file_range, SYS_sendfile];
 
 const SEGMENT_LEN: u64 = 1 << 20;
-/// The bytes with which sled logs a new value of the key that says how far the log is purged.
+/// The bytes that sled logs when it updates the key that holds the log's purge position.
 const PURGE_RECORD: &[u8] = b"\x00\x08M:purged";
 /// The file that a node removes when it has recovered its databases.
 const REMOVED_AFTER_RECOVERY: &str = "raft/db.before";
@@ -123,7 +123,7 @@ impl Coverage {
         ]
     }
 
-    /// Checks that each phase that a power failure has to be tested in was reached so often.
+    /// Checks that at least `times` crashes occurred in each required phase.
     pub fn assert_each_reached(&self, times: usize) {
         for (phase, count) in self.phases() {
             assert!(count >= times, "only {count} crashes were {phase}");
@@ -183,7 +183,7 @@ impl Recorder {
         self.start_until(nodes, at, None);
     }
 
-    /// Starts a node, whose syncs are all blocked from the one that the trigger chooses on.
+    /// Starts a node, and blocks the sync that the trigger selects and all later syncs.
     pub fn start_until(&self, nodes: &mut Nodes, at: usize, trigger: Option<Trigger>) {
         *self.state() =
             Recording { data: nodes.data(at), is_recovery: true, trigger, ..Recording::default() };
@@ -282,8 +282,8 @@ impl Recording {
         Some(Event::Write { path, offset, bytes: bytes.into(), is_by_sled })
     }
 
-    /// Returns the path from the parent of the data directory on, if it is that parent or lies in
-    /// the data directory.
+    /// Returns the path relative to the parent of the data directory, if it is that parent or is
+    /// inside the data directory.
     fn relative(&self, path: &Path) -> Option<PathBuf> {
         let root = self.data.parent()?;
         let is_recorded = path == root || path.starts_with(&self.data);

@@ -1,5 +1,5 @@
-//! Checks what the log and the simulation's model assume of sled: after a crash it has all changes
-//! up to some instant, which is no earlier than the last commit, and none after that instant.
+//! Checks an assumption that the log and the simulation make about sled: after a crash, it contains
+//! a prefix of its changes, and that prefix includes the last commit.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +18,7 @@ use super::recorder::{Event, Recorder};
 use super::seeds;
 
 const TEST: &str = "power::sled_order::sled_keeps_a_prefix_of_its_changes_in_every_crash_state";
-/// The variable that makes this test the writer, with the directory of its database.
+/// If this variable is set, the test acts as the writer, with its database in the given directory.
 const WRITE_TO: &str = "QUORATE_WRITE_TO";
 /// The changes write about 24 MB into 2 MB of rows, so that sled reuses its segments.
 const CHANGES: u64 = 6_000;

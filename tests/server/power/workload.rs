@@ -1,5 +1,5 @@
-//! Numbered batches of writes. The table after any number of batches is known, so a check compares
-//! every name and every meta.
+//! Numbered batches of writes. The expected table after any batch can be computed, so a check
+//! compares every name and its metadata.
 
 use std::collections::BTreeMap;
 use std::thread::{self, sleep};
@@ -10,16 +10,16 @@ use rand::{RngExt, SeedableRng};
 
 use crate::nodes::{Nodes, http};
 
-/// The tables of the seeds: the number of names, and the bytes of each meta.
+/// The table sizes that a seed selects from: the number of names, and the metadata bytes per name.
 const TABLES: [(u64, usize); 4] = [(3_000, 1_000), (1_500, 4_000), (8_000, 200), (300, 12_000)];
-/// The bytes of metas in a batch: one value of sled, a few values, or a large part of a segment.
+/// The metadata bytes in a batch: one sled value, a few values, or a large part of a segment.
 const BATCH_BYTES: [usize; 4] = [1, 20_000, 200_000, 600_000];
 /// The bytes of writes after which the nodes are asked for a snapshot.
 const SNAPSHOT_EVERY: usize = 5 << 20;
 const START_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 
-/// Batches 1, 2, 3 …, each of which overwrites some names with metas that have its number.
+/// Batches 1, 2, 3 …, each of which writes its own number into the metadata of some names.
 #[derive(Clone, Copy)]
 pub struct Workload {
     seed: u64,

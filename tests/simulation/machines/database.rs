@@ -1,11 +1,11 @@
-//! A model of sled: a map in memory, and a file of its changes. It promises only what tests of the
-//! real sled have shown, and takes the worst case that they allow:
+//! A model of sled, consisting of an in-memory map and a file of its changes. It guarantees only
+//! what tests of the real sled have shown, and assumes the worst case that those tests allow:
 //!
-//! - After a crash it has all changes up to some instant, which is no earlier than the last sync,
-//!   and none after that instant (`tests/server/power/sled_order.rs`).
-//! - Its file never shrinks, and is at most a multiple of its rows
+//! - A crash preserves a prefix of the changes, which includes everything up to the last sync
+//!   (`tests/server/power/sled_order.rs`).
+//! - The file never shrinks, and its size is bounded by a multiple of the size of the rows
 //!   (`tests/server/disk_budget.rs`).
-//! - A write waits while the disk is full (the same file), and any read may wait for the disk.
+//! - A write blocks while the disk is full (same test), and any read may block on the disk.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,9 +20,9 @@ use quorate_server::internals::world::{Database, DatabaseRow, Disk, DiskFile};
 use super::disk::{ProcessDisk, SimulatedFile};
 use super::lock;
 
-/// Each change is written early with a chance of one in so many, as when a buffer of sled is full.
+/// One in this many changes is written before a flush, as happens when sled's buffer is full.
 const EARLY_WRITE_ONE_IN: u32 = 8;
-/// sled writes each byte about so many times, as it splits and consolidates its pages.
+/// sled writes each byte about this many times, because it splits and consolidates pages.
 const WRITE_AMPLIFICATION: u64 = 3;
 const MIB: u64 = 1 << 20;
 
@@ -56,7 +56,7 @@ impl DatabaseModel {
             model.change_row(change);
             rest = after;
         }
-        // Records behind a torn one must not come back behind the next one.
+        // Truncate at a torn record, or the records after it could reappear after the next append.
         model.file_len.set(bytes.len() - rest.len());
         if !rest.is_empty() {
             model.file.truncate(model.file_len.get());
@@ -75,7 +75,7 @@ impl DatabaseModel {
             .set(self.rows_bytes.get() + added as u64 - removed.map_or(0, |old| old.len() as u64));
     }
 
-    /// Returns the length from which on sled reuses the space in its file.
+    /// Returns the file length at which sled starts to reuse space.
     fn sled_len_max(&self) -> u64 {
         let rows = self.rows_bytes.get();
         rows * 3 + if self.has_snapshots { 16 * MIB } else { 8 * MIB }

@@ -1,7 +1,8 @@
-//! A disk that is slow, hangs, fills up, fails, and loses what was not synced.
+//! A simulated disk that can be slow, hang, fill up, fail, and lose unsynced data.
 //!
-//! A kill loses nothing. A power cut keeps any of the sectors that were written since their file's
-//! last sync, and the first few of the unsynced changes of names. Directories are never lost.
+//! Killing a process loses nothing. A power failure keeps a random subset of the sectors written
+//! since their file's last sync, and a prefix of the unsynced changes to directory entries.
+//! Directories themselves are never lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -22,24 +23,24 @@ use super::trace::Trace;
 use super::{Random, lock};
 
 const SECTOR_LEN: usize = 512;
-/// A file takes whole blocks of this length.
+/// Files are allocated in blocks of this size.
 const BLOCK_LEN: u64 = 4096;
 const DEFAULT_SIZE: u64 = 1 << 34;
 
 /// The health of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskState {
-    /// A sync takes any time up to this.
+    /// Upper bound of the random latency of a sync.
     pub sync_ms_max: u64,
     /// Each sync takes this much longer.
     pub sync_delay_ms: u64,
-    /// Writes and syncs wait.
+    /// Whether writes and syncs block.
     pub hangs: bool,
-    /// Reads of the file with this name wait.
+    /// The name of a file whose reads block.
     pub hanging_file: Option<&'static str>,
     /// The size in bytes, if the disk is small.
     pub size: Option<u64>,
-    /// The bytes that another program takes, as far as they are free.
+    /// The number of bytes that another program occupies, if that many are free.
     pub taken: u64,
     /// Syncs fail.
     pub is_failing: bool,
@@ -51,7 +52,7 @@ pub struct Files {
     directories: BTreeSet<PathBuf>,
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
-    /// Changes of names that are not durable, oldest first. Each is kept or lost as a whole.
+    /// Unsynced changes to directory entries, oldest first. Each is kept or lost atomically.
     renames: Vec<Vec<(PathBuf, Option<usize>)>>,
     inodes: Vec<Inode>,
 }
@@ -123,9 +124,9 @@ fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &[(PathBuf, Option<usize>
 pub struct Drive {
     pub files: Mutex<Files>,
     pub state: watch::Sender<DiskState>,
-    /// The number of syncs that the present process may still begin, if it is to crash before one.
+    /// If a crash is scheduled, the number of syncs that the current process may still start.
     pub syncs_left: Mutex<Option<u32>>,
-    /// True if the present process has reached that sync, which never returns.
+    /// True if the current process has used up `syncs_left`, and is blocked in its next sync.
     pub is_before_sync: AtomicBool,
     random: Mutex<Random>,
     trace: Trace,
@@ -161,7 +162,7 @@ impl Drive {
         files.names.clone_from(&files.durable_names);
     }
 
-    /// Makes everything durable, as the kernel does by itself from time to time.
+    /// Makes everything durable, like the kernel's periodic writeback.
     pub fn write_back(&self) {
         let files = &mut *lock(&self.files);
         files.inodes.iter_mut().for_each(|inode| inode.write_back(|| true));
@@ -174,9 +175,9 @@ impl Drive {
 #[derive(Clone)]
 pub struct ProcessDisk {
     pub drive: Arc<Drive>,
-    /// A process that has ended by a fatal error runs on to the end of its turn, without effect.
+    /// After a fatal error, a process runs until the end of its turn, but must not affect the disk.
     pub is_alive: Arc<AtomicBool>,
-    /// The directories whose files wait for room.
+    /// The directories in which writes block instead of failing when the disk is full.
     pub waiting: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
@@ -185,8 +186,8 @@ impl ProcessDisk {
         lock(&self.drive.random).random_ratio(1, one_in)
     }
 
-    /// Waits while the disk hangs, and for the time that a call takes. A change of the disk's
-    /// health also counts for a call under way.
+    /// Waits for the latency of an operation, and for as long as the disk hangs. A change in the
+    /// disk's health also affects operations in progress.
     fn wait(&self, time_ms: impl Fn(DiskState) -> u64) -> io::Result<DiskState> {
         let mut states = self.drive.state.subscribe();
         let began = Instant::now();
@@ -335,7 +336,7 @@ pub struct SimulatedFile {
 }
 
 impl SimulatedFile {
-    /// Gives a database the length of sled's file, whatever its content. It never gets shorter.
+    /// Sets the size that sled's file would have, regardless of the content. It never shrinks.
     pub fn set_sled_len(&self, len: u64) -> io::Result<()> {
         self.make_room(len)?;
         let inode = &mut lock(&self.disk.drive.files).inodes[self.inode];
@@ -347,7 +348,8 @@ impl SimulatedFile {
         lock(&self.disk.drive.files).inodes[self.inode].sled_len
     }
 
-    /// Returns once the file can grow to this length, or fails if it does not wait for room.
+    /// Ensures that the file can grow to `len`. On a full disk, blocks or fails depending on its
+    /// directory.
     fn make_room(&self, len: u64) -> io::Result<()> {
         loop {
             self.disk.wait_for_device()?;

@@ -28,10 +28,10 @@ const EPOCH_MS: i64 = 1_893_456_000_000;
 
 pub type Program = Box<dyn FnOnce(Process) -> BoxFuture<'static, String> + Send>;
 
-/// A machine. Clones are handles of the same one.
+/// A handle to a machine. Clones refer to the same machine.
 ///
-/// The stepper gives the test its turn before all others. So whatever the test does to a machine
-/// holds from the beginning of the present step, at most a few milliseconds early.
+/// The test runs first in each step. So a change that it makes to a machine takes effect from the
+/// start of the current step, which is at most a few milliseconds early.
 #[derive(Clone)]
 pub struct Machine(pub(super) Arc<Hardware>);
 
@@ -48,13 +48,13 @@ pub(super) struct Hardware {
 
 #[derive(Default)]
 pub(super) struct MachineClock {
-    /// The time since boot at the beginning of the present step.
+    /// The time since boot at the start of the current step.
     pub boot_us: u64,
-    /// During this machine's turn: the same instant by its runtime's clock.
+    /// During this machine's turn, the start of the step according to its runtime's clock.
     pub turn_began: Option<Instant>,
-    /// The true time at the beginning of the present step.
+    /// The true time at the start of the current step.
     pub true_ms: u64,
-    /// Millionths by which the machine's clocks run fast. The wall clock is set right in each step.
+    /// Clock drift in parts per million. The wall clock is corrected in each step.
     pub drift_ppm: i64,
     skew_ms: i64,
 }
@@ -63,10 +63,10 @@ pub(super) struct MachineClock {
 pub(super) struct Status {
     /// A program that begins with the machine's next turn.
     pub starting: Option<(Program, Process)>,
-    /// The flag of the latest process.
+    /// The liveness flag of the latest process.
     is_alive: Arc<AtomicBool>,
     pub is_paused: bool,
-    last_words: String,
+    exit_message: String,
 }
 
 /// A process, as its program sees it.
@@ -76,7 +76,7 @@ pub struct Process {
     pub(super) is_alive: Arc<AtomicBool>,
 }
 
-/// The process.
+/// Process control.
 impl Machine {
     pub fn ip(&self) -> IpAddr {
         self.0.ip
@@ -98,7 +98,7 @@ impl Machine {
         self.0.trace.contains(&self.0.name, text)
     }
 
-    /// Starts a process, which ends with the line that its program returns.
+    /// Starts a process. The string that `program` returns becomes its exit message.
     pub fn start<F>(&self, program: impl FnOnce(Process) -> F + Send + 'static)
     where
         F: Future<Output = String> + Send + 'static,
@@ -128,17 +128,18 @@ impl Machine {
         self.is_alive() && !lock(&self.0.status).is_paused
     }
 
-    /// Returns why the last process has ended.
-    pub fn last_words(&self) -> String {
-        lock(&self.0.status).last_words.clone()
+    /// Returns the exit message of the last process.
+    pub fn exit_message(&self) -> String {
+        lock(&self.0.status).exit_message.clone()
     }
 
-    /// Ends the process as SIGKILL does: the kernel closes its sockets, and keeps what it wrote.
+    /// Kills the process as SIGKILL does: the kernel closes its sockets, and keeps what it wrote.
     pub fn kill(&self) {
         self.end("killed");
     }
 
-    /// Ends the process, and loses what was not synced. The machine is silent until its next start.
+    /// Simulates a power failure, which can lose unsynced data. The machine drops all packets until
+    /// it is started again.
     pub fn cut_power(&self) {
         lock(&self.0.network).silent.insert(self.0.ip);
         self.end("killed");
@@ -149,29 +150,29 @@ impl Machine {
     fn end(&self, why: &str) {
         let mut status = lock(&self.0.status);
         if status.is_alive.swap(false, Ordering::Relaxed) {
-            why.clone_into(&mut status.last_words);
+            why.clone_into(&mut status.exit_message);
             self.note(&format!("ENDS: {why}"));
-            // Now, and in a fixed order: the runtime drops its tasks in any order.
+            // Close the sockets here for determinism, because the runtime drops tasks in any order.
             lock(&self.0.network).close_all(self.0.ip);
         }
     }
 
-    /// Stops or continues the process, as SIGSTOP and SIGCONT do. Its clocks run on.
+    /// Pauses or resumes the process, as SIGSTOP and SIGCONT do. Its clocks keep running.
     pub fn set_paused(&self, is_paused: bool) {
         self.note(if is_paused { "PAUSES" } else { "RESUMES" });
         lock(&self.0.status).is_paused = is_paused;
     }
 }
 
-/// The clock and the disk.
+/// Clock and disk faults.
 impl Machine {
-    /// Lets timers and the time since boot run fast by so many millionths, or slow.
+    /// Makes timers and the boot clock run fast by `ppm` parts per million, or slow if negative.
     pub fn set_drift(&self, ppm: i64) {
         self.note(&format!("CLOCKS DRIFT by {ppm} ppm"));
         lock(&self.0.clock).drift_ppm = ppm;
     }
 
-    /// Sets the wall clock off from the true time.
+    /// Sets the offset of the wall clock from the true time.
     pub fn set_skew(&self, ms: i64) {
         self.note(&format!("WALL CLOCK is off by {ms} ms"));
         lock(&self.0.clock).skew_ms = ms;
@@ -190,8 +191,8 @@ impl Machine {
         self.0.drive.space()
     }
 
-    /// Lets another program take all free space but so many bytes. With 0 it also takes all that
-    /// becomes free later.
+    /// Simulates another program that fills the disk until `leaves` bytes are free. With 0, that
+    /// program also takes any space that is freed later.
     pub fn fill_disk(&self, leaves: u64) {
         let taken = self
             .0
@@ -203,8 +204,8 @@ impl Machine {
         self.change_disk(|disk| disk.taken = if leaves == 0 { u64::MAX } else { taken });
     }
 
-    /// Lets the process make so many more syncs, and blocks all later ones until it ends. Returns
-    /// whether it has reached one of those within a second.
+    /// Allows `syncs` more syncs, and blocks all later ones for the life of the process. Returns
+    /// whether the process reached a blocked sync within a second.
     pub async fn block_syncs_after(&self, syncs: u32) -> bool {
         *lock(&self.0.drive.syncs_left) = Some(syncs);
         for _ in 0..1_000 {
@@ -228,7 +229,7 @@ impl Machine {
         lock(&self.0.drive.files).clone()
     }
 
-    /// Replaces all files by a copy, or by none.
+    /// Replaces all files with a copy, or empties the disk for `None`.
     pub fn replace_disk(&self, files: Option<Files>) {
         assert!(!self.is_alive(), "the disk of {} is in use", self.0.name);
         self.note(if files.is_some() {
@@ -268,7 +269,7 @@ impl Process {
         &self.machine
     }
 
-    /// Returns the world for a node.
+    /// Returns the simulated environment for a node.
     pub fn world(&self) -> World {
         let machine = self.machine.clone();
         let process = self.clone();
@@ -287,7 +288,7 @@ impl Process {
         }
     }
 
-    /// Returns the world for a client.
+    /// Returns the simulated environment for a client.
     pub fn client_world(&self) -> Arc<dyn ClientWorld> {
         Arc::new(self.clone())
     }

@@ -1,10 +1,10 @@
-//! Machines in simulated time, all in one thread. Nothing here knows what a node is.
+//! Machines that run in simulated time on one thread, independently of the programs on them.
 //!
-//! - [`stepper`]: gives each process its turns, and lets the time pass
+//! - [`stepper`]: schedules the processes and advances time
 //! - [`machine`]: one machine with its clock and its process
-//! - [`network`], [`sockets`]: TCP between machines, and its two ends as programs see them
+//! - [`network`], [`sockets`]: TCP between machines, and the sockets that programs use
 //! - [`disk`], [`database`]: files that lose what was not synced, and a model of sled
-//! - [`threads`]: blocking work, on stacks of its own
+//! - [`threads`]: blocking work, run as coroutines
 //! - [`trace`]: the log of a run, and a digest of all its bytes
 
 mod database;
@@ -24,10 +24,11 @@ pub use self::network::LinkState;
 pub use self::stepper::{Ending, Simulation, simulate};
 pub use self::threads::wait_for;
 
-/// The source of all chance. Each part has its own, so that a change in one moves little else.
+/// The random number generator. Each component has its own, so that changing one component has
+/// little effect on the others' random choices.
 pub type Random = rand::rngs::Xoshiro256PlusPlus;
 
-/// Takes a lock. There is only one thread, and a killed process leaves its locks poisoned.
+/// Locks a mutex and ignores poisoning, because killing a process poisons its locks.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

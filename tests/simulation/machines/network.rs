@@ -1,10 +1,11 @@
-//! TCP between machines, as far as programs can tell.
+//! A model of TCP, limited to the behaviour that programs can observe.
 //!
-//! - Bytes arrive in order, or the connection breaks. What a link drops is sent again after 200 ms.
-//! - The kernel works on while its process is paused: it accepts connections, and buffers bytes.
-//! - A machine without a listener refuses. One that is cut off or has no power is silent.
-//! - A connection between peers breaks when its bytes are not taken for 2 s, as the node asks of
-//!   the real kernel.
+//! - Bytes arrive in order, or the connection breaks. Lost segments are retransmitted after 200 ms.
+//! - While a process is paused, its kernel still accepts connections and buffers data.
+//! - A port without a listener refuses connections. A machine that is partitioned or has no power
+//!   drops packets.
+//! - A connection between peers breaks if data is unacknowledged for 2 s, which is the timeout that
+//!   a real node sets on its sockets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
@@ -20,7 +21,7 @@ use super::trace::Trace;
 
 const RETRANSMIT_MS: u64 = 200;
 const UNACKNOWLEDGED_MS: u64 = 2_000;
-/// The bytes that one direction holds, on the way and unread together.
+/// The capacity of one direction of a connection, including both in-flight and unread bytes.
 const BUFFER_LEN: usize = 256 * 1024;
 const EPHEMERAL_PORTS: u16 = 49_152;
 
@@ -43,10 +44,10 @@ struct End {
     error: Option<ErrorKind>,
     unread: BytesMut,
     has_read_all: bool,
-    /// Segments that have not arrived, with the earliest time at which each does.
+    /// Segments in flight, each with its earliest arrival time.
     sent: VecDeque<(u64, Segment)>,
     sent_bytes: usize,
-    /// Since when the other side has taken nothing.
+    /// The time since which the other end has not acknowledged any data.
     stuck_since: Option<u64>,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -75,12 +76,12 @@ struct Listener {
 pub struct Network {
     /// The time at which a segment that is written now counts as sent.
     now_ms: u64,
-    /// A segment takes from 1 ms up to this.
+    /// Maximum latency of a segment. The minimum is 1 ms.
     pub latency_ms_max: u64,
     pub links: BTreeMap<(IpAddr, IpAddr), LinkState>,
     /// The addresses that each machine gets for any DNS name.
     pub dns: BTreeMap<IpAddr, Vec<IpAddr>>,
-    /// Machines that send and answer nothing.
+    /// Machines that neither send nor receive packets.
     pub silent: BTreeSet<IpAddr>,
     /// Something has arrived since this was last cleared.
     pub was_busy: bool,
@@ -92,7 +93,7 @@ pub struct Network {
     trace: Trace,
 }
 
-/// The calls of the stepper, and the faults.
+/// The interface for the stepper and for fault injection.
 impl Network {
     pub fn new(seed: u64, trace: Trace) -> Self {
         let random = Random::seed_from_u64(seed);
@@ -112,7 +113,7 @@ impl Network {
         }
     }
 
-    /// Delivers all that is due. Returns when the next thing is.
+    /// Delivers everything that is due, and returns the time of the next timer.
     pub fn deliver(&mut self, now_ms: u64) -> Option<u64> {
         self.now_ms = now_ms;
         while let Some(&(due, timer)) = self.timers.first().filter(|(due, _)| *due <= now_ms) {
@@ -125,13 +126,12 @@ impl Network {
         self.timers.first().map(|(due, _)| *due)
     }
 
-    /// Lets what is written from now on count as sent at this time.
+    /// Sets the send time for subsequent writes.
     pub fn send_at(&mut self, time_ms: u64) {
         self.now_ms = time_ms;
     }
 
-    /// Closes all sockets of a machine. Without power it sends nothing more, not even what it has
-    /// in its buffers.
+    /// Closes all sockets of a machine. A machine without power also discards its send buffers.
     pub fn close_all(&mut self, machine: IpAddr) {
         self.listeners.retain(|address, _| address.ip() != machine);
         for end in 0..self.ends.len() {
@@ -264,9 +264,9 @@ impl Network {
     }
 }
 
-/// The calls of programs.
+/// The socket operations of programs.
 impl Network {
-    /// Returns the address. For port 0 it has a port that was never chosen before.
+    /// Starts listening, and returns the bound address. Port 0 selects a port never used before.
     pub fn listen(&mut self, mut at: SocketAddr) -> io::Result<SocketAddr> {
         if at.port() == 0 {
             self.chosen_ports += 1;
@@ -343,7 +343,7 @@ impl Network {
         Poll::Ready(Ok(len))
     }
 
-    /// Takes bytes that were peeked at.
+    /// Consumes bytes that `poll_peek` has returned.
     pub fn consume(&mut self, end: EndId, len: usize) {
         self.ends[end].unread.advance(len);
         wake(&mut self.ends[end ^ 1].writer);
@@ -369,7 +369,7 @@ impl Network {
         Poll::Ready(Ok(len))
     }
 
-    /// Sends no more.
+    /// Shuts down the sending direction.
     pub fn finish(&mut self, end: EndId) {
         if !self.ends[end].is_closed {
             self.send(end, Segment::Finish);
@@ -399,7 +399,7 @@ fn wake(waker: &mut Option<Waker>) {
     }
 }
 
-/// Leaves out the head of an HTTP response, into which hyper writes the real date.
+/// Strips the head of an HTTP response, because hyper's `Date` header is not deterministic.
 fn without_head(bytes: &[u8]) -> &[u8] {
     let end = bytes
         .starts_with(b"HTTP/1.1 ")

@@ -1,4 +1,4 @@
-//! The sockets of one process, in the forms that a node and a client take.
+//! The sockets of one process, which implement the network traits of the node and the client.
 
 use std::future::{pending, poll_fn};
 use std::io::{self, IoSlice};
@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::lock;
 use super::network::{EndId, Network};
 
-/// The time after which a connection is tried again while the other machine is silent.
+/// The interval between connection attempts while the other machine does not respond.
 const NEXT_ATTEMPT_AFTER: Duration = Duration::from_millis(250);
 
 /// The network as one process sees it.
@@ -28,7 +28,8 @@ const NEXT_ATTEMPT_AFTER: Duration = Duration::from_millis(250);
 pub struct Sockets {
     pub network: Arc<Mutex<Network>>,
     pub ip: IpAddr,
-    /// The sockets of a process that has ended are closed already, and its port may be another's.
+    /// Once the process has exited, its sockets are closed, and a new process may be using its
+    /// port.
     pub is_alive: Arc<AtomicBool>,
 }
 
@@ -99,7 +100,7 @@ impl Transport for Sockets {
     }
 }
 
-/// A port that a process listens at.
+/// A listening port.
 struct Port {
     sockets: Sockets,
     at: SocketAddr,
@@ -143,7 +144,7 @@ pub struct Socket {
     end: EndId,
 }
 
-/// A half of a socket. As in tokio, dropping the half that writes tells the other side.
+/// One half of a socket. As in tokio, dropping the write half sends EOF to the other end.
 struct Half {
     socket: Arc<Socket>,
     writes: bool,

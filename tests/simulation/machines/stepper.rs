@@ -1,12 +1,13 @@
-//! Lets the time pass. The design is turmoil's, with pauses and drift added.
+//! Advances simulated time. The design follows turmoil, and adds pauses and clock drift.
 //!
-//! Each process has a tokio runtime of its own, with a clock that stands still and jumps from timer
-//! to timer. In a step the network delivers what is due, and then each process runs until the
-//! step's end. To kill a process is to drop its runtime, to pause it is to skip its turns, and
-//! drift is a longer or shorter turn.
+//! Each process has its own tokio runtime, with a paused clock that jumps from timer to timer. In
+//! each step, the network delivers the segments that are due, and then each process gets a turn in
+//! which it runs until the end of the step. Killing a process drops its runtime, pausing it skips
+//! its turns, and clock drift makes its turns longer or shorter.
 //!
-//! A step has 1 ms while segments arrive, and grows while none do. Timers are exact all the same.
-//! Only a segment that is sent in a long step waits for its end, as in a queue of the network.
+//! A step lasts 1 ms while segments are arriving, and gets longer while the network is idle. Timers
+//! stay exact. The only effect of a long step is that a segment sent during it is delayed until the
+//! step ends, like queueing delay in a real network.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -29,9 +30,9 @@ use super::trace::Trace;
 use super::{Random, lock};
 
 const STEP_MS_MAX: u64 = 8;
-/// A test that has not ended after this much simulated time waits for something that never comes.
+/// A test that runs for longer than this in simulated time is considered stuck.
 const RUN_MS_MAX: u64 = 3_600_000;
-/// A process whose tasks run this often in one turn never waits, and would stop the time.
+/// A process that is polled this often in one turn is busy-looping, which would stop time.
 const POLLS_MAX: u64 = 20_000;
 
 type Check = Box<dyn FnMut() -> Result<(), String> + Send>;
@@ -42,7 +43,7 @@ pub struct Simulation(Arc<Shared>);
 
 struct Shared {
     network: Arc<Mutex<Network>>,
-    /// The first is the test's own.
+    /// The first machine runs the test itself.
     machines: Mutex<Vec<Machine>>,
     checks: Mutex<Vec<Check>>,
     random: Mutex<Random>,
@@ -55,7 +56,7 @@ pub struct Ending<T> {
     pub result: Result<T, String>,
     pub simulated: Duration,
     pub trace: Vec<String>,
-    /// Covers all bytes that were sent and written, with their times.
+    /// A digest of all bytes that were sent or written, and of their times.
     pub digest: u64,
 }
 
@@ -74,7 +75,7 @@ impl Simulation {
             random: self.fork().into(),
             trace: trace.clone(),
         }));
-        // A machine that is added late has been up all along.
+        // Treat a machine that is added later as if it had booted at the start of the run.
         let now_ms = machines.first().map_or(0, |first| lock(&first.0.clock).true_ms);
         lock(&machine.0.clock).boot_us = now_ms * 1_000;
         lock(&machine.0.clock).true_ms = now_ms;
@@ -82,7 +83,7 @@ impl Simulation {
         machine
     }
 
-    /// Returns a new source of chance.
+    /// Returns a new random number generator that is derived from the seed.
     pub fn fork(&self) -> Random {
         Random::seed_from_u64(lock(&self.0.random).random())
     }
@@ -92,7 +93,7 @@ impl Simulation {
         lock(&self.0.checks).push(Box::new(check));
     }
 
-    /// Lets each segment take from 1 ms up to this.
+    /// Sets the maximum latency of a segment. The minimum is 1 ms.
     pub fn set_latency(&self, ms_max: u64) {
         lock(&self.0.network).latency_ms_max = ms_max;
     }
@@ -118,8 +119,7 @@ impl Simulation {
     }
 }
 
-/// Runs a test on a machine of its own, whose clock is the true one. The same seed gives the same
-/// run.
+/// Runs a test on its own machine, whose clock shows the true time. The seed determines the run.
 pub fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Simulation, Process) -> T) -> Ending<T> {
     let trace = Trace::default();
     let mut random = Random::seed_from_u64(seed);
@@ -145,7 +145,7 @@ pub fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Simulation, Process) -> T) 
         Stepper { simulation: simulation.clone(), now_ms: 0, running: BTreeMap::new() };
     let result = catch_first_panic(|| stepper.run(test)).flatten();
     let (trace, digest) = trace.finish();
-    // These hold the simulation in turn.
+    // Break the reference cycles from the checks and machines back to the simulation.
     drop((
         std::mem::take(&mut *lock(&simulation.0.checks)),
         std::mem::take(&mut *lock(&simulation.0.machines)),
@@ -156,7 +156,7 @@ pub fn simulate<T>(seed: u64, test: impl AsyncFnOnce(Simulation, Process) -> T) 
 struct Stepper {
     simulation: Simulation,
     now_ms: u64,
-    /// The processes, by the places of their machines.
+    /// The processes, by the index of their machine.
     running: BTreeMap<usize, RunningProcess>,
 }
 
@@ -254,7 +254,7 @@ impl RunningProcess {
                 let polls = counted.fetch_add(1, Ordering::Relaxed);
                 assert!(
                     polls < POLLS_MAX,
-                    "{name} never waits: see the task from {}",
+                    "{name} is busy-looping: see the task from {}",
                     task.spawned_at()
                 );
             })
@@ -279,7 +279,7 @@ impl RunningProcess {
         lock(&machine.0.clock).turn_began = Some(begin);
         self.polls.store(0, Ordering::Relaxed);
         let result = self.runtime.block_on(async {
-            // The process was paused, and finds the time gone.
+            // The process was paused, so its clock has to catch up.
             if Instant::now() < begin {
                 advance(begin - Instant::now()).await;
             }
@@ -295,8 +295,9 @@ impl RunningProcess {
 }
 
 thread_local! {
-    /// The first panic of this thread's simulation. A runtime goes on after a task has panicked,
-    /// and tokio's option to shut it down instead aborts the process if a task holds a `JoinSet`.
+    /// The first panic in this thread's simulation. A runtime keeps running after a task panics.
+    /// tokio's option to shut down instead is unusable, because it aborts the process if a task
+    /// holds a `JoinSet`.
     static FIRST_PANIC: Cell<Option<String>> = const { Cell::new(None) };
 }
 

@@ -1,6 +1,6 @@
-//! Blocking work without threads. Each piece runs on a stack of its own within a task, and gives
-//! the thread up where a real one would wait. So the node's disk code runs as it is, and a kill
-//! can come between any two of its syncs.
+//! Runs blocking work without real threads. Each piece of work is a coroutine inside a task, and
+//! yields wherever a real thread would block. The node's disk code therefore runs unchanged, and
+//! can be killed between any two syncs.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::{Random, lock};
 
 thread_local! {
-    /// The way out of the work that is running, and the waker of its task.
+    /// The yielder of the running coroutine, and the waker of its task.
     static RUNNING: RefCell<Option<(*const Yielder<Waker, ()>, Waker)>> =
         const { RefCell::new(None) };
 }
@@ -28,7 +28,7 @@ pub struct SimulatedThreads(pub Mutex<Random>);
 
 struct WorkStack(Coroutine<Waker, (), ()>);
 
-// SAFETY: a simulation makes, runs and drops all its tasks in one thread.
+// SAFETY: a simulation creates, runs and drops all its tasks on one thread.
 unsafe impl Send for WorkStack {}
 
 impl WorkStack {
@@ -56,7 +56,7 @@ impl Threads for SimulatedThreads {
     }
 
     fn spawn_blocking(&self, work: BlockingWork) {
-        // Work takes no simulated time by itself, and races with it would never show.
+        // Work takes no simulated time, so sometimes delay it to expose races.
         let is_late = lock(&self.0).random_ratio(1, 4);
         tokio::spawn(async move {
             if is_late {
@@ -81,7 +81,7 @@ impl Threads for SimulatedThreads {
 /// Suspends the running work until a future is ready.
 ///
 /// # Panics
-/// If a task calls this: in production it would block a thread that serves requests.
+/// Panics if called from an async task, which in production would block a runtime thread.
 pub fn wait_for<T>(future: impl Future<Output = T>) -> T {
     let (yielder, mut waker) = RUNNING.take().expect("a task has made a call that blocks");
     let mut future = pin!(future);

@@ -1,4 +1,4 @@
-//! The record of a run: lines for people, and a digest by which two runs are compared.
+//! The trace of a run: a readable log, and a digest for checking that two runs are identical.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -25,8 +25,8 @@ impl Trace {
         record.machine = machine.clone();
     }
 
-    /// Adds a line about a machine. It ends with the digest so far, so that the traces of two runs
-    /// show where they part.
+    /// Adds a line about a machine. The line ends with the current digest, so that comparing two
+    /// traces shows where the runs diverge.
     pub fn note(&self, machine: &str, text: &str) {
         let mut record = lock(&self.0);
         let line = format!(
@@ -63,7 +63,7 @@ impl Trace {
     }
 }
 
-/// Takes the log of the process whose turn it is, a line at a time.
+/// Receives the log of the currently running process, one line per write.
 impl io::Write for Trace {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let machine = lock(&self.0).machine.clone();

@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{CALL_TIMEOUT, Cluster, POLL_PERIOD};
 
-/// The table grows to so many batches of names, 20 MiB in memory, unless a budget stops it.
+/// The table grows to this many batches of names (20 MiB in memory), unless a budget stops it.
 const BATCHES: usize = 64;
 const BATCH_LEN: usize = 16;
 const META_LEN: usize = 16_000;
-/// The pause between two batches, which makes 1.3 MB a second.
+/// The interval between batches, which gives a rate of 1.3 MB/s.
 const PERIOD: Duration = Duration::from_millis(200);
-/// The pause during a retry storm, which begins when the cluster has decided no batch for a while.
+/// The interval during a retry storm, which starts when no batch has completed for `STORM_AFTER`.
 const STORM_PERIOD: Duration = Duration::from_millis(50);
 const STORM_AFTER: Duration = Duration::from_millis(500);
 const DELETE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -53,7 +53,7 @@ impl BulkWriter {
                 }
             }
         };
-        timeout(DELETE_TIMEOUT, deleting).await.context("no progress: deletes do not go on")
+        timeout(DELETE_TIMEOUT, deleting).await.context("no progress: deletes do not complete")
     }
 }
 

@@ -1,4 +1,5 @@
-//! What each node owes its clients while faults last: progress, its limits, and honest certainty.
+//! Checks that run during faults: each node must make progress, stay within its resource limits,
+//! and report when it is unsure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +15,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::faults::ClusterHealth;
 use crate::cluster::{CALL_TIMEOUT, Cluster, POLL_PERIOD};
 
-/// The time in which a healthy quorum takes a write, and a node that runs takes one in `ap`.
+/// The time within which a healthy quorum must accept a `cp` write, and any running node an `ap`
+/// write.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const WATCH_PERIOD: Duration = Duration::from_millis(500);
-/// The time after which a node surely knows that it has lost its majority.
+/// The time after which a node must have noticed that it cannot reach a majority.
 const NOTICED_AFTER: Duration = Duration::from_secs(3);
 /// The time for which a node is unsure after it has regained a majority (protocol A15).
 const UNSURE_FOR: Duration = Duration::from_secs(10);
@@ -26,8 +28,7 @@ fn registration(name: &Name) -> Action {
     Action::register(name.clone(), "probe".parse().unwrap(), Meta::empty(), None)
 }
 
-/// Checks that a node takes a new name in `cp` in time. If the registry `may_be_full`, a delete is
-/// enough.
+/// Checks that a node accepts a new `cp` name in time. If `may_be_full`, a delete is enough.
 pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> anyhow::Result<()> {
     let name: Name = format!("probe-{}", cluster.simulation.fork().random::<u32>()).parse()?;
     let caller = &cluster.nodes[&id].caller;
@@ -46,12 +47,12 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
     };
     let written = timeout(PROGRESS_TIMEOUT, writing).await;
     written.with_context(|| {
-        format!("no progress of a healthy quorum: node {id} takes no write: {last:?}")
+        format!("no progress of a healthy quorum: node {id} accepts no writes: {last:?}")
     })
 }
 
-/// Checks all the time that a node serves `ap`, whatever its peers do and however full its disk is,
-/// and that it is unsure for long enough after it has lacked a majority. Returns the first failure.
+/// Continuously checks that a node serves `ap`, regardless of its peers and its free disk space,
+/// and that it stays unsure for long enough after being in a minority. Returns the first failure.
 pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) -> anyhow::Error {
     let action = registration(&format!("probe-{id}").parse().unwrap());
     let caller = &cluster.nodes[&id].caller;
@@ -67,12 +68,12 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) 
         let reply = caller.call(Call::execute(Mode::Ap, &action), &options).await;
         let now = health.borrow()[&id].clone();
 
-        // A start needs a disk that responds.
+        // A restarted node cannot serve until its disk responds.
         if reply.is_ok() || !now.runs() || (now.disk_hangs && now.incarnation > 0) {
             served = Instant::now();
         }
         if served.elapsed() > PROGRESS_TIMEOUT {
-            return anyhow!("no progress in ap: node {id} takes no write: {reply:?}");
+            return anyhow!("no progress in ap: node {id} accepts no writes: {reply:?}");
         }
 
         let lacks_majority =
@@ -94,7 +95,7 @@ pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) 
     }
 }
 
-/// Checks all the time that a node's process lives, and keeps within its memory and its disk.
+/// Continuously checks that a node's process is alive and within its memory and disk budgets.
 /// Returns the first failure.
 pub async fn watch_limits(
     cluster: Arc<Cluster>,
@@ -104,14 +105,14 @@ pub async fn watch_limits(
 ) -> anyhow::Error {
     let node = &cluster.nodes[&id];
     let budget = Budget::new(memory);
-    // A follower may have the backlog of a former leader beside that of the present one.
+    // A follower may hold the backlogs of both a former leader and the current leader.
     let log_max = budget.log_cache() + 2 * BACKLOG_BYTES_MAX;
     let table_max = budget.table() + 2 * BACKLOG_BYTES_MAX;
     loop {
         sleep(POLL_PERIOD).await;
         let health = health.borrow()[&id].clone();
         if !health.is_down && !node.machine.is_alive() {
-            return anyhow!("a node has exited: node {id}: {}", node.machine.last_words());
+            return anyhow!("a node has exited: node {id}: {}", node.machine.exit_message());
         }
         if !health.disk_is_filled && node.machine.disk_space().free < 1 << 20 {
             return anyhow!("a node has filled its own disk: node {id}");

@@ -1,4 +1,4 @@
-//! The faults in force, and the health of each node that follows from them.
+//! The active faults, and the resulting health of each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,17 +28,17 @@ pub enum Disruption {
     /// A power failure just before a sync.
     CutPower,
     Pause,
-    /// Partitions the nodes from the others. If it hits all nodes, each one is alone.
+    /// Partitions the target nodes from the others. If all nodes are targeted, each is isolated.
     Partition,
     HangDisk,
-    /// Another program takes all free space but so many mebibytes.
+    /// Another program fills the disk until this many mebibytes are free.
     FillDisk(u64),
 }
 
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
     Leader,
-    /// As many followers as the cluster can do without.
+    /// As many followers as can fail without losing the quorum.
     Minority,
     Followers,
     All,
@@ -65,7 +65,7 @@ pub struct Health {
     pub disk_is_filled: bool,
     /// The number of processes that the node has had since the outages began.
     pub incarnation: u32,
-    /// The nodes that run and are on this node's side of all partitions, perhaps with itself.
+    /// The running nodes on this node's side of all partitions, including itself if it is running.
     pub reaches: BTreeSet<NodeId>,
 }
 
@@ -77,7 +77,7 @@ impl Health {
 
 pub type ClusterHealth = watch::Receiver<BTreeMap<NodeId, Health>>;
 
-/// The faults in force, oldest first.
+/// The active faults, oldest first.
 pub struct ActiveFaults {
     cluster: Arc<Cluster>,
     faults: Vec<(Disruption, BTreeSet<NodeId>)>,
@@ -133,7 +133,7 @@ impl ActiveFaults {
         self.apply();
     }
 
-    /// Ends the fault with this index among those in force.
+    /// Ends the active fault at this index.
     pub fn end(&mut self, at: usize) {
         let (disruption, nodes) = self.faults.remove(at);
         self.cluster.simulation.note(&format!("FAULT ENDS: {disruption:?} of {nodes:?}"));
@@ -143,7 +143,7 @@ impl ActiveFaults {
     fn choose(&mut self, target: Target) -> BTreeSet<NodeId> {
         let mut nodes = Vec::from_iter(self.cluster.nodes.keys().copied());
         nodes.shuffle(&mut self.random);
-        // Any node stands in for a leader that there is not.
+        // If there is no leader, a random node takes its role.
         let leader = self.cluster.leader();
         nodes.sort_by_key(|id| Some(*id) != leader);
         let chosen = match target {
@@ -169,7 +169,7 @@ impl ActiveFaults {
         one != other && partitions.any(|(_, nodes)| separates(nodes))
     }
 
-    /// Brings the machines and their links into the state that the faults in force describe.
+    /// Updates the machines and their links to match the active faults.
     fn apply(&self) {
         let ids = || self.cluster.nodes.keys().copied();
         let pairs = ids().flat_map(|from| ids().map(move |to| (from, to)));

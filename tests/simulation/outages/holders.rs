@@ -1,4 +1,4 @@
-//! Programs that never stop renewing their leases. No fault of the registry may take their entries.
+//! Clients that keep renewing their leases. Their entries must survive every fault of the registry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +32,8 @@ pub async fn create_in_cp(cluster: &Cluster) -> anyhow::Result<LeaseId> {
     Ok(lease)
 }
 
-/// Renews a lease of `cp` at all nodes, so that any leader with a quorum hears of it. Returns when
-/// the lease has expired all the same.
+/// Renews a `cp` lease at all nodes, so that any leader with a quorum receives the keep-alives.
+/// Returns an error if the lease expires anyway.
 pub async fn hold_in_cp(cluster: Arc<Cluster>, lease: LeaseId) -> anyhow::Error {
     let mut keep_alives = JoinSet::new();
     loop {
@@ -58,8 +58,8 @@ pub async fn hold_in_cp(cluster: Arc<Cluster>, lease: LeaseId) -> anyhow::Error 
     }
 }
 
-/// Holds a name of `ap`, and moves to any node whenever a fault begins or ends. Returns when the
-/// name has ended although each keep-alive was acknowledged in time.
+/// Holds an `ap` name, and switches to a random node whenever a fault begins or ends. Returns an
+/// error if the name is lost although every keep-alive was acknowledged in time.
 pub async fn hold_in_ap(
     cluster: Arc<Cluster>,
     first: NodeId,
@@ -94,7 +94,7 @@ pub async fn hold_in_ap(
             Ok(Ok(_)) => {
                 return anyhow!("a live lease of ap has lost its entry: {lease} at node {node}");
             }
-            // A node beyond a partition need not know the lease.
+            // A node on the other side of a partition may not know the lease.
             Ok(Err(_)) => None,
             Err(_) => Some((lease, token, renewed)),
         };
@@ -102,7 +102,7 @@ pub async fn hold_in_ap(
     unreachable!("a simulation ends long before")
 }
 
-/// Registers a name of `ap` under a new lease.
+/// Registers an `ap` name under a new lease.
 async fn claim(cluster: &Cluster, node: NodeId, name: &str) -> Option<(LeaseId, Token)> {
     let caller = &cluster.nodes[&node].caller;
     let options = CallOptions::with_timeout(KEEP_ALIVE_PERIOD);

@@ -1,12 +1,12 @@
 //! Overlapping faults, with checks of progress and limits while the faults last.
 //!
-//! The referee judges a history afterwards, and has one fault at a time. Here the test always
-//! knows which nodes are healthy, and so what the cluster owes its clients at that instant.
+//! The referee injects one fault at a time, and checks the history afterwards. These tests always
+//! know which nodes are healthy, and therefore which guarantees apply at each instant.
 //!
-//! - [`faults`]: the faults in force, and the health of each node that follows from them
-//! - [`checks`]: progress, limits and certainty, for each node
+//! - [`faults`]: the active faults, and the resulting health of each node
+//! - [`checks`]: each node's progress, resource limits and unsure state
 //! - [`holders`]: programs that never stop renewing their leases
-//! - [`bulk`]: a client that writes megabytes, whatever the responses are
+//! - [`bulk`]: a client that writes megabytes and ignores backpressure
 
 mod bulk;
 mod checks;
@@ -28,7 +28,7 @@ use crate::cluster::Cluster;
 use crate::machines::Random;
 use crate::scenario::pick;
 
-/// The time in which the holders notice what the last fault has done to them.
+/// The time that the holders get to notice the effects of the last fault.
 const AFTERMATH: Duration = Duration::from_secs(3);
 
 /// A part of a run, which begins and ends with a healthy cluster.
@@ -38,13 +38,13 @@ pub struct Outages {
     pub has_bulk_writer: bool,
 }
 
-/// Two faults, of which the second begins while the first lasts.
+/// Two overlapping faults.
 #[derive(Clone, Copy, Debug)]
 struct Episode {
     faults: [Outage; 2],
     /// The index of the fault that ends first.
     ends_first: usize,
-    /// The least time after the beginning and after the end of each fault, in the order of events.
+    /// The minimum pause after each of the four events (two starts and two ends), in order.
     pauses_ms: [u64; 4],
 }
 
@@ -64,13 +64,13 @@ impl Outages {
         (0..self.episodes.len()).map(without).chain(quiet).collect()
     }
 
-    /// Plays the episodes on a cluster whose nodes have this memory budget.
+    /// Runs the episodes on a cluster whose nodes have this memory budget.
     pub async fn check(&self, cluster: &Arc<Cluster>, memory: usize) -> anyhow::Result<()> {
         cluster.simulation.note("THE OUTAGES BEGIN");
         let mut faults = ActiveFaults::new(cluster);
         self.check_progress(cluster, &faults).await?;
 
-        // These tasks end only by a failure.
+        // These tasks return only when a check fails.
         let mut tasks = JoinSet::new();
         tasks.spawn(holders::hold_in_cp(cluster.clone(), holders::create_in_cp(cluster).await?));
         for id in cluster.nodes.keys() {
@@ -92,7 +92,7 @@ impl Outages {
             if let Some(bulk) = bulk {
                 bulk.delete_all().await?;
             }
-            // Space returns by itself.
+            // The space must be reclaimed without an operator's help.
             try_join_all(cluster.nodes.keys().map(|id| checks::write_in_time(cluster, *id, false)))
                 .await
                 .map(drop)
@@ -125,7 +125,7 @@ impl Outages {
         Ok(())
     }
 
-    /// Checks that each node of a healthy quorum takes a write in time, if there is such a quorum.
+    /// If there is a healthy quorum, checks that each of its nodes accepts a write in time.
     async fn check_progress(&self, cluster: &Cluster, faults: &ActiveFaults) -> anyhow::Result<()> {
         let quorum = faults.healthy_quorum();
         try_join_all(

@@ -1,4 +1,4 @@
-//! Calls of the real client to servers that are silent, freeze or are cut off.
+//! Requests from the real client to servers that are silent, frozen or partitioned.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::nodes::Nodes;
 use super::simulated;
 
 #[test]
-fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it() {
+fn every_request_respects_its_deadline_and_a_silent_server_does_not_block_it() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let client = |urls: &[&str], ms| {
@@ -22,7 +22,7 @@ fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it() {
         let silent = nodes.cut_proxy(1).await;
         let both = client(&[&silent.url, nodes.url(1)], 6_000);
         assert_eq!(both.whereis("nobody").await, Ok(None));
-        // From now on the working server is asked first.
+        // From now on, the client tries the working server first.
         let begun = Instant::now();
         both.register("x", "a").send().await.unwrap();
         assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
@@ -37,8 +37,7 @@ fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it() {
             "{unknown:?}"
         );
         assert_eq!(alone.whereis("y").await.unwrap_err().cause(), Some(&Cause::TimedOut));
-        // A takeover is not safe to repeat. If a server freezes once it has got it, no other gets
-        // it.
+        // A takeover is not idempotent, so it is not retried if a server receives it and freezes.
         let freezing =
             test.world().network.bind(SocketAddr::new(test.machine().ip(), 7401)).await.unwrap();
         let unsafe_both = client(&[&format!("http://{}", freezing.at), nodes.url(1)], 2_000);
@@ -67,12 +66,12 @@ fn every_call_ends_by_its_deadline_and_a_silent_server_does_not_block_it() {
 }
 
 #[test]
-fn a_client_of_a_cut_cluster_finds_the_majority() {
+fn a_client_of_a_partitioned_cluster_finds_the_majority() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         nodes.cut_off(1);
         let client = nodes.client_of(&[1, 2, 3].map(|id| nodes.url(id)), Mode::Cp);
-        // A join is safe to repeat, even after an unknown outcome at the first server.
+        // A join is idempotent, so it is retried even after an unknown outcome at the first server.
         client.join("workers", "w1").send().await.unwrap();
         let first = nodes.client_of(&[nodes.url(1)], Mode::Cp);
         let refused = first.join("workers", "w2").send().await.unwrap_err();

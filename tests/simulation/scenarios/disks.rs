@@ -11,14 +11,14 @@ use super::nodes::{Answer, Nodes, until};
 use super::simulated;
 
 const MIB: u64 = 1 << 20;
-/// The time in which a node has measured its disk, and the leader has heard the result.
+/// Enough time for a node to measure its disk, and for the leader to receive the result.
 const NOTICED_AFTER: Duration = Duration::from_millis(1_500);
 
 async fn register(nodes: &Nodes, id: NodeId, name: &str) -> Answer {
     nodes.call(id, "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#).await
 }
 
-/// Registers or overwrites 32 names with half a megabyte of metas.
+/// Registers or overwrites 32 names, with half a megabyte of metadata in total.
 async fn write_batch(nodes: &Nodes, id: NodeId, batch: usize, fill: char) -> Answer {
     let meta = fill.to_string().repeat(16_000);
     let command = |at| {
@@ -91,8 +91,9 @@ fn s4_a_leader_with_a_full_disk_hands_over_and_rejects_nothing() {
         let [full, other, _] = roles(&nodes).await;
         nodes.machine(full).fill_disk(0);
         for at in 0..100 {
-            let answer =
-                nodes.surely(other, "PUT", &format!("/v1/cp/names/{at}"), r#"{"owner":"o"}"#).await;
+            let answer = nodes
+                .retry_until_known(other, "PUT", &format!("/v1/cp/names/{at}"), r#"{"owner":"o"}"#)
+                .await;
             assert!(answer.status < 300, "{answer:?}");
             sleep(Duration::from_millis(100)).await;
         }
@@ -142,7 +143,7 @@ fn s5_a_node_starts_ap_on_a_full_disk_and_cp_when_there_is_room() {
         nodes.kill(3);
         nodes.machine(3).fill_disk(0);
         nodes.start(3);
-        assert_eq!(nodes.surely(3, "GET", "/v1/ap/names/a", "").await.status, 200);
+        assert_eq!(nodes.retry_until_known(3, "GET", "/v1/ap/names/a", "").await.status, 200);
         assert_not_applied(&register(&nodes, 3, "b").await, 503);
         let status = nodes.status(3).await;
         assert!(
@@ -182,7 +183,7 @@ fn c15_a_leader_whose_disk_hangs_resigns_although_a_follower_needs_that_disk() {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let [leader, lagging, other] = roles(&nodes).await;
         nodes.kill(lagging);
-        // More than the log has in memory.
+        // Write more than fits in the in-memory log cache.
         for batch in 0..12 {
             assert_eq!(write_batch(&nodes, leader, batch, 'a').await.status, 200);
         }
@@ -191,7 +192,12 @@ fn c15_a_leader_whose_disk_hangs_resigns_although_a_follower_needs_that_disk() {
         let began = Instant::now();
         assert!(
             nodes
-                .surely(other, "PUT", "/v1/cp/names/a?timeout_ms=1000", r#"{"owner":"o"}"#)
+                .retry_until_known(
+                    other,
+                    "PUT",
+                    "/v1/cp/names/a?timeout_ms=1000",
+                    r#"{"owner":"o"}"#
+                )
                 .await
                 .status
                 < 300
@@ -211,11 +217,12 @@ fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
         let answers = join_all((0..8).map(|batch| write_batch(&nodes, leader, batch, 'a'))).await;
         let unknown = answers.iter().filter(|answer| answer.status == 504).count();
         assert_eq!(unknown, 4);
-        // The room of the requests that have timed out is still taken.
+        // The requests that timed out still count towards the backlog.
         assert_not_applied(&write_batch(&nodes, leader, 8, 'a').await, 429);
 
         set_hanging(false);
-        until("writes go on", async || register(&nodes, leader, "a").await.status < 300).await;
+        until("writes succeed again", async || register(&nodes, leader, "a").await.status < 300)
+            .await;
         assert_eq!(nodes.status(leader).await["cp"]["names"], 32 * unknown + 1);
     });
 }
@@ -231,11 +238,12 @@ fn a_leader_stops_cleanly_while_its_writes_wait_for_hanging_disks() {
         sleep(Duration::from_secs(6)).await;
 
         nodes.nodes[&leader].terminate().await;
-        assert_eq!(nodes.machine(leader).last_words(), "terminated");
+        assert_eq!(nodes.machine(leader).exit_message(), "terminated");
     });
 }
 
-/// A start copies the log before it checks it. The budget has no room for such a copy.
+/// At startup, a node copies its log before checking it. The disk budget has no room to keep that
+/// copy.
 #[test]
 fn s4_the_copy_of_the_log_does_not_return_after_a_power_failure() {
     simulated(async |simulation, test| {
@@ -251,7 +259,7 @@ fn s4_the_copy_of_the_log_does_not_return_after_a_power_failure() {
 
 /// A new leader sends no commit index until a quorum has an entry of its own term.
 #[test]
-fn a_follower_that_a_new_leader_needs_does_not_keep_all_that_it_lacked_in_memory() {
+fn a_follower_that_a_new_leader_needs_catches_up_with_bounded_memory() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let [leader, lagging, other] = roles(&nodes).await;

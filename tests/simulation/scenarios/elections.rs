@@ -17,7 +17,7 @@ fn client(nodes: &Nodes, mode: Mode) -> Client {
 }
 
 #[test]
-fn a_name_has_one_holder_and_the_next_candidate_gets_it_at_once() {
+fn a_name_has_one_holder_and_the_next_candidate_gets_it_immediately() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         for mode in Mode::ALL {
@@ -71,7 +71,7 @@ fn a_candidate_does_not_wait_for_a_name_that_its_own_lease_has() {
 }
 
 #[test]
-fn a_holder_finds_out_whatever_has_ended_its_name() {
+fn a_holder_detects_every_kind_of_removal_of_its_name() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let cases = Mode::ALL
@@ -79,15 +79,14 @@ fn a_holder_finds_out_whatever_has_ended_its_name() {
             .flat_map(|mode| ["takeover", "unregister", "again"].map(|way| (mode, way)));
         let cases = cases.map(async |(mode, way)| {
             let client = client(&nodes, mode);
-            // Before the first keep-alive, so that no answer ever shows the name.
+            // Remove the name before the first keep-alive, so that no response ever includes it.
             let held = Election::new(&client, way, "a").unwrap().ttl(TTL).campaign().await.unwrap();
             match way {
                 "takeover" => drop(client.register(way, "thief").takeover().send().await.unwrap()),
                 _ => drop(client.unregister(way, None).await.unwrap()),
             }
             if way == "again" {
-                // The same owner under the same lease, but not the grant whose token the holder
-                // has.
+                // This grant has the same owner and lease, but a different fencing token.
                 client.register(way, "a").lease(&held.lease().id()).send().await.unwrap();
             }
             let ended = HeldEntryLoss::Taken(Box::new(NameLoss::Ended {
@@ -105,13 +104,13 @@ fn a_holder_finds_out_whatever_has_ended_its_name() {
 }
 
 #[test]
-fn one_ended_name_among_thousands_is_found_and_the_others_stay() {
+fn one_deleted_name_among_thousands_is_detected_and_the_others_stay() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let cases = Mode::ALL.map(async |mode| {
             let client = client(&nodes, mode);
             let lease = client.lease(TTL).await.unwrap();
-            // The client does not know this one, so the digests never agree.
+            // The lease handle does not know this name, so the digests never match.
             client.register("foreign", "a").lease(&lease.id()).send().await.unwrap();
             let names = (0..1_200).map(|at| format!("n{at}")).collect::<Vec<_>>();
             let mut granted = Vec::new();
@@ -138,7 +137,7 @@ fn one_ended_name_among_thousands_is_found_and_the_others_stay() {
 }
 
 #[test]
-fn twins_do_not_fight_and_the_one_that_stays_joins_again() {
+fn a_shared_member_id_does_not_flap_and_the_remaining_process_rejoins() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let cases = Mode::ALL.map(async |mode| {
@@ -166,7 +165,7 @@ fn twins_do_not_fight_and_the_one_that_stays_joins_again() {
             events.wait_for(is_restored).await;
             assert_eq!(listed().await.unwrap().meta.as_str(), r#"{"tab":1}"#);
 
-            // A twin that waits takes nothing with it when it leaves.
+            // A waiting twin must not delete the membership when it leaves.
             let third = room.join("alice", "{}", ttl).await.unwrap();
             events.wait_for(is_twin).await;
             first.leave().await.unwrap();
@@ -177,7 +176,7 @@ fn twins_do_not_fight_and_the_one_that_stays_joins_again() {
 }
 
 #[test]
-fn a_lease_keeps_itself_alive_and_its_end_ends_all_entries() {
+fn a_lease_keeps_itself_alive_and_revoking_it_deletes_all_entries() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 2).await;
         for mode in Mode::ALL {
@@ -185,7 +184,7 @@ fn a_lease_keeps_itself_alive_and_its_end_ends_all_entries() {
             let lease = client.lease(Duration::from_secs(3)).await.unwrap();
             lease.register("bound", "a", "{}").await.unwrap();
             let granted = lease.join("group", "a", "{}").await.unwrap();
-            // Without keep-alives the lease would end sooner.
+            // Without keep-alives, the lease would expire within this time.
             assert!(timeout(Duration::from_secs(4), lease.lost()).await.is_err());
             assert!(lease.is_held());
             assert_eq!(client.whereis("bound").await.unwrap().unwrap().lease, Some(lease.id()));

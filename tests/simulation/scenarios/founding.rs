@@ -1,4 +1,4 @@
-//! A cluster is founded only once, and no single peer can shut a node down.
+//! A cluster is bootstrapped only once, and no single peer can shut a node down.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use crate::machines::{Process, Simulation};
 const KEPT: &str = "/v1/cp/names/kept?consistency=stale";
 const EMPTY: &str = "has come back with an empty disk";
 const MEMBER: &str = "a member of a running cluster";
-/// Longer than a node needs to found a cluster, or to conclude that it was removed.
+/// Longer than a node needs to bootstrap a cluster, or to conclude that it was removed.
 const A_WHILE: Duration = Duration::from_secs(5);
 
 #[test]
-fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
-    // The survivor has the highest id once, and once the lowest, which is the id that founds a
+fn a_majority_with_empty_disks_does_not_bootstrap_while_a_member_survives() {
+    // Test a survivor with the highest id, and one with the lowest id, which bootstraps the
     // cluster.
     for (survivor, lost) in [(3, [1, 2]), (1, [2, 3])] {
         simulated(async |simulation, test| {
@@ -46,7 +46,7 @@ fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
             }
             sleep(SOON).await;
             for id in lost {
-                assert!(nodes.says_unready(id, EMPTY).await);
+                assert!(nodes.reports_unready(id, EMPTY).await);
                 for path in [KEPT, "/v1/ap/names/kept"] {
                     let answer = nodes.call(id, "GET", path, "").await;
                     assert_eq!(
@@ -64,15 +64,18 @@ fn a_majority_with_empty_disks_founds_nothing_beside_the_survivor() {
 }
 
 #[test]
-fn a_node_joins_after_the_founders_were_replaced_at_their_addresses() {
+fn a_node_joins_after_the_initial_members_were_replaced_at_their_addresses() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        // A new node needs several round trips for these, and its log has only the founders
-        // meanwhile.
+        // A new node needs several round trips to receive these entries. Until then, its log lists
+        // only the initial members.
         let body = format!(r#"{{"owner":"o","meta":{{"text":"{}"}}}}"#, "x".repeat(15_000));
         for at in 0..150 {
             assert_eq!(
-                nodes.surely(2, "PUT", &format!("/v1/cp/names/n{at}"), &body).await.status,
+                nodes
+                    .retry_until_known(2, "PUT", &format!("/v1/cp/names/n{at}"), &body)
+                    .await
+                    .status,
                 201
             );
         }
@@ -90,11 +93,11 @@ fn lose_disk(nodes: &Nodes, id: NodeId) {
 }
 
 async fn register_kept(nodes: &Nodes) {
-    let answer = nodes.surely(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await;
+    let answer = nodes.retry_until_known(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await;
     assert!(matches!(answer.status, 200 | 201), "{answer:?}");
 }
 
-/// Starts a cluster whose nodes listen for two seconds before they found one, and lets two join.
+/// Starts a cluster whose nodes wait for two seconds before bootstrapping, and adds two more nodes.
 async fn grown_cluster(simulation: &Simulation, test: &Process, founders: usize) -> Nodes {
     let mut nodes = Nodes::unstarted(simulation, test, founders, |config| {
         config.found_after = Duration::from_secs(2)
@@ -113,17 +116,19 @@ async fn grown_cluster(simulation: &Simulation, test: &Process, founders: usize)
 }
 
 #[test]
-fn a_cluster_is_founded_when_all_listed_nodes_are_there_with_one_list() {
+fn a_cluster_bootstraps_when_all_seeds_are_up_and_agree_on_the_list() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, |_| {});
         nodes.start(1);
         nodes.start(2);
-        nodes.wait_unready(1, &format!("no answer from {}", nodes.nodes[&3].peer_address())).await;
+        nodes
+            .wait_unready(1, &format!("no response from {}", nodes.nodes[&3].peer_address()))
+            .await;
         let misfits: [(fn(&mut Config), _); 3] = [
             (|config| config.seeds.swap(1, 2), "different --seeds"),
             (
                 |config| config.cluster_id = Some("blue".into()),
-                "founds none, since it has --cluster-id blue",
+                "will not bootstrap one, because it has --cluster-id blue",
             ),
             (|config| config.name = Some("node-2".into()), "are both node node-2"),
         ];
@@ -144,7 +149,7 @@ fn a_cluster_is_founded_when_all_listed_nodes_are_there_with_one_list() {
 }
 
 #[test]
-fn a_lone_node_that_lost_its_disk_founds_nothing_beside_the_cluster_that_it_grew_into() {
+fn the_first_node_of_a_grown_cluster_does_not_bootstrap_again_after_disk_loss() {
     simulated(async |simulation, test| {
         let nodes = grown_cluster(&simulation, &test, 1).await;
         until("all three vote", async || {
@@ -160,23 +165,23 @@ fn a_lone_node_that_lost_its_disk_founds_nothing_beside_the_cluster_that_it_grew
         lose_disk(&nodes, 1);
         nodes.wait_unready(1, MEMBER).await;
         sleep(A_WHILE).await;
-        assert!(nodes.says_unready(1, MEMBER).await);
-        assert_eq!(nodes.surely(2, "GET", "/v1/cp/names/kept", "").await.status, 200);
+        assert!(nodes.reports_unready(1, MEMBER).await);
+        assert_eq!(nodes.retry_until_known(2, "GET", "/v1/cp/names/kept", "").await.status, 200);
     });
 }
 
 #[test]
-fn a_cluster_that_has_grown_is_not_founded_again_by_its_first_nodes_with_empty_disks() {
+fn the_initial_members_of_a_grown_cluster_do_not_bootstrap_again_after_disk_loss() {
     simulated(async |simulation, test| {
         let nodes = grown_cluster(&simulation, &test, 3).await;
-        // They list only each other.
+        // These nodes list only each other as seeds.
         (1..=3).for_each(|id| lose_disk(&nodes, id));
         for id in 1..=3 {
             nodes.wait_unready(id, MEMBER).await;
         }
         sleep(A_WHILE).await;
         for id in 1..=3 {
-            assert!(nodes.says_unready(id, MEMBER).await);
+            assert!(nodes.reports_unready(id, MEMBER).await);
         }
         assert_eq!(nodes.call(4, "GET", KEPT, "").await.status, 200);
     });
@@ -200,7 +205,7 @@ fn all_nodes_come_back_at_new_addresses_and_one_moves_alone() {
             nodes.wait_ready(id).await;
         }
         assert_eq!(nodes.call(2, "GET", "/v1/cp/names/kept", "").await.status, 200);
-        // The others do not learn it from their flags.
+        // The new address is not in the other nodes' flags.
         restart_at(3, 7701);
         nodes.wait_ready(3).await;
         let status = nodes.status(1).await;
@@ -209,24 +214,24 @@ fn all_nodes_come_back_at_new_addresses_and_one_moves_alone() {
     });
 }
 
-/// Answers every node that dials with "you were removed from the cluster".
+/// Tells every node that connects that it was removed from the cluster.
 async fn lie(process: Process, at: SocketAddr) -> String {
     let port = process.world().network.bind(at).await.unwrap();
     loop {
         let mut stream = port.streams.lock().await.accept().await.unwrap();
-        let why = "you were removed from this cluster, which is final".to_owned();
+        let why = "you were removed from this cluster permanently".to_owned();
         let mut answer = BytesMut::new();
         encode_frame(&to_payload(&HelloReply::Refused { why, removed: true }), &mut answer)
             .unwrap();
         tokio::spawn(async move {
             stream.writer.write_all(&answer).await?;
-            // Read to the end, or the answer might be lost.
+            // Read until EOF, because closing early could discard the response.
             tokio::io::copy(&mut stream.reader, &mut tokio::io::sink()).await
         });
     }
 }
 
-/// Starts a node that does nothing but answer.
+/// Starts a fake node that only responds to handshakes.
 async fn bind(process: &Process, cluster: String, node: NodeId) -> Links {
     let me = NodeIdentity { cluster, node, run: 1, policy: "oldest".into() };
     let at = SocketAddr::new(process.machine().ip(), 7501);
@@ -243,7 +248,7 @@ fn one_peer_cannot_convince_a_node_that_it_was_removed() {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let nine = simulation.add_machine("node 9");
         let cluster = cluster_of(&nodes).await;
-        // It is honest until it is a member.
+        // Node 9 behaves correctly until it has become a member.
         let seeds =
             nodes.nodes.values().map(|node| node.peer_address().to_string()).collect::<Vec<_>>();
         nine.start(|process| async move {

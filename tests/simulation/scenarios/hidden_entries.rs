@@ -1,10 +1,10 @@
-//! Leases of `ap` that are out of reach, and reads from more nodes than there are.
+//! `ap` leases whose node is unreachable, and reads from more nodes than the cluster has.
 
 use super::nodes::{Nodes, until};
 use super::simulated;
 
 #[test]
-fn a_hidden_lease_is_refused_and_its_id_makes_a_new_lease_without_the_old_entries() {
+fn a_hidden_lease_is_rejected_and_reusing_its_id_creates_an_empty_lease() {
     simulated(async |simulation, test| {
         const BOUND: &str = r#"{"owner":"o","lease":"l"}"#;
         let nodes = Nodes::new(&simulation, &test, 3).await;

@@ -56,7 +56,7 @@ fn c13_with_syncs_of_a_second_a_leader_is_elected_and_stays_and_acknowledges_wri
 }
 
 #[test]
-fn c15_the_lead_does_not_circle_when_all_disks_are_slow() {
+fn c15_leadership_does_not_keep_moving_when_all_disks_are_slow() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         write(&nodes, 1, "before").await;
@@ -102,13 +102,13 @@ fn c14_at_a_round_trip_of_250_ms_a_leader_stays_and_serves_and_is_replaced() {
 }
 
 #[test]
-fn c3_forwarded_calls_do_not_wait_for_a_frozen_leader_once_the_next_one_is_known() {
+fn c3_forwarded_requests_do_not_wait_for_a_frozen_leader_once_the_next_one_is_known() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         create_lease(&nodes).await;
         let old = nodes.leader_known_to(1).await;
         let through = old % 3 + 1;
-        // The connection to the leader is open then.
+        // This write opens the connection to the leader.
         write(&nodes, through, "before").await;
         nodes.machine(old).set_paused(true);
         let began = Instant::now();
@@ -126,7 +126,7 @@ fn c3_forwarded_calls_do_not_wait_for_a_frozen_leader_once_the_next_one_is_known
     });
 }
 
-/// Returns the staleness that a node reports with a stale read of the name `x`, if it answers.
+/// Returns the staleness that a node reports for a stale read of the name `x`, if it responds.
 async fn staleness(nodes: &Nodes, id: NodeId) -> Option<Duration> {
     let answer = nodes.try_call(id, "GET", "/v1/cp/names/x?consistency=stale", "").await?;
     let ms = answer.head.lines().find_map(|line| line.strip_prefix("quorate-staleness-ms: "))?;
@@ -141,13 +141,13 @@ fn c8_a_node_that_was_restarted_alone_does_not_call_its_state_fresh() {
         let is_fresh =
             async || staleness(&nodes, 1).await.is_some_and(|age| age < Duration::from_secs(1));
         until("the state is fresh", &is_fresh).await;
-        // The followers first, so that node 1 ends with nothing in its log that is not committed.
+        // Kill the followers first, so that node 1 stops with no uncommitted entries in its log.
         nodes.machine(2).kill();
         nodes.machine(3).kill();
         let cut_off = Instant::now();
         nodes.nodes[&1].terminate().await;
         nodes.start(1);
-        until("the node answers", async || staleness(&nodes, 1).await.is_some()).await;
+        until("the node responds", async || staleness(&nodes, 1).await.is_some()).await;
         assert!(cut_off.elapsed() <= staleness(&nodes, 1).await.unwrap());
         nodes.start(2);
         until("the state is fresh again", &is_fresh).await;
@@ -166,7 +166,7 @@ fn c8_a_follower_that_hears_the_leader_and_applies_nothing_does_not_call_its_sta
         let is_stale =
             async || staleness(&nodes, ill).await.is_some_and(|age| age > Duration::from_secs(2));
         until("the state is stale", is_stale).await;
-        // It does hear the leader.
+        // Confirm that the follower is still in contact with the leader.
         write(&nodes, ill, "z").await;
     });
 }

@@ -1,4 +1,4 @@
-//! Leases on nodes that are paused or stopped, and the events when they end.
+//! Leases on nodes that are paused or stopped, and the events that their expiry produces.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ async fn lease(nodes: &Nodes, id: NodeId, mode: &str, ttl: Duration, names: &[&s
 }
 
 #[test]
-fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
+fn c4_a_leader_that_was_deposed_while_paused_expires_no_lease_when_it_resumes() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let old = nodes.leader_known_to(1).await;
@@ -35,7 +35,12 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
             let began = Instant::now();
             while began.elapsed() < time {
                 let kept = nodes
-                    .surely(through, "POST", &format!("/v1/cp/leases/{lease}/keepalive"), "")
+                    .retry_until_known(
+                        through,
+                        "POST",
+                        &format!("/v1/cp/leases/{lease}/keepalive"),
+                        "",
+                    )
                     .await;
                 assert_eq!(kept.status, 200, "{kept:?}");
                 sleep(Duration::from_millis(50)).await;
@@ -44,10 +49,10 @@ fn c4_a_leader_that_slept_while_it_was_deposed_ends_no_lease_when_it_wakes() {
         nodes.machine(old).set_paused(true);
         keep_alive_for(2 * TTL).await;
         assert_ne!(nodes.leader_known_to(through).await, old);
-        // When it wakes up, all its timers are long overdue.
+        // When the old leader resumes, all its timers are long overdue.
         nodes.machine(old).set_paused(false);
         keep_alive_for(TTL).await;
-        // It has noticed the new leader, and is a follower again.
+        // The old leader has noticed the new one, and is a follower again.
         let found = nodes.call(old, "GET", "/v1/cp/names/x", "").await;
         assert_eq!((found.status, found.json()["lease"].as_str()), (200, Some(&*lease)));
         assert_ne!(nodes.leader_known_to(old).await, old);
@@ -76,11 +81,11 @@ fn a_lease_outlives_a_node_that_stops_if_it_is_kept_alive_elsewhere() {
         let keep = format!("/v1/ap/leases/{kept}/keepalive");
         assert_eq!(nodes.call(1, "POST", &keep, "").await.status, 200);
         let moving = async {
-            // Only after the node is gone. Until then it has the timer.
+            // Send keep-alives only after node 1 has stopped, so that it has the timer until then.
             nodes.nodes[&1].terminate().await;
             for round in 0..8 {
                 sleep(TTL / 4).await;
-                let answer = nodes.surely(2 + round % 2, "POST", &keep, "").await;
+                let answer = nodes.retry_until_known(2 + round % 2, "POST", &keep, "").await;
                 assert_eq!(answer.status, 200, "{answer:?}");
             }
         };
@@ -94,10 +99,10 @@ fn a_lease_outlives_a_node_that_stops_if_it_is_kept_alive_elsewhere() {
             () = moving => {}
             () = looking => {}
         }
-        assert_eq!(nodes.machine(1).last_words(), "terminated");
-        // The lease without keep-alives has run out.
+        assert_eq!(nodes.machine(1).exit_message(), "terminated");
+        // The lease without keep-alives has expired.
         assert_eq!(shown_by("left").await, 0);
-        let gone = nodes.surely(2, "GET", &format!("/v1/ap/leases/{left}"), "").await;
+        let gone = nodes.retry_until_known(2, "GET", &format!("/v1/ap/leases/{left}"), "").await;
         assert!(matches!(gone.status, 404 | 410), "{gone:?}");
     });
 }
@@ -110,21 +115,26 @@ fn the_election_of_the_docs_works_in_both_modes() {
         for mode in ["ap", "cp"] {
             let first = lease(&nodes, 1, mode, Duration::from_secs(600), &["scheduler"]).await;
             let name = format!("/v1/{mode}/names/scheduler");
-            let token = nodes.surely(1, "GET", &name, "").await.json()["token"]
+            let token = nodes.retry_until_known(1, "GET", &name, "").await.json()["token"]
                 .as_str()
                 .unwrap()
                 .to_owned();
             let keep = format!("/v1/{mode}/leases/{first}/keepalive?token={token}");
-            assert_eq!(nodes.surely(1, "POST", &keep, "").await.status, 200);
+            assert_eq!(nodes.retry_until_known(1, "POST", &keep, "").await.status, 200);
             until("the name has arrived", async || {
-                nodes.surely(2, "GET", &name, "").await.status == 200
+                nodes.retry_until_known(2, "GET", &name, "").await.status == 200
             })
             .await;
 
             let second = lease(&nodes, 2, mode, Duration::from_secs(600), &[]).await;
             let register = async || {
                 nodes
-                    .surely(2, "PUT", &name, &format!(r#"{{"owner":"p","lease":"{second}"}}"#))
+                    .retry_until_known(
+                        2,
+                        "PUT",
+                        &name,
+                        &format!(r#"{{"owner":"p","lease":"{second}"}}"#),
+                    )
                     .await
             };
             let refused = register().await;
@@ -133,11 +143,11 @@ fn the_election_of_the_docs_works_in_both_modes() {
             let watch = format!("/v1/{mode}/watch?name=scheduler&after={revision}");
             let mut early = nodes.open(2, &watch, &[]).await;
             assert_eq!(early.status(), 200, "{mode}: {}", early.head);
-            assert_eq!(nodes.surely(1, "DELETE", &name, "").await.status, 200);
-            assert_eq!(nodes.surely(1, "POST", &keep, "").await.status, 412);
+            assert_eq!(nodes.retry_until_known(1, "DELETE", &name, "").await.status, 200);
+            assert_eq!(nodes.retry_until_known(1, "POST", &keep, "").await.status, 412);
             wait_for_end(&mut early).await;
 
-            // A watch that begins after the end does not wait for ever.
+            // A watch that starts after the name was deleted must not wait forever.
             let mut late = nodes.open(2, &watch, &[]).await;
             if late.status() != 410 {
                 wait_for_end(&mut late).await;
@@ -149,21 +159,27 @@ fn the_election_of_the_docs_works_in_both_modes() {
 
 async fn wait_for_end(stream: &mut EventStream) {
     let ended = async {
-        while !stream.next().await.expect("the stream goes on").data.contains(r#""kind":"ended""#) {
-        }
+        while !stream
+            .next()
+            .await
+            .expect("the stream stays open")
+            .data
+            .contains(r#""kind":"ended""#)
+        {}
     };
     timeout(SOON, ended).await.expect("the name ends");
 }
 
 #[test]
-fn c1_all_that_a_lease_holds_ends_in_one_revision_on_every_watch() {
+fn c1_all_entries_of_a_lease_are_deleted_in_one_revision_on_every_watch() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let lease = lease(&nodes, 1, "cp", Duration::from_secs(3), &["n1", "n2", "n3"]).await;
         for at in 1..=3 {
             let body = format!("{{\"lease\":\"{lease}\"}}");
-            let joined =
-                nodes.surely(at, "PUT", &format!("/v1/cp/groups/g/members/m{at}"), &body).await;
+            let joined = nodes
+                .retry_until_known(at, "PUT", &format!("/v1/cp/groups/g/members/m{at}"), &body)
+                .await;
             assert_eq!(joined.status, 201, "{joined:?}");
         }
         let mut messages = Vec::new();
@@ -174,7 +190,7 @@ fn c1_all_that_a_lease_holds_ends_in_one_revision_on_every_watch() {
             let mut ended = Vec::new();
             while ended.is_empty() {
                 let event =
-                    timeout(SOON, stream.next()).await.unwrap().expect("the stream goes on");
+                    timeout(SOON, stream.next()).await.unwrap().expect("the stream stays open");
                 if event.event != "change" {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! Leases of `cp` while the leader survives and has no quorum (protocol C16).
+//! `cp` leases while the leader survives without a quorum (protocol C16).
 
 use std::time::Duration;
 
@@ -12,7 +12,10 @@ use super::simulated;
 /// Creates a lease of 5 s, and returns the leader.
 async fn create_lease(nodes: &Nodes) -> NodeId {
     assert_eq!(
-        nodes.surely(1, "POST", "/v1/cp/leases", r#"{"lease":"l","ttl_ms":5000}"#).await.status,
+        nodes
+            .retry_until_known(1, "POST", "/v1/cp/leases", r#"{"lease":"l","ttl_ms":5000}"#)
+            .await
+            .status,
         201
     );
     nodes.leader().unwrap()
@@ -24,10 +27,10 @@ async fn lives(nodes: &Nodes, leader: NodeId) -> bool {
         Some(leader),
         "a new leader would give the lease its full ttl in any case"
     );
-    nodes.surely(leader, "GET", "/v1/cp/leases/l", "").await.status == 200
+    nodes.retry_until_known(leader, "GET", "/v1/cp/leases/l", "").await.status == 200
 }
 
-/// Takes the quorum away for so many seconds, and leaves the leader in its term.
+/// Removes the quorum for `seconds`, without changing the leader or its term.
 async fn lose_quorum(nodes: &Nodes, leader: NodeId, seconds: u64) {
     let followers = || nodes.nodes.keys().copied().filter(move |id| *id != leader);
     followers().for_each(|id| nodes.kill(id));
@@ -100,7 +103,7 @@ fn h2_a_member_survives_an_outage_although_there_is_no_room_for_a_new_lease() {
             507
         );
         assert_eq!(
-            nodes.surely(leader, "GET", "/v1/cp/groups/web/members/a", "").await.status,
+            nodes.retry_until_known(leader, "GET", "/v1/cp/groups/web/members/a", "").await.status,
             200
         );
     });

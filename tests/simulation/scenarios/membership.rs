@@ -1,4 +1,4 @@
-//! Membership changes while clients call.
+//! Membership changes under client load.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep};
 use super::nodes::{Nodes, until};
 use super::simulated;
 
-/// Clients that call on a few contended names, and record their history.
+/// Clients that operate on a few contended names, and record their history.
 struct Load {
-    /// The nodes that are called.
+    /// The nodes that receive requests.
     callers: RefCell<Vec<(NodeId, Arc<Caller>)>>,
     recorder: Recorder,
     succeeded: Cell<usize>,
@@ -31,10 +31,10 @@ impl Load {
         self.callers.replace(ids.iter().map(|id| (*id, nodes.nodes[id].caller.clone())).collect());
     }
 
-    /// Makes the calls of one client, one after the other.
+    /// Runs the operations of one client sequentially.
     async fn work(&self, client: u64) {
         for number in (client + 1..).take_while(|_| !self.is_over.get()) {
-            // A call with an unknown outcome may still take effect, so its process makes no more.
+            // An operation with an unknown outcome may still take effect, so use a new process id.
             let process = Process::Client(client + 100 * number);
             let name = format!("n{}", number % 7);
             let operation = match number % 5 {
@@ -63,11 +63,11 @@ impl Load {
 
     async fn wait_for_more(&self) {
         let before = self.succeeded.get();
-        until("more calls have succeeded", async || self.succeeded.get() > before + 300).await;
+        until("more operations have succeeded", async || self.succeeded.get() > before + 300).await;
     }
 }
 
-/// Waits until each of these nodes sees exactly these as voters, and all of them alive.
+/// Waits until every node in `voters` reports exactly that set of voters, all of them alive.
 async fn agree_on(nodes: &Nodes, voters: &[NodeId]) {
     for observer in voters {
         nodes.wait_ready(*observer).await;
@@ -145,7 +145,7 @@ fn t10_a_node_joins_only_when_it_reaches_all_members_that_the_leader_hears() {
                 &format!("reaches the member at {}", nodes.nodes[&follower].peer_address()),
             )
             .await;
-        // A member that is dead for all is no obstacle to joining, only to getting a vote (T12).
+        // A member that no node can reach does not block a join, but does block promotion (T12).
         nodes.kill(follower);
         nodes.wait_unready(four, "stays a learner").await;
     });

@@ -1,4 +1,4 @@
-//! The memory budget: full tables, and histories that end by age.
+//! The memory budget: full tables, and watch histories that are trimmed by age.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use super::simulated;
 
 async fn register(nodes: &Nodes, id: NodeId, mode: &str, name: &str, meta_len: usize) -> Answer {
     let body = format!(r#"{{"owner":"o","meta":{{"x":"{}"}}}}"#, "x".repeat(meta_len));
-    nodes.surely(id, "PUT", &format!("/v1/{mode}/names/{name}"), &body).await
+    nodes.retry_until_known(id, "PUT", &format!("/v1/{mode}/names/{name}"), &body).await
 }
 
-/// Registers long names at a node until it refuses. Returns how many it took.
+/// Registers names with large metadata until the node rejects one. Returns how many it accepted.
 async fn fill(nodes: &Nodes, id: NodeId, mode: &str, prefix: &str) -> usize {
     for at in 0..500 {
         let answer = register(nodes, id, mode, &format!("{prefix}{at}"), 16_000).await;
@@ -34,7 +34,7 @@ fn assert_full(answer: &Answer) {
     assert_eq!(found, (507, Some("registry_full"), Some("not_applied")), "{answer:?}");
 }
 
-/// Creates a lease with so many members of 16 KB. Returns the first response that is no success.
+/// Creates a lease and joins members of 16 KB each. Returns the first unsuccessful response.
 async fn join_under_lease(
     nodes: &Nodes,
     id: NodeId,
@@ -43,7 +43,12 @@ async fn join_under_lease(
     count: usize,
 ) -> Option<Answer> {
     let created = nodes
-        .surely(id, "POST", &format!("/v1/{mode}/leases"), &format!(r#"{{"ttl_ms":{ttl_ms}}}"#))
+        .retry_until_known(
+            id,
+            "POST",
+            &format!("/v1/{mode}/leases"),
+            &format!(r#"{{"ttl_ms":{ttl_ms}}}"#),
+        )
         .await;
     assert_eq!(created.status, 201, "{created:?}");
     let body = format!(
@@ -53,7 +58,7 @@ async fn join_under_lease(
     );
     for at in 0..count {
         let response = nodes
-            .surely(id, "PUT", &format!("/v1/{mode}/groups/at-{id}/members/{at}"), &body)
+            .retry_until_known(id, "PUT", &format!("/v1/{mode}/groups/at-{id}/members/{at}"), &body)
             .await;
         if response.status >= 300 {
             return Some(response);
@@ -74,7 +79,7 @@ async fn used(nodes: &Nodes, id: NodeId, share: &str) -> u64 {
 }
 
 #[test]
-fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides() {
+fn m2_a_full_table_rejects_only_growth_and_the_smallest_member_sets_the_limit() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, |config| {
             config.memory =
@@ -84,7 +89,7 @@ fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides()
         sleep(Duration::from_secs(1)).await;
         for mode in ["cp", "ap"] {
             let call = async |method, path: &str, body| {
-                nodes.surely(1, method, &format!("/v1/{mode}/{path}"), body).await
+                nodes.retry_until_known(1, method, &format!("/v1/{mode}/{path}"), body).await
             };
             let lease = r#"{"lease":"l","ttl_ms":600000}"#;
             assert_eq!(call("POST", "leases", lease).await.status, 201);
@@ -113,7 +118,7 @@ fn m2_a_full_table_refuses_only_what_adds_data_and_the_smallest_member_decides()
 }
 
 #[test]
-fn m3_a_heal_of_two_full_sides_loses_nothing() {
+fn m3_merging_two_full_sides_of_a_partition_loses_nothing() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 2, |config| config.memory = 192 << 20);
         nodes.start_and_wait().await;
@@ -155,7 +160,7 @@ fn m2_without_credentials_leases_get_the_whole_table_and_hidden_ones_make_way() 
 }
 
 #[test]
-fn m2_a_full_table_accepts_every_overwrite_and_frees_the_replaced_metas() {
+fn m2_a_full_table_accepts_every_overwrite_and_frees_the_replaced_metadata() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         // The table is above its limit, as after a large last batch.
@@ -166,7 +171,8 @@ fn m2_a_full_table_accepts_every_overwrite_and_frees_the_replaced_metas() {
 
         let same_size = format!(r#"{{"owner":"o","meta":{{"x":"{}"}}}}"#, "y".repeat(16_000));
         for at in 0..count {
-            let response = nodes.surely(1, "PUT", &format!("/v1/ap/names/n{at}"), &same_size).await;
+            let response =
+                nodes.retry_until_known(1, "PUT", &format!("/v1/ap/names/n{at}"), &same_size).await;
             assert_eq!(response.status, 200, "overwrite {at} of {count}");
         }
         assert_eq!(used(&nodes, 1, "ap_table").await, used_before);
@@ -215,10 +221,10 @@ fn m1_conflict_records_keep_to_their_own_share() {
 }
 
 #[test]
-fn m1_histories_end_after_two_minutes_and_a_watch_of_an_unchanged_name_needs_none() {
+fn m1_history_expires_after_two_minutes_and_a_watch_of_an_unchanged_name_needs_none() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
-        // `ap` makes events only once somebody has watched.
+        // `ap` records events only after the first watch.
         drop(nodes.open(1, "/v1/ap/watch", &[]).await);
         for mode in ["cp", "ap"] {
             for at in 0..150 {

@@ -1,14 +1,15 @@
-//! Tests that are written by hand and run in simulated time. A wait costs nothing here, and a bound
-//! on a time holds however busy the real machine is.
+//! Handwritten tests that run in simulated time. Waiting is free here, and timing assertions do not
+//! depend on the load of the real machine.
 //!
 //! - [`raft`], [`gossip`]: the nodes of one mode in the test's own process, called directly
-//! - [`nodes`]: whole nodes on machines of their own, called over HTTP, for all the others
+//! - [`nodes`]: the fixture for the other tests, with complete nodes that are accessed over HTTP
 //! - [`founding`], [`old_copies`], [`starts`]: lost disks, old disks, and nodes that cannot start
-//! - [`ill_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and cuts
+//! - [`ill_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and
+//!   partitions
 //! - [`membership`]: a cluster that grows and shrinks under load
-//! - [`replacing`], [`upgrades`]: nodes that replace their former selves, and a second version
-//! - [`one_cluster`]: bootstrap by DNS, stray clusters of one, and newcomers beside dead voters
-//! - [`memory`]: full tables, and histories that end by age
+//! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
+//! - [`one_cluster`]: bootstrap by DNS, stray single-node clusters, and joins while voters are down
+//! - [`memory`]: full tables, and watch histories that are trimmed by age
 //! - [`disks`], [`lease_outages`]: small, full and hanging disks, and leases without a quorum
 //! - [`calls`], [`elections`], [`recovery`], [`recipes`]: the real client
 
@@ -39,7 +40,7 @@ use quorate_server::World;
 use crate::machines::{Ending, Process, Simulation, simulate};
 use crate::seeds::setting;
 
-/// The lines from the end of a trace that a failed test prints.
+/// The number of trailing trace lines that a failed test prints.
 const LINES_SHOWN: usize = 60;
 
 /// Runs a test from the seed 1, or from `QUORATE_FIRST_SEED`.

@@ -1,4 +1,4 @@
-//! Whole nodes as a caller sees them: plain requests, clients, and a way to them that can be cut.
+//! A fixture for testing complete nodes through HTTP requests, clients and blockable proxies.
 
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -24,13 +24,13 @@ const HTTP_PORT: u16 = 7401;
 
 pub type EventStream = Stream<Pin<Box<dyn ByteStream>>>;
 
-/// A cluster, and the process from which the test calls it.
+/// A cluster, and the process from which the test sends requests to it.
 pub struct Nodes {
     cluster: Cluster,
     test: Process,
 }
 
-/// An HTTP answer.
+/// An HTTP response.
 #[derive(Debug)]
 pub struct Answer {
     pub status: u16,
@@ -91,12 +91,13 @@ impl Nodes {
         timeout(SOON, self.nodes[&id].wait_until_ready(None)).await.unwrap().unwrap();
     }
 
-    /// Waits until a node says that it does not serve `cp`, and why.
+    /// Waits until a node reports that it is not ready for `cp`, with a reason that contains `why`.
     pub async fn wait_unready(&self, id: NodeId, why: &str) {
-        until(&format!("node {id} says {why:?}"), async || self.says_unready(id, why).await).await;
+        until(&format!("node {id} says {why:?}"), async || self.reports_unready(id, why).await)
+            .await;
     }
 
-    pub async fn says_unready(&self, id: NodeId, why: &str) -> bool {
+    pub async fn reports_unready(&self, id: NodeId, why: &str) -> bool {
         let Some(answer) = self.try_call(id, "GET", "/readyz?mode=cp&timeout_ms=300", "").await
         else {
             return false;
@@ -122,7 +123,7 @@ impl Nodes {
         self.nodes[&id].caller.url()
     }
 
-    /// Cuts a node off from the other nodes, but not from clients.
+    /// Partitions a node from the other nodes, but not from clients.
     pub fn cut_off(&self, id: NodeId) {
         let cut = self
             .nodes
@@ -148,7 +149,7 @@ impl Nodes {
         self.set_links(&BrokenLinks::default());
     }
 
-    /// Sends one request over a new connection. Returns none if the node refuses or hangs up.
+    /// Sends one request over a new connection. Returns `None` if that is refused or closed early.
     pub async fn try_call(
         &self,
         id: NodeId,
@@ -167,7 +168,7 @@ impl Nodes {
         let mut answer = String::new();
         timeout(Duration::from_secs(10), stream.read_to_string(&mut answer))
             .await
-            .expect("an answer in time")
+            .expect("a response in time")
             .ok()?;
         let (head, body) = answer.split_once("\r\n\r\n")?;
         Some(Answer {
@@ -180,11 +181,17 @@ impl Nodes {
     pub async fn call(&self, id: NodeId, method: &str, path: &str, body: &str) -> Answer {
         self.try_call(id, method, path, body)
             .await
-            .unwrap_or_else(|| panic!("no answer to {method} {path}"))
+            .unwrap_or_else(|| panic!("no response to {method} {path}"))
     }
 
-    /// Repeats a request until its result is known.
-    pub async fn surely(&self, id: NodeId, method: &str, path: &str, body: &str) -> Answer {
+    /// Retries a request until its outcome is known.
+    pub async fn retry_until_known(
+        &self,
+        id: NodeId,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> Answer {
         let begun = Instant::now();
         loop {
             match self.try_call(id, method, path, body).await {
@@ -278,7 +285,7 @@ impl Nodes {
         Proxy { url: format!("http://{own}"), machine }
     }
 
-    /// Starts a proxy that accepts connections and passes nothing on, until its cut ends.
+    /// Starts a proxy that accepts connections, but forwards nothing until it is unblocked.
     pub async fn cut_proxy(&self, id: NodeId) -> Proxy {
         let proxy = self.proxy(id).await;
         proxy.set_cut(true);
@@ -286,7 +293,7 @@ impl Nodes {
     }
 }
 
-/// A way from a client to a node. During a cut nothing arrives; afterwards it all does.
+/// A proxy between a client and a node. While blocked, it buffers all traffic for later delivery.
 pub struct Proxy {
     pub url: String,
     machine: Machine,
@@ -318,10 +325,10 @@ pub fn is_restored(event: &ClientEvent) -> bool {
 }
 
 /// Waits until the condition holds, and panics on timeout.
-pub async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let begun = Instant::now();
-    while !is_so().await {
-        assert!(begun.elapsed() < SOON, "waited in vain until {what}");
+    while !condition().await {
+        assert!(begun.elapsed() < SOON, "timed out waiting until {what}");
         sleep(POLL_PERIOD).await;
     }
 }

@@ -1,4 +1,4 @@
-//! No way to start or to replace machines creates a second cluster, or uses up the quorum.
+//! Starting or replacing machines must never create a second cluster or lose the quorum.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::simulated;
 use crate::machines::{Process, Simulation};
 
 const FOREIGN: &str = "belongs to another cluster";
-/// Longer than a node needs to bootstrap a cluster, or to get its vote.
+/// Longer than a node needs to bootstrap a cluster, or to be promoted to a voter.
 const A_WHILE: Duration = Duration::from_secs(5);
 
 fn by_dns(config: &mut Config) {
@@ -54,11 +54,11 @@ fn t4_a_name_whose_addresses_appear_one_by_one_gives_one_cluster() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, by_dns);
         (1..=3).for_each(|id| nodes.start(id));
-        nodes.wait_unready(1, "no answer from registry:7501").await;
+        nodes.wait_unready(1, "no response from registry:7501").await;
         for count in 1..=2 {
             nodes.set_dns(1..=count);
             sleep(A_WHILE).await;
-            assert!(nodes.says_unready(1, &format!("{count} of the 3 servers")).await);
+            assert!(nodes.reports_unready(1, &format!("{count} of the 3 servers")).await);
         }
         nodes.set_dns(1..=3);
         wait_for_one_cluster(&nodes, &[1, 2, 3]).await;
@@ -70,7 +70,7 @@ fn t4_too_many_nodes_bootstrap_nothing_even_if_a_partition_leaves_the_expected_n
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 6, by_dns);
         (1..=6).for_each(|id| nodes.start(id));
-        nodes.wait_unready(6, "no answer").await;
+        nodes.wait_unready(6, "no response").await;
         nodes.set_dns(1..=6);
         for id in 1..=6 {
             nodes.wait_unready(id, "more than the expected 3").await;
@@ -100,8 +100,8 @@ fn t4_a_commitment_survives_a_power_failure_and_keeps_a_node_out_of_a_second_clu
         (1..=2).for_each(|id| nodes.machine(id).set_paused(true));
         (3..=5).for_each(|id| nodes.start(id));
         sleep(A_WHILE).await;
-        assert!(nodes.says_unready(3, "a cluster of node-1, node-2, node-3").await);
-        assert!(nodes.says_unready(4, "node node-3 has yet to bootstrap").await);
+        assert!(nodes.reports_unready(3, "a cluster of node-1, node-2, node-3").await);
+        assert!(nodes.reports_unready(4, "node node-3 has yet to bootstrap").await);
     });
 }
 
@@ -165,7 +165,7 @@ fn t11_nodes_that_were_started_without_seeds_do_not_serve_and_the_advice_works()
 }
 
 #[test]
-fn t12_a_newcomer_gets_no_vote_beside_a_voter_that_has_just_died() {
+fn t12_a_new_node_is_not_promoted_just_after_a_voter_has_died() {
     simulated(async |simulation, test| {
         let mut nodes = Nodes::new(&simulation, &test, 3).await;
         let client = nodes.client_of(&[nodes.url(1)], Mode::Cp);
@@ -177,7 +177,7 @@ fn t12_a_newcomer_gets_no_vote_beside_a_voter_that_has_just_died() {
             nodes.wait_unready(new, &advice).await;
             sleep(A_WHILE).await;
             assert!(
-                nodes.says_unready(new, &advice).await && nodes.machine(new).has_logged(&advice)
+                nodes.reports_unready(new, &advice).await && nodes.machine(new).has_logged(&advice)
             );
             wait_for_tolerance(&nodes, 1, 0).await;
             assert!(
@@ -206,7 +206,8 @@ fn t12_a_dead_voter_is_removed_only_after_its_time_and_only_for_a_successor() {
         nodes.kill(5);
         sleep(3 * A_WHILE).await;
         assert_eq!(members(&nodes).await, 5);
-        // The next leader does not know how long other followers have been down, and counts anew.
+        // A new leader does not know how long other followers have been down, so it restarts the
+        // timer.
         nodes.kill(1);
         let new = nodes.join();
         sleep(A_WHILE).await;

@@ -18,7 +18,7 @@ use super::nodes::{Nodes, until};
 use super::simulated;
 use crate::machines::{LinkState, lock};
 
-/// Enough for any handover that does not wait for a ttl of 10 s.
+/// Long enough for any handover that does not wait for the TTL of 10 s.
 const SECOND: Duration = Duration::from_secs(1);
 
 fn with_client(test: impl AsyncFnOnce(Client)) {
@@ -259,7 +259,7 @@ fn an_update_whose_response_is_lost_is_applied_once() {
 }
 
 #[test]
-fn in_ap_a_member_starts_during_an_outage_and_keeps_its_newest_meta() {
+fn in_ap_a_member_starts_during_an_outage_and_keeps_its_latest_metadata() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 1).await;
         let group = Group::new(&nodes.client_of(&[nodes.url(1)], Mode::Ap), "web").unwrap();

@@ -1,4 +1,4 @@
-//! The client in `ap` against real nodes that are cut off, hang, restart or lose its lease.
+//! The `ap` client against real nodes that are partitioned, hang, restart or lose its lease.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,14 +14,14 @@ use tokio::time::{sleep, timeout};
 use super::nodes::{Nodes, SOON, is_restored, until};
 use super::simulated;
 
-/// Longer than a test waits, so that nothing in it comes from a lease that runs out.
+/// Longer than any test waits, so that lease expiry cannot affect the result.
 const LONG_TTL: Duration = Duration::from_secs(120);
 
 fn client(nodes: &Nodes, urls: &[&str]) -> Client {
     nodes.client_of(urls, Mode::Ap)
 }
 
-/// Returns the kind and the holder of each change, up to and with the first matching update.
+/// Returns the kind and holder of each change, up to and including the first matching update.
 async fn changes_until(watch: &mut Watch, is_last: impl Fn(&WatchUpdate) -> bool) -> Vec<String> {
     let mut seen = Vec::new();
     loop {
@@ -42,7 +42,7 @@ async fn changes_until(watch: &mut Watch, is_last: impl Fn(&WatchUpdate) -> bool
 }
 
 #[test]
-fn after_a_restart_of_all_servers_everything_is_back_and_a_watch_reports_only_the_dead() {
+fn after_a_full_restart_entries_are_restored_and_a_watch_drops_only_dead_members() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 2).await;
         let urls = [nodes.url(1), nodes.url(2)];
@@ -121,7 +121,7 @@ fn entries_are_taken_from_a_former_lease_but_not_from_another_process() {
         }
         lease.join("web", "a", "{}").await.unwrap();
         let former = lease.id();
-        // The server keeps the lease that the client gives up.
+        // Keep the lease alive at the server while the client abandons it.
         let keep_former = async {
             loop {
                 direct.keep_alive(&former, &[]).await.unwrap();
@@ -132,7 +132,7 @@ fn entries_are_taken_from_a_former_lease_but_not_from_another_process() {
             proxy.set_cut(true);
             events.wait_for(|event| *event == ClientEvent::LeaseLost(LeaseLoss::Unrenewed)).await;
             assert!(lease.is_held() && lease.remaining().is_zero());
-            // The same owner, but not by a lease of this client.
+            // This grant has the same owner, but does not belong to one of this client's leases.
             let other = direct.register("taken", "a").takeover().send().await.unwrap().entry;
             proxy.set_cut(false);
             let loss = timeout(SOON, lease.next_loss()).await.unwrap();
@@ -189,7 +189,7 @@ fn without_a_sure_server_a_client_stays_and_does_not_wait_for_servers_that_hang(
 }
 
 #[test]
-fn readers_inboxes_and_new_leases_leave_a_server_that_is_cut_off() {
+fn readers_inboxes_and_new_leases_fail_over_from_a_partitioned_server() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
         let hanging = nodes.cut_proxy(1).await.url;
@@ -267,7 +267,7 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
                 ),
                 "{loss}"
             );
-            // As if its process had ended.
+            // Simulate the exit of the holder's process.
             drop(first);
             nodes.heal();
             until("both sides agree", async || {
@@ -284,7 +284,7 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
 }
 
 #[test]
-fn release_and_close_end_the_grants_of_former_leases_and_spare_those_of_twins() {
+fn release_and_close_delete_the_grants_of_former_leases_but_not_those_of_twins() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
         let minority = client(&nodes, &[nodes.url(1)]);
@@ -331,7 +331,7 @@ fn release_and_close_end_the_grants_of_former_leases_and_spare_those_of_twins() 
 }
 
 #[test]
-fn a_member_that_has_moved_joins_over_its_predecessor_which_does_not_fight_back() {
+fn after_a_failover_a_member_replaces_its_predecessor_which_does_not_rejoin() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
         let (majority, mut earlier_events) = nodes.client_with_events(&[nodes.url(2)], Mode::Ap);

@@ -1,4 +1,4 @@
-//! Nodes that come back with an empty disk, and take the place of their former selves.
+//! Nodes that restart with an empty disk, and automatically replace their former member.
 
 use std::time::Duration;
 
@@ -10,13 +10,16 @@ use super::simulated;
 use crate::machines::{Process, Simulation};
 
 const SILENCE: Duration = Duration::from_secs(10);
-/// The log entries of a replacement: two for the removal, one for the learner, two for its vote.
+/// The log entries of a replacement: two for the removal, one for the learner, two for promotion.
 const STEPS: u64 = 5;
 
 async fn start(simulation: &Simulation, test: &Process) -> Nodes {
     let nodes = Nodes::unstarted(simulation, test, 3, |config| config.replaces = true);
     nodes.start_and_wait().await;
-    assert_eq!(nodes.surely(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await.status, 201);
+    assert_eq!(
+        nodes.retry_until_known(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await.status,
+        201
+    );
     nodes
 }
 
@@ -42,7 +45,7 @@ async fn wait_replaced(nodes: &Nodes, id: NodeId, former: NodeId) {
     );
     for id in 1..=3 {
         nodes.wait_ready(id).await;
-        assert_eq!(nodes.surely(id, "GET", "/v1/cp/names/kept", "").await.status, 200);
+        assert_eq!(nodes.retry_until_known(id, "GET", "/v1/cp/names/kept", "").await.status, 200);
     }
 }
 
@@ -88,17 +91,17 @@ fn crash_at_each_step(crash: fn(&Nodes, NodeId, NodeId)) {
 }
 
 #[test]
-fn t10_a_replacement_survives_a_power_cut_of_the_newcomer_at_each_step() {
+fn t10_a_replacement_survives_a_power_failure_of_the_newcomer_at_each_step() {
     crash_at_each_step(|nodes, id, _| nodes.machine(id).cut_power());
 }
 
 #[test]
-fn t10_a_replacement_survives_a_power_cut_of_the_leader_at_each_step() {
+fn t10_a_replacement_survives_a_power_failure_of_the_leader_at_each_step() {
     crash_at_each_step(|nodes, _, leader| nodes.machine(leader).cut_power());
 }
 
 #[test]
-fn t10_a_replacement_survives_a_power_cut_of_all_nodes_at_each_step() {
+fn t10_a_replacement_survives_a_power_failure_of_all_nodes_at_each_step() {
     crash_at_each_step(|nodes, _, _| (1..=3).for_each(|id| nodes.machine(id).cut_power()));
 }
 
@@ -123,7 +126,7 @@ fn t10_a_node_at_another_address_does_not_take_the_place_of_a_silent_member() {
 }
 
 #[test]
-fn t10_with_a_majority_of_empty_disks_nothing_happens_and_the_logs_name_the_way_back() {
+fn t10_with_a_majority_of_empty_disks_nothing_happens_and_the_logs_explain_recovery() {
     for lost in [&[1, 2][..], &[1, 2, 3]] {
         simulated(async |simulation, test| {
             let nodes = start(&simulation, &test).await;
@@ -133,8 +136,8 @@ fn t10_with_a_majority_of_empty_disks_nothing_happens_and_the_logs_name_the_way_
                 .for_each(|id| nodes.start_with(*id, |config| config.cluster_id = cluster.clone()));
             sleep(SOON).await;
             for id in lost {
-                until("it names the way back", async || {
-                    nodes.says_unready(*id, "quorate restore").await
+                until("the log explains how to recover", async || {
+                    nodes.reports_unready(*id, "quorate restore").await
                 })
                 .await;
                 assert!(nodes.machine(*id).has_logged("quorate restore"));

@@ -1,4 +1,4 @@
-//! Nodes whose start takes long serve nothing too early, and say why they wait.
+//! A node that starts slowly must not serve too early, and must report why it is waiting.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn with_hanging_file(simulation: &Simulation, test: &Process, name: &'stat
 }
 
 #[test]
-fn a_node_whose_disk_hangs_while_it_notes_its_start_says_so() {
+fn a_node_logs_that_its_disk_hangs_while_it_records_its_incarnation() {
     simulated(async |simulation, test| {
         with_hanging_file(&simulation, &test, "starts").await.wait_unready(1, HANGS).await;
     });
@@ -33,7 +33,7 @@ fn a_node_with_a_slow_start_is_unsure_for_ten_seconds_after_it_begins_to_serve()
     simulated(async |simulation, test| {
         // `cp` does not start without this file. `ap` does.
         let nodes = with_hanging_file(&simulation, &test, "cp.owner").await;
-        // The slow start is the fault: it lasts longer than a new process is unsure.
+        // Delay the start for longer than the period in which a new process is unsure.
         sleep(UNSURE_FOR).await;
         let released = Instant::now();
         nodes.machine(1).change_disk(|disk| disk.hanging_file = None);
@@ -54,7 +54,7 @@ fn a_joining_node_serves_ap_only_once_it_is_admitted_and_has_the_whole_state() {
             nodes.call(1, "PUT", &format!("{BEFORE}?w=3"), r#"{"owner":"a"}"#).await.status,
             201
         );
-        // No node can admit it.
+        // Without a quorum, the new node cannot be admitted.
         nodes.kill(2);
         nodes.kill(3);
         let four = nodes.join();
@@ -78,7 +78,7 @@ fn a_joining_node_serves_ap_only_once_it_is_admitted_and_has_the_whole_state() {
         }
         nodes.start(2);
         nodes.start(3);
-        let first = nodes.surely(four, "GET", BEFORE, "").await;
-        assert_eq!(first.status, 200, "its first answer: {first:?}");
+        let first = nodes.retry_until_known(four, "GET", BEFORE, "").await;
+        assert_eq!(first.status, 200, "its first response: {first:?}");
     });
 }

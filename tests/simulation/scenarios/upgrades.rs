@@ -1,5 +1,5 @@
-//! A cluster goes from the previous protocol version to this one, and from this one to the next,
-//! which only test builds have. `tests/release/` does the latter with the program of a release.
+//! Upgrades from the previous protocol version to the current one, and from the current one to the
+//! next, which exists only in test builds. `tests/release/` tests the latter with a release binary.
 
 use quorate_api::NodeId;
 use quorate_server::internals::raft::PROTOCOL_VERSION;
@@ -20,7 +20,10 @@ async fn roll(nodes: &Nodes, version: u16, names: &mut Vec<String>) {
         for (mode, acks) in [("cp", ""), ("ap", "?w=2")] {
             let path = format!("/v1/{mode}/names/n{}", names.len());
             assert_eq!(
-                nodes.surely(id, "PUT", &format!("{path}{acks}"), r#"{"owner":"o"}"#).await.status
+                nodes
+                    .retry_until_known(id, "PUT", &format!("{path}{acks}"), r#"{"owner":"o"}"#)
+                    .await
+                    .status
                     / 100,
                 2
             );
@@ -35,15 +38,15 @@ async fn upgrade(nodes: &Nodes) -> Answer {
 
 #[test]
 fn v2_a_cluster_of_the_previous_release_is_upgraded() {
-    go_up_back_and_up_again(PROTOCOL_VERSION - 1, PROTOCOL_VERSION);
+    upgrade_roll_back_and_upgrade(PROTOCOL_VERSION - 1, PROTOCOL_VERSION);
 }
 
 #[test]
-fn v2_a_cluster_goes_up_back_and_up_again_and_then_there_is_no_way_back() {
-    go_up_back_and_up_again(PROTOCOL_VERSION, PROTOCOL_VERSION + 1);
+fn v2_a_cluster_can_be_rolled_back_until_its_upgrade_is_finalised() {
+    upgrade_roll_back_and_upgrade(PROTOCOL_VERSION, PROTOCOL_VERSION + 1);
 }
 
-fn go_up_back_and_up_again(old: u16, new: u16) {
+fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 3, move |it| it.versions.max = old);
         let mut names = Vec::new();
@@ -59,23 +62,21 @@ fn go_up_back_and_up_again(old: u16, new: u16) {
         let follower = if nodes.leader() == Some(2) { 3 } else { 2 };
         restart(&nodes, follower, old).await;
         nodes.wait_ready(follower).await;
-        assert!(
-            upgrade(&nodes).await.body.contains(&format!("speaks nothing above version {old}"))
-        );
+        assert!(upgrade(&nodes).await.body.contains(&format!("supports no version above {old}")));
         nodes.nodes[&follower].terminate().await;
-        assert!(upgrade(&nodes).await.body.contains("does not answer"));
+        assert!(upgrade(&nodes).await.body.contains("does not respond"));
         restart(&nodes, follower, new).await;
         nodes.wait_ready(follower).await;
         assert_eq!(upgrade(&nodes).await.json()["cluster_version"], new);
 
         roll(&nodes, new, &mut names).await;
         for (id, path) in (1..=3).cycle().zip(&names) {
-            assert_eq!(nodes.surely(id, "GET", path, "").await.status, 200, "{path}");
+            assert_eq!(nodes.retry_until_known(id, "GET", path, "").await.status, 200, "{path}");
         }
         restart(&nodes, 3, old).await;
         until("the old program ends", async || !nodes.machine(3).is_alive()).await;
-        assert!(nodes.machine(3).last_words().ends_with("start a newer release"));
-        // Nor does it join with an empty disk.
+        assert!(nodes.machine(3).exit_message().ends_with("start a newer release"));
+        // The old version cannot join with an empty disk either.
         nodes.replace_disk(3, None);
         nodes.start(3);
         nodes.wait_unready(3, "start node node-3 with a newer release").await;
@@ -83,7 +84,7 @@ fn go_up_back_and_up_again(old: u16, new: u16) {
 }
 
 #[test]
-fn v2_a_new_cluster_has_the_highest_version_that_all_founders_speak() {
+fn v2_a_new_cluster_has_the_highest_version_that_all_initial_members_support() {
     for (third, expected) in [(1, 1), (2, 2)] {
         simulated(async |simulation, test| {
             let nodes = Nodes::unstarted(&simulation, &test, 3, |_| {});

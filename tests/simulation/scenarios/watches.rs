@@ -19,7 +19,12 @@ async fn open(nodes: &Nodes, id: NodeId, path: &str, headers: &[(&str, &str)]) -
 /// Registers a name at one node, however long that takes.
 async fn register(nodes: &Nodes, id: NodeId, name: &str) {
     let answer = nodes
-        .surely(id, "PUT", &format!("/v1/cp/names/{name}?timeout_ms=2000"), r#"{"owner":"a"}"#)
+        .retry_until_known(
+            id,
+            "PUT",
+            &format!("/v1/cp/names/{name}?timeout_ms=2000"),
+            r#"{"owner":"a"}"#,
+        )
         .await;
     assert!(matches!(answer.status, 200 | 201), "{answer:?}");
 }
@@ -36,7 +41,7 @@ impl Reader {
     /// Reads until this many changes have arrived.
     async fn read(&mut self, stream: &mut EventStream, count: usize) {
         while self.revisions.len() < count {
-            let event = stream.next().await.expect("the stream goes on");
+            let event = stream.next().await.expect("the stream stays open");
             self.last_id = event.id.or(self.last_id.take());
             match event.event.as_str() {
                 "change" => {
@@ -115,7 +120,7 @@ fn a_short_history_is_distinguished_from_a_long_one() {
 }
 
 /// Returns the id of the first event of a watch.
-async fn present_position(nodes: &Nodes, mode: &str) -> String {
+async fn current_position(nodes: &Nodes, mode: &str) -> String {
     let mut stream = open(nodes, 1, &format!("/v1/{mode}/watch"), &[]).await;
     loop {
         if let Some(id) = stream.next().await.unwrap().id {
@@ -125,7 +130,7 @@ async fn present_position(nodes: &Nodes, mode: &str) -> String {
 }
 
 #[test]
-fn c10_a_position_of_another_cluster_is_answered_with_resync() {
+fn c10_a_position_from_another_cluster_gets_a_resync() {
     simulated(async |simulation, test| {
         let old = Nodes::new(&simulation, &test, 1).await;
         let new = Nodes::new(&simulation, &test, 1).await;
@@ -133,8 +138,8 @@ fn c10_a_position_of_another_cluster_is_answered_with_resync() {
             register(&old, 1, &format!("old{at}")).await;
         }
         assert_eq!(old.call(1, "PUT", "/v1/ap/names/old", r#"{"owner":"a"}"#).await.status, 201);
-        let position = present_position(&old, "cp").await;
-        let ap_position = present_position(&old, "ap").await;
+        let position = current_position(&old, "cp").await;
+        let ap_position = current_position(&old, "ap").await;
         let mut ap = open(&new, 1, "/v1/ap/watch", &[("Last-Event-ID", &ap_position)]).await;
         let status =
             async |nodes: &Nodes, path: String| nodes.call(1, "GET", &path, "").await.status;
@@ -161,7 +166,7 @@ fn c10_a_position_of_another_cluster_is_answered_with_resync() {
 fn a10_a_watch_of_ap_resumes_only_at_the_process_where_it_began() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 2).await;
-        let position = present_position(&nodes, "ap").await;
+        let position = current_position(&nodes, "ap").await;
         assert_eq!(
             nodes.call(1, "PUT", "/v1/ap/names/x?w=2", r#"{"owner":"a"}"#).await.status,
             201
@@ -186,7 +191,7 @@ fn a10_a_watch_of_ap_resumes_only_at_the_process_where_it_began() {
 }
 
 #[test]
-fn a_client_that_watches_from_a_list_notices_a_cluster_that_was_built_anew() {
+fn a_client_that_watches_from_a_list_notices_a_recreated_cluster() {
     simulated(async |simulation, test| {
         let old = Nodes::new(&simulation, &test, 1).await;
         let new = Nodes::new(&simulation, &test, 1).await;

@@ -1,10 +1,11 @@
 defmodule Quorate.Client do
   @moduledoc false
-  # Calls to the servers of one cluster. If one server cannot answer, or is silent for a while, the
-  # next one is asked, until the call's deadline. The silent one may still answer: it may only be
-  # slow. So every call that is sent here must be idempotent, except with `call_once/5`.
+  # Sends hedged requests to the servers of one cluster. If a server fails or does not respond for a
+  # while, the next server is tried, until the deadline. The earlier request stays in flight,
+  # because its server may only be slow. Every request must therefore be idempotent, unless it is
+  # sent with `call_once/5`.
   #
-  # Calls stay with the server that has answered, until another one has a better standing (`ap`).
+  # Later requests start at the server that responded, until a healthier one is found (`ap`).
 
   alias Quorate.{HTTP, JSON, Limiter, Log, Servers}
 
@@ -21,15 +22,15 @@ defmodule Quorate.Client do
   ]
   @pause_max 500
   @silence_max 1_000
-  # Servers refuse a longer `timeout_ms`.
+  # Servers reject a longer `timeout_ms`.
   @server_timeout_max 30_000
-  # Host names are looked up again after this time, and sooner while calls fail.
+  # Host names are resolved again after this many ms, and sooner while requests fail.
   @lookup_age 5_000
   @lookup_age_failing 1_000
-  # A search for a better server takes this long at most, and readers start one this often at most.
+  # The timeout of a search for a better server, and the minimum interval between readers' searches.
   @search_time 1_000
-  # The standing of a server, from worst to best. One that reaches a majority is sure within 10 s,
-  # and leases have to be there by then. In `cp` every server counts as sure.
+  # A server's health, from worst to best. A server that reaches a majority becomes sure within 10
+  # s, and leases must have moved to it by then. In `cp`, every server counts as sure.
   @no_majority 0
   @unsure 1
   @sure 2
@@ -59,7 +60,7 @@ defmodule Quorate.Client do
     end
   end
 
-  @doc "Checks the options of a client, and makes it known to the functions that use it."
+  @doc "Validates a client's options, and stores the resulting config in a persistent term."
   def publish(options, limiter) do
     config = options |> validate!() |> hide_secrets() |> Map.new() |> Map.put(:limiter, limiter)
     scheme = if config.ssl.() == [], do: "http", else: "https"
@@ -122,9 +123,9 @@ defmodule Quorate.Client do
   defp alias?(term), do: is_atom(term) and match?("Elixir." <> _, Atom.to_string(term))
 
   @doc """
-  Returns the config of the client that a key is for, and the name. A pair is `{client, name}` if a
-  client with that alias was started. If not, no such client may start later: one key would have
-  meant two names.
+  Splits a key into its client's config and the name. A pair means `{client, name}` if a client with
+  that alias has been started. Otherwise the alias is reserved, because starting such a client later
+  would change the meaning of the key.
   """
   def split({client, name} = key) when is_atom(client) do
     case alias?(client) && :persistent_term.get({Quorate, client}, nil) do
@@ -174,13 +175,13 @@ defmodule Quorate.Client do
   defp started_late(client) do
     raise ArgumentError,
           "Quorate: {#{inspect(client)}, ...} was used before the client #{inspect(client)} was " <>
-            "started, and was taken for a name at the default client. Start the client first, " <>
+            "started, and was treated as a name at the default client. Start the client first, " <>
             "or give it another :name"
   end
 
   @doc """
-  Returns `{:ok, status, body}`, or `{:error, why}` if no server could answer in time. `path` ends
-  where another parameter may follow.
+  Returns `{:ok, status, body}`, or `{:error, why}` if no server could serve the request in time.
+  `path` must end in `?` or `&`, because the timeout parameter is appended.
   """
   def call(config, method, path, body \\ nil) do
     with {:ok, status, body, from} <- request(config, method, path, body) do
@@ -197,7 +198,10 @@ defmodule Quorate.Client do
     deadline = System.monotonic_time(:millisecond) + config.timeout
     request = {method, path, JSON.encode(body), headers}
     call = %{config: config, request: request, deadline: deadline}
-    isolated(fn -> try_in_turn(call, Servers.list(config), "found no address of a server") end)
+
+    isolated(fn ->
+      try_in_turn(call, Servers.list(config), "could not resolve any server address")
+    end)
   end
 
   defp try_in_turn(%{config: config} = call, servers, why) do
@@ -230,8 +234,8 @@ defmodule Quorate.Client do
     path = with_timeout(path, timeout)
     response = HTTP.request(call.config, server, method, path, body, timeout, headers)
 
-    case judge(response) do
-      {:ok, status, body, _standing} ->
+    case classify(response) do
+      {:ok, status, body, _health} ->
         Limiter.responded(call.config)
         {:ok, status, body}
 
@@ -245,48 +249,48 @@ defmodule Quorate.Client do
 
   defp not_applied?({failure, _why}), do: failure == :not_sent
 
-  @doc "Has a sure server looked for in the background, unless that was done a moment ago."
+  @doc "Starts a background search for a sure server, unless one was started recently."
   def look_for_sure(config, server),
-    do: look_for_better(config, %{server: server, standing: @unsure})
+    do: look_for_better(config, %{server: server, health: @unsure})
 
   defp look_for_better(config, from) do
-    if from.standing < @sure and Servers.due?(config.searched, @search_time),
+    if from.health < @sure and Servers.due?(config.searched, @search_time),
       do: spawn(fn -> move_to_better(config, from) end)
   end
 
   @doc """
-  Asks all other servers at once, unless an answer is from a sure one. Makes later calls begin with
-  the best, if that is better. Returns whether it is.
+  Probes all other servers in parallel, unless the response came from a sure server. Fails over to
+  the healthiest server if it is better than `from`, and returns whether it did.
   """
-  def move_to_better(_config, %{standing: @sure}), do: false
+  def move_to_better(_config, %{health: @sure}), do: false
 
   def move_to_better(config, from) do
-    ask = &HTTP.request(config, &1, "GET", "/leases?limit=1", "", @search_time)
+    probe = &HTTP.request(config, &1, "GET", "/leases?limit=1", "", @search_time)
 
     isolated(fn ->
       parent = self()
       others = Servers.list(config) -- [from.server]
-      for server <- others, do: spawn_link(fn -> send(parent, {server, ask.(server)}) end)
-      follow_best(config, from.standing, length(others)) > from.standing
+      for server <- others, do: spawn_link(fn -> send(parent, {server, probe.(server)}) end)
+      follow_best(config, from.health, length(others)) > from.health
     end)
   end
 
-  # Moves at each better answer, since the servers that have not answered yet may hang.
+  # Switches at each better response without waiting for the rest, because some servers may hang.
   defp follow_best(_config, best, pending) when best == @sure or pending == 0, do: best
 
   defp follow_best(config, best, pending) do
     receive do
       {server, {:ok, 200, headers, _}} ->
-        standing = standing(headers)
-        if standing > best, do: Servers.prefer(config, server)
-        follow_best(config, max(best, standing), pending - 1)
+        health = health(headers)
+        if health > best, do: Servers.prefer(config, server)
+        follow_best(config, max(best, health), pending - 1)
 
       _ ->
         follow_best(config, best, pending - 1)
     end
   end
 
-  defp standing(headers) do
+  defp health(headers) do
     cond do
       "quorate-sure: false" not in headers -> @sure
       Enum.any?(headers, &no_majority?/1) -> @no_majority
@@ -294,7 +298,7 @@ defmodule Quorate.Client do
     end
   end
 
-  # The server counts, too, but is not among its peers.
+  # Adds one to both counts, because the header does not include the server itself.
   defp no_majority?("quorate-peers: " <> counts) do
     with {reached, "/" <> rest} <- Integer.parse(counts), {peers, ""} <- Integer.parse(rest) do
       2 * (reached + 1) <= peers + 1
@@ -305,7 +309,7 @@ defmodule Quorate.Client do
 
   defp no_majority?(_header), do: false
 
-  @doc "Calls like `call/4`, but starts no search. An answer ends with `%{server: _, standing: _}`."
+  @doc "Like `call/4`, but starts no search. Appends `%{server: _, health: _}` to an `:ok` tuple."
   def request(config, method, path, body \\ nil, timeout \\ nil) do
     timeout = timeout || config.timeout
 
@@ -315,7 +319,7 @@ defmodule Quorate.Client do
       timeout: timeout,
       deadline: System.monotonic_time(:millisecond) + timeout,
       mark: Servers.mark(config),
-      # By server: the requests that are under way, how many there were, and why the last failed.
+      # The servers with a request in flight, and each server's attempt count and last error.
       running: [],
       tries: %{},
       failures: %{}
@@ -324,7 +328,7 @@ defmodule Quorate.Client do
     isolated(fn -> start(call) end)
   end
 
-  # Requests end with the process that runs the function, so no late answer reaches the caller.
+  # Runs `fun` in a temporary process, so that late responses never reach the caller's mailbox.
   defp isolated(fun) do
     {_, monitor} = spawn_monitor(fn -> exit({:shutdown, fun.()}) end)
 
@@ -336,17 +340,17 @@ defmodule Quorate.Client do
 
   defp start(call) do
     Servers.refresh(call.config, @lookup_age)
-    ask_next(call)
+    try_next(call)
   end
 
-  defp ask_next(call) do
+  defp try_next(call) do
     case idle_servers(call) do
-      # A lookup may bring another address.
+      # A DNS lookup may still return another address.
       [] ->
         await(call, if(call.running == [], do: 10, else: 100))
 
       [server | others] ->
-        ask(call, server)
+        start_attempt(call, server)
         # The first server probably works, so it gets a third of the time. The rest is shared.
         shares = if call.tries == %{}, do: 3, else: length(others) + 1
         tries = Map.update(call.tries, server, 1, &(&1 + 1))
@@ -358,12 +362,12 @@ defmodule Quorate.Client do
   defp idle_servers(call),
     do: Enum.sort_by(Servers.list(call.config) -- call.running, &Map.get(call.tries, &1, 0))
 
-  defp ask(%{config: config, request: {method, path, body}} = call, server) do
+  defp start_attempt(%{config: config, request: {method, path, body}} = call, server) do
     {parent, timeout} = {self(), max(time_left(call), 1)}
     path = with_timeout(path, timeout)
 
     spawn_link(fn ->
-      send(parent, {server, judge(HTTP.request(config, server, method, path, body, timeout))})
+      send(parent, {server, classify(HTTP.request(config, server, method, path, body, timeout))})
     end)
   end
 
@@ -374,23 +378,24 @@ defmodule Quorate.Client do
   defp await(call, time) do
     receive do
       {server, {:error, why}} ->
-        # The last try may have had only a moment. Its timeout must not hide an earlier reason.
+        # The last attempt may have had very little time, so its timeout must not hide an earlier
+        # error.
         is_late = time_left(call) <= div(call.timeout, 10)
         failures = Map.update(call.failures, server, why, &if(is_late, do: &1, else: why))
         call = %{call | running: call.running -- [server], failures: failures}
         next = List.first(idle_servers(call))
         await(call, pause(Map.get(call.tries, next, 0)))
 
-      {server, {:ok, status, body, standing}} ->
+      {server, {:ok, status, body, health}} ->
         Servers.prefer(call.config, server, call.mark)
         Servers.set_silent(call.config, server, false)
         Limiter.responded(call.config)
-        {:ok, status, body, %{server: server, standing: standing}}
+        {:ok, status, body, %{server: server, health: health}}
     after
       min(time, time_left(call)) ->
         if time_left(call) > 0 do
           Servers.refresh(call.config, @lookup_age_failing)
-          ask_next(call)
+          try_next(call)
         else
           {:error, why_failed(call)}
         end
@@ -400,7 +405,7 @@ defmodule Quorate.Client do
   defp time_left(call), do: max(call.deadline - System.monotonic_time(:millisecond), 0)
 
   defp why_failed(call) do
-    silent = Map.new(call.running, &{&1, "no answer within #{call.timeout} ms"})
+    silent = Map.new(call.running, &{&1, "no response within #{call.timeout} ms"})
 
     failures =
       for {server, why} <- Map.merge(silent, call.failures),
@@ -413,23 +418,23 @@ defmodule Quorate.Client do
     Enum.join(failures ++ unresolved, "; ")
   end
 
-  # None in the first round over the servers.
+  # There is no backoff until every server has been tried once.
   defp pause(0), do: 0
   defp pause(round), do: :rand.uniform(min(20 * 2 ** min(round, 10), @pause_max))
 
-  # An error: another server may have a better answer, or the same one later.
-  defp judge({:ok, status, headers, text}) do
+  # Returns an error if the request should be retried, either at another server or later.
+  defp classify({:ok, status, headers, text}) do
     case JSON.decode(text) do
       {:ok, %{"retryable" => true} = problem} -> {:error, describe(problem)}
       {:ok, problem} when status >= 500 -> {:error, describe(problem)}
-      {:ok, body} -> {:ok, status, body, standing(headers)}
-      :error -> {:error, "the answer (#{status}) is not JSON: is this a Quorate server?"}
+      {:ok, body} -> {:ok, status, body, health(headers)}
+      :error -> {:error, "the response (#{status}) is not JSON: is this a Quorate server?"}
     end
   end
 
-  defp judge({_failure, why}), do: {:error, why}
+  defp classify({_failure, why}), do: {:error, why}
 
-  @doc "Turns the result of a call that has not succeeded into `{:error, {kind, why}}`."
+  @doc "Converts the result of a failed request to `{:error, {kind, why}}`."
   def failure({:ok, _status, problem}), do: {:error, {:refused, describe(problem)}}
   def failure({:ok, status, problem, _from}), do: failure({:ok, status, problem})
   def failure({:error, why}) when is_binary(why), do: {:error, {:unavailable, why}}
@@ -438,5 +443,5 @@ defmodule Quorate.Client do
   @doc "Returns the text of an error response."
   def describe(%{"title" => title, "detail" => detail}), do: "#{title} (#{detail})"
   def describe(%{"title" => title}), do: title
-  def describe(other), do: "unexpected answer: #{inspect(other)}"
+  def describe(other), do: "unexpected response: #{inspect(other)}"
 end

@@ -1,8 +1,8 @@
 defmodule Quorate.Clock do
   @moduledoc false
-  # Measures how long ago something was, sleep of the machine included. The monotonic clock stands
-  # still while a machine sleeps, and the wall clock can be set back: the longer time counts. If the
-  # wall clock is set ahead, names are given up too early, and never too late.
+  # Measures elapsed time, including time during which the machine was suspended. The monotonic
+  # clock stops during a suspend, and the wall clock can be set back, so this uses the greater of
+  # the two intervals. If the wall clock jumps forward, names are given up early, which is safe.
 
   def now, do: {System.monotonic_time(:millisecond), :os.system_time(:millisecond)}
 

@@ -1,6 +1,6 @@
 defmodule Quorate.Config do
   @moduledoc """
-  Shared configuration: a map that is stored as the meta of a name without a lease.
+  Shared configuration: a map that is stored as the metadata of a name without a lease.
 
       Quorate.Config.update("settings", &Map.put(&1, "batch", 50), default: %{})
 
@@ -37,7 +37,7 @@ defmodule Quorate.Config do
       raise ArgumentError, "Quorate: compare-and-set is not atomic in ap; use mode: :cp to update"
     end
 
-    # No write begins in the reserve, because a write that times out has an unknown outcome.
+    # Do not start a write this close to the deadline, because a timeout has an unknown outcome.
     reserve = min(div(options.timeout, 4), client.timeout)
     update = %{key: key, fun: fun, deadline: now() + options.timeout, reserve: reserve}
     retry(Map.merge(options, update), 10)
@@ -80,7 +80,7 @@ defmodule Quorate.Config do
     end
   catch
     :exit, {:quorate, :unavailable, why} ->
-      Logger.warning("Quorate: the update of #{inspect(key)} waits for a server: #{why}")
+      Logger.warning("Quorate: the update of #{inspect(key)} is waiting for a server: #{why}")
       {:retry, why}
   end
 

@@ -1,18 +1,22 @@
 defmodule Quorate.Entry do
   @moduledoc false
-  # The names and memberships of this BEAM's processes, and how they are registered. Each is bound to
-  # a lease of its own, so that whatever goes wrong, it ends once nobody renews that lease. And
-  # revoking that lease never ends what another process has registered or joined since.
+  # A name or membership of a local process, and the requests that register it. Each entry has its
+  # own lease, so after any failure it expires once that lease is no longer renewed. It also means
+  # that revoking the lease never deletes an entry that another process has created since.
 
   alias Quorate.{Client, Clock, Keeper, Owner, Release}
 
-  # `name`: the term that the user knows the name by. `token`: nil while the registry does not show
-  # the entry. `digest`: an answer to a keep-alive that proves the token. `renewed`: when the last
-  # such keep-alive was sent. `former`: the leases before this one. `former_grants`: the tokens
-  # before this one, each as `{lease, token}`. Both have the latest first.
-  # `lost`: the name has ended for good. `records`: conflicts to acknowledge.
-  # `rejoin`: false for a membership that is lost like a name. `deferred`: the process has joined
-  # while no server responded. `rejection`: the last reason that was logged for not registering.
+  # - `name`: the name as the user's term.
+  # - `token`: the fencing token, or nil while the entry is missing from the registry.
+  # - `digest`: the digest in a keep-alive response that confirms the fencing token.
+  # - `renewed`: when the last such keep-alive was sent.
+  # - `former`: the previous leases, newest first.
+  # - `former_grants`: the previous fencing tokens as `{lease, token}`, newest first.
+  # - `lost`: true if the name is permanently lost.
+  # - `records`: the conflict records to acknowledge.
+  # - `rejoin`: false for a membership whose loss stops its process.
+  # - `deferred`: true if the process joined while no server was responding.
+  # - `rejection`: the last logged reason why the registry rejected the entry.
   defstruct [:key, :pid, :name, :lease, :token, :digest, :renewed, :guard, :monitor] ++
               [meta: %{}, former: [], former_grants: [], lost: false, records: []] ++
               [rejoin: true, deferred: false, rejection: nil]
@@ -25,14 +29,14 @@ defmodule Quorate.Entry do
   @doc "Returns whether the entry's process has to be stopped when the entry is lost."
   def guarded?(entry), do: name?(entry) or not entry.rejoin
 
-  @doc "Returns the present lease and the former ones."
+  @doc "Returns the current and former leases."
   def leases(entry), do: List.wrap(entry.lease) ++ entry.former
 
-  @doc "Returns the present token and the former ones, each as `{lease, token}`."
+  @doc "Returns the current and former fencing tokens, each as `{lease, token}`."
   def grants(%{token: nil} = entry), do: entry.former_grants
   def grants(entry), do: [{entry.lease, entry.token} | entry.former_grants]
 
-  @doc "Returns an entry to release, without the leases that another one goes on with."
+  @doc "Prepares an entry for release by removing the leases that `kept` still uses."
   def except(entry, nil), do: entry
 
   def except(entry, kept) do
@@ -40,7 +44,7 @@ defmodule Quorate.Entry do
     %{entry | lease: lease, former: entry.former -- leases(kept)}
   end
 
-  @doc "Sets the token, and the digest of a lease that holds just this token."
+  @doc "Sets the fencing token, and the digest of a lease that holds only this entry."
   def with_token(entry, nil),
     do: %{entry | token: nil, digest: nil, former_grants: Enum.take(grants(entry), @former_max)}
 
@@ -51,8 +55,8 @@ defmodule Quorate.Entry do
   end
 
   @doc """
-  Gives up the entry's lease. The lease is not revoked: it may still show the entry somewhere, until
-  the next lease takes the entry over.
+  Stops using the entry's lease. The lease is not revoked, because it may keep the entry visible at
+  some servers until the next lease takes over.
   """
   def without_lease(%{lease: nil} = entry), do: entry
 
@@ -79,7 +83,7 @@ defmodule Quorate.Entry do
   def claim(config, %{lease: nil} = entry) do
     with {:ok, entry} <- with_lease(config, entry) do
       with other when elem(other, 0) != :ok <- put(config, entry, "") do
-        # What was perhaps registered is not kept. Nobody has to wait for that.
+        # The write may have been applied despite the error, so release it in the background.
         spawn(fn -> Release.run(config, [%{entry | former: []}]) end)
         other
       end
@@ -87,7 +91,7 @@ defmodule Quorate.Entry do
   end
 
   def claim(config, entry) do
-    # A member whose lease has ended gets a new one.
+    # A member whose lease has expired or was revoked gets a new lease.
     with {:error, {:refused, _}} = error <- put(config, entry, "") do
       if name?(entry), do: error, else: claim(config, without_lease(entry))
     end
@@ -99,7 +103,7 @@ defmodule Quorate.Entry do
         {:ok, with_token(entry, token)}
 
       {:ok, 409, %{"code" => "name_taken", "current" => %{"owner" => owner, "token" => token}}} ->
-        # A process of this BEAM that has died is replaced, so that it can be restarted.
+        # Take the name over from a dead local process, so that a restart succeeds.
         case Owner.parse(owner) do
           nil when condition == "" ->
             Keeper.await_workers(config.name, entry.key)
@@ -109,7 +113,7 @@ defmodule Quorate.Entry do
             {:taken, owner}
         end
 
-      # That process's name has ended in the meantime.
+      # The dead process's registration was deleted in the meantime.
       {:ok, 412, _} when condition != "" ->
         put(config, entry, "")
 
@@ -134,8 +138,9 @@ defmodule Quorate.Entry do
   end
 
   @doc """
-  Returns `{:ok, true}` if the entry's member is in its group by no lease of the entry, unless that
-  twin has joined before the entry last did: it may be the dead predecessor of this process.
+  Returns `{:ok, true}` if a twin, which is another process with the same member id, holds the
+  membership. Ignores a twin that joined before this entry last did, because it may be the crashed
+  predecessor of this process.
   """
   def twin?(_, %{key: {:name, _}}), do: {:ok, false}
   def twin?(_, %{deferred: true}), do: {:ok, false}
@@ -154,8 +159,8 @@ defmodule Quorate.Entry do
     end
   end
 
-  # A token of `ap` is a row of hexadecimal numbers, the time first. The digits of one of `cp` keep
-  # their order if they are read like that.
+  # In `ap`, a fencing token consists of dot-separated hexadecimal numbers, starting with a
+  # timestamp. The decimal fencing tokens of `cp` keep their order when parsed in the same way.
   defp order(token), do: for(part <- String.split(token, "."), do: String.to_integer(part, 16))
 
   @doc "Returns `{:ok, [{member, meta}]}`."

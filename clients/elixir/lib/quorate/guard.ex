@@ -1,28 +1,29 @@
 defmodule Quorate.Guard do
   @moduledoc false
-  # Stops one named process when it loses its name: in `cp`, before another one can get the name.
+  # Stops one named process when it loses its name. In `cp`, this happens before the lease expires
+  # and another process can acquire the name.
   #
-  # - The guard knows the deadline itself. A keeper that is busy, suspended or dead cannot delay it.
-  #   In `ap` there is no deadline.
-  # - It makes no request and never waits for a log.
-  # - It stops the linked descendants too: the workers of a supervisor may trap exits and be busy.
-  # - It stops them also if the process ends by itself. A dead process has no links, so the guard
-  #   remembers them. A process's `:parent` does not say whether there was a link, and tracing would
-  #   lock debuggers out.
-  # - It ends after all that it has stopped. The keeper releases the name only then.
+  # - The guard tracks the deadline itself, so a busy, suspended or dead keeper cannot delay it. In
+  #   `ap` there is no deadline.
+  # - It sends no requests and never waits for the logger.
+  # - It also stops the workers (linked descendants), because they may trap exits and be busy.
+  # - It stops the workers even if the process exits on its own. A dead process has no links, so the
+  #   guard scans them periodically. A process's `:parent` does not say whether there was a link,
+  #   and tracing would prevent the use of debuggers.
+  # - It exits after all the processes that it stops. Only then does the keeper release the name.
 
   alias Quorate.{Clock, Log}
 
-  # Timers stand still while the machine sleeps, so the guard looks at the clock this often.
+  # Timers stop while the machine is suspended, so the guard checks the clock at this interval.
   @check_interval 1_000
-  # Pauses between two looks at the links. The first are short: most workers start in `init/1`.
-  @first_look 10
-  @look_interval 1_000
-  @close_look_interval 100
+  # Intervals between link scans. The first ones are short, because most workers start in `init/1`.
+  @first_scan 10
+  @scan_interval 1_000
+  @fast_scan_interval 100
 
   @doc """
-  Starts a guard for the calling keeper. It exits with `:name_lost` if it has stopped the process,
-  and with `:normal` if the process has ended by itself or `dismiss/1` was called.
+  Starts a guard for the calling keeper. The guard exits with `:name_lost` if it has stopped the
+  process, and with `:normal` if the process exited on its own or `dismiss/1` was called.
   """
   def start(config, entry) do
     guard = %{
@@ -33,21 +34,21 @@ defmodule Quorate.Guard do
       name: entry.name
     }
 
-    guard = Map.merge(guard, %{parent: nil, workers: [], look_interval: @look_interval})
+    guard = Map.merge(guard, %{parent: nil, workers: [], scan_interval: @scan_interval})
     renewed = entry.renewed
     Process.spawn(fn -> run(guard, renewed) end, priority: :high)
   end
 
-  @doc "Moves the deadline. `sent` is when the keep-alive was sent."
+  @doc "Extends the deadline. `sent` is when the keep-alive was sent."
   def renew(guard, sent), do: send(guard, {:renew, sent})
 
   @doc "Stops the process now. `why` is for the log."
   def stop(guard, winner, why), do: send(guard, {:stop, winner, why})
 
-  @doc "Ends the guard and lets the process go on, unless it is being stopped already."
+  @doc "Stops the guard and leaves the process running, unless it is already being stopped."
   def dismiss(guard), do: send(guard, :dismiss)
 
-  @doc "Tells a guard the workers that its process has now, and has it look more often from now on."
+  @doc "Sends a guard the current workers of its process, and makes it scan more often."
   def follow(guard, process), do: send(guard, {:follow, tl(tree(process, [process.pid]))})
 
   @doc """
@@ -57,8 +58,8 @@ defmodule Quorate.Guard do
   def set_parent(guard), do: send(guard, {:parent, self()})
 
   @doc """
-  Returns for how many ms a name is certainly held if no renewal comes through any more. A tenth of
-  the ttl is for the process to stop, and one for a clock that is slower than the server's.
+  Returns the number of ms for which a name is safely held without another keep-alive. A tenth of
+  the TTL is reserved for stopping the process, and another tenth for clock drift.
   """
   def remaining(%{ttl: ttl}, renewed), do: div(ttl * 8, 10) - Clock.since(renewed)
 
@@ -68,7 +69,7 @@ defmodule Quorate.Guard do
   defp run(guard, renewed) do
     Process.monitor(guard.keeper)
     Process.monitor(guard.pid)
-    Process.send_after(self(), {:look, @first_look}, @first_look)
+    Process.send_after(self(), {:scan, @first_scan}, @first_scan)
     watch(guard, renewed)
   end
 
@@ -78,11 +79,11 @@ defmodule Quorate.Guard do
       {:stop, winner, why} -> lose(guard, renewed, winner, why)
       :dismiss -> :ok
       {:parent, parent} -> watch(%{guard | parent: parent}, renewed)
-      {:look, pause} -> guard |> look(pause) |> watch(renewed)
+      {:scan, pause} -> guard |> scan(pause) |> watch(renewed)
       {:seen, workers, pause} -> guard |> remember(workers, pause) |> watch(renewed)
-      {:follow, workers} -> guard |> look_closely(workers) |> watch(renewed)
+      {:follow, workers} -> guard |> scan_faster(workers) |> watch(renewed)
       {:DOWN, _, _, ^pid, _} -> stop_workers(guard, renewed)
-      {:DOWN, _, _, _keeper, _} -> lose(guard, renewed, nil, "its client has ended")
+      {:DOWN, _, _, _keeper, _} -> lose(guard, renewed, nil, "its client has stopped")
     after
       check_in(guard, renewed) ->
         if remaining(guard, renewed) > 0,
@@ -94,27 +95,27 @@ defmodule Quorate.Guard do
   defp check_in(%{mode: :ap}, _renewed), do: :infinity
   defp check_in(guard, renewed), do: guard |> remaining(renewed) |> min(@check_interval) |> max(0)
 
-  defp look(%{pid: pid, keeper: keeper} = guard, pause) do
+  defp scan(%{pid: pid, keeper: keeper} = guard, pause) do
     caller = self()
 
     spawn(fn ->
       [_ | workers] = descend([pid], MapSet.new([keeper, pid]))
-      # If the process has died meanwhile, the list may be too short.
+      # If the process died during the scan, the list may be incomplete.
       if Process.alive?(pid), do: send(caller, {:seen, workers, pause})
     end)
 
     guard
   end
 
-  # A ms for each worker keeps the cost of a big tree low.
+  # Waits at least 1 ms per worker between scans, which bounds the cost of a large tree.
   defp remember(guard, workers, pause) do
-    pause = (4 * pause) |> min(guard.look_interval) |> max(length(workers))
-    Process.send_after(self(), {:look, pause}, pause)
+    pause = (4 * pause) |> min(guard.scan_interval) |> max(length(workers))
+    Process.send_after(self(), {:scan, pause}, pause)
     %{guard | workers: workers}
   end
 
-  defp look_closely(guard, workers) do
-    %{guard | workers: Enum.uniq(guard.workers ++ workers), look_interval: @close_look_interval}
+  defp scan_faster(guard, workers) do
+    %{guard | workers: Enum.uniq(guard.workers ++ workers), scan_interval: @fast_scan_interval}
   end
 
   defp stop_workers(%{workers: []}, _renewed), do: :ok
@@ -122,8 +123,8 @@ defmodule Quorate.Guard do
   defp stop_workers(%{pid: pid, name: name} = guard, renewed) do
     with [_ | _] = killed <- stop_tree(guard, :shutdown, time_left(guard, renewed)) do
       Log.write(:warning, fn ->
-        "#{inspect(pid)} had #{inspect(name)} and has ended; " <>
-          "its linked processes #{inspect(killed)} went on and were killed"
+        "#{inspect(pid)} held #{inspect(name)} and has exited; " <>
+          "its linked processes #{inspect(killed)} kept running and were killed"
       end)
     end
   end
@@ -138,15 +139,15 @@ defmodule Quorate.Guard do
 
     Log.write(:warning, fn ->
       now = if winner, do: "; #{inspect(winner)} has it now"
-      "#{inspect(pid)} was stopped, as it has lost #{inspect(name)}: #{why}#{now}"
+      "#{inspect(pid)} was stopped because it lost #{inspect(name)}: #{why}#{now}"
     end)
 
     exit(:name_lost)
   end
 
   @doc """
-  Sends an exit signal to `pid`. Kills what is left of it, the `workers` and their descendants after
-  `time` ms, and returns those.
+  Sends an exit signal to `pid`, and waits up to `time` ms for it, the `workers` and their
+  descendants to exit. Kills the remaining processes, and returns their pids.
   """
   def stop_tree(%{pid: pid, workers: workers, keeper: _, ttl: _} = guard, reason, time) do
     deadline = System.monotonic_time(:millisecond) + time
@@ -189,8 +190,8 @@ defmodule Quorate.Guard do
     end
   end
 
-  # Returns these processes and their linked descendants, parents first. Another process asks,
-  # because one that hangs in native code does not answer `Process.info/2`.
+  # Returns these processes and their linked descendants, parents first. A separate process walks
+  # the tree, because `Process.info/2` blocks on a process that hangs in native code.
   defp tree(guard, roots) do
     walk = fn -> exit({:tree, descend(roots, MapSet.new([guard.keeper | roots]))}) end
     {walker, monitor} = Process.spawn(walk, [:monitor, priority: :high])

@@ -1,7 +1,7 @@
 defmodule Quorate.HTTP do
   @moduledoc false
-  # One connection for each request, which the server closes after its answer. OTP's httpc does not
-  # fit: after a 503 it waits and repeats the request by itself.
+  # A minimal HTTP client with one connection per request, which the server closes after responding.
+  # OTP's httpc is unsuitable, because it automatically waits and retries after a 503.
 
   @doc """
   Returns `{:ok, status, headers, text}`, `{:not_sent, why}` if there was no connection, or
@@ -16,7 +16,7 @@ defmodule Quorate.HTTP do
          {:ok, text} <- result do
       parse(text)
     else
-      {failure, :timeout} -> {failure, "no answer within #{timeout} ms"}
+      {failure, :timeout} -> {failure, "no response within #{timeout} ms"}
       {failure, reason} -> {failure, "no connection: #{inspect(reason)}"}
     end
   end
@@ -49,7 +49,7 @@ defmodule Quorate.HTTP do
     end
   end
 
-  @doc "Sends a request. Its answer comes from the stream `{module, socket}` that this returns."
+  @doc "Sends a request, and returns the stream `{module, socket}` to read the response from."
   def open(config, server, method, path, body, timeout, headers \\ []) do
     family = if tuple_size(server.address) == 8, do: :inet6, else: :inet
     options = [:binary, family, active: false, nodelay: true, send_timeout: timeout]
@@ -78,7 +78,7 @@ defmodule Quorate.HTTP do
     end
   end
 
-  @doc "Has the next piece of a stream sent to this process."
+  @doc "Requests the next chunk of a stream as a message to this process."
   def listen({:ssl, socket}), do: :ssl.setopts(socket, active: :once)
   def listen({:gen_tcp, socket}), do: :inet.setopts(socket, active: :once)
 
@@ -86,7 +86,7 @@ defmodule Quorate.HTTP do
 
   defp ssl(config, %{name: nil}), do: config.ssl.()
 
-  # The connection goes to an address, but the certificate has to be for the name.
+  # The connection uses an IP address, but the certificate must match the host name.
   defp ssl(config, %{name: name}),
     do:
       Keyword.put_new(

@@ -1,6 +1,6 @@
 defmodule Quorate.JSON do
   @moduledoc false
-  # JSON by OTP 27 or later, else by jiffy. `null` is `nil`.
+  # Uses `:json` on OTP 27 or later, and jiffy otherwise. `null` maps to `nil`.
 
   if Code.ensure_loaded?(:json) do
     def encode(term), do: IO.iodata_to_binary(:json.encode(term, &encode_value/2))
@@ -20,7 +20,8 @@ defmodule Quorate.JSON do
 
   @doc "Returns `{:ok, term}`, or `:error` if the text is not JSON."
   def decode(text) do
-    # The libraries refuse some valid numbers, such as `0e999`. One meta must not spoil a list.
+    # The libraries reject some valid numbers, such as `0e999`. One entry's metadata must not make a
+    # whole list unreadable.
     with :error <- try_decode(text),
          do:
            ~r/"(?:[^"\\]++|\\.)*+"|-?\d++[.eE][\d.eE+-]++/

@@ -1,8 +1,8 @@
 defmodule Quorate.Keeper do
   @moduledoc false
-  # Knows the entries of a client, has their leases renewed, has the missing ones registered again,
-  # and releases them when their processes end. Requests run in tasks, so that a slow server delays
-  # nothing here. Each name has a `Quorate.Guard`, which stops its process.
+  # Tracks a client's entries. It renews their leases, restores missing entries, and releases
+  # entries when their processes exit. Requests run in tasks, so that a slow server never blocks the
+  # keeper. Each name has a `Quorate.Guard`, which stops its process when the name is lost.
 
   use GenServer, shutdown: 10_000
   alias Quorate.{Client, Clock, Entry, Guard, Limiter, Log, Recovery, Release, Renewal, Slots}
@@ -13,8 +13,8 @@ defmodule Quorate.Keeper do
   end
 
   @doc """
-  Keeps an entry from now on. Returns `:ok`, `{:taken, pid}` if another process here has the name,
-  or an error if the registration has taken so long that the name is not certain any more.
+  Starts keeping an entry alive. Returns `:ok`, `{:taken, pid}` if another local process has the
+  name, or an error if the registration took so long that its lease may be about to expire.
   """
   def keep(client, entry), do: GenServer.call(client, {:keep, entry})
 
@@ -24,7 +24,7 @@ defmodule Quorate.Keeper do
   @doc "Returns whether a deferred join is still waiting for a server."
   def deferring?(client), do: GenServer.call(client, :deferring?)
 
-  @doc "Records a meta that was written. Returns `:stale` if the fencing token has changed since."
+  @doc "Records written metadata. Returns `:stale` if the fencing token has changed since."
   def set_meta(client, entry), do: GenServer.call(client, {:set_meta, entry})
 
   @doc "Returns the entry with this key, or `nil`."
@@ -37,8 +37,8 @@ defmodule Quorate.Keeper do
   end
 
   @doc """
-  Forgets the entry with this key, and returns a list for the caller to release. If that process is
-  not the member, forgets the memberships of all processes with its id.
+  Stops tracking the entry with this key, and returns the entries for the caller to release. If the
+  key's process is not a member, this applies to all processes that use the key's member id.
   """
   def forget(client, key), do: GenServer.call(client, {:forget, key})
 
@@ -48,10 +48,10 @@ defmodule Quorate.Keeper do
   @doc "Implements `Quorate.release_slot/1`."
   def release_slot({client, _, _} = slot), do: GenServer.cast(client, {:release_slot, slot})
 
-  @doc "Returns whether an entry has a token, under a lease that was renewed in time."
+  @doc "Returns whether an entry has a fencing token and a lease that was renewed in time."
   def valid?(config, entry), do: entry.token != nil and Guard.remaining(config, entry.renewed) > 0
 
-  # Only a guarded entry in `cp` ends with its lease.
+  # Only a guarded entry in `cp` is lost with its lease. Other entries get a new lease.
   defp kept?(config, entry) do
     if config.mode == :cp and Entry.guarded?(entry),
       do: valid?(config, entry),
@@ -106,7 +106,7 @@ defmodule Quorate.Keeper do
   def handle_call({:defer, %{key: key} = entry}, _from, state) do
     state = if state.entries[key], do: state, else: add(state, %{entry | renewed: Clock.now()})
     entry = %{Entry.with_token(state.entries[key], nil) | meta: entry.meta, deferred: true}
-    {:reply, :ok, %{state | deferring: true} |> miss(entry) |> start_recovery()}
+    {:reply, :ok, %{state | deferring: true} |> mark_missing(entry) |> start_recovery()}
   end
 
   def handle_call(:deferring?, _from, state),
@@ -155,13 +155,13 @@ defmodule Quorate.Keeper do
         do: Task.start_link(Renewal, :run, [config, entries, self()])
 
     missing = Enum.filter(kept, &(&1.token == nil))
-    {:noreply, missing |> Enum.reduce(state, &miss(&2, &1)) |> start_recovery()}
+    {:noreply, missing |> Enum.reduce(state, &mark_missing(&2, &1)) |> start_recovery()}
   end
 
   def handle_info({:renewal, result}, state) do
     case {result, state.failing} do
       {{:error, why}, false} -> Log.write(:warning, fn -> "cannot renew leases: #{why}" end)
-      {:ok, true} -> Log.write(:info, fn -> "leases are renewed again" end)
+      {:ok, true} -> Log.write(:info, fn -> "lease renewal has recovered" end)
       _ -> nil
     end
 
@@ -170,10 +170,10 @@ defmodule Quorate.Keeper do
 
   def handle_info({:outcomes, outcomes}, state) do
     state = %{state | deferring: false}
-    {:noreply, outcomes |> Enum.reduce(state, &learn/2) |> start_recovery()}
+    {:noreply, outcomes |> Enum.reduce(state, &apply_outcome/2) |> start_recovery()}
   end
 
-  # A recovery that found no server has waited for one, so the next may begin at once.
+  # A recovery that reached no server has already waited, so the next one can start immediately.
   def handle_info({:EXIT, pid, reason}, %{recovery: {pid, keys}} = state) do
     again = if reason == {:shutdown, :unavailable}, do: keys, else: MapSet.new()
     missing = MapSet.union(state.missing, again)
@@ -201,10 +201,10 @@ defmodule Quorate.Keeper do
 
   @impl true
   def terminate(_reason, %{config: config} = state) do
-    # Nobody renews the leases any more. Names are released when their processes have stopped.
+    # Leases are no longer renewed, so stop the named processes, and then release their names.
     with {pid, _} <- state.recovery, do: Process.exit(pid, :kill)
     guards = for {_, %{guard: guard}} <- state.entries, guard, do: guard
-    Enum.each(guards, &Guard.stop(&1, nil, "its client has ended"))
+    Enum.each(guards, &Guard.stop(&1, nil, "its client has stopped"))
     Enum.each(guards, &await_end(&1, :infinity))
     Release.run(config, state.released ++ Map.values(state.entries), :all)
     if state.releaser, do: await_end(state.releaser, config.timeout)
@@ -220,14 +220,14 @@ defmodule Quorate.Keeper do
     end
   end
 
-  # In `ap`, a lease that was not renewed in time may have ended at some servers and not at others.
+  # In `ap`, a lease that was not renewed in time may have expired at only some of the servers.
   defp expire(config, entry) do
     if config.mode == :ap and Guard.remaining(config, entry.renewed) <= 0,
       do: Entry.without_lease(entry),
       else: entry
   end
 
-  defp miss(state, entry),
+  defp mark_missing(state, entry),
     do: put(%{state | missing: MapSet.put(state.missing, entry.key)}, entry)
 
   defp start_recovery(%{recovery: nil, config: config} = state) do
@@ -247,32 +247,34 @@ defmodule Quorate.Keeper do
 
   defp start_recovery(state), do: state
 
-  # Takes in an outcome of a renewal or recovery, unless the entry has ended or changed meanwhile.
-  defp learn({asked, outcome}, state) do
-    entry = state.entries[asked.key]
-    # Only a recovery writes the meta. A renewal has to count however often the meta changes.
-    fields = if asked.token, do: [:pid, :lease, :token], else: [:pid, :lease, :token, :meta]
+  # Applies the outcome of a renewal or recovery, unless the entry has since been removed or
+  # changed.
+  defp apply_outcome({original, outcome}, state) do
+    entry = state.entries[original.key]
+    # Only a recovery writes metadata. A renewal must count even if the metadata keeps changing.
+    fields = if original.token, do: [:pid, :lease, :token], else: [:pid, :lease, :token, :meta]
 
-    if entry && kept?(state.config, entry) && Map.take(entry, fields) == Map.take(asked, fields),
-      do: learn(state, entry, outcome),
-      else: discard(state, entry, outcome)
+    if entry && kept?(state.config, entry) &&
+         Map.take(entry, fields) == Map.take(original, fields),
+       do: apply_outcome(state, entry, outcome),
+       else: discard(state, entry, outcome)
   end
 
-  defp learn(state, entry, {:renewed, sent}) do
+  defp apply_outcome(state, entry, {:renewed, sent}) do
     renewed = max(entry.renewed, sent)
     if entry.guard, do: Guard.renew(entry.guard, renewed)
     put(state, %{entry | renewed: renewed})
   end
 
-  defp learn(state, entry, {:changed, new}) do
+  defp apply_outcome(state, entry, {:changed, new}) do
     if entry.deferred and new.token != nil,
       do: Log.write(:info, fn -> "#{inspect(entry.pid)} has joined #{inspect(entry.name)}" end)
 
     fields = [:lease, :former, :token, :former_grants, :digest, :deferred, :rejection]
-    learn(state, Map.merge(entry, Map.take(new, fields)), {:renewed, new.renewed})
+    apply_outcome(state, Map.merge(entry, Map.take(new, fields)), {:renewed, new.renewed})
   end
 
-  defp learn(state, entry, {:rejected, new, why}) do
+  defp apply_outcome(state, entry, {:rejected, new, why}) do
     if why != entry.rejection do
       Log.write(:error, fn ->
         "#{inspect(entry.pid)} is not listed under #{inspect(entry.name)}, because the registry " <>
@@ -280,26 +282,26 @@ defmodule Quorate.Keeper do
       end)
     end
 
-    learn(state, entry, {:changed, %{new | rejection: why}})
+    apply_outcome(state, entry, {:changed, %{new | rejection: why}})
   end
 
-  defp learn(state, entry, {:missing, new}) do
-    state = learn(state, entry, {:changed, new})
-    miss(state, state.entries[entry.key])
+  defp apply_outcome(state, entry, {:missing, new}) do
+    state = apply_outcome(state, entry, {:changed, new})
+    mark_missing(state, state.entries[entry.key])
   end
 
-  defp learn(state, entry, {:lost, winner, records}) do
-    Guard.stop(entry.guard, winner, "the registry has ended its registration")
+  defp apply_outcome(state, entry, {:lost, winner, records}) do
+    Guard.stop(entry.guard, winner, "its registration was removed from the registry")
     put(state, %{Entry.with_token(entry, nil) | lost: true, records: records})
   end
 
-  # A recovery has registered an entry that has ended, or has another lease or meta by now.
+  # A recovery has restored an entry that was since removed, or now has another lease or metadata.
   defp discard(state, entry, {:changed, %{token: token} = new}) when token != nil do
     cond do
       entry == nil or new.lease not in Entry.leases(entry) ->
         release(state, Entry.except(new, entry))
 
-      # The old meta may have been written last.
+      # The old metadata may have overwritten the new metadata.
       entry.meta != new.meta ->
         put(state, Entry.with_token(entry, nil))
 
@@ -330,7 +332,7 @@ defmodule Quorate.Keeper do
 
   defp release(state, entry), do: start_releaser(%{state | released: [entry | state.released]})
 
-  # One task at a time, so that the end of many processes does not open as many connections.
+  # Runs one task at a time, which bounds the number of connections when many processes exit.
   defp start_releaser(%{releaser: nil, released: [_ | _]} = state) do
     {:ok, pid} = Task.start_link(Release, :run, [state.config, state.released])
     %{state | releaser: pid, released: []}

@@ -2,7 +2,7 @@ defmodule Quorate.Limiter do
   @moduledoc false
   # Bounds the operations that a client's callers have in flight. The others wait in order.
   #
-  # - Renewals never wait here, so that a burst of registrations costs no process its name.
+  # - Keep-alives bypass the limiter, so that a burst of registrations cannot make leases expire.
   # - A registration keeps its slot for all its requests, because nobody renews its lease meanwhile.
   # - A caller waits only while servers respond. In an outage it fails after the `:timeout`, instead
   #   of waiting for all callers before it to time out in turn.

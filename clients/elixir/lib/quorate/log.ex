@@ -1,9 +1,9 @@
 defmodule Quorate.Log do
   @moduledoc false
-  # `Logger` blocks its caller when its output is stuck, so each line gets a process of its own.
+  # `Logger` blocks its caller when its output is stuck, so each line is logged by a new process.
 
   require Logger
 
-  @doc "Logs the text that a function returns, and does not wait for that."
+  @doc "Asynchronously logs the string that the function `text` returns."
   def write(level, text), do: spawn(fn -> Logger.log(level, "Quorate: " <> text.()) end)
 end

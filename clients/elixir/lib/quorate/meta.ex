@@ -1,18 +1,19 @@
 defmodule Quorate.Meta do
   @moduledoc false
-  # Converts a meta to terms that both JSON libraries encode in the same way. This runs in the
-  # caller, so that a mistake raises there, and not in a task that registers other entries too.
+  # Converts metadata to terms that both JSON libraries encode in the same way. This runs in the
+  # caller, so that invalid metadata raises there, and not in a task that also registers other
+  # entries.
 
-  @doc "Returns the meta as plain JSON terms, or raises an `ArgumentError`."
+  @doc "Returns the metadata as plain JSON terms, or raises an `ArgumentError`."
   def normalize!(meta) when is_map(meta) and not is_struct(meta), do: value(meta)
 
   def normalize!(meta),
-    do: raise(ArgumentError, "Quorate: a meta has to be a plain map, not #{inspect(meta)}")
+    do: raise(ArgumentError, "Quorate: metadata has to be a plain map, not #{inspect(meta)}")
 
   defp value(%type{} = time) when type in [DateTime, NaiveDateTime, Date, Time],
     do: type.to_iso8601(time)
 
-  # The fields of a struct may be private, so they are not published without being asked for.
+  # The fields of a struct may be private, so the user must convert it explicitly.
   defp value(%_{} = struct) do
     if String.Chars.impl_for(struct),
       do: value(to_string(struct)),
@@ -37,7 +38,7 @@ defmodule Quorate.Meta do
 
   defp invalid(term, wanted) do
     raise ArgumentError,
-          "Quorate: a meta is stored as JSON, which cannot represent #{inspect(term)}. " <>
+          "Quorate: metadata is stored as JSON, which cannot represent #{inspect(term)}. " <>
             "Convert it to #{wanted}"
   end
 end

@@ -1,18 +1,19 @@
 defmodule Quorate.Name do
   @moduledoc false
-  # Terms as names in the registry. A string that the registry takes is its own text, so that
-  # clients in other languages know it. Every other term is `beam:` and a text like its source.
+  # Encodes terms as registry names. A string that the registry accepts is left unchanged, so that
+  # clients in other languages can use it. Any other term becomes `beam:` followed by a form that
+  # resembles its source code.
   #
-  # - Different terms have different texts. So a string that begins with `beam:` is quoted, too.
-  # - One term has one text, on every node and release: two nodes that wrote a name differently
-  #   would both get it. Neither `inspect/1` nor `:erlang.term_to_binary/1` promises that.
+  # - Different terms have different encodings, so a string that begins with `beam:` is quoted too.
+  # - A term has the same encoding on every node and in every release. Otherwise two nodes could
+  #   both acquire the name. Neither `inspect/1` nor `:erlang.term_to_binary/1` guarantees this.
 
   alias Quorate.Owner
 
   @prefix "beam:"
   @size_max 512
 
-  @doc "Returns the text for a name or a group."
+  @doc "Returns the encoding of a name or a group."
   def text(name) do
     if plain?(name), do: name, else: shorten(@prefix <> write(name))
   end
@@ -43,7 +44,7 @@ defmodule Quorate.Name do
     ":" <> if(text =~ ~r/\A[a-z_][a-zA-Z0-9_]*\z/, do: text, else: write(text))
   end
 
-  # Sorted by text: since OTP 26 the order of atom keys differs from node to node.
+  # Sorts the encoded pairs, because since OTP 26 the order of atom keys differs between nodes.
   defp write(map) when is_map(map) do
     pairs = for {key, value} <- Map.to_list(map), do: "#{write(key)} => #{write(value)}"
     "%{#{pairs |> Enum.sort() |> Enum.join(", ")}}"
@@ -55,13 +56,13 @@ defmodule Quorate.Name do
     "#Function<#{write_all(for field <- [:module | fields], do: info[field])}>"
   end
 
-  # A pid, port or reference, by the numbers in Erlang's external format. Without distribution every
-  # BEAM has the same node name and the same numbers.
+  # Encodes a pid, port or reference by its numbers in Erlang's external format. Without
+  # distribution, every BEAM has the same node name and numbers, so the incarnation is added.
   defp write(id) do
     <<131, tag, rest::binary>> = :erlang.term_to_binary(id, minor_version: 2)
-    run = if node(id) == :nonode@nohost, do: [Owner.run()], else: []
+    incarnation = if node(id) == :nonode@nohost, do: [Owner.incarnation()], else: []
     {kind, numbers} = numbers(tag, rest)
-    "##{kind}<#{write_all([node(id) | numbers] ++ run)}>"
+    "##{kind}<#{write_all([node(id) | numbers] ++ incarnation)}>"
   end
 
   defp numbers(88, rest), do: {"PID", words(skip_node(rest))}

@@ -1,6 +1,6 @@
 defmodule Quorate.Record do
   @moduledoc false
-  # Reads and writes entries as the registry has them (`t:Quorate.entry/0`), with meta and revision.
+  # Reads and writes complete registry entries (`t:Quorate.entry/0`), with metadata and revision.
 
   alias Quorate.{Client, Entry}
 
@@ -40,7 +40,7 @@ defmodule Quorate.Record do
   defp condition(:absent), do: ["if-none-match: *"]
   defp condition(revision), do: [~s(if-match: "#{URI.encode(revision)}")]
 
-  @doc "Writes the meta of a held name. The fencing token keeps a lost name from coming back."
+  @doc "Writes a held name's metadata. Sending the fencing token avoids recreating a lost name."
   def put_meta(_config, %Entry{token: nil}), do: :missing
 
   def put_meta(config, %Entry{} = entry) do

@@ -1,21 +1,21 @@
 defmodule Quorate.Recovery do
   @moduledoc false
-  # Registers entries again that the registry does not show: memberships, and names in `ap`. Those
-  # without a lease get one, and then they come back together, in batches.
+  # Restores entries that are missing from the registry: memberships in both modes, and names in
+  # `ap`. Creates a lease for each entry that needs one, and then registers the entries in batches.
   #
-  # A keeper runs one recovery at a time. Two would hand a name to each other's lease, and the
-  # process would be stopped because its token has ended.
+  # A keeper runs one recovery at a time. Concurrent recoveries would take a name from each other's
+  # leases, which would invalidate its fencing token and stop the process.
 
   alias Quorate.{Client, Entry, JSON, Owner}
 
-  # Nobody renews a new lease before its batch is answered, so a batch must be quick.
+  # New leases are not renewed until their batch completes, so batches must be small.
   @batch_size 250
-  # Half of what a server takes. The rest is for the tokens of a second round.
+  # Half of the server's limit, which leaves room for the fencing tokens of a second round.
   @batch_bytes 512 * 1024
 
   @doc """
-  Sends the keeper outcomes as `Quorate.Renewal.run/3` does, or `{:rejected, entry, why}`. Exits as
-  soon as no server responds: some entries may have ended by the time one does.
+  Sends the keeper the same outcomes as `Quorate.Renewal.run/3`, or `{:rejected, entry, why}`. Exits
+  if no server responds, because the list of entries may be outdated when the outage ends.
   """
   def run(config, entries, keeper) do
     for entries <- entries |> Enum.sort_by(&(not Entry.name?(&1))) |> batches() do
@@ -26,15 +26,15 @@ defmodule Quorate.Recovery do
         |> Task.async_stream(&{&1, prepare(config, &1)}, options)
         |> Enum.flat_map(fn {:ok, result} -> ready(result, keeper) end)
 
-      {asked, leased} = Enum.unzip(prepared)
-      outcomes = Enum.zip(asked, register(config, Enum.map(leased, &{&1, nil})))
+      {original, leased} = Enum.unzip(prepared)
+      outcomes = Enum.zip(original, register(config, Enum.map(leased, &{&1, nil})))
       send(keeper, {:outcomes, outcomes})
       withdraw(config, for({entry, {:lost, _, _}} <- outcomes, do: entry))
     end
   end
 
-  # A lost name may still live under a former lease, across a cut. After the heal that older grant
-  # would win, and the new owner would be stopped too.
+  # A lost name may still exist under a former lease on the other side of a partition. When the
+  # partition heals, that older grant would win, and the new owner would be stopped too.
   defp withdraw(config, entries) do
     commands =
       for %{key: {:name, name}} = entry <- entries,
@@ -57,18 +57,18 @@ defmodule Quorate.Recovery do
     Stream.chunk_while(entries, {[], 0, 0}, add, &{:cont, elem(&1, 0), nil})
   end
 
-  # A twin is another process with the same member id. If each took the membership back from the
-  # other, they would never stop. So the earlier joiner waits until the member is absent.
+  # A twin is another process with the same member id. Twins must not keep taking the membership
+  # from each other, so the one that joined earlier waits until the member is absent.
   defp prepare(config, entry) do
     with {:ok, false} <- Entry.twin?(config, entry), do: Entry.with_lease(config, entry)
   end
 
-  defp ready({asked, {:ok, %Entry{} = entry}}, _), do: [{asked, entry}]
+  defp ready({original, {:ok, %Entry{} = entry}}, _), do: [{original, entry}]
   defp ready({_, {:ok, _has_twin}}, _), do: []
   defp ready({_, {:error, {:unavailable, _}}}, _), do: exit({:shutdown, :unavailable})
 
-  defp ready({asked, {:error, {:refused, why}}}, keeper) do
-    send(keeper, {:outcomes, [{asked, {:rejected, asked, why}}]})
+  defp ready({original, {:error, {:refused, why}}}, keeper) do
+    send(keeper, {:outcomes, [{original, {:rejected, original, why}}]})
     []
   end
 
@@ -76,7 +76,7 @@ defmodule Quorate.Recovery do
   defp register(_, []), do: []
 
   defp register(config, claims) do
-    outcomes = Enum.zip_with(claims, send_batch(config, claims), &judge/2)
+    outcomes = Enum.zip_with(claims, send_batch(config, claims), &classify/2)
     handovers = register(config, for({:hand_over, claim} <- outcomes, do: claim))
 
     {outcomes, []} =
@@ -112,11 +112,11 @@ defmodule Quorate.Recovery do
   defp command({%{key: {:name, name}} = entry, token}),
     do: %{register: Map.merge(Entry.body(entry), %{name: name, token: token})}
 
-  defp judge({entry, _}, %{"entry" => %{"token" => token}}),
+  defp classify({entry, _}, %{"entry" => %{"token" => token}}),
     do: {:changed, Entry.with_token(entry, token)}
 
-  # The name is under a former lease of this process, or of one in this BEAM that has died.
-  defp judge({entry, replaced}, %{"code" => "name_taken", "current" => current}) do
+  # Take the name over if it belongs to a former lease of this process, or to a dead local process.
+  defp classify({entry, replaced}, %{"code" => "name_taken", "current" => current}) do
     owner = Owner.parse(current["owner"])
 
     cond do
@@ -126,12 +126,12 @@ defmodule Quorate.Recovery do
     end
   end
 
-  # The client has moved to a server that does not know the lease.
-  defp judge({entry, _}, %{"code" => code}) when code in ~w(lease_unknown lease_expired),
+  # The client has failed over to a server that does not know the lease.
+  defp classify({entry, _}, %{"code" => code}) when code in ~w(lease_unknown lease_expired),
     do: {:missing, Entry.without_lease(entry)}
 
-  # No server has answered. The batch may have been applied, so the entry keeps its new lease.
-  defp judge({entry, _}, :error), do: {:missing, entry}
+  # No server responded. The batch may have been applied, so the entry keeps its new lease.
+  defp classify({entry, _}, :error), do: {:missing, entry}
   # The next renewal tries again.
-  defp judge({entry, _}, problem), do: {:rejected, entry, Client.describe(problem)}
+  defp classify({entry, _}, problem), do: {:rejected, entry, Client.describe(problem)}
 end

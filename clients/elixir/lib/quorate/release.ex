@@ -1,25 +1,25 @@
 defmodule Quorate.Release do
   @moduledoc false
-  # Ends entries by revoking their leases. If no server answers, they end with their leases.
+  # Releases entries by revoking their leases. If no server responds, the leases expire instead.
   #
-  # In `ap` one server is not enough. Across a cut the others would list the entry until its lease
-  # runs out. And a former lease may live on at a server that the client has left: its grant is the
-  # older one, and would take the name from its next holder at the heal. So all servers get all
-  # leases at once.
+  # In `ap`, all leases are revoked at all servers in parallel. Otherwise, servers on the other side
+  # of a partition would list the entry until its lease expires. A former lease may also still be
+  # alive at a server that the client used earlier. Its grant is older, so it would win against the
+  # next holder when the partition heals.
   #
-  # - That does not move the client. A server that does not know a former lease is not a bad one.
-  # - A server that lets one request time out gets no further ones of that release. Later releases
-  #   do not wait for it until it answers again.
+  # - A release never causes a failover, because a healthy server may not know a former lease.
+  # - After a request times out, the release skips that server and marks it as silent. Later
+  #   releases do not wait for the server until it responds again.
 
   alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Servers}
 
   @stream [max_concurrency: 16, ordered: false, timeout: :infinity]
-  # The most releases that are under way to silent servers. Each keeps its connections.
+  # Maximum number of releases in flight to silent servers. Each one holds connections open.
   @unawaited_max 8
   @pause 200
 
-  @doc "Ends entries. `:all` waits for silent servers too, as the last release of a client must."
-  def run(config, entries, wait_for \\ :answering)
+  @doc "Releases entries. `:all` also waits for silent servers, which a stopping client must do."
+  def run(config, entries, wait_for \\ :responsive)
 
   def run(%{mode: :cp} = config, entries, _) do
     revoke = &Client.call(config, "DELETE", path(&1.lease) <> "?")
@@ -32,14 +32,14 @@ defmodule Quorate.Release do
     :ok
   end
 
-  # Goes on with the entries that no server has ended.
+  # Retries until the deadline, or until every entry has been released by at least one server.
   defp repeat(config, entries, wait_for, deadline) do
     Servers.refresh(config, 1_000)
     servers = Servers.list(config)
     silent = Enum.filter(servers, &Servers.silent?(config, &1))
     unawaited = if wait_for == :all or silent == servers, do: [], else: silent
     if unawaited != [], do: start_unawaited(config, unawaited, entries)
-    left = entries -- at_all(config, servers -- unawaited, entries)
+    left = entries -- release_at_all(config, servers -- unawaited, entries)
 
     if left != [] and now() + @pause < deadline do
       Process.sleep(@pause)
@@ -51,22 +51,22 @@ defmodule Quorate.Release do
     has_room = :atomics.add_get(config.unawaited, 1, 1) <= @unawaited_max
 
     spawn(fn ->
-      if has_room, do: at_all(config, servers, entries)
+      if has_room, do: release_at_all(config, servers, entries)
       :atomics.sub(config.unawaited, 1, 1)
     end)
   end
 
-  # Returns the entries that have ended, once for each server.
-  defp at_all(config, servers, entries) do
+  # Returns the released entries. An entry appears once for each server that released it.
+  defp release_at_all(config, servers, entries) do
     options = Keyword.put(@stream, :max_concurrency, max(length(servers), 1))
 
     servers
-    |> Task.async_stream(&at_server(config, &1, entries), options)
+    |> Task.async_stream(&release_at(config, &1, entries), options)
     |> Enum.flat_map(fn {:ok, ended} -> ended end)
   end
 
-  # Each server begins elsewhere, so that a stop which is cut short has ended more entries.
-  defp at_server(config, server, entries) do
+  # Uses a different order for each server, so that an interrupted release covers more entries.
+  defp release_at(config, server, entries) do
     entries
     |> Enum.shuffle()
     |> Task.async_stream(&{&1, release(config, server, &1)}, @stream)
@@ -75,21 +75,24 @@ defmodule Quorate.Release do
   end
 
   defp release(config, server, entry) do
-    ask = &ask(config, server, &1, &2, &3)
+    request = &request(config, server, &1, &2, &3)
 
-    # Else the conflict would be listed as one that the loser has not heard of.
+    # Acknowledge lost conflicts first, or they would stay listed as unacknowledged.
     if entry.lease && entry.records != [],
-      do: ask.("POST", path(entry.lease) <> "/keepalive", JSON.encode(%{seen: entry.records}))
+      do: request.("POST", path(entry.lease) <> "/keepalive", JSON.encode(%{seen: entry.records}))
 
-    unknown = Enum.filter(Entry.leases(entry), &(ask.("DELETE", path(&1), "") == 404))
+    unknown = Enum.filter(Entry.leases(entry), &(request.("DELETE", path(&1), "") == 404))
     tokens = for {lease, token} <- Entry.grants(entry), lease in unknown, do: token
 
-    # The server that has the lease may be out of the client's reach. This one remembers the end of
-    # a token until the heal. But a token ends a twin's membership, too (protocol A7).
+    # The server that has the lease may be unreachable, so delete by fencing token here. The
+    # deletion spreads when the partition heals. Skip a member that is still listed, because the
+    # deletion would also remove a twin's membership (protocol A7).
     path = Entry.path(entry.key)
 
-    if tokens != [] and (Entry.name?(entry) or ask.("GET", path <> "?include=hidden", "") == 404),
-      do: for(token <- tokens, do: ask.("DELETE", "#{path}?token=#{Entry.encode(token)}", ""))
+    if tokens != [] and
+         (Entry.name?(entry) or request.("GET", path <> "?include=hidden", "") == 404),
+       do:
+         for(token <- tokens, do: request.("DELETE", "#{path}?token=#{Entry.encode(token)}", ""))
 
     :ok
   catch
@@ -97,7 +100,7 @@ defmodule Quorate.Release do
   end
 
   # Returns the status, or throws `:busy` or `:unreachable`.
-  defp ask(config, server, method, path, body) do
+  defp request(config, server, method, path, body) do
     sent = now()
 
     case HTTP.request(config, server, method, path, body, config.timeout) do

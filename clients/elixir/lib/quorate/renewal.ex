@@ -1,42 +1,43 @@
 defmodule Quorate.Renewal do
   @moduledoc false
-  # One renewal of up to 1,000 entries, in a task of `Quorate.Keeper`. That is one request, unless
-  # the digest in an answer says that a lease does not hold what its entry believes. Renewals
-  # overlap, so they register nothing: `Quorate.Recovery` does that.
+  # One renewal of up to 1,000 entries, in a task of `Quorate.Keeper`. It takes one keep-alive
+  # request, unless a digest in the response differs from the expected one. Renewals can overlap, so
+  # they leave restoring entries to `Quorate.Recovery`.
 
   alias Quorate.{Client, Clock, Entry, Owner}
 
-  # The loser is still working while this client asks who has won.
+  # This is short, because the losing process keeps running while the client looks up the winner.
   @winner_timeout 500
 
   @doc "Returns the longest time between two renewals, in ms."
   def interval(config), do: min(div(config.ttl, 4), 5_000)
 
   @doc """
-  Renews the leases of the entries, and checks those that may have ended.
+  Renews the leases of the entries, and checks the entries that may have been deleted.
 
-  The keeper gets `{:renewal, :ok | {:error, why}}`, and `{:outcomes, [{entry, outcome}]}`. Without
-  an outcome nothing is known about an entry. An outcome is one of:
+  Sends the keeper `{:renewal, :ok | {:error, why}}` and `{:outcomes, [{entry, outcome}]}`. An entry
+  whose state could not be determined is omitted. An outcome is one of:
 
-  - `{:renewed, sent}`: the lease holds what the entry believes.
-  - `{:changed, entry}`: the entry has another token, digest or lease now.
-  - `{:missing, entry}`: the same, and the entry has to be registered again.
-  - `{:lost, winner, records}`: the name has ended for good.
+  - `{:renewed, sent}`: the lease still holds the entry.
+  - `{:changed, entry}`: the entry has a new fencing token, digest or lease.
+  - `{:missing, entry}`: the entry has changed, and must be registered again.
+  - `{:lost, winner, records}`: the name is permanently lost.
   """
   def run(config, entries, keeper) do
-    # An unsure server may be cut off. Then the leases end at all the others, and its word that a
-    # lease is unknown counts only if no server is better.
-    {from, doubts} = keep_alive(config, entries, keeper)
+    # An unsure server may be partitioned, in which case the leases would expire at all other
+    # servers. So renew at a better server if there is one, and only otherwise trust a report that a
+    # lease is unknown.
+    {from, unconfirmed} = keep_alive(config, entries, keeper)
 
-    {_, doubts} =
+    {_, unconfirmed} =
       if from && Client.move_to_better(config, from),
         do: keep_alive(config, entries, keeper),
-        else: {from, doubts}
+        else: {from, unconfirmed}
 
-    resolve(config, doubts, keeper)
+    resolve(config, unconfirmed, keeper)
   end
 
-  # Reports the leases that are renewed. Returns who has answered, and the other entries.
+  # Reports the renewed leases. Returns the responding server and the unconfirmed entries.
   defp keep_alive(config, entries, keeper) do
     sent = Clock.now()
     body = %{leases: Enum.map(entries, & &1.lease)}
@@ -44,10 +45,10 @@ defmodule Quorate.Renewal do
     case Client.request(config, "POST", "/leases/keepalive?", body, 2 * interval(config)) do
       {:ok, 200, %{"results" => results}, from} ->
         send(keeper, {:renewal, :ok})
-        {renewed, doubts} = entries |> Enum.zip(results) |> Enum.split_with(&renewed?/1)
+        {renewed, unconfirmed} = entries |> Enum.zip(results) |> Enum.split_with(&renewed?/1)
         send(keeper, {:outcomes, for({entry, _} <- renewed, do: {entry, {:renewed, sent}})})
-        doubts = for {entry, result} <- doubts, do: {entry, result, sent}
-        {from, doubts}
+        unconfirmed = for {entry, result} <- unconfirmed, do: {entry, result, sent}
+        {from, unconfirmed}
 
       other ->
         {:error, {_, why}} = Client.failure(other)
@@ -61,18 +62,21 @@ defmodule Quorate.Renewal do
 
   defp renewed?(_), do: false
 
-  defp resolve(config, doubts, keeper) do
-    judged = for {entry, result, sent} <- doubts, do: {entry, judge(config, entry, result, sent)}
-    {differing, outcomes} = Enum.split_with(judged, &match?({_, {:differs, _}}, &1))
+  defp resolve(config, unconfirmed, keeper) do
+    classified =
+      for {entry, result, sent} <- unconfirmed, do: {entry, classify(config, entry, result, sent)}
+
+    {differing, outcomes} = Enum.split_with(classified, &match?({_, {:differs, _}}, &1))
     if outcomes != [], do: send(keeper, {:outcomes, outcomes})
 
-    # Names come first. The next renewal goes on with the rest, which must not always be the same.
-    answered = Clock.now()
+    # Check names first. Entries that do not fit into this interval are left to the next renewal,
+    # and shuffling keeps them from being starved.
+    responded = Clock.now()
 
     differing
     |> Enum.shuffle()
     |> Enum.sort_by(fn {entry, _} -> not Entry.guarded?(entry) end)
-    |> Stream.take_while(fn _ -> Clock.since(answered) < interval(config) end)
+    |> Stream.take_while(fn _ -> Clock.since(responded) < interval(config) end)
     |> Task.async_stream(
       fn {entry, {:differs, sent}} ->
         outcome = check(config, %{entry | renewed: sent})
@@ -85,10 +89,10 @@ defmodule Quorate.Renewal do
     |> Stream.run()
   end
 
-  defp judge(_, entry, %{"status" => 200} = result, sent),
+  defp classify(_, entry, %{"status" => 200} = result, sent),
     do: conflict(entry, result) || {:differs, sent}
 
-  defp judge(config, entry, _lease_is_gone, _sent) do
+  defp classify(config, entry, _lease_is_gone, _sent) do
     if config.mode == :cp and Entry.guarded?(entry),
       do: {:lost, nil, []},
       else: {:missing, Entry.without_lease(entry)}
@@ -106,7 +110,8 @@ defmodule Quorate.Renewal do
     case Client.call(config, "POST", path, %{tokens: [entry.token]}) do
       {:ok, 200, %{"digest" => digest} = result} ->
         cond do
-          # The lease holds more than this entry, for instance a repeated write. Do not ask again.
+          # The lease holds an extra grant, for example from a retried write. Remember the digest to
+          # avoid repeating the check.
           !result["ended"] and !result["unconfirmed"] ->
             {:changed, %{entry | digest: digest}}
 

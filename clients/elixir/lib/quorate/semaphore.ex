@@ -51,7 +51,7 @@ defmodule Quorate.Semaphore do
               inspect(mode: settings.mode, name: name, limit: limit)
     end
 
-    # One try has to join, read the queue and perhaps register the name.
+    # A single attempt has to join, read the queue and possibly register the name.
     time = if timeout == 0, do: 3 * settings.timeout, else: timeout
 
     acquire(%{
@@ -74,7 +74,7 @@ defmodule Quorate.Semaphore do
   defp member_token(permit),
     do: Quorate.member_token({permit.client, permit.group}, permit.member, permit.holder)
 
-  # The caller keeps the deadline, because the holder may be waiting for a response.
+  # The caller enforces the deadline, because the holder may be waiting for a response.
   defp acquire(request) do
     {:ok, holder} = Task.start(fn -> enqueue(request) end)
     monitor = :erlang.monitor(:process, holder, alias: :demonitor)
@@ -158,7 +158,7 @@ defmodule Quorate.Semaphore do
       # Only the waiters in the shared queue log why they wait. Thousands would flood the logger.
       receive do
         {:quorate, :slot, ^slot} -> :ok
-        {:DOWN, ^client, _, _, _} -> exit({:shutdown, {:lost, "its client has ended"}})
+        {:DOWN, ^client, _, _, _} -> exit({:shutdown, {:lost, "its client has stopped"}})
         {:DOWN, _, _, _caller, _} -> exit({:shutdown, :cancelled})
         :cancel -> exit({:shutdown, :cancelled})
       end
@@ -209,7 +209,7 @@ defmodule Quorate.Semaphore do
     {earlier, rest} = Enum.split_while(members, &(&1.token != token))
 
     # A view that lacks our own join may lack earlier members, too.
-    case rest != [] && judge(permit, earlier, lock_owner(state)) do
+    case rest != [] && classify(permit, earlier, lock_owner(state)) do
       false -> state
       :granted when permit.limit == 1 -> claim_name(state)
       :granted -> grant(state, token)
@@ -228,7 +228,7 @@ defmodule Quorate.Semaphore do
     end
   end
 
-  defp judge(%{limit: limit} = permit, earlier, owner) do
+  defp classify(%{limit: limit} = permit, earlier, owner) do
     other = Enum.find(earlier, &(&1.meta["limit"] != limit))
 
     cond do
@@ -275,7 +275,7 @@ defmodule Quorate.Semaphore do
   defp wait(%{one_try: true} = state, _why), do: finish(state, :busy)
 
   defp wait(state, why) do
-    if why != state.why, do: log(:info, state.permit, "waits: #{why}")
+    if why != state.why, do: log(:info, state.permit, "is waiting: #{why}")
     %{state | why: why}
   end
 

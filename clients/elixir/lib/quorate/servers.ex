@@ -1,7 +1,7 @@
 defmodule Quorate.Servers do
   @moduledoc false
-  # The servers of a client: one for each address of each endpoint. Host names are looked up in the
-  # background, so a slow or failed lookup delays no call that has an address to go to.
+  # The servers of a client, one for each address of each endpoint. Host names are resolved in the
+  # background, so a slow or failed lookup does not delay requests once an address is known.
 
   @families [:inet, :inet6]
   @lookup_timeout 10_000
@@ -36,9 +36,10 @@ defmodule Quorate.Servers do
 
   @doc "Returns the fields that this module needs in a config."
   def new(endpoints) do
-    # `first`: the hash of the server to ask first. `seed` spreads clients over a name's addresses.
-    # `looked_up`, `searched`: when the last lookup and the last search for a better server began.
-    # `unawaited`: the number of releases that are under way to silent servers.
+    # - `first`: the hash of the preferred server.
+    # - `seed`: spreads clients over the addresses of a host name.
+    # - `looked_up`, `searched`: when the last DNS lookup and search for a better server began.
+    # - `unawaited`: the number of releases in flight to silent servers.
     shared = %{looked_up: long_ago(), searched: long_ago(), unawaited: :atomics.new(1, [])}
     Map.merge(shared, %{endpoints: endpoints, first: :atomics.new(1, []), seed: make_ref()})
   end
@@ -49,13 +50,13 @@ defmodule Quorate.Servers do
     time
   end
 
-  @doc "Sets a time of the config to now if it is `age` ms old, and returns true to one caller."
+  @doc "Resets a shared timestamp if it is at least `age` ms old. Only one caller gets `true`."
   def due?(time, age) do
     {last, now} = {:atomics.get(time, 1), System.monotonic_time(:millisecond)}
     now - last >= age and :atomics.compare_exchange(time, 1, last, now) == :ok
   end
 
-  @doc "Returns the servers in the order in which to ask them."
+  @doc "Returns the servers in order of preference."
   def list(config) do
     servers = Enum.flat_map(config.endpoints, &of_endpoint(config, &1))
     first = :atomics.get(config.first, 1)
@@ -70,7 +71,7 @@ defmodule Quorate.Servers do
 
   defp of_endpoint(_, server), do: [server]
 
-  # Old addresses count only while no lookup succeeds: the servers may outlive DNS.
+  # Falls back to old addresses while all lookups fail, so that the client survives a DNS outage.
   defp addresses(name) do
     lookups = Enum.map(@families, &last_lookup(name, &1))
     found = for {:ok, addresses} <- lookups, address <- addresses, do: address
@@ -83,25 +84,28 @@ defmodule Quorate.Servers do
   @doc "Returns the endpoints that have no address."
   def unresolved(config), do: Enum.filter(config.endpoints, &(of_endpoint(config, &1) == []))
 
-  @doc "Makes later calls begin with this server."
+  @doc "Makes later requests start at this server."
   def prefer(config, server), do: :atomics.put(config.first, 1, hash(server))
 
-  @doc "Returns a mark of where calls begin now, for `prefer/3`."
+  @doc "Returns a mark that identifies the currently preferred server, for `prefer/3`."
   def mark(config), do: :atomics.get(config.first, 1)
 
-  @doc "Prefers a server, unless calls have moved since the mark: a slow answer must not undo that."
+  @doc """
+  Prefers a server, unless the preference has changed since `mark`. This keeps a slow response from
+  undoing a failover.
+  """
   def prefer(config, server, mark),
     do: :atomics.compare_exchange(config.first, 1, mark, hash(server))
 
-  @doc "Makes later calls begin with the server after this one, unless they have moved on already."
+  @doc "Fails over to the next server, if `server` is still the preferred one."
   def avoid(config, server) do
     with [^server, next | _] <- list(config), do: prefer(config, next)
   end
 
-  @doc "Returns whether a release has timed out at a server, and no call was answered since."
+  @doc "Returns whether a release has timed out at a server that has not responded since."
   def silent?(config, server), do: :persistent_term.get(silent_key(config, server), false)
 
-  @doc "Notes whether a server is silent. The change of a term that is an atom scans no heap."
+  @doc "Records whether a server is silent. Replacing a persistent atom triggers no global GC."
   def set_silent(config, server, silent) do
     if silent?(config, server) != silent,
       do: :persistent_term.put(silent_key(config, server), silent)
@@ -111,7 +115,7 @@ defmodule Quorate.Servers do
 
   defp hash(server), do: :erlang.phash2({server.url, server.address}, 2 ** 32) + 1
 
-  @doc "Starts to look up the host names, unless that was done in the last `age` ms."
+  @doc "Starts resolving the host names, unless that was done in the last `age` ms."
   def refresh(config, age) do
     names = for %{address: nil, name: name} <- config.endpoints, uniq: true, do: name
 
@@ -131,7 +135,7 @@ defmodule Quorate.Servers do
     :persistent_term.put({__MODULE__, name, family}, lookup)
   end
 
-  @doc "Names a server in a message."
+  @doc "Formats a server for an error message."
   def describe(%{name: nil} = server), do: server.url
   def describe(server), do: "#{server.url} (#{:inet.ntoa(server.address)})"
 end

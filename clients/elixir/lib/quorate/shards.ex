@@ -207,7 +207,7 @@ defmodule Quorate.Shards do
     rank = Enum.find_index(peers, &(&1.member == pool.member))
 
     cond do
-      # The client joins again by itself. Until then the worker keeps its shards.
+      # The client rejoins automatically. Until then, the worker keeps its shards.
       rank == nil ->
         {:noreply, state}
 
@@ -223,7 +223,7 @@ defmodule Quorate.Shards do
         state = stop_surplus(state, share)
         earlier = Enum.take_while(members, &(&1.member != pool.member))
         earlier_agree = Enum.all?(earlier, &(&1.meta["shards"] == count))
-        unless earlier_agree, do: log(pool, "waits for a worker with another count to leave")
+        unless earlier_agree, do: log(pool, "is waiting for a worker with another count to leave")
         {:noreply, if(earlier_agree, do: claim_free(state, share), else: state)}
     end
   end

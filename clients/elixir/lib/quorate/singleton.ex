@@ -1,6 +1,6 @@
 defmodule Quorate.Singleton do
   @moduledoc """
-  Runs a process on one BEAM node at a time, and on another one when that ends or is cut off.
+  Runs a process on one BEAM node at a time, and fails over if that node stops or is disconnected.
 
       children = [
         {Quorate, endpoints: ["http://10.0.0.1:7401", "http://10.0.0.2:7401"]},
@@ -12,23 +12,24 @@ defmodule Quorate.Singleton do
   `GenServer.start_link/3` or `Supervisor.start_link/3`. With `child: {Scheduler, interval: 5}` it
   gets `:interval` as well.
 
-  If the process loses its name, `Quorate.Singleton` stops it as its parent, and waits for the name
-  again. A process that traps exits runs `terminate/2`, and has a tenth of the `:ttl` for that (5 s
-  at most). If the process ends for any other reason, `Quorate.Singleton` ends with the same one,
-  and its supervisor decides.
+  If the process loses its name, `Quorate.Singleton` stops it as a supervisor would, and waits for
+  the name again. A process that traps exits has a tenth of the `:ttl` (5 s at most) to run
+  `terminate/2`. If the process exits for any other reason, `Quorate.Singleton` exits with the same
+  reason, and its supervisor decides whether to restart it.
 
-  While it waits, it logs why: who has the name, or why no server answers. Those that wait are not
-  served in order: whoever asks first after the name is free gets it.
+  A waiting singleton logs who owns the name, or why no server responds. Candidates do not form a
+  queue: once the name is free, the first request wins.
 
-  In `ap` each side of a partition runs the process, and all but one are stopped after the heal.
+  In `ap`, each side of a partition runs the process. When the partition heals, all but one of these
+  processes are stopped.
   """
 
   use GenServer, shutdown: 10_000
   alias Quorate.{Guard, Keeper, Log, Watcher}
 
-  # `cp`: another look, in case a server did not say that the name is free.
-  @look_again 30_000
-  # `ap`: after a restart of all servers the name is free until its owner is back, 7 s at most.
+  # In `cp`, retry at this interval in case the watch did not report that the name is free.
+  @recheck_interval 30_000
+  # In `ap`, an owner needs up to 7 s to register again after a restart of all servers.
   @owner_timeout 10_000
   @retry 1_000
   @shutdown_timeout 5_000
@@ -71,9 +72,10 @@ defmodule Quorate.Singleton do
       {:ok, pid} ->
         started(%{state | pid: pid, logged: nil}, module)
 
-      # If no owner has been seen, that one has registered a moment ago and may be gone as soon.
+      # If the watch has not reported an owner yet, retry soon. The owner has only just registered,
+      # and may exit before the watch sees it.
       {:error, {:already_started, _}} ->
-        state |> log_owner() |> wait(if(state.owner, do: @look_again, else: @retry))
+        state |> log_owner() |> wait(if(state.owner, do: @recheck_interval, else: @retry))
 
       {:error, reason} ->
         failed(reason, state)
@@ -107,7 +109,7 @@ defmodule Quorate.Singleton do
   end
 
   defp failed({:quorate, :unavailable, why}, state),
-    do: state |> log(:unavailable, :warning, "no server can answer: #{why}") |> wait(@retry)
+    do: state |> log(:unavailable, :warning, "no server is available: #{why}") |> wait(@retry)
 
   # The name was lost while the child was still starting.
   defp failed({:quorate, :name_lost, _, _}, state), do: wait(state, @retry)
@@ -128,11 +130,12 @@ defmodule Quorate.Singleton do
   defp log(%{logged: reason} = state, reason, _, _), do: state
 
   defp log(%{name: name} = state, reason, level, text) do
-    Log.write(level, fn -> "the singleton waits for #{inspect(name)}: #{text}" end)
+    Log.write(level, fn -> "the singleton is waiting for #{inspect(name)}: #{text}" end)
     %{state | logged: reason}
   end
 
-  # A child that was killed does not say why. Its guard does, and ends after the child's workers.
+  # A killed child's exit reason does not reveal whether it lost its name. The guard's reason does,
+  # and the guard exits only after the child's workers.
   @impl true
   def handle_info({:EXIT, pid, reason}, %{pid: pid, guard: guard} = state) do
     guard_reason = guard && receive(do: ({:DOWN, _, _, ^guard, reason} -> reason))
@@ -159,7 +162,7 @@ defmodule Quorate.Singleton do
   end
 
   def handle_info({:EXIT, pid, reason}, %{watcher: pid} = state), do: {:stop, reason, state}
-  # A process that did not get the name.
+  # This exit comes from a child that failed to acquire the name.
   def handle_info({:EXIT, _, _}, state), do: {:noreply, state}
 
   def handle_info({:stop_child, pid, reason}, state) do
@@ -177,7 +180,7 @@ defmodule Quorate.Singleton do
     end
   end
 
-  # A try could take the name from an owner that is about to register again. The watcher waits.
+  # An attempt could take the name from an owner that is about to restore it. Wait for the watcher.
   def handle_info(:start, %{mode: :ap, owner: owner} = state) when owner != nil,
     do: {:noreply, state}
 

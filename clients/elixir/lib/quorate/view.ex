@@ -1,13 +1,13 @@
 defmodule Quorate.View do
   @moduledoc false
-  # A copy of the watched names and groups, from the events of one stream after another.
+  # A local copy of the watched names and groups, built from successive event streams.
   #
-  # - Nothing is reported from a stream before its state is complete, and then only the difference.
-  # - An unsure server may lack live entries: it is cut off, or all servers have restarted. So an
-  #   entry that it lacks, or whose lease has expired there, stays until a server is sure.
+  # - A new stream is used only once its state is complete, and only differences are reported.
+  # - An unsure server may be missing live entries, because it is partitioned or all servers have
+  #   restarted. So an entry that is missing or expired there is retained until a server is sure.
 
-  # `shown`: what the server shows. `missing`: what is held back. Both map a name, or
-  # `{group, member}`, to its entry.
+  # `shown` has the entries that the server lists, and `missing` has the retained entries. Both map
+  # a name or `{group, member}` to its entry.
   defstruct shown: %{}, missing: %{}, synced: false, unsure: false
 
   @doc "Returns the view for a new stream."
@@ -17,7 +17,7 @@ defmodule Quorate.View do
   @doc "Returns the entries of a view that is synced."
   def entries(view), do: Map.merge(view.missing, view.shown)
 
-  @doc "Gives up the entries that are held back."
+  @doc "Drops the retained entries that the server does not list."
   def drop_missing(view), do: %{view | missing: %{}}
 
   @doc "Applies an event of the stream."

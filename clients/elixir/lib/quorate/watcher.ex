@@ -1,20 +1,20 @@
 defmodule Quorate.Watcher do
   @moduledoc false
-  # Tells a process who has a name or is in a group, now and whenever that has changed. Each stream
-  # begins with the whole state, and feeds a `Quorate.View`. The watcher keeps no position, so it is
-  # right after the cluster was restored or built anew, too.
+  # Implements `Quorate.watch/3`. Each stream starts with the complete state, and feeds a
+  # `Quorate.View`. The watcher never resumes from a position, so it stays correct even after the
+  # cluster was restored from a backup or recreated.
 
   use GenServer
   alias Quorate.{Client, Entry, HTTP, JSON, Limiter, Log, Name, Owner, Record, Servers, View}
 
-  # The server sends something every 5 s.
+  # The server sends an event or a heartbeat every 5 s.
   @quiet_max 12_000
   @unsure_interval 250
 
   @doc """
-  Starts a watcher that ends with the calling process. `target` is the text of a name or group, or
-  the filters of `:entries`. The option `:hold_max` limits for how many ms the watcher holds back
-  that an entry is missing at an unsure server. `:active` is that of `Quorate.watch/3`.
+  Starts a watcher that exits with the calling process. `target` is an encoded name or group, or the
+  filters of `:entries`. The option `:hold_max` limits how long, in ms, the watcher retains an entry
+  that is missing at an unsure server. For `:active`, see `Quorate.watch/3`.
   """
   def start_link(config, subject, key, target, options \\ []) do
     GenServer.start_link(__MODULE__, %{
@@ -46,9 +46,10 @@ defmodule Quorate.Watcher do
 
   @impl true
   def init(state) do
-    # The link does not end this process if the receiver ends normally.
+    # The link alone would not stop this process if the receiver exits normally.
     Process.monitor(state.receiver)
-    # `deadline`: when the stream counts as dead. `held_since`: since when entries are held back.
+    # `deadline`: when the stream counts as dead. `held_since`: when the view began to retain
+    # missing entries.
     stream = %{server: nil, stream: nil, buffer: "", deadline: nil, failing: false}
     # `newest`: the entries of the last complete view, which outlast a broken stream.
     view = %{view: %View{}, held_since: nil, newest: nil, last_sent: :nothing}
@@ -72,7 +73,7 @@ defmodule Quorate.Watcher do
     end
   end
 
-  # A read finds a server that works, and says why if this client may not watch.
+  # An ordinary read finds a working server, and returns the reason if the client lacks permission.
   defp probe(config, [{kind, text} | others]) do
     case Client.request(config, "GET", probe_path(kind, Entry.encode(text))) do
       {:ok, status, body, from}
@@ -92,7 +93,10 @@ defmodule Quorate.Watcher do
 
   defp failed(%{key: key} = state, {:error, {:unavailable, why}}) do
     unless state.failing,
-      do: Log.write(:warning, fn -> "the watch of #{inspect(key)} waits for a server: #{why}" end)
+      do:
+        Log.write(:warning, fn ->
+          "the watch of #{inspect(key)} is waiting for a server: #{why}"
+        end)
 
     reopen(%{state | failing: true})
   end
@@ -102,7 +106,7 @@ defmodule Quorate.Watcher do
 
   defp wait(%{stream: nil} = state), do: {:noreply, state}
 
-  # At an unsure server, the watcher follows its client, and has it look for a sure one.
+  # While its server is unsure, the watcher searches for a sure one and follows any client failover.
   defp wait(%{config: config} = state) do
     left = state.deadline - now()
 
@@ -159,11 +163,11 @@ defmodule Quorate.Watcher do
   def handle_info(message, %{stream: {_, socket}} = state) when elem(message, 1) == socket,
     do: fail_over(state)
 
-  # The rest of an old stream.
+  # Ignore leftover messages from a closed stream.
   def handle_info(_, state), do: wait(state)
 
-  # Returns the complete events, each with its name and data, and the rest of the text. HTTP headers
-  # and heartbeats have no such lines. A long event is searched once, when its end has come.
+  # Returns the complete events as `{name, data}`, and the remaining bytes. Skips HTTP headers and
+  # heartbeats. The buffer is scanned only when a newline arrives, so long events stay cheap.
   defp split(buffer, data) do
     if String.contains?(data, "\n") do
       {blocks, [rest]} = (buffer <> data) |> String.split("\n\n") |> Enum.split(-1)

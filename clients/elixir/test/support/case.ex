@@ -1,5 +1,5 @@
 defmodule Case do
-  @moduledoc "What the tests share: a client for each mode, and a name that no other test has."
+  @moduledoc "Shared test setup: a client for each mode, and a unique name for each test."
   use ExUnit.CaseTemplate
 
   @ttl 5_000
@@ -15,7 +15,7 @@ defmodule Case do
     {:ok, name: "#{System.pid()}-#{System.unique_integer([:positive])}/ %ü?#"}
   end
 
-  @doc "Starts a client with a short ttl, and returns its name."
+  @doc "Starts a client with a short TTL, and returns its name."
   def client(mode, options \\ []) do
     name = Module.concat(["Client#{System.unique_integer([:positive])}"])
     defaults = [name: name, mode: mode, endpoints: Cluster.urls(), ttl: @ttl]
@@ -24,7 +24,7 @@ defmodule Case do
     options[:name]
   end
 
-  @doc "Waits until a process has ended. Returns when and why."
+  @doc "Waits until a process has exited. Returns the time and the reason."
   def await_end(pid) do
     monitor = Process.monitor(pid)
 

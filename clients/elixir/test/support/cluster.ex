@@ -32,20 +32,20 @@ defmodule Cluster do
     end
   end
 
-  @doc "Waits until all servers are sure: for 10 s after a start or a heal they are not."
+  @doc "Waits until all servers are sure, which takes 10 s after a start or a healed partition."
   def await_sure do
     for url <- urls() do
       server = Quorate.Servers.endpoint(url, "http")
 
       until(fn ->
         config = %{mode: :ap, credential: nil, cluster_id: nil}
-        answer = Quorate.HTTP.request(config, server, "GET", "/leases?limit=1", "", 5_000)
-        match?({:ok, 200, _, _}, answer) and "quorate-sure: true" in elem(answer, 2)
+        response = Quorate.HTTP.request(config, server, "GET", "/leases?limit=1", "", 5_000)
+        match?({:ok, 200, _, _}, response) and "quorate-sure: true" in elem(response, 2)
       end)
     end
   end
 
-  @doc "Waits until each server has all of `ap` that the others have now."
+  @doc "Waits until all earlier `ap` writes have reached every server."
   def converge do
     marks = for server <- 1..5, do: "mark-#{System.pid()}-#{System.unique_integer()}-#{server}"
 
@@ -106,7 +106,7 @@ defmodule Cluster do
         until(fun, tries - 1)
 
       nothing when nothing in [nil, false] ->
-        raise "it did not happen within 30 s"
+        raise "the condition was not met within 30 s"
 
       value ->
         value

@@ -1,11 +1,11 @@
 defmodule Holder do
-  @moduledoc "A process for a name."
+  @moduledoc "A minimal process that holds a name."
   use GenServer
 
   def start_link(options),
     do: GenServer.start_link(__MODULE__, false, options)
 
-  @doc "Starts one that is linked to nobody, so that it can be started from another BEAM node."
+  @doc "Starts an unlinked holder, so that it can be started from another BEAM node."
   def start(key, trap \\ false), do: GenServer.start(__MODULE__, trap, name: {:via, Quorate, key})
 
   @impl true

@@ -1,5 +1,5 @@
 defmodule Server do
-  @moduledoc "A fresh cluster of one node, and other programs that end with the test."
+  @moduledoc "Runs a fresh single-server cluster, and other programs that stop with the test."
   import ExUnit.Callbacks, only: [on_exit: 1]
 
   @doc "Returns an empty directory."

@@ -1,5 +1,5 @@
 defmodule Wire do
-  @moduledoc "A connection to a server that can be cut, so that nothing passes any more."
+  @moduledoc "A TCP proxy to a server that can block all traffic to simulate a partition."
 
   @doc """
   Options: `:ip` and `:port` to listen on; `:report_to` gets `{:request, text}`; `:lose_response_to`

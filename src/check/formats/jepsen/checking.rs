@@ -1,11 +1,12 @@
-//! Checks a history of Jepsen, and explains the result with the file's own lines.
+//! Checks a Jepsen history, and explains the result by citing lines of the file.
 //!
-//! A history does not say how its registers begin. Most tests begin with nil or with 0, the same
-//! for all keys, so a history that either explains is linearizable. One that no initial values
-//! explain is not. Between the two the result is unknown: another value may be the test's own, or a
-//! bug.
+//! A history does not state the initial value of its registers. Most tests use nil or 0 for all
+//! keys, so a history is linearizable if either value explains it, and not linearizable if no
+//! initial values do. Otherwise the result is unknown, because another initial value could be
+//! either intended or a bug.
 //!
-//! Nor does it always say whether its values name keys. Then both readings must agree.
+//! It can also be unclear whether the values contain keys. In that case, both interpretations must
+//! give the same verdict.
 
 use std::collections::{BTreeMap, HashMap};
 use std::str::FromStr;
@@ -47,9 +48,9 @@ const ZERO: Value = Value::Int(0);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JepsenHistory {
     objects: ObjectCalls,
-    /// Second reading, if the values of what seems one object may name several.
+    /// The alternative interpretation, if the values could also be keys of several objects.
     with_keys: Option<Box<JepsenHistory>>,
-    /// Line and words of each completion that can be a violation, by its time.
+    /// The line number and text of each completion that can be a violation, keyed by its time.
     completions: HashMap<u64, (usize, String)>,
     first_line: usize,
 }
@@ -72,16 +73,16 @@ impl JepsenHistory {
         Self { objects, with_keys, completions: completions.collect(), first_line }
     }
 
-    /// Keeps only the calls about one key, and returns whether there are any.
+    /// Keeps only the calls on one key, and returns whether there are any.
     pub fn only(&mut self, key: &str) -> bool {
         fn retain<O, R>(calls: &mut Vec<KeyedCall<O, R>>, key: &str) -> bool {
-            // A shell takes the quotes of a string away.
+            // The shell strips the quotes from a string key.
             let spellings = [key.to_owned(), format!("{key:?}"), format!(":{key}")];
             let key = spellings.iter().find(|key| calls.iter().any(|call| call.key == **key));
             calls.retain(|call| Some(&call.key) == key);
             key.is_some()
         }
-        // To ask for a key is to say that there are keys.
+        // Selecting a key implies that the history has keys.
         if let Some(with_keys) = self.with_keys.take() {
             *self = *with_keys;
         }
@@ -137,18 +138,19 @@ impl JepsenHistory {
             note: Some(note.to_owned()),
         };
         if calls == 0 {
-            return noted("every call failed, so this history says nothing about the system");
+            return noted("every operation failed, so this history says nothing about the system");
         }
         if answered == 0 {
             let line = self.first_line;
-            let why =
-                format!("line {line}: no call from here on ends with :ok, so nothing was checked");
+            let why = format!(
+                "line {line}: no operation from here on ends with :ok, so nothing was checked"
+            );
             return CheckResult::Unknown(why).into();
         }
         let first_try =
             self.check_from(Some(initial.map_or(&Value::Nil, |initial| &initial.0)), budget);
         let Some(unexplained) =
-            first_try.violation().filter(|_| initial.is_none() && self.may_begin_otherwise())
+            first_try.violation().filter(|_| initial.is_none() && self.depends_on_initial_value())
         else {
             return first_try.into();
         };
@@ -159,16 +161,16 @@ impl JepsenHistory {
                 )
             }
             CheckResult::Linearizable => CheckResult::Unknown(format!(
-                "the verdict depends on how registers begin. Say how with --initial VALUE. With \
-                 nil: {unexplained}"
+                "the verdict depends on the initial value of the registers. Set it with --initial \
+                 VALUE. With nil: {unexplained}"
             ))
             .into(),
             result @ (CheckResult::NotLinearizable(_) | CheckResult::Unknown(_)) => result.into(),
         }
     }
 
-    /// Returns whether another initial value than nil can change the result.
-    fn may_begin_otherwise(&self) -> bool {
+    /// Returns whether an initial value other than nil can change the result.
+    fn depends_on_initial_value(&self) -> bool {
         let ObjectCalls::Register(calls, failed) = &self.objects else {
             return self.has_registers();
         };
@@ -177,7 +179,8 @@ impl JepsenHistory {
         by_key.iter().any(|(key, calls)| possible_initial_values(key, calls, failed).len() > 1)
     }
 
-    /// Checks with registers that begin with `initial`. With none, each may begin with any value.
+    /// Checks the history with the given initial value. If it is `None`, each register may start
+    /// with any value.
     fn check_from(&self, initial: Option<&Value>, budget: &Budget) -> CheckResult {
         let mut result = match &self.objects {
             ObjectCalls::Register(calls, failed) => by_key(calls, budget, |key, calls| {
@@ -203,7 +206,7 @@ impl JepsenHistory {
                         states.join(" or ")
                     )
                 } else {
-                    format!("line {line}: {words}, but no order of the calls explains it")
+                    format!("line {line}: {words}, but no order of the operations explains it")
                 };
             }
             found.key = found
@@ -215,10 +218,11 @@ impl JepsenHistory {
         result
     }
 
-    /// Returns the states before a violation in words, for a register with the lines of the writes.
+    /// Describes the possible states before a violation. For a register, also cites the lines that
+    /// wrote them.
     ///
-    /// The search has one state for all values that nobody read. Each such value that may not have
-    /// been overwritten is named in its place.
+    /// The search merges all values that were never read into one state. The description expands
+    /// that state into the values that may still have been current.
     fn states_before(&self, found: &Counterexample) -> Vec<String> {
         let calls: Vec<_> = match &self.objects {
             ObjectCalls::Register(calls, _) if found.states_before.len() < STATES_SHOWN_MAX => {
@@ -254,8 +258,8 @@ impl JepsenHistory {
     }
 }
 
-/// Returns the writes that may be the last before a time: their values, and when they returned if
-/// that was before.
+/// Returns the writes that may be the most recent at time `at`: each value, with its completion
+/// time if that is before `at`.
 fn last_writes<'c>(
     calls: &[&'c Call<RegisterOp, RegisterRet>],
     at: u64,
@@ -293,8 +297,8 @@ fn by_key<S: Spec>(
 
 /// Returns nil, and the values that calls may have found before the first write took effect.
 ///
-/// A value other than 0 does not count if a failed write brought it up before it was found. That is
-/// a known bug, an aborted read.
+/// A value other than 0 is excluded if a failed write had attempted it before it was observed. That
+/// is a well-known anomaly, an aborted read.
 fn possible_initial_values(
     key: &str,
     calls: &[&Call<RegisterOp, RegisterRet>],

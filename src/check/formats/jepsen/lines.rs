@@ -1,5 +1,5 @@
-//! Reads events that are lines: `PROCESS :TYPE :F VALUE`, and perhaps an error, with tabs or spaces
-//! between them. `history.txt` has nothing else. In a log they are the messages of one logger:
+//! Reads line-based events: `PROCESS :TYPE :F VALUE` and an optional error, separated by tabs or
+//! spaces. `history.txt` contains only such lines. In a log, they are the messages of one logger:
 //!
 //! ```text
 //! INFO  jepsen.util - 0 :ok :read 1
@@ -10,9 +10,9 @@
 //! Other lines of a log are skipped, unless they look like a part of an event. A log of a complete
 //! run must also account for every call: with a completion, or by saying that its process crashed.
 //!
-//! A call that failed had no effect and shows nothing. Logs of the first form are the exception, as
-//! porcupine reads them: a `:cas` that failed without an error found another value. That is taken
-//! only from a log that has no error column, and in which nothing else fails without a reason.
+//! A failed call had no effect and reveals nothing. Logs in the first format are an exception, as
+//! in porcupine: a `:cas` that failed without an error observed a different value. This rule
+//! applies only if the log has no error column, and no other operation fails without a reason.
 
 use std::collections::HashSet;
 
@@ -26,7 +26,7 @@ pub(super) enum LineFormat {
     Log,
 }
 
-/// Returns the format, or none if the text has no trace of either.
+/// Detects the format, or returns `None` if the text matches neither.
 pub(super) fn recognise(text: &str) -> Option<LineFormat> {
     if text.lines().filter_map(message).any(|message| Columns::of(message).is_some()) {
         Some(LineFormat::Log)
@@ -46,7 +46,7 @@ pub(super) fn read<'a>(
     log: &mut CallLog<'a>,
 ) -> Result<(), FormatError> {
     let mut only_cas_fails_plainly = true;
-    // An error may go on for many lines.
+    // An error message may span many lines.
     let mut in_error = false;
     // After the last event, a log may repeat events in its analysis, or begin another run.
     let mut must_be_last: Option<FormatError> = None;
@@ -56,9 +56,8 @@ pub(super) fn read<'a>(
     let mut crashed = HashSet::new();
     let prefix = event_prefix(text);
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
-        let error = |message: &str| {
-            FormatError::new(number, format!("{message}. Mend or remove this line"))
-        };
+        let error =
+            |message: &str| FormatError::new(number, format!("{message}. Fix or remove this line"));
         let said =
             if format == LineFormat::Log { message(line) } else { Some(without_brackets(line)) };
         let Some(said) = said.filter(|said| format == LineFormat::Table || !said.trim().is_empty())
@@ -78,7 +77,7 @@ pub(super) fn read<'a>(
             } else if last_event > 0 && RUN_BEGINS.iter().any(|words| line.contains(words)) {
                 must_be_last.get_or_insert(FormatError::new(
                     number,
-                    "a second run begins. Check each run by itself",
+                    "a second run begins. Check each run separately",
                 ));
             }
             crashed.extend(crashed_process(line));
@@ -98,7 +97,7 @@ pub(super) fn read<'a>(
         }
         if format == LineFormat::Log && line[..line.len() - said.len()].matches("INFO").count() > 1
         {
-            return Err(error("this event follows the beginning of a line that is cut off"));
+            return Err(error("this event is appended to a truncated line"));
         }
         last_event = number;
         may_have_ended = false;
@@ -120,12 +119,12 @@ pub(super) fn read<'a>(
         .calls
         .iter()
         .find(|call| call.completion.is_none() && !crashed.contains(&*call.invocation.process));
-    // What looked like an event of the analysis may be the lost completion, too.
+    // A line that seemed to belong to the analysis may also be the missing completion.
     if let Some(call) = lost.filter(|_| is_complete || must_be_last.is_some()) {
         let advice = "Check the run's history.edn, or add the lost line";
         return Err(call
             .invocation
-            .error(format!("the run ended, but this call has no completion. {advice}")));
+            .error(format!("the run ended, but this operation has no completion. {advice}")));
     }
     log.failed_cas_is_mismatch = only_cas_fails_plainly;
     torn_end(text, format, last_event).map_or(Ok(()), Err)
@@ -141,7 +140,8 @@ fn crashed_process(line: &str) -> Option<&str> {
     (rest.starts_with("crashed") || rest.starts_with("indeterminate")).then_some(process)
 }
 
-/// Returns a text without its digits, in which the prefixes of a log's events differ.
+/// Strips the digits from a text, because the prefixes of a log's events differ only in their
+/// digits.
 fn shape(text: &str) -> impl Iterator<Item = char> {
     text.chars().filter(|char| !char.is_ascii_digit())
 }
@@ -155,7 +155,7 @@ fn event_prefix(text: &str) -> String {
     shape(prefix.unwrap_or_default()).collect()
 }
 
-/// Returns whether a line breaks off within the prefix of an event.
+/// Returns whether a line is truncated within the prefix of an event.
 fn is_beginning_of(prefix: &str, line: &str) -> bool {
     let mut expected = prefix.chars();
     shape(line).next().is_some() && shape(line).all(|char| expected.next() == Some(char))
@@ -173,8 +173,8 @@ fn is_end_of_event(line: &str) -> bool {
     line.contains("\t:") || begins_in_type || words.windows(3).any(is_event)
 }
 
-/// Returns an error if the last line has no newline, and may be only a part of an event. A value
-/// counts as cut off if a longer one in the file begins with it: `1` may have been `12`.
+/// Returns an error if the last line lacks a newline and may be a truncated event. A value counts
+/// as truncated if it is a prefix of another value in the file: `1` may have been `12`.
 fn torn_end(text: &str, format: LineFormat, last_event: usize) -> Option<FormatError> {
     let (before, last) = text.rsplit_once('\n').filter(|(_, last)| !last.trim().is_empty())?;
     let number = before.matches('\n').count() + 2;
@@ -190,7 +190,7 @@ fn torn_end(text: &str, format: LineFormat, last_event: usize) -> Option<FormatE
     torn.then(|| {
         FormatError::new(
             number,
-            "the last line may be cut off. Remove it, or end it with a newline",
+            "the last line may be truncated. Remove it, or end it with a newline",
         )
     })
 }
@@ -221,7 +221,7 @@ fn word(text: &str) -> (&str, &str) {
     text.split_once(char::is_whitespace).unwrap_or((text, ""))
 }
 
-/// Returns whether a text that is no event may be a damaged one.
+/// Returns whether a text that does not parse as an event may be a damaged one.
 fn resembles_event(text: &str) -> bool {
     let (first, rest) = word(text);
     let is_type = |word: &str| word.strip_prefix(':').and_then(Kind::parse).is_some();
@@ -245,7 +245,7 @@ impl<'a> Columns<'a> {
         let (kind, rest) = word(rest);
         let process = process.trim();
         let kind = Kind::parse(kind.strip_prefix(':')?)?;
-        // The line of a map, as in `{:type :ok`, is no event.
+        // A line of an EDN map, such as `{:type :ok`, is not an event.
         let in_map = process.ends_with(":type");
         (!process.is_empty() && !in_map).then_some(Self { process, kind, rest })
     }

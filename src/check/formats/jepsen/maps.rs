@@ -4,7 +4,7 @@ use super::{CallLog, Kind, LogEvent, is_nemesis};
 use crate::formats::FormatError;
 use crate::formats::edn::{Edn, EdnError, EdnReader};
 
-const NO_HISTORY: &str = "this is no history. Give Quorate's history.ndjson, or Jepsen's \
+const NO_HISTORY: &str = "this is not a history. Pass Quorate's history.ndjson, or Jepsen's \
     history.edn, history.txt or jepsen.log";
 
 /// Returns an error unless the text is EDN that is empty or begins with an event.
@@ -29,7 +29,7 @@ pub(super) fn recognise(text: &str) -> Result<(), FormatError> {
 
 pub(super) fn read<'a>(text: &'a str, log: &mut CallLog<'a>) -> Result<(), FormatError> {
     let unreadable = |error: EdnError| {
-        FormatError::at(text, error.at, format!("{}. Mend or remove this event", error.message))
+        FormatError::at(text, error.at, format!("{}. Fix or remove this event", error.message))
     };
     let mut reader = EdnReader::new(text);
     let inside = reader.open().map_err(unreadable)?;
@@ -40,7 +40,7 @@ pub(super) fn read<'a>(text: &'a str, log: &mut CallLog<'a>) -> Result<(), Forma
         let Some((at, element)) = reader.next_element().map_err(unreadable)? else {
             let torn = FormatError::new(
                 line,
-                "the history is cut off after this event. Close its bracket",
+                "the history is truncated after this event. Close its bracket",
             );
             return if inside { Err(torn) } else { Ok(()) };
         };
@@ -52,7 +52,7 @@ pub(super) fn read<'a>(text: &'a str, log: &mut CallLog<'a>) -> Result<(), Forma
         {
             return Err(FormatError::new(
                 line,
-                "the :index goes back. Check one run, with its events in order",
+                "the :index decreases. Check one run, with its events in order",
             ));
         }
         if let Some(event) = event(line, element)? {
@@ -64,15 +64,15 @@ pub(super) fn read<'a>(text: &'a str, log: &mut CallLog<'a>) -> Result<(), Forma
         Some((at, _)) => Err(FormatError::at(
             text,
             at,
-            "more follows the history. Put each history in its own file",
+            "there is more data after the history. Put each history in its own file",
         )),
     }
 }
 
-/// Returns the event of a client, or none for the nemesis.
+/// Returns the event of a client, or `None` for the nemesis.
 fn event(line: usize, mut element: Edn<'_>) -> Result<Option<LogEvent<'_>>, FormatError> {
     let error =
-        |message: &str| FormatError::new(line, format!("{message}. Mend or remove this event"));
+        |message: &str| FormatError::new(line, format!("{message}. Fix or remove this event"));
     while let Edn::Tagged(_, inner) = element {
         element = *inner;
     }
@@ -92,7 +92,7 @@ fn event(line: usize, mut element: Edn<'_>) -> Result<Option<LogEvent<'_>>, Form
             _ => continue,
         };
         if field.replace(content).is_some() {
-            return Err(error(&format!("{name} is there twice")));
+            return Err(error(&format!("{name} appears twice")));
         }
     }
     let process = process

@@ -3,11 +3,11 @@
 //! - [`maps`]: events as EDN maps (`history.edn`)
 //! - [`lines`]: events as columns (`history.txt`, `jepsen.log`)
 //! - this file pairs the events
-//! - [`objects`]: the calls as those of registers, locks or a store
+//! - [`objects`]: interprets the calls as operations on registers, locks or a key-value store
 //! - [`checking`]: the check, and the search for the initial value
 //!
-//! Only the nemesis is left out. Any other event that cannot be used ends the reading: it may be a
-//! write that explains a read, or a read that nothing explains, so neither verdict would be safe.
+//! Only nemesis events are skipped. Any other unusable event aborts parsing: it may be a write that
+//! explains a read, or a read that nothing explains, so neither verdict would be safe.
 
 mod checking;
 mod lines;
@@ -46,7 +46,7 @@ pub fn read(text: &str, model: Option<HistoryModel>) -> Result<JepsenHistory, Je
         }
     };
     if let Some(model @ (HistoryModel::Names | HistoryModel::Groups)) = model {
-        let message = format!("histories of {model} are read from ndjson. Leave out --model");
+        let message = format!("histories of {model} are read from ndjson. Omit --model");
         return Err(JepsenError::Unrecognised(FormatError::new(1, message)));
     }
     let history = without_nul(text).and(read).and_then(|()| {
@@ -54,7 +54,7 @@ pub fn read(text: &str, model: Option<HistoryModel>) -> Result<JepsenHistory, Je
             let last = text.lines().count().max(1);
             return Err(FormatError::new(
                 last,
-                "the file ends without any call of a client, so nothing was checked",
+                "the file ends without any client operation, so nothing was checked",
             ));
         }
         let (objects, with_keys) = objects::of(&log, model)?;
@@ -63,10 +63,11 @@ pub fn read(text: &str, model: Option<HistoryModel>) -> Result<JepsenHistory, Je
     history.map_err(JepsenError::Incomplete)
 }
 
-/// Returns an error at the first NUL. A crash leaves them in place of any number of events.
+/// Returns an error at the first NUL byte. After a crash, NUL bytes can replace any number of
+/// events.
 fn without_nul(text: &str) -> Result<(), FormatError> {
     let message =
-        "NUL bytes may stand for lost events. Check another copy of the history, or mend this line";
+        "NUL bytes may indicate lost events. Check another copy of the history, or fix this line";
     text.find('\0').map_or(Ok(()), |at| Err(FormatError::at(text, at, message)))
 }
 
@@ -131,11 +132,11 @@ impl<'a> LoggedCall<'a> {
     }
 }
 
-/// Calls in the order of their invocations. A process has at most one call under way.
+/// Calls in the order of their invocations. A process has at most one call in flight.
 #[derive(Default)]
 struct CallLog<'a> {
     calls: Vec<LoggedCall<'a>>,
-    /// Number of each process, and the index of its call that is under way.
+    /// Number of each process, and the index of its call that is in flight.
     processes: HashMap<String, (u64, Option<usize>)>,
     events: u64,
     /// True if a failed `:cas` shows that the register held another value; see [`lines`].
@@ -148,11 +149,11 @@ impl<'a> CallLog<'a> {
         let at = self.events;
         let next_number = self.processes.len() as u64;
         self.events += 1;
-        let (number, under_way) =
+        let (number, pending) =
             self.processes.entry(event.process.clone()).or_insert((next_number, None));
-        let problem = match (event.kind, under_way.take().map(|call| &mut self.calls[call])) {
+        let problem = match (event.kind, pending.take().map(|call| &mut self.calls[call])) {
             (Kind::Invoke, None) => {
-                *under_way = Some(self.calls.len());
+                *pending = Some(self.calls.len());
                 self.calls.push(LoggedCall {
                     process: *number,
                     invoked_at: at,
@@ -162,7 +163,10 @@ impl<'a> CallLog<'a> {
                 return Ok(());
             }
             (Kind::Invoke, Some(call)) => {
-                format!("makes a call while its call of line {} is under way", call.invocation.line)
+                format!(
+                    "invokes an operation while the one from line {} is still pending",
+                    call.invocation.line
+                )
             }
             (_, Some(call)) if call.invocation.f == event.f => {
                 call.completion = Some((at, event));
@@ -184,7 +188,7 @@ impl<'a> CallLog<'a> {
     }
 }
 
-/// Returns a part of a file as a message quotes it: on one line, and cut if it is long.
+/// Formats an excerpt of a file for a message, on one line and truncated if it is long.
 fn short(part: impl fmt::Display) -> String {
     const CHARS_MAX: usize = 200;
     let text = part.to_string().replace(char::is_control, " ");

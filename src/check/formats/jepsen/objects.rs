@@ -1,4 +1,4 @@
-//! Turns logged calls into those of a model, with the key of their object.
+//! Converts logged calls to the operations of a model, each with the key of its object.
 //!
 //! Failed calls had no effect and are left out. Calls with an unknown outcome never return.
 
@@ -19,7 +19,7 @@ pub(super) struct KeyedCall<O, R> {
     pub call: Call<O, R>,
 }
 
-/// Time at which a write of a value to a key, which then failed, was first invoked.
+/// The invocation time of the first failed write of each key and value.
 pub(super) type FailedWrites = HashMap<(String, Value), u64>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,10 +31,10 @@ pub(super) enum ObjectCalls {
     Mutex(Vec<KeyedCall<MutexOp, ()>>),
 }
 
-/// Returns the calls as those of `model`, or else of the model that their operations suggest.
+/// Converts the calls for `model`, or else for the model that is inferred from their operations.
 ///
-/// If the calls seem to be about one object, but their values may also name several, that reading
-/// is returned as the second.
+/// If the calls appear to use one object, but their values could also be keys, the second result
+/// holds that interpretation.
 pub(super) fn of(
     log: &CallLog,
     model: Option<HistoryModel>,
@@ -49,9 +49,11 @@ pub(super) fn of(
             |other: &HistoryModel| invocations().all(|event| operations(*other).contains(&event.f));
         let advice = match HistoryModel::ALL.into_iter().find(fits) {
             Some(other) => format!("Pass --model {other}"),
-            None => "No model has all operations of this file. Use another checker, or remove \
-                these calls if they change nothing"
-                .to_owned(),
+            None => {
+                "No model supports all operations in this file. Use another checker, or remove \
+                these operations if they change nothing"
+                    .to_owned()
+            }
         };
         return Err(
             event.error(format!("a {model} has no operation :{f}, only :{known}. {advice}"))
@@ -86,8 +88,8 @@ fn operations(model: HistoryModel) -> &'static [&'static str] {
     }
 }
 
-/// Returns whether the first parts of all pairs may be keys. A register that holds pairs gives
-/// itself away with `:write [1 2]` beside `:cas [[1 2] [3 4]]`, or with `:cas [nil [1 2]]`.
+/// Returns whether the first elements of all pairs may be keys. A register that stores pairs can be
+/// recognised by `:write [1 2]` together with `:cas [[1 2] [3 4]]`, or by `:cas [nil [1 2]]`.
 fn pairs_are_alike(log: &CallLog) -> bool {
     let firsts = || log.calls.iter().filter_map(|call| Some(tuple(&call.invocation.value)?.0));
     firsts().all(|first| tuple(first).is_some())
@@ -101,13 +103,13 @@ fn may_name_locks(log: &CallLog) -> Result<bool, FormatError> {
     let differ = names.next().is_some_and(|first| names.any(|name| name != first));
     match invocations().find(|event| differ && event.value == Edn::Nil) {
         Some(event) => Err(event.error(
-            "other calls may name their lock, but this one does not. Give each event a :key",
+            "other operations may name their lock, but this one does not. Give each event a :key",
         )),
         None => Ok(differ),
     }
 }
 
-/// Returns the model that an invocation belongs to, unless a register may have it.
+/// Returns the model that an invocation implies, or `None` if it could be a register operation.
 fn model_of(event: &LogEvent) -> Option<HistoryModel> {
     let is_txn = |value: &Edn| {
         matches!(
@@ -146,7 +148,7 @@ fn tuple<'e, 'a>(element: &'e Edn<'a>) -> Option<(&'e Edn<'a>, &'e Edn<'a>)> {
     }
 }
 
-/// Returns whether the values are `[key value]`. All invocations that show it must agree.
+/// Returns whether the values have the form `[key value]`. All unambiguous invocations must agree.
 fn has_keys(log: &CallLog, model: HistoryModel) -> Result<bool, FormatError> {
     let is_sequence = |element: &Edn| matches!(element, Edn::Sequence(_));
     let shows = |event: &LogEvent| {
@@ -168,7 +170,7 @@ fn has_keys(log: &CallLog, model: HistoryModel) -> Result<bool, FormatError> {
     let invocations = || log.calls.iter().map(|call| &call.invocation);
     let mut shown = invocations().filter_map(|event| Some((shows(event)?, event)));
     let Some((has_keys, first)) = shown.next() else {
-        // Writes alone are linearizable in both readings.
+        // A history of only writes is linearizable under both interpretations.
         return invocations().find(|event| event.f != "write").map_or(Ok(true), |event| {
             Err(event.error("this pair may be [key value], or a value. Give each event a :key"))
         });
@@ -176,8 +178,8 @@ fn has_keys(log: &CallLog, model: HistoryModel) -> Result<bool, FormatError> {
     match shown.find(|(other, _)| *other != has_keys) {
         None => Ok(has_keys),
         Some((_, event)) => Err(event.error(format!(
-            "of this call and that of line {}, only one has [key value]. Give a key to all calls \
-             or to none",
+            "only one of this operation and the one in line {} has [key value]. Give a key to all \
+             operations or to none",
             first.line
         ))),
     }
@@ -195,7 +197,7 @@ impl Operand<'_, '_> {
         let f = self.event.f;
         let found = short(&self.event.value);
         self.event
-            .error(format!("expected {what} for :{f}, found {found}. Mend or remove this call"))
+            .error(format!("expected {what} for :{f}, found {found}. Fix or remove this operation"))
     }
 
     /// Returns a part of the operand as a value that can be compared.
@@ -285,12 +287,12 @@ impl<'l, 'a> CallReader<'l, 'a> {
                 Some(_) | None => self.split(&logged.invocation)?,
             };
             if logged.invocation.key.is_some() != self.log.calls[0].invocation.key.is_some() {
-                return Err(logged
-                    .invocation
-                    .error("only some calls have a :key. Give one to all calls or to none"));
+                return Err(logged.invocation.error(
+                    "only some operations have a :key. Give a key to all operations or to none",
+                ));
             }
             let answer = match ok {
-                // Some clients answer a write with nothing.
+                // Some clients complete a write with nil.
                 Some((_, event)) if event.value == Edn::Nil && !is_read(event.f) => {
                     Some(Operand { event, ..asked })
                 }
@@ -343,7 +345,7 @@ impl<'l, 'a> CallReader<'l, 'a> {
     }
 }
 
-/// Result of a model, which may be that of a compare-and-set that found another value.
+/// A model's result type, which may be able to represent a failed compare-and-set.
 trait FailedCas: Sized {
     const MISMATCH: Option<Self> = None;
 }
@@ -360,7 +362,8 @@ fn is_read(f: &str) -> bool {
     matches!(f, "read" | "get" | "txn")
 }
 
-/// Returns what a call wrote. If only its completion says so, that counts, as it does for Knossos.
+/// Returns the value that a call wrote. If the invocation has none, the completion's value is used,
+/// as in Knossos.
 fn written<'e, 'a>(
     asked: Operand<'e, 'a>,
     answer: Option<Operand<'e, 'a>>,
@@ -395,7 +398,7 @@ fn register<'e, 'a>(
 }
 
 fn txn<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Converted<Txn, ()> {
-    // The answer has the results of reads.
+    // The completion has the results of reads.
     let operand = answer.unwrap_or(asked);
     let expected = || operand.expected("a vector of [:r key value] and [:w key value]");
     let Edn::Sequence(parts) = operand.element else { return Err(expected()) };
@@ -409,9 +412,9 @@ fn txn<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Conve
             [Edn::Keyword("write" | "w"), key, new] => {
                 Ok(TxnPart::Write(operand.value(key)?, operand.value(new)?))
             }
-            [Edn::Keyword("append"), ..] => {
-                Err(operand.event.error("lists have no model here. Check them with Elle"))
-            }
+            [Edn::Keyword("append"), ..] => Err(operand
+                .event
+                .error("list-append histories are not supported. Check them with Elle")),
             _ => Err(expected()),
         }
     });

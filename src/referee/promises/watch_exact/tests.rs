@@ -12,7 +12,8 @@ fn changes_of(event: &HistoryEvent) -> &[WatchedChange] {
     }
 }
 
-/// Changes the list of changes in each event of one watcher, or of all. Empty events go.
+/// Edits the changes in each event of one watcher, or of all watchers. Removes events that become
+/// empty.
 pub fn rewrite(
     edit: &mut Edit,
     watcher: Option<Process>,
@@ -61,9 +62,9 @@ fn next_of<'a>(real: &Timeline<'a>, event: &HistoryEvent) -> Option<&'a HistoryE
     real.run.events[event.index as usize + 1..].iter().find(|next| next.process == event.process)
 }
 
-/// Keeps a change of that kind from all watchers.
+/// Withholds a change of the given kind from all watchers.
 fn withhold(real: &Timeline, edit: &mut Edit, kind: ChangeKind, of_group: bool) -> Option<String> {
-    // An end whose call has no answer need not have happened.
+    // A deletion without a response may not have happened.
     let is_answered = |key: &str| {
         real.ops.iter().all(|op| op.key().as_str() != key || !op.possible() || op.acked().is_some())
     };
@@ -75,7 +76,7 @@ fn withhold(real: &Timeline, edit: &mut Edit, kind: ChangeKind, of_group: bool) 
     Some(change.key.clone())
 }
 
-/// Tells all watchers something else in place of a change of that kind.
+/// Corrupts a change of the given kind for all watchers.
 fn falsify(
     real: &Timeline,
     edit: &mut Edit,
@@ -133,7 +134,7 @@ pub const MUTATIONS: &[Mutation] = &[
     Mutation::convicted("cp", "no watcher gets a join", |real, edit| {
         withhold(real, edit, ChangeKind::Granted, true)
     }),
-    Mutation::convicted("cp", "no watcher gets the end of a name", |real, edit| {
+    Mutation::convicted("cp", "no watcher gets the deletion of a name", |real, edit| {
         withhold(real, edit, ChangeKind::Ended, false)
     }),
     Mutation::convicted("cp", "no watcher gets a leave", |real, edit| {
@@ -146,7 +147,7 @@ pub const MUTATIONS: &[Mutation] = &[
         withhold(real, edit, ChangeKind::Revoked, true)
     }),
     Mutation::convicted("cp", "no watcher gets any expiry", |real, edit| {
-        // Only a later grant shows that an expiry is owed.
+        // Only a later grant proves that the expiry event should have arrived.
         let last = real.names.all().map(|grant| grant.invoked).max()?;
         let is_early = |lease: &str| real.leases[lease].due() + 3 * SECOND < last;
         let (_, change) = pick_change(real, edit, |change| {
@@ -181,27 +182,31 @@ pub const MUTATIONS: &[Mutation] = &[
     Mutation::convicted("cp", "a grant has another owner", |real, edit| {
         falsify(real, edit, ChangeKind::Granted, |change| change.owner.push('x'))
     }),
-    Mutation::convicted("cp", "an end has another token", |real, edit| {
+    Mutation::convicted("cp", "a deletion has another fencing token", |real, edit| {
         falsify(real, edit, ChangeKind::Ended, |change| change.token.push('0'))
     }),
     Mutation::convicted("cp", "a revocation is called an expiry", |real, edit| {
         falsify(real, edit, ChangeKind::Revoked, |change| change.kind = ChangeKind::Expired)
     }),
-    Mutation::convicted("cp", "all watchers get an end that nobody has asked for", |real, edit| {
-        let is_kept = |change: &WatchedChange| {
-            let grant = real.grant(&change.key, &change.token);
-            grant.is_some_and(|grant| real.names.given_up_at(grant).is_none())
-        };
-        let (_, granted) = pick_change(real, edit, |change| {
-            change.kind == ChangeKind::Granted && is_kept(change)
-        })?;
-        let end = WatchedChange { kind: ChangeKind::Ended, ..granted.clone() };
-        rewrite(edit, None, |changes| {
-            changes.extend(changes.contains(granted).then(|| end.clone()))
-        });
-        Some(granted.key.clone())
-    }),
-    Mutation::convicted("cp", "a watcher gets keys that it has not asked for", |real, edit| {
+    Mutation::convicted(
+        "cp",
+        "all watchers get a deletion that nobody has requested",
+        |real, edit| {
+            let is_kept = |change: &WatchedChange| {
+                let grant = real.grant(&change.key, &change.token);
+                grant.is_some_and(|grant| real.names.given_up_at(grant).is_none())
+            };
+            let (_, granted) = pick_change(real, edit, |change| {
+                change.kind == ChangeKind::Granted && is_kept(change)
+            })?;
+            let end = WatchedChange { kind: ChangeKind::Ended, ..granted.clone() };
+            rewrite(edit, None, |changes| {
+                changes.extend(changes.contains(granted).then(|| end.clone()))
+            });
+            Some(granted.key.clone())
+        },
+    ),
+    Mutation::convicted("cp", "a watcher gets keys that it has not requested", |real, edit| {
         let (event, change) = pick_change(real, edit, |_| true)?;
         for other in edit.events.iter_mut().filter(|other| other.process == event.process) {
             if let Operation::Watched(WatcherEvent::Begun { prefix, .. }) = &mut other.operation {
@@ -230,7 +235,7 @@ pub const MUTATIONS: &[Mutation] = &[
         edit.remove(|other| other.process == event.process && other.index >= event.index);
         Some(String::new())
     }),
-    Mutation::harmless("cp", "no write about a key is answered", |real, edit| {
+    Mutation::harmless("cp", "no write about a key is acknowledged", |real, edit| {
         let (_, change) = pick_change(real, edit, |_| true)?;
         for op in real
             .ops

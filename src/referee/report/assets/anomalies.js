@@ -1,4 +1,4 @@
-// The list of anomalies. Each one expands to the calls that prove it.
+// The list of anomalies. Each one expands to the operations that prove it.
 
 import { byId, html } from "../../../web/dom.js";
 import { formatSeconds } from "../../../web/format.js";
@@ -6,12 +6,12 @@ import { chartView, report, shortServerName } from "./data.js";
 import { chooseName, chooseTime, selection } from "./first_screen.js";
 
 const ANOMALIES = report.systems.flatMap((system) => system.anomalies.list.map((anomaly) => ({ system, ...anomaly })));
-/** Counts a system's anomalies, listed or not, against the promises that `isWanted` chooses. */
+/** Counts a system's anomalies, including unlisted ones, for the guarantees that `isWanted` selects. */
 export const anomalyCount = (system, isWanted = () => true) =>
   system.promises.filter(isWanted).reduce((sum, promise) => sum + promise.violations, 0);
 const kindOf = (a) => (a.number === null ? a.kind : `${a.kind} #${a.number}`);
 
-/** Writes a JSON value in EDN. Keys become keywords where possible, and else stay strings. */
+/** Writes a JSON value in EDN. Keys become keywords where possible, and otherwise stay strings. */
 function toEdn(value) {
   if (value === null) return "nil";
   if (Array.isArray(value)) return `[${value.map(toEdn).join(" ")}]`;
@@ -44,7 +44,7 @@ export function copyButton(text, label = "Copy") {
   return button;
 }
 
-/** Draws one row for each call, with a bar for the time in which it ran. */
+/** Draws one row for each request, with a bar for the time in which it ran. */
 function callTable(anomaly) {
   const calls = anomaly.calls.map((at) => ({ at, ...anomaly.system.anomalies.calls[at] }));
   const ends = calls.map((call) => call.to ?? call.from);
@@ -72,7 +72,7 @@ function callTable(anomaly) {
   const head = html(
     "tr",
     {},
-    ...["Client", "Server", "From", "To", "When", "Call"].map((text) => html("th", { scope: "col" }, text)),
+    ...["Client", "Server", "From", "To", "When", "Request"].map((text) => html("th", { scope: "col" }, text)),
   );
   return html(
     "div",
@@ -82,7 +82,7 @@ function callTable(anomaly) {
 }
 
 function anomalyDetails(anomaly) {
-  const parts = [html("p", {}, html("b", {}, "The promise: "), anomaly.why)];
+  const parts = [html("p", {}, html("b", {}, "Guarantee: "), anomaly.why)];
   const known = report.names.some(([name]) => name === anomaly.key);
   if (known) {
     const showButton = html("button", { type: "button" }, "Show in the timeline");
@@ -104,7 +104,7 @@ function anomalyDetails(anomaly) {
       html(
         "details",
         {},
-        html("summary", {}, "The same as Jepsen's EDN"),
+        html("summary", {}, "These requests in Jepsen's EDN format"),
         html("pre", { class: "edn" }, text),
         copyButton(text),
       ),
@@ -115,11 +115,11 @@ function anomalyDetails(anomaly) {
       html(
         "p",
         { class: "aside" },
-        `Not all calls are shown here; the rest are in ${anomaly.system.name}/history.ndjson.`,
+        `Not all requests are shown here; the rest are in ${anomaly.system.name}/history.ndjson.`,
       ),
     );
   const command = anomaly.check;
-  const intro = "To judge it again, run this in the directory of the run:";
+  const intro = "To repeat the check, run this command in the directory of the run:";
   parts.push(html("p", {}, intro), html("div", { class: "command" }, html("code", {}, command), copyButton(command)));
   return html("div", { class: "anomaly-details" }, ...parts);
 }
@@ -134,7 +134,7 @@ function anomalyRows(a) {
   const button = html(
     "button",
     { type: "button", class: "open", "aria-expanded": "false" },
-    a.broken ? `✗ ${kindOf(a)}` : `${kindOf(a)} (not promised)`,
+    a.broken ? `✗ ${kindOf(a)}` : `${kindOf(a)} (not claimed)`,
   );
   const row = html(
     "tr",
@@ -169,14 +169,14 @@ export function drawAnomalies() {
   const head = html(
     "tr",
     {},
-    ...["Promise", "System", "Name or group", "When", "What"].map((text) => html("th", { scope: "col" }, text)),
+    ...["Guarantee", "System", "Name or group", "When", "What happened"].map((text) => html("th", { scope: "col" }, text)),
   );
   byId("anomalies").replaceChildren(html("thead", {}, head), html("tbody", {}, ...list.flatMap(anomalyRows)));
   const isWanted = (promise) => (!kind || promise.title === kind) && (!byId("filter-broken").checked || promise.promised);
   const found = report.systems
     .filter((other) => !system || other.name === system)
     .reduce((sum, other) => sum + anomalyCount(other, isWanted), 0);
-  const shown = name || byId("filter-time").checked ? "" : kind && system ? "the first " : "the first few of each promise: ";
+  const shown = name || byId("filter-time").checked ? "" : kind && system ? "the first " : "the first few for each guarantee: ";
   byId("anomaly-count").textContent = list.length === found ? `all ${found}` : `${shown}${list.length} of ${found}`;
 }
 
@@ -196,7 +196,7 @@ export function setUpAnomalies() {
   const addOptions = (select, values, allLabel) =>
     select.append(html("option", { value: "" }, allLabel), ...values.map((value) => html("option", { value }, value)));
   addOptions(byId("filter-system"), [...new Set(ANOMALIES.map((a) => a.system.name))], "all systems");
-  addOptions(byId("filter-kind"), [...new Set(ANOMALIES.map((a) => a.kind))], "all promises");
+  addOptions(byId("filter-kind"), [...new Set(ANOMALIES.map((a) => a.kind))], "all guarantees");
   for (const id of ["filter-system", "filter-kind", "filter-broken", "filter-time"])
     byId(id).addEventListener("change", drawAnomalies);
   byId("filter-name").addEventListener("input", drawAnomalies);

@@ -1,4 +1,4 @@
-// What all charts share: one time axis, one line under the pointer, one tooltip, and zooming.
+// What all charts share: the time axis, the crosshair, the tooltip and zooming.
 
 import { byId, html } from "../../../web/dom.js";
 import { formatSeconds } from "../../../web/format.js";
@@ -123,7 +123,7 @@ export function truncate(text, width, charWidth = 6.9) {
   return room >= 3 ? `${text.slice(0, room - 1)}…` : "";
 }
 
-// The line under the pointer, the tooltip, and zooming
+// The crosshair, the tooltip and zooming
 
 let pointerTime = null;
 

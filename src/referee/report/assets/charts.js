@@ -2,10 +2,10 @@
 
 import { byId } from "../../../web/dom.js";
 import { formatDuration, formatSeconds, plural } from "../../../web/format.js";
-import { faultTitle, isCompact, report, serverList, serverName, shortServerName } from "./data.js";
+import { OUTCOME_LABELS, faultTitle, isCompact, report, serverList, serverName, shortServerName } from "./data.js";
 import { addChart, addSvg, rectPath, scaled, truncate } from "./chart_frame.js";
 
-/** Returns the sides of a cut, such as `["1 2", "3 4 5"]`, or null if they overlap. */
+/** Returns the sides of a partition, such as `["1 2", "3 4 5"]`, or null if they overlap. */
 function sidesOf(fault, system) {
   const { nodes } = system;
   const cut = new Set(fault.cut.map(([a, b]) => `${a}-${b}`));
@@ -73,7 +73,7 @@ export function addFaultCharts() {
           return [
             sides ? `sides: ${sides.join(" | ")}` : null,
             fault.cut.length && !sides ? `${fault.cut.length} links cut` : null,
-            fault.leader === null ? null : `${serverName(system, fault.leader)} led before the fault`,
+            fault.leader === null ? null : `${serverName(system, fault.leader)} was the leader before the fault`,
             fault.detail || null,
           ].filter(Boolean);
         });
@@ -135,7 +135,7 @@ export function addLeaderCharts() {
     addChart(
       byId("p-leaders"),
       system,
-      longest ? `two at once for up to ${formatDuration(longest)}` : null,
+      longest ? `two leaders for up to ${formatDuration(longest)}` : null,
       rowEnds.length * 22 + 4,
       paint,
       describe,
@@ -146,7 +146,7 @@ export function addLeaderCharts() {
 }
 
 const OUTCOMES = ["answered", "refused", "unknown", "no_answer"];
-const outcomesInWords = (count) => OUTCOMES.map((kind) => `${count(kind)} ${kind.replace("_", " ")}`).join(", ");
+const outcomesInWords = (count) => OUTCOMES.map((kind) => `${count(kind)} ${OUTCOME_LABELS[kind]}`).join(", ");
 
 export function addAvailabilityCharts() {
   const total = (counts) => OUTCOMES.reduce((sum, kind) => sum + counts[kind], 0);
@@ -189,18 +189,18 @@ export function addAvailabilityCharts() {
         chart.svg,
         "text",
         { x: chart.left - 8, y: base + 13, "text-anchor": "end", class: "legend-text" },
-        "small side",
+        "minority",
       );
     };
     const describe = (t) => {
       const second = system.availability[Math.floor(t / 1000)];
       if (!second) return [];
       const line = (title, counts) => (total(counts) ? [`${title}: ${outcomesInWords((kind) => counts[kind])}`] : []);
-      return [...line("small side", second.small_side), ...line("others", second.others)];
+      return [...line("minority", second.small_side), ...line("others", second.others)];
     };
     const label = () => {
       const sum = (side) => outcomesInWords((kind) => system.availability.reduce((n, one) => n + one[side][kind], 0));
-      return `Availability of ${system.name}: small side ${sum("small_side")}; others ${sum("others")}`;
+      return `Availability of ${system.name}: minority ${sum("small_side")}; others ${sum("others")}`;
     };
     addChart(byId("p-availability"), system, null, height, paint, describe, label);
   }
@@ -257,7 +257,7 @@ export function addLatencyCharts() {
       const text = (ms) => (ms < 1000 ? `${ms < 10 ? ms.toFixed(2) : ms.toFixed(0)} ms` : formatSeconds(ms, 2));
       return pair
         ? [`median ${text(pair[0])}, 99th percentile ${text(pair[1])}, slowest ${text(pair[2])}`]
-        : ["no call was answered"];
+        : ["no request was served"];
     };
     addChart(
       byId("p-latency"),
@@ -276,7 +276,7 @@ export function addDivergenceCharts() {
   const height = scaled(96);
   const y = (n) => 18 + (height - 26) * (1 - (n - 1) / (most - 1));
   const viewed = report.systems.filter((system) => system.has_views);
-  if (!viewed.length) byId("p-divergence").append("These systems cannot show what a single server holds.");
+  if (!viewed.length) byId("p-divergence").append("These systems do not expose the local state of a single server.");
   for (const system of viewed) {
     const paint = (chart) => {
       for (let n = 1; n <= most; n += 1) {
@@ -324,7 +324,7 @@ export function addDivergenceCharts() {
       return at
         ? [
             at[1] === 1
-              ? "all servers show the same"
+              ? "all servers agree"
               : `${at[1]} different views; they differ on ${plural(at[2], "name or group", "names or groups")}`,
           ]
         : [];

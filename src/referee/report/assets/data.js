@@ -11,6 +11,9 @@ export const chartView = { from: 0, to: report.end, hidden: new Set() };
 const ROOMY_SYSTEMS_MAX = 4;
 export const isCompact = report.systems.length + report.skipped.length > ROOMY_SYSTEMS_MAX;
 
+/** The label of each request outcome, by its name in the report's data. */
+export const OUTCOME_LABELS = { answered: "served", refused: "rejected", unknown: "unknown", no_answer: "no response" };
+
 export const isTeachingModel = (system) => system.facts.some((fact) => fact.what === "teaching model");
 
 export const faultEnd = (fault) => fault.to_ms ?? report.end;

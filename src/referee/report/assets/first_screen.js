@@ -1,18 +1,18 @@
-// The first screen: a summary, who owned one name in every system, and the first figures.
+// The first screen: a summary, the owners of one name in each system, and the key figures.
 
 import { byId, html } from "../../../web/dom.js";
 import { formatDuration, formatSeconds } from "../../../web/format.js";
 import { createTimeline } from "../../../web/timeline.js";
-import { faultEnd, feltFaults, isTeachingModel, report, serverList, serverName } from "./data.js";
+import { OUTCOME_LABELS, faultEnd, feltFaults, isTeachingModel, report, serverList, serverName } from "./data.js";
 
-/** Calls that a fault makes fail may begin this long before it. */
+/** Requests that fail because of a fault may have been sent this long before it. */
 const EARLY_MS = 200;
 const CALL_SIGNS = { refused: "×", unknown: "◇", no_answer: "○" };
 /** The name whose owners are shown, the time range, and whether details are shown. */
 export const selection = { name: null, from: 0, to: report.end, detailed: false };
 const nameRowsOf = (system) => system.names.find((nameRows) => nameRows.name === selection.name);
 const ownersOf = (system) => nameRowsOf(system)?.owners.map((row) => row.owner) ?? [];
-/** Returns the client's name: without an answer, `bob` asks again as `bob-2`. */
+/** Returns the client's name. If `bob` gets no response, it retries as `bob-2`. */
 const clientOf = (owner) => {
   const first = owner.replace(/-\d+$/, "");
   return report.systems.some((system) => ownersOf(system).includes(first)) ? first : owner;
@@ -20,7 +20,7 @@ const clientOf = (owner) => {
 /** Keeps units on the line of their numbers. */
 const withNoBreakUnits = (text) => text.replace(/(\d) (%|s\b|ms\b)/g, "$1\u00a0$2");
 
-/** Returns the cell of a figure: its value, and smaller words below it. */
+/** Returns the cell of a figure: its value, and a note below it. */
 export function figureCell(measured, attributes) {
   if (!measured) return html("td", attributes, html("span", { class: "aside" }, "–"));
   return html("td", attributes, measured.value, html("small", {}, withNoBreakUnits(measured.note)));
@@ -53,7 +53,7 @@ export function showSummary() {
 
 const cutsOf = (system) => feltFaults(system).filter((fault) => fault.cut.length);
 
-/** Returns the cut in which the chosen name was first requested. Without names: the first cut. */
+/** Returns the partition in which the chosen name was first requested, or else the first. */
 function firstCutOf(system) {
   if (!selection.name) return cutsOf(system)[0];
   const first = nameRowsOf(system)?.calls.find(([, , , isRead]) => !isRead)?.[0];
@@ -61,8 +61,8 @@ function firstCutOf(system) {
 }
 
 /**
- * Returns a range around that cut, between the other faults. Returns the whole run if there is no
- * such cut, or if the name had two owners only at other times.
+ * Returns a range around that partition, between the other faults. Returns the whole run if there
+ * is no such partition, or if the name had two owners only at other times.
  */
 function rangeAroundCut() {
   const system = report.systems.find(firstCutOf);
@@ -82,7 +82,7 @@ function rangeAroundCut() {
 const visibleCuts = (system, range) =>
   cutsOf(system).filter((fault) => fault.from_ms < range.to && faultEnd(fault) > range.from);
 
-/** Returns a visible cut, if all visible cuts have its sides. Only then do rows have sides. */
+/** Returns a visible partition if all visible ones have the same sides, to group rows by side. */
 function cutWithSides(system, range) {
   const [cut, ...others] = visibleCuts(system, range);
   const isAlike = (other) => String(other.small_side) === String(cut.small_side);
@@ -95,7 +95,7 @@ function fittingText(range, from, to, ...texts) {
   return texts.find((text) => text.length * 7.5 + 10 < share * byId("opening").clientWidth * 0.8) ?? texts.at(-1);
 }
 
-/** Returns the bars of what a server showed, split where it answered no call or was stopped. */
+/** Returns the bars of what a server showed, split where it served nothing or was stopped. */
 function ownerBars(server, shown, nameRows, silences, stops, range) {
   return shown.flatMap(([from, to, which]) => {
     const [owner, token] = nameRows.shown[which];
@@ -114,8 +114,8 @@ function ownerBars(server, shown, nameRows, silences, stops, range) {
         return { ...bar, kind: "unacknowledged", text, title: `${bar.title}; the write was never acknowledged` };
       }
       if (!silence) return bar;
-      const title = `the own view of ${server} has ${when}. It may be stale, and no client gets it: ${silence.calls}`;
-      const text = fittingText(range, since, until, `${bar.owner}: own view, not served`, "not served");
+      const title = `the local state of ${server} has ${when}. It may be stale, but it is not served to clients: ${silence.calls}`;
+      const text = fittingText(range, since, until, `${bar.owner}: stored, not served`, "not served");
       return { ...bar, kind: "unserved", text, title };
     });
   });
@@ -163,7 +163,7 @@ function serverRows(system, nameRows, cut, range) {
   const rows = system.nodes.map((id, at) => {
     const server = serverName(system, id);
     const isSmall = cut?.small_side.includes(id);
-    // The large side can have a leader, and serves nothing until it has elected one.
+    // The majority serves nothing until it has elected a leader.
     const elects = ({ from, to }) =>
       cut &&
       !isSmall &&
@@ -177,21 +177,21 @@ function serverRows(system, nameRows, cut, range) {
     const owned = ownerBars(server, nameRows?.nodes[at] ?? [], nameRows, silences, stopped, range);
     const silent = silences.map((silence) => {
       const words = elects(silence) ? ["no leader yet", "election"] : [silence.calls, "no service"];
-      // An owner's bar covers this one, and so do the marks of calls.
+      // An owner's bar or the request marks may cover this bar.
       const covered = owned.find((bar) => bar.from < silence.to && bar.to > silence.from);
       const text = covered
         ? fittingText(range, silence.from, covered.from, ...words, "")
         : fittingText(range, silence.from, silence.to, ...words);
-      const title = `${server} serves no call: ${silence.calls}`;
+      const title = `${server} serves no request: ${silence.calls}`;
       return { ...silence, kind: "silent", text: range.detailed ? "" : text, title };
     });
     const stale = staleBars(id, nameRows, range);
     const others = [...uncoveredParts([...silent, ...owned, ...stopped], stale), ...stale];
     const bars = [...blockedBars(server, blocked, others, range), ...others];
     const marks = range.detailed && nameRows ? nameRows.calls.filter(([, row]) => row === at).map(callMark) : [];
-    return { name: server, side: cut ? (isSmall ? "small side" : "large side") : "", bars, marks };
+    return { name: server, side: cut ? (isSmall ? "minority" : "majority") : "", bars, marks };
   });
-  // The small side comes first.
+  // The minority comes first.
   return rows.sort((a, b) => b.side.localeCompare(a.side));
 }
 
@@ -199,16 +199,16 @@ function callMark([at, , outcome, isRead]) {
   return {
     at,
     sign: CALL_SIGNS[outcome] ?? (isRead ? "·" : "│"),
-    title: `${isRead ? "read" : "write"} at ${formatSeconds(at, 2)}: ${outcome.replace("_", " ")}`,
+    title: `${isRead ? "read" : "write"} at ${formatSeconds(at, 2)}: ${OUTCOME_LABELS[outcome]}`,
   };
 }
 
-/** Returns a row that names the small side of each visible cut, if the servers' rows cannot. */
+/** Returns a row that names the minority of each visible partition, if the server rows cannot. */
 function smallSideRows(system, cut, range) {
   const bars = visibleCuts(system, range)
     .filter((fault) => !cut && fault.small_side.length)
     .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "plain", text: serverList(system, fault.small_side) }));
-  return bars.length ? [{ name: "small side", side: "", bars }] : [];
+  return bars.length ? [{ name: "minority", side: "", bars }] : [];
 }
 
 /** Returns a row with the times in which the servers' lists of the busiest group differed. */
@@ -216,13 +216,13 @@ function memberRows(system) {
   const [group] = report.groups;
   if (!group || !system.disagreements) return [];
   const plainBar = (text) => ({ from: selection.from, to: selection.to, kind: "plain", text });
-  const rowsWith = (bars) => [{ name: group, side: "members of", bars }];
+  const rowsWith = (bars) => [{ name: group, side: system.is_broadcast ? "messages" : "members of", bars }];
   if (system.serves_no_old_list) return rowsWith([plainBar("no client got a stale list")]);
   const periods = system.disagreements.filter((period) => period.group === group);
   const bars = periods.map(({ from_ms: from, to_ms: to }) => {
     const isAround = (fault) => fault.small_side.length && fault.from_ms < to && faultEnd(fault) > from;
     const isUnserved = system.small_side_serves_no_list && cutsOf(system).some(isAround);
-    const why = isUnserved ? "; the small side serves none" : "";
+    const why = isUnserved ? "; the minority serves none" : "";
     const length = formatDuration(to - from);
     const title = `lists differ for ${length}${why}`;
     const text = fittingText(selection, from, to, title, `lists differ for ${length}`, `differ, ${length}`, length);
@@ -232,7 +232,7 @@ function memberRows(system) {
   return rowsWith(isVisible ? bars : [plainBar("no difference seen")]);
 }
 
-/** Returns when each client could know that it holds the name: certainly, or perhaps. */
+/** Returns when each client definitely or possibly held the name, as far as it knew. */
 function clientRows(nameRows) {
   const isShown = ({ grants }) => selection.detailed || grants.some(({ acked }) => acked !== null);
   return nameRows.owners.filter(isShown).map(({ owner, grants }) => {
@@ -242,9 +242,9 @@ function clientRows(nameRows) {
         to: acked ?? maybe,
         owner: clientOf(owner),
         kind: "uncertain",
-        title: `${owner} has asked for it`,
+        title: `${owner} has requested the name`,
       },
-      { from: acked ?? until, to: until, owner: clientOf(owner), title: `${owner} was granted it, token ${token}` },
+      { from: acked ?? until, to: until, owner: clientOf(owner), title: `${owner} was granted the name, fencing token ${token}` },
       {
         from: until,
         to: maybe ?? until,
@@ -255,10 +255,10 @@ function clientRows(nameRows) {
     ]);
     const due = grants
       .filter((grant) => grant.due !== null)
-      .map((grant) => ({ at: grant.due, sign: "┳", title: "its lease runs out, unless it is kept alive" }));
+      .map((grant) => ({ at: grant.due, sign: "┳", title: "its lease expires, unless it is kept alive" }));
     const ends = grants
       .filter((grant) => ["lost", "gone"].includes(grant.end))
-      .map((grant) => ({ at: grant.until, sign: "✗", title: "the name is taken away" }));
+      .map((grant) => ({ at: grant.until, sign: "✗", title: "it loses the name" }));
     return { name: owner, side: "clients", bars: bars.filter((bar) => bar.to > bar.from), marks: [...due, ...ends] };
   });
 }
@@ -308,9 +308,9 @@ function ownershipTimeline(system, owners) {
   const twoOwnersMs = nameRows?.two_owners.reduce((sum, [from, to]) => sum + to - from, 0);
   const description = !nameRows
     ? `The servers of ${system.name} over time`
-    : `Who owns ${nameRows.name} on ${system.name}: ${twoOwnersMs ? `two owners at once for ${formatDuration(twoOwnersMs)}` : "never two owners at once"}`;
+    : `Who owns ${nameRows.name} on ${system.name}: ${twoOwnersMs ? `two owners for ${formatDuration(twoOwnersMs)}` : "never two owners"}`;
   const hasNames = system.promises.some((promise) => promise.id === "one-owner");
-  const noData = { from: selection.from, to: selection.to, kind: "", text: hasNames ? "No data for this name." : "It has no names." };
+  const noData = { from: selection.from, to: selection.to, kind: "", text: hasNames ? "No data for this name." : "This system has no names." };
   return {
     ...data,
     label: description,
@@ -330,7 +330,7 @@ const timelines = new Map();
 function drawTimelines() {
   const sampled = report.systems.filter((system) => nameRowsOf(system)?.calls_made > nameRowsOf(system)?.calls.length);
   const share = (system) => `${system.name}: ${nameRowsOf(system).calls.length} of ${nameRowsOf(system).calls_made}`;
-  byId("calls-shown").textContent = sampled.length ? `(not all calls are drawn; ${sampled.map(share).join(", ")})` : "";
+  byId("calls-shown").textContent = sampled.length ? `(not all requests are drawn; ${sampled.map(share).join(", ")})` : "";
   byId("owners-key").hidden = !selection.detailed;
   const owners = [...new Set(report.systems.flatMap(ownersOf).map(clientOf))].sort();
   for (const system of report.systems) {

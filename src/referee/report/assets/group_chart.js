@@ -81,11 +81,11 @@ export function addGroupCharts() {
         const found = groupRowsOf(system)?.nodes[at].find(([from, to]) => from <= t && t <= to);
         const isSilent = system.silent[at].some(({ from, to }) => from <= t && t <= to);
         if (!found) return `${serverName(system, id)}: not observed`;
-        return `${serverName(system, id)}: ${plural(found[2], "member")}${isSilent ? " in its own view, not served" : ""}`;
+        return `${serverName(system, id)}: ${plural(found[2], system.is_broadcast ? "message" : "member")}${isSilent ? " in its local state, not served" : ""}`;
       });
     const label = () => {
       const last = (groupRowsOf(system)?.nodes ?? []).map((stretches) => stretches[stretches.length - 1]?.[2] ?? 0);
-      return `Members of ${chartView.group} on ${system.name}: in the end ${last.length ? last.join(", ") : "none"}, server by server`;
+      return `Size of ${chartView.group} on ${system.name}: at the end ${last.length ? last.join(", ") : "none"}, server by server`;
     };
     addChart(byId("p-groups"), system, null, rowY(system.nodes.length), paint, describe, label);
   }

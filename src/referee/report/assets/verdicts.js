@@ -1,4 +1,4 @@
-// The table of promises with its legend, each system's verdict, and the table of figures.
+// The table of guarantees with its legend, each system's verdict, and the table of figures.
 
 import { byId, html } from "../../../web/dom.js";
 import { plural } from "../../../web/format.js";
@@ -6,14 +6,14 @@ import { isCompact, isTeachingModel, report } from "./data.js";
 import { figureCell } from "./first_screen.js";
 import { anomalyCount, filterAnomalies } from "./anomalies.js";
 
-/** Sign and words for each state of a promise, in the order of the legend. */
+/** The symbol and label for each state of a guarantee, in the order of the legend. */
 const STATES = {
-  holds: ["✓", "kept"],
-  violated: ["✗", "broken"],
-  unknown: ["?", "unknown: too little was seen"],
+  holds: ["✓", "held"],
+  violated: ["✗", "violated"],
+  unknown: ["?", "unknown: too little evidence"],
   untested: ["–", "not tested in this run"],
-  "unpromised-violated": ["○", "not promised, and did not hold"],
-  "unpromised-holds": ["✓", "not promised, but held here"],
+  "unpromised-violated": ["○", "not claimed, and did not hold"],
+  "unpromised-holds": ["✓", "not claimed, but held here"],
 };
 
 function stateOf({ promised, tested, verdict }) {
@@ -23,7 +23,7 @@ function stateOf({ promised, tested, verdict }) {
 
 const markOf = (state) => html("span", { class: `mark ${state}`, "aria-hidden": "true" }, STATES[state][0]);
 
-/** Shows how many promises each system kept. This is visible while the section is closed. */
+/** Shows how many guarantees held in each system. This is visible while the section is closed. */
 export function showKeptCounts() {
   const kept = (name, verdict, text) =>
     html(
@@ -42,7 +42,7 @@ export function showKeptCounts() {
 export function showSystemCards() {
   for (const system of report.systems) {
     const kind = isTeachingModel(system) ? "A teaching model" : "Not one of Quorate’s modes";
-    const notes = [...system.notes, ...(system.decides ? [] : [`${kind}: its verdict does not decide the exit code.`])];
+    const notes = [...system.notes, ...(system.decides ? [] : [`${kind}: its verdict does not affect the exit code.`])];
     const found = anomalyCount(system);
     const broken = anomalyCount(system, (promise) => promise.promised);
     const counts = broken ? `Show ${plural(broken, "violation")}` : "Show what it allows by design";
@@ -58,7 +58,7 @@ export function showSystemCards() {
   }
 }
 
-/** Shows a promise's rule, and what the run found of it. */
+/** Shows a guarantee's rule, and its result in this run. */
 function showDetail(system, promise, button) {
   const panel = byId("detail");
   const choose = (chosen) => {
@@ -72,7 +72,7 @@ function showDetail(system, promise, button) {
   };
   const { title, rule, detail, evidence, violations } = promise;
   const state = stateOf(promise);
-  const words = state === "untested" && !promise.promised ? "not promised, and not decided" : STATES[state][1];
+  const words = state === "untested" && !promise.promised ? "not claimed, and not decided" : STATES[state][1];
   const heading = evidence.length < violations ? `The first ${evidence.length} of ${violations}:` : "";
   const close = action("Close", () => {
     choose(null);
@@ -82,7 +82,7 @@ function showDetail(system, promise, button) {
     html("h3", {}, `${system.name}: ${title}`),
     html("p", { class: "rule" }, rule),
     html("p", {}, markOf(state), " ", html("b", {}, words), `: ${detail}`),
-    html("p", {}, violations ? action("Show the calls", () => filterAnomalies(system.name, title)) : null, close),
+    html("p", {}, violations ? action("Show the requests", () => filterAnomalies(system.name, title)) : null, close),
     heading && html("p", {}, heading),
     html("ol", {}, ...evidence.map((line) => html("li", {}, line))),
   );
@@ -95,7 +95,7 @@ function promiseCell(system, promise) {
   const { id, title, verdict, cases, violations, detail } = promise;
   const state = stateOf(promise);
   const judged = violations ? `${violations} in ${cases}` : cases ? String(cases) : "";
-  const count = promise.promised ? judged : "not promised";
+  const count = promise.promised ? judged : "not claimed";
   const label = `${system.name}: ${title}: ${STATES[state][1]}; ${detail}`;
   const attributes = { type: "button", title: detail, "aria-label": label, "aria-pressed": "false" };
   const button = html("button", attributes, markOf(state), html("span", { class: "count" }, count));
@@ -123,8 +123,8 @@ export function showPromiseTable() {
     html(
       "p",
       {},
-      html("span", { class: "count" }, "Numbers are the cases judged; “3 in 40” is 3 violations in 40 cases. "),
-      "Empty: the system has no such thing. Choose a mark for its rule and evidence.",
+      html("span", { class: "count" }, "Numbers count the cases checked; “3 in 40” means 3 violations in 40 cases. "),
+      "An empty cell means that the guarantee does not apply. Click a mark for its rule and evidence.",
     ),
   );
 }

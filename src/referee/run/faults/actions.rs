@@ -7,37 +7,37 @@ use std::fmt;
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// The connection from the first node to the second.
+/// The link from the first node to the second.
 pub type DirectedLink = (NodeId, NodeId);
 
-/// Links that carry nothing.
+/// Links that drop all messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
     pub links: Vec<DirectedLink>,
 }
 
-/// Links that lose a part of the messages.
+/// Links that drop a percentage of the messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lose {
     pub links: Vec<DirectedLink>,
     pub percent: u8,
 }
 
-/// Links that are slower by some milliseconds.
+/// Links that delay messages by `ms` milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delay {
     pub links: Vec<DirectedLink>,
     pub ms: u32,
 }
 
-/// Nodes of which a part of the answers never reaches the client.
+/// Nodes that lose a percentage of their responses to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropAnswers {
     pub nodes: Vec<NodeId>,
     pub percent: u8,
 }
 
-/// SIGKILL, and later a start on the same disk.
+/// SIGKILL, followed later by a restart on the same disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kill {
     pub nodes: Vec<NodeId>,
@@ -55,19 +55,19 @@ pub struct Skew {
     pub offsets_ms: Vec<(NodeId, i64)>,
 }
 
-/// SIGKILL and removal for good, and later a new member with an empty disk in the same place.
+/// SIGKILL and permanent removal. A new member with an empty disk later takes the node's place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replace {
     pub nodes: Vec<NodeId>,
 }
 
-/// A change of the leader. There is nothing to undo.
+/// A leadership transfer. There is nothing to undo.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfer {
     pub to: NodeId,
 }
 
-/// SIGKILL and the loss of all unsynced data, and later a start on what is left.
+/// A power failure: SIGKILL and the loss of all unsynced data, followed later by a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPower {
     pub nodes: Vec<NodeId>,
@@ -76,13 +76,13 @@ pub struct CutPower {
     pub before_sync: bool,
 }
 
-/// A disk without room, and later a start on the same disk with room again.
+/// A full disk. The node is later restarted on the same disk, with free space.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FillDisk {
     pub nodes: Vec<NodeId>,
 }
 
-/// SIGKILL, changed files and a start. Nodes that do not run on such files are repaired later.
+/// SIGKILL, file corruption and a restart. Nodes that reject their files are repaired later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corrupt {
     pub nodes: Vec<NodeId>,
@@ -95,7 +95,7 @@ pub struct HangDisk {
     pub nodes: Vec<NodeId>,
 }
 
-/// Syncs that take so many milliseconds longer.
+/// Syncs that are delayed by `ms` milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowDisk {
     pub nodes: Vec<NodeId>,
@@ -105,11 +105,11 @@ pub struct SlowDisk {
 /// The effect of an action on the processes of its nodes. Each effect includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeEffect {
-    /// The nodes go on.
+    /// The nodes keep running.
     Runs,
-    /// The nodes answer nobody, and wake up as they were.
+    /// The nodes stop responding, and later resume with their state intact.
     Pauses,
-    /// The processes end, so unsynced data may be lost.
+    /// The processes exit, so unsynced data may be lost.
     Ends,
     /// The nodes never come back; new members with empty disks take their places.
     Removes,
@@ -253,8 +253,8 @@ impl FaultAction {
         }
     }
 
-    /// Moves a fault of single disks or clocks from each node to its server, because the fault
-    /// would do nothing at a node that only has clients. No server is hit twice.
+    /// Redirects a disk or clock fault from each target node to that node's server, because the
+    /// fault would have no effect on a node that only runs clients. No server is hit twice.
     pub(super) fn move_to_servers(&mut self, server_of: impl Fn(NodeId) -> NodeId) {
         let mut servers = BTreeSet::new();
         match self {
@@ -269,12 +269,12 @@ impl FaultAction {
         self.renumber(server_of);
     }
 
-    /// Returns the links that carry nothing while the action lasts.
+    /// Returns the links that drop all messages while the action lasts.
     pub fn cut(&self) -> &[DirectedLink] {
         if self.name() == ActionName::Cut { self.links() } else { &[] }
     }
 
-    /// Returns whether the node answers nobody while the action lasts.
+    /// Returns whether the node is paused or down while the action lasts.
     pub fn stops(&self, node: NodeId) -> bool {
         self.name().effect() >= NodeEffect::Pauses && self.nodes().contains(&node)
     }

@@ -1,4 +1,4 @@
-//! The faults that are in force now, and what they mean for links and nodes.
+//! The currently active faults, and their combined effect on links and nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use super::actions::{Delay, DirectedLink, DropAnswers, FaultAction, Lose, Skew};
 use super::schedule::Fault;
 use crate::run::history::Side;
 
-/// All links that are cut, lose messages or are slow.
+/// All links that are blocked, lossy or slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrokenLinks {
     pub cut: BTreeSet<DirectedLink>,
@@ -18,14 +18,14 @@ pub struct BrokenLinks {
     pub delay: BTreeMap<DirectedLink, u32>,
 }
 
-/// The faults that are in force.
+/// The currently active faults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActiveFaults {
     nodes: Vec<NodeId>,
     by_id: BTreeMap<u64, Fault>,
-    /// Nodes that run although a fault stopped them.
+    /// Nodes that are running again although the fault that stopped them is still active.
     running: BTreeSet<NodeId>,
-    /// Nodes that did not start again after a fault.
+    /// Nodes that failed to restart after a fault.
     failed: BTreeSet<NodeId>,
 }
 
@@ -48,17 +48,17 @@ impl ActiveFaults {
         }
     }
 
-    /// Notes that the node runs although a fault stopped it.
+    /// Records that the node is running again, although the fault that stopped it is still active.
     pub fn set_running(&mut self, node: NodeId) {
         self.running.insert(node);
     }
 
-    /// Notes that the node did not start again, and so is down for the rest of the run.
+    /// Records that the node failed to restart, so it is down for the rest of the run.
     pub fn set_failed(&mut self, node: NodeId) {
         self.failed.insert(node);
     }
 
-    /// Returns a node that did not start again, if there is one.
+    /// Returns a node that failed to restart, if there is one.
     pub fn failed(&self) -> Option<NodeId> {
         self.failed.first().copied()
     }
@@ -83,7 +83,7 @@ impl ActiveFaults {
         self.by_id.values().map(|fault| &fault.action)
     }
 
-    /// Returns all links that are not whole. A link that several faults hit has the worst of each.
+    /// Returns all faulty links. If several faults affect a link, the highest loss and delay apply.
     pub fn links(&self) -> BrokenLinks {
         let mut all = BrokenLinks::default();
         for action in self.actions() {
@@ -101,14 +101,14 @@ impl ActiveFaults {
     }
 
     /// Returns whether the links between two nodes neither lose messages nor are slow.
-    pub fn is_cut_or_whole(&self, one: NodeId, other: NodeId) -> bool {
+    pub fn has_no_loss_or_delay(&self, one: NodeId, other: NodeId) -> bool {
         let links = self.links();
         let is_bad =
             |link: &DirectedLink| links.loss.contains_key(link) || links.delay.contains_key(link);
         !is_bad(&(one, other)) && !is_bad(&(other, one))
     }
 
-    /// Returns how many percent of a node's answers never reach the client.
+    /// Returns the percentage of a node's responses that never reach the client.
     pub fn answers_lost(&self, node: NodeId) -> u8 {
         let lost = self.actions().filter_map(|action| match action {
             FaultAction::DropAnswers(DropAnswers { nodes, percent }) if nodes.contains(&node) => {
@@ -119,7 +119,8 @@ impl ActiveFaults {
         lost.max().unwrap_or(0)
     }
 
-    /// Returns by how many milliseconds a node's wall clock is wrong. The latest fault decides.
+    /// Returns the offset of a node's wall clock in milliseconds. The latest fault takes
+    /// precedence.
     pub fn clock_offset(&self, node: NodeId) -> i64 {
         let mut offsets = self.actions().rev().filter_map(|action| match action {
             FaultAction::Skew(Skew { offsets_ms }) => offsets_ms.iter().find(|(of, _)| *of == node),
@@ -138,12 +139,12 @@ impl ActiveFaults {
         !is_stopped && !self.failed.contains(&node)
     }
 
-    /// Returns whether a request from one node and the answer to it can pass.
+    /// Returns whether both a request and its response can pass between the nodes.
     pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {
         self.is_up(from) && self.is_up(to) && !self.is_cut((from, to)) && !self.is_cut((to, from))
     }
 
-    /// Returns the peers that answer a node.
+    /// Returns the peers that a node can exchange messages with.
     pub fn reach(&self, node: NodeId) -> BTreeSet<NodeId> {
         self.nodes
             .iter()
@@ -152,14 +153,14 @@ impl ActiveFaults {
             .collect()
     }
 
-    /// Returns the peers that hear a node, even if no answer can come back.
+    /// Returns the peers that receive a node's messages, even if they cannot respond.
     pub fn heard_by(&self, node: NodeId) -> BTreeSet<NodeId> {
         let hears =
             |peer: &NodeId| *peer != node && self.is_up(*peer) && !self.is_cut((node, *peer));
         self.nodes.iter().copied().filter(hears).collect()
     }
 
-    /// Returns the nodes that can learn what this one does, itself included.
+    /// Returns the nodes that this node's writes can spread to, including the node itself.
     pub fn audience(&self, node: NodeId) -> BTreeSet<NodeId> {
         audience(node, |from| self.heard_by(from))
     }
@@ -178,8 +179,8 @@ impl ActiveFaults {
     }
 }
 
-/// Returns the nodes that can learn what `node` does, itself included: each node passes on what it
-/// hears.
+/// Returns the nodes that are transitively reachable from `node`, including `node` itself. These
+/// are the nodes that its writes can spread to by gossip.
 pub fn audience(node: NodeId, heard_by: impl Fn(NodeId) -> BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let mut known = BTreeSet::from([node]);
     let mut next = vec![node];
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_makes_two_sides_until_it_ends() {
+    fn a_partition_has_two_sides_until_it_heals() {
         let mut active =
             active(3, vec![Cut { links: vec![(1, 2), (2, 1), (1, 3), (3, 1)] }.into()]);
         assert_eq!(
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_is_cut_in_one_direction_carries_no_answers() {
+    fn a_link_that_is_blocked_in_one_direction_carries_no_responses() {
         let active = active(3, vec![Cut { links: vec![(1, 2)] }.into()]);
         assert!(!active.reaches(1, 2) && !active.reaches(2, 1) && active.reaches(2, 3));
         assert_eq!(
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_that_are_not_stopped_are_a_majority_or_not() {
+    fn the_nodes_that_are_not_stopped_are_a_majority_only_if_enough_remain() {
         let mut active = active(3, vec![Kill { nodes: vec![1] }.into()]);
         assert_eq!((active.side(1), active.side(2)), (Side::Stopped, Side::Majority));
         active.begin(&fault(2, Pause { nodes: vec![2] }));
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_two_faults_cut_is_whole_when_both_are_over() {
+    fn a_link_that_two_faults_block_recovers_when_both_are_over() {
         let mut active = active(
             3,
             vec![Cut { links: vec![(1, 2), (1, 3)] }.into(), Cut { links: vec![(1, 2)] }.into()],
@@ -273,9 +274,9 @@ mod tests {
     }
 
     #[test]
-    fn under_a_fault_that_cuts_and_stops_nothing_all_nodes_are_in_the_majority() {
+    fn under_a_fault_without_partitions_or_stops_all_nodes_are_in_the_majority() {
         let active = active(3, vec![Lose { links: vec![(1, 2)], percent: 20 }.into()]);
         assert_eq!(active.side(1), Side::Majority);
-        assert!(!active.is_cut_or_whole(2, 1) && active.is_cut_or_whole(1, 3));
+        assert!(!active.has_no_loss_or_delay(2, 1) && active.has_no_loss_or_delay(1, 3));
     }
 }

@@ -1,4 +1,4 @@
-//! Wall clocks that are wrong.
+//! Clock skew.
 
 use rand::rngs::Xoshiro256PlusPlus;
 
@@ -8,15 +8,15 @@ use super::spec::{FaultSpec, FaultStep};
 use super::target::Candidates;
 use super::target::Target::BySeed;
 
-/// The jump of Jepsen's clock faults. Both offsets are far longer than any lease here.
+/// The size of the jump in Jepsen's clock faults. Both offsets far exceed any TTL in the workload.
 const JUMP_MS: i64 = 288_000;
 const SWING_MS: i64 = 20_000;
-/// How long a swinging clock stays on one side.
+/// How long an oscillating clock keeps each offset.
 const SWING_FOR_MS: u64 = 600;
 
-/// Wall clocks jump, and then swing to and fro.
+/// Wall clocks jump, and then oscillate.
 pub(super) const SKEW: FaultSpec =
-    FaultSpec::new("skew", "with wrong clocks", Several(jump_and_swing));
+    FaultSpec::new("skew", "with clock skew", Several(jump_and_swing));
 
 fn jump_and_swing(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let half = from.midpoint(until);
@@ -28,7 +28,7 @@ fn jump_and_swing(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<Faul
     [(BySeed(|nodes| skew(nodes, JUMP_MS)), from, Some(half))].into_iter().chain(swings).collect()
 }
 
-/// Sets a minority off by that much, and one other node by as much in the other direction.
+/// Shifts the clocks of a minority by `by` milliseconds, and that of one other node by `-by`.
 fn skew(nodes: &Candidates, by: i64) -> FaultAction {
     let mut offsets_ms =
         nodes.shuffled[..nodes.minority].iter().map(|node| (*node, by)).collect::<Vec<_>>();

@@ -9,7 +9,7 @@ use super::target::Target::{ByLeader, BySeed};
 /// time it fails at an arbitrary instant, so that a loss of writes is not hidden by such damage.
 pub(super) const POWER_CUT: FaultSpec = FaultSpec::new(
     "power-cut",
-    "all without power",
+    "all losing power",
     Alternate([
         BySeed(|nodes| CutPower { nodes: nodes.all.clone(), before_sync: true }.into()),
         BySeed(|nodes| CutPower { nodes: nodes.all.clone(), before_sync: false }.into()),
@@ -27,11 +27,12 @@ pub(super) const DISK_FULL: FaultSpec = FaultSpec {
 
 pub(super) const CORRUPT: FaultSpec = FaultSpec::new(
     "corrupt",
-    "one with a damaged disk",
+    "one with a corrupted disk",
     One(ByLeader(|nodes, _, others| Corrupt { nodes: vec![others[0]], seed: nodes.seed }.into())),
 );
 
-/// The leader's disk hangs, and every second time the disks of a whole minority with the leader.
+/// Alternates between hanging the leader's disk and the disks of a minority that includes the
+/// leader.
 pub(super) const DISK_HANG: FaultSpec = FaultSpec {
     least_ms: 4_000,
     ..FaultSpec::new(
@@ -46,8 +47,8 @@ pub(super) const DISK_HANG: FaultSpec = FaultSpec {
     )
 };
 
-/// The leader's disk is so slow that it has to resign. Every second time all disks are slow, and
-/// still fast enough for the clients' deadlines.
+/// Alternates between two cases: the leader's disk is so slow that the leader has to step down, or
+/// all disks are slow but still fast enough for the clients' deadlines.
 pub(super) const DISK_SLOW: FaultSpec = FaultSpec {
     least_ms: 4_000,
     ..FaultSpec::new(

@@ -14,16 +14,16 @@ use crate::run::history::{FaultState, NOT_REPAIRED, NOT_STARTED};
 use crate::run::system::{CorruptionOutcome, StartFailure};
 use crate::run::workload::context::RunContext;
 
-/// How long a call to the system under test may take, if there is no special reason to wait.
+/// Default timeout for injecting a fault into the system under test.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Longer than any other fault that may keep killed nodes from serving.
+/// Timeout for a restart. It outlasts any other fault that may keep the nodes from becoming ready.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it may take to remove a member and to add another one.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long to retry before the run is given up: a busy node may not accept new links at once.
+/// How long to retry before aborting the run. A busy node may not accept link faults immediately.
 const RETRY_FOR: Duration = Duration::from_secs(5);
 
-/// A flag that is true if the action surely succeeded, and details for the history.
+/// Whether the action certainly took effect, and details for the history.
 type ActionResult = Result<(FaultState, String), NemesisError>;
 
 /// A fault that could not begin or end. That is a failure of the referee, not of the system.
@@ -48,7 +48,8 @@ pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
             set_links(run, "cutting").await
         }
         FaultAction::DropAnswers(_) => {
-            // The referee's clients drop the answers themselves. This begins a new count.
+            // The referee's clients drop the responses themselves, so only the counter is reset
+            // here.
             run.answers_dropped();
             installed("")
         }
@@ -93,7 +94,7 @@ pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
             heal_links(run, fault).await
         }
         FaultAction::DropAnswers(_) => match run.answers_dropped() {
-            0 => uncertain("no answer came that could have been dropped"),
+            0 => uncertain("there was no response to drop"),
             _ => installed(""),
         },
         FaultAction::Kill(action) => restart(run, &action.nodes).await,
@@ -127,9 +128,9 @@ async fn heal_links(run: &RunContext, fault: &Fault) -> ActionResult {
     result
 }
 
-/// Puts the links into the state that the active faults give them.
+/// Applies the active faults to all links.
 pub(super) async fn set_links(run: &RunContext, doing: &str) -> ActionResult {
-    // Each call sets all links, so two at once could undo each other.
+    // Each call sets all links, so concurrent calls could undo each other.
     let _turn = run.turn.lock().await;
     let end = Instant::now() + RETRY_FOR;
     loop {
@@ -142,7 +143,7 @@ pub(super) async fn set_links(run: &RunContext, doing: &str) -> ActionResult {
     }
 }
 
-/// Kills the nodes concurrently. Otherwise the last ones would have time to save what they lack.
+/// Kills the nodes concurrently. Otherwise the last ones would have time to flush their data.
 async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     try_join_all(
         nodes.chunks(1).map(|one| on_all(one, "killing", TIMEOUT, |node| run.running.kill(node))),
@@ -151,7 +152,7 @@ async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     installed("")
 }
 
-/// Starts killed nodes again, all at once: a node may need the others before it can serve.
+/// Restarts killed nodes concurrently, because a node may need the others to become ready.
 ///
 /// A node that exits instead stays down for the rest of the run, and the details say so. The others
 /// may then never serve, so they get only a few more seconds.
@@ -173,7 +174,7 @@ async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     installed(failures.join("; "))
 }
 
-/// Puts the clocks of these nodes into the state that the active faults give them.
+/// Applies the active faults to the clocks of these nodes.
 async fn set_clocks(run: &RunContext, nodes: Vec<NodeId>) -> ActionResult {
     // One fault may end while another one begins.
     let _turn = run.turn.lock().await;
@@ -189,7 +190,7 @@ async fn set_clocks(run: &RunContext, nodes: Vec<NodeId>) -> ActionResult {
 async fn remove_members(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     kill(run, nodes).await?;
     match on_all(nodes, "removing", TIMEOUT, |node| run.running.remove(node)).await {
-        // The removal needs a majority. Without one, it is repeated when the new member comes.
+        // The removal needs a majority. Without one, it is retried when the replacement joins.
         Err(error) => installed(format!("not removed yet: {error}")),
         removed => removed,
     }
@@ -231,7 +232,7 @@ async fn corrupt_disks(run: &RunContext, nodes: &[NodeId], seed: u64) -> ActionR
 }
 
 async fn repair_disks(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
-    // A node that started may have ended later, when it read a changed part.
+    // A node that started successfully may have exited later, when it read the corrupted data.
     let has_ended = |node: &NodeId| !run.active_faults().is_up(*node) || !run.running.runs(*node);
     let ended = nodes.iter().copied().filter(has_ended).collect::<Vec<_>>();
     let mut failures = Vec::new();
@@ -247,7 +248,7 @@ async fn repair_disks(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 }
 
 async fn set_disks(run: &RunContext, nodes: &[NodeId], fault: DiskFault) -> ActionResult {
-    // A node may take the faults of its links and its disk in one call.
+    // A node may receive its link faults and disk faults in one request, so changes must not race.
     let _turn = run.turn.lock().await;
     on_all(nodes, "setting the disk of", TIMEOUT, |node| run.running.set_disk(node, fault)).await
 }
@@ -260,7 +261,7 @@ fn uncertain(detail: impl Into<String>) -> ActionResult {
     Ok((FaultState::Indeterminate, detail.into()))
 }
 
-/// Calls the system for one node after the other, and stops at the first error.
+/// Applies `call` to each node in turn, and stops at the first error.
 async fn on_each<T, F: Future<Output = anyhow::Result<T>>>(
     nodes: &[NodeId],
     doing: &str,
@@ -277,7 +278,7 @@ async fn on_each<T, F: Future<Output = anyhow::Result<T>>>(
     Ok(results)
 }
 
-/// Calls the system for one node after the other, where success needs no details.
+/// Like [`on_each`], for actions that return no details.
 async fn on_all<F: Future<Output = anyhow::Result<()>>>(
     nodes: &[NodeId],
     doing: &str,
@@ -292,5 +293,7 @@ async fn within<T>(
     limit: Duration,
     call: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    timeout(limit, call).await.unwrap_or_else(|_| Err(anyhow::anyhow!("not done within {limit:?}")))
+    timeout(limit, call)
+        .await
+        .unwrap_or_else(|_| Err(anyhow::anyhow!("did not finish within {limit:?}")))
 }

@@ -110,13 +110,13 @@ impl fmt::Display for FaultKind {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseFaultsError {
     #[error(
-        "{0:?} is no fault; there are {known}, and none",
+        "{0:?} is not a known fault; choose from {known}, or none",
         known = FaultKind::ALL.map(FaultKind::as_str).join(", ")
     )]
     UnknownKind(String),
     #[error("{0} is given twice")]
     Duplicate(FaultKind),
-    #[error("{STRESS} is a whole schedule, so give it alone")]
+    #[error("{STRESS} is a whole schedule, so it cannot be combined with other faults")]
     StressInList,
 }
 
@@ -164,7 +164,7 @@ pub enum FaultChoice {
 }
 
 impl FaultChoice {
-    /// Returns kinds of fault that a system has to support for this choice.
+    /// Returns the kinds of fault that a system has to support for this choice.
     pub fn required_kinds(&self) -> &[FaultKind] {
         match self {
             Self::Turns(kinds) => &kinds.0,
@@ -207,15 +207,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_kind_is_refused_with_a_list_of_the_known_ones() {
+    fn an_unknown_kind_is_rejected_with_a_list_of_the_known_ones() {
         let error = "halves,flip".parse::<FaultKinds>().unwrap_err().to_string();
         assert!(
             error.starts_with(
-                "\"flip\" is no fault; there are halves, isolate-leader, ring, bridge, "
+                "\"flip\" is not a known fault; choose from halves, isolate-leader, ring, bridge, "
             ),
             "{error}"
         );
-        assert!(error.contains(", chaos, core-only, ") && error.ends_with(", and none"), "{error}");
+        assert!(error.contains(", chaos, core-only, ") && error.ends_with(", or none"), "{error}");
         assert!("halves,halves".parse::<FaultKinds>().is_err());
         assert!("".parse::<FaultKinds>().is_err());
         assert_eq!("kill,halves".parse::<FaultKinds>().unwrap().to_string(), "kill,halves");

@@ -1,4 +1,4 @@
-//! Bad links, and answers that never reach the client.
+//! Lossy links, slow links, and responses that never reach the client.
 
 use super::actions::{Delay, DropAnswers, Lose};
 use super::spec::FaultSpec;
@@ -6,10 +6,11 @@ use super::spec::FaultSteps::One;
 use super::target::Target;
 use super::target::Target::BySeed;
 
-/// Enough loss to be felt, and too little to stop a link.
+/// Enough loss to have an effect, but not enough to make a link unusable.
 const LOSS_PERCENT: u8 = 20;
 const DELAY_MS: u32 = 60;
-/// Few, because every lost answer to a write leaves a call open to the end of the history.
+/// This is low because each lost response to a write leaves an operation open until the end of the
+/// history.
 const LOST_ANSWERS_PERCENT: u8 = 10;
 
 pub(super) const LOSE: Target =
@@ -23,10 +24,10 @@ pub(super) const DELAY: FaultSpec = FaultSpec::new(
     One(BySeed(|nodes| Delay { links: nodes.links(|_| true), ms: DELAY_MS }.into())),
 );
 
-/// Calls are carried out, and their answers are lost.
+/// Requests are executed, but their responses are lost.
 pub(super) const DROP_RESPONSE: FaultSpec = FaultSpec::new(
     "drop-response",
-    "with answers lost",
+    "with lost responses",
     One(BySeed(|nodes| {
         DropAnswers { nodes: nodes.all.clone(), percent: LOST_ANSWERS_PERCENT }.into()
     })),

@@ -1,4 +1,4 @@
-//! Members that are replaced, and leaders that hand over.
+//! Member replacements and leadership transfers.
 
 use super::actions::{Replace, Transfer};
 use super::spec::FaultSpec;
@@ -6,7 +6,7 @@ use super::spec::FaultSteps::{Alternate, One};
 use super::target::Target;
 use super::target::Target::ByLeader;
 
-/// A node is removed for good and another one takes its place: once the leader, once another node.
+/// A node is permanently removed and replaced. The target alternates between leader and follower.
 pub(super) const MEMBERSHIP: FaultSpec = FaultSpec {
     least_ms: 4_000,
     ..FaultSpec::new("membership", "one replaced", Alternate([REPLACE_LEADER, REPLACE_FOLLOWER]))

@@ -18,7 +18,7 @@ pub(super) const CHAOS: FaultSpec = FaultSpec {
     ..FaultSpec::new("chaos", "with several faults at once", Several(chaos))
 };
 
-/// Everything breaks, and only a majority is repaired.
+/// All links fail, and only a majority is reconnected.
 pub(super) const CORE_ONLY: FaultSpec = FaultSpec {
     least_ms: 4_000,
     ..FaultSpec::new("core-only", "only a majority of them repaired", Several(core_only))
@@ -28,7 +28,7 @@ const KILL_ONE: Target = BySeed(|nodes| Kill { nodes: vec![nodes.shuffled[0]] }.
 const PAUSE_ANOTHER: Target = BySeed(|nodes| Pause { nodes: vec![nodes.shuffled[1]] }.into());
 
 fn chaos(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
-    // Each time varies by a tenth of the whole.
+    // Each time has a random jitter of up to a tenth of the fault's duration.
     let mut after =
         |percent: u64| from + (until - from) * (percent + rng.random_range(0..10)) / 100;
     vec![
@@ -42,7 +42,8 @@ fn chaos(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> 
 
 fn core_only(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let repaired = from.midpoint(until);
-    // The lasting faults begin a little earlier, so that the cluster is never whole in between.
+    // The permanent faults begin slightly earlier, so that the cluster is never fully connected in
+    // between.
     let lasting = repaired - 300;
     let cut_minority = BySeed(|nodes| {
         let outside = &nodes.shuffled[..nodes.minority];

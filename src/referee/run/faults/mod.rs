@@ -10,7 +10,7 @@
 //! - [`kinds`]: the list of all kinds of fault, as `--faults` names them
 //! - [`schedule`]: the faults of a run as a file, from which another run can repeat them
 //! - [`plan`]: which fault comes when; [`stress`] plans many short ones
-//! - [`active`]: the faults that are in force now
+//! - [`active`]: the currently active faults
 //!
 //! These files inject faults into a running system:
 //!

@@ -1,8 +1,8 @@
-//! Carries out a plan: each fault at its time, several at once where they overlap. The history gets
-//! an event whenever something becomes known about a fault.
+//! Executes a fault plan. Each fault is injected at its time, and faults may overlap. Every change
+//! in a fault's state is recorded in the history.
 //!
-//! A fault is certainly in force from the last event of its beginning, if that says `installed`, to
-//! the first event of its end. It may be in force from its first event to its last.
+//! A fault *may* be active from its first event to its last. It is *certainly* active from the last
+//! event of its beginning, if that event says `installed`, to the first event of its end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,14 +23,14 @@ use crate::run::history::{FaultEvent, FaultState, Operation};
 use crate::run::system::Abilities;
 use crate::run::workload::context::RunContext;
 
-/// How long before a fault the search for the leader begins, and how long after its time it ends.
+/// The window around a fault's planned start in which the nemesis looks for the leader.
 const LEADER_BEFORE: Duration = Duration::from_millis(100);
 const LEADER_AFTER: Duration = Duration::from_millis(1_000);
 /// How long to wait for a node that another fault has stopped.
 const UP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Begins and ends all faults of the plan, and returns them as they were aimed. Faults without an
-/// end are still in force then. `report` gets the name of each phase.
+/// Begins and ends all faults of the plan, and returns them with their actual targets. Permanent
+/// faults are still active afterwards. `report` is called with the name of each phase.
 pub async fn carry_out(
     run: &Arc<RunContext>,
     plan: &FaultPlan,
@@ -42,8 +42,8 @@ pub async fn carry_out(
     plan.faults.iter().for_each(|fault| groups.entry(fault.group).or_default().push(fault.clone()));
     let mut tasks = JoinSet::new();
     for steps in groups.into_values() {
-        // Each change of leader makes a simple Raft begin the repair of its followers anew. Without
-        // a break it would never serve again. The first fault of each kind is always injected.
+        // A simple Raft restarts the repair of its followers' logs after each leader change, so it
+        // would never recover without a break. The first fault of each kind is always injected.
         let is_repeated = plan
             .faults
             .iter()
@@ -75,8 +75,9 @@ pub async fn carry_out(
     Ok(Schedule { format: FORMAT, seed: plan.seed, nodes, length_ms, faults })
 }
 
-/// Aims all steps of one fault at the system's own leader, and carries them out. The leader is
-/// looked up once, because the steps must agree on their nodes. Without one they stay as planned.
+/// Aims all steps of one fault at the system's leader, and executes them. The leader is looked up
+/// only once, because the steps must agree on their nodes. If there is no leader, the steps keep
+/// their planned targets.
 async fn carry_out_steps(
     run: Arc<RunContext>,
     mut steps: Vec<Fault>,
@@ -161,7 +162,7 @@ impl Injection<'_> {
     async fn begin(self, until: Option<Instant>) -> Result<(), NemesisError> {
         let Self { run, fault, .. } = self;
         self.record(true, FaultState::Indeterminate, "under way");
-        // Calls to a node that is just being stopped must not count as calls to a healthy node.
+        // Requests to a node that is being stopped must not count as requests to a healthy node.
         run.active_faults().begin(fault);
         let (state, detail) = execute::begin(run, fault).await?;
         self.record(true, state, &detail);
@@ -218,15 +219,15 @@ async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(FaultState, Strin
     if fault.action.name().effect() >= NodeEffect::Pauses
         && run.running.cannot(ActionName::Cut).is_none()
     {
-        set_links(run, "setting the links of nodes that came back").await?;
+        set_links(run, "setting the links of restarted or resumed nodes").await?;
     }
     Ok(result)
 }
 
-/// Ends all faults that are still in force, except those that outlast the run.
+/// Ends all faults that are still active, except those that are meant to outlast the run.
 ///
-/// Faults are left only if the run has failed. Killed nodes then stay down: their restart may be
-/// what has failed, and a second one would start some of them twice.
+/// Faults remain only if the run has failed. Killed nodes then stay down, because the failure may
+/// have been their restart, and another attempt would start some of them twice.
 pub async fn end_all(run: &Arc<RunContext>) -> Result<(), NemesisError> {
     let active = run.active_faults().all();
     let has_to_end =
@@ -237,18 +238,19 @@ pub async fn end_all(run: &Arc<RunContext>) -> Result<(), NemesisError> {
     Ok(())
 }
 
-/// Waits until no other fault stops the nodes of this one. The error is the reason to skip it.
+/// Waits until no other fault stops this fault's nodes. The error is the reason to skip the fault.
 async fn wait_until_up(run: &RunContext, fault: &Fault) -> Result<(), String> {
     let end = Instant::now() + UP_TIMEOUT;
     loop {
-        // The plan counts on all nodes, so a further fault might take the quorum and never end.
+        // The plan assumes that all nodes work, so another fault might break the quorum and never
+        // end.
         if let Some(node) = run.active_faults().failed() {
-            return Err(format!("server {node} is down since an earlier fault"));
+            return Err(format!("server {node} has been down since an earlier fault"));
         }
         match fault.action.nodes().into_iter().find(|node| !run.active_faults().is_up(*node)) {
             None => return Ok(()),
             Some(node) if Instant::now() >= end => {
-                return Err(format!("server {node} was stopped already"));
+                return Err(format!("server {node} was already stopped by another fault"));
             }
             Some(_) => sleep(Duration::from_millis(20)).await,
         }

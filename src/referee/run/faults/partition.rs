@@ -1,4 +1,4 @@
-//! Partitions: links that carry nothing.
+//! Network partitions.
 
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -9,13 +9,13 @@ use super::spec::{FaultSpec, FaultStep};
 use super::target::Target::{ByLeader, BySeed};
 use super::target::{Candidates, Target};
 
-/// How long flapping links are cut, and how long they are whole.
+/// How long a flapping link stays down, and how long it stays up.
 pub(super) const FLAP_MS: std::ops::Range<u64> = 700..1_500;
 
-/// Two sides: the leader is once on the smaller one and once on the larger one.
+/// A split into two sides. The leader is alternately in the minority and in the majority.
 pub(super) const HALVES: FaultSpec = FaultSpec::new(
     "halves",
-    "cut in two",
+    "split in two",
     Alternate([
         ByLeader(|nodes, leader, others| nodes.separate(&nodes.minority_with(leader, others))),
         ByLeader(|nodes, _, others| nodes.separate(&others[..nodes.minority])),
@@ -24,15 +24,15 @@ pub(super) const HALVES: FaultSpec = FaultSpec::new(
 
 pub(super) const ISOLATE_LEADER: FaultSpec = FaultSpec::new(
     "isolate-leader",
-    "the leader cut off",
+    "the leader isolated",
     One(ByLeader(|nodes, leader, _| nodes.separate(&[leader]))),
 );
 
-/// Every node reaches a majority, and no two nodes reach the same one.
+/// Every node reaches a majority, but no two nodes reach the same majority.
 pub(super) const RING: FaultSpec = FaultSpec {
-    // Of three nodes, each would reach all nodes or no majority.
+    // With three nodes, the ring would connect every pair of nodes.
     least_nodes: 4,
-    ..FaultSpec::new("ring", "linked in a ring alone", One(BySeed(ring)))
+    ..FaultSpec::new("ring", "connected only in a ring", One(BySeed(ring)))
 };
 
 fn ring(nodes: &Candidates) -> FaultAction {
@@ -45,9 +45,9 @@ fn ring(nodes: &Candidates) -> FaultAction {
     })
 }
 
-/// Two sides that only one node sees both of.
+/// A split into two sides, with one node that reaches both.
 pub(super) const BRIDGE: FaultSpec =
-    FaultSpec::new("bridge", "cut in two (one server reaches both sides)", One(BySeed(bridge)));
+    FaultSpec::new("bridge", "split in two (one server reaches both sides)", One(BySeed(bridge)));
 
 fn bridge(nodes: &Candidates) -> FaultAction {
     let bridge = nodes.shuffled[0];
@@ -57,10 +57,10 @@ fn bridge(nodes: &Candidates) -> FaultAction {
     })
 }
 
-/// The leader hears the others and they do not hear the leader, or the other way round.
+/// The leader can receive but not send, or the other way round.
 pub(super) const ONEWAY: FaultSpec = FaultSpec::new(
     "oneway",
-    "the leader cut off in one direction",
+    "the leader isolated in one direction",
     Alternate([
         ByLeader(|nodes, leader, _| nodes.cut(|(from, _)| from == leader)),
         ByLeader(|nodes, leader, _| nodes.cut(|(_, to)| to == leader)),
@@ -71,10 +71,10 @@ pub(super) const ONEWAY: FaultSpec = FaultSpec::new(
 pub(super) const TWO_SIDES: Target =
     BySeed(|nodes| nodes.separate(&nodes.shuffled[..nodes.minority]));
 
-/// Two sides, cut and healed again and again.
+/// A partition that begins and heals repeatedly.
 pub(super) const FLAP: FaultSpec = FaultSpec {
     least_ms: 4_000,
-    ..FaultSpec::new("flap", "with a cut that comes and goes", Several(flap))
+    ..FaultSpec::new("flap", "with a flapping partition", Several(flap))
 };
 
 fn flap(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
@@ -82,7 +82,7 @@ fn flap(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let mut now = from;
     while now < until {
         let cut_until = (now + rng.random_range(FLAP_MS)).min(until);
-        // A shorter cut would be over before the probes could confirm it.
+        // A shorter partition would be over before the probes could confirm it.
         if cut_until - now >= FLAP_MS.start {
             steps.push((TWO_SIDES, now, Some(cut_until)));
         }

@@ -12,15 +12,15 @@ use super::schedule::{Fault, Schedule};
 
 /// The shortest run that has room for a fault and some calm before and after it.
 pub const SECONDS_MIN: u64 = 8;
-/// A long run gets more faults, as long as each has this many times the time that it needs.
+/// A long run gets more faults, provided that each lasts this multiple of its minimum duration.
 const SPARE_TIME: u64 = 2;
 
-/// The faults that a run will meet.
+/// The faults that a run will inject.
 #[derive(Clone, Debug)]
 pub struct FaultPlan {
     pub seed: u64,
     pub nodes: usize,
-    /// The time from the first call of the run to the last one.
+    /// The time from the first operation of the run to the last.
     pub length_ms: u64,
     pub faults: Vec<Fault>,
 }
@@ -31,8 +31,8 @@ pub enum PlanError {
     #[error("a run lasts at least {seconds_min} s")]
     TooShort { seconds_min: u64 },
     #[error(
-        "{faults} faults ({kinds}) take at least {seconds_min} s per system; {seconds} s do not \
-         suffice"
+        "{faults} faults ({kinds}) take at least {seconds_min} s per system; {seconds} s is not \
+         enough"
     )]
     TooShortForFaults { kinds: FaultKinds, faults: usize, seconds: u64, seconds_min: u64 },
     #[error(
@@ -40,7 +40,7 @@ pub enum PlanError {
          --faults halves"
     )]
     TooShortForStress { seconds_min: u64 },
-    #[error("faults need at least {nodes_min} nodes ({kind}), or no majority is ever left")]
+    #[error("faults need at least {nodes_min} nodes ({kind}), so that a majority remains")]
     TooFewNodes { kind: FaultKind, nodes_min: usize },
     #[error("faults need at least {nodes_min} nodes. Raise --nodes, or use --faults none")]
     TooFewNodesForStress { nodes_min: usize },
@@ -57,15 +57,15 @@ impl FaultPlan {
         Self::with_long_faults(kinds, seconds, nodes, seed, 0)
     }
 
-    /// Returns the seconds of the shortest run in which each fault can take this long.
+    /// Returns the length in seconds of the shortest run in which each fault can last `fault_ms`.
     pub fn seconds_for(kinds: &FaultKinds, fault_ms: u64) -> u64 {
-        let count = least_count(kinds).max(1);
+        let count = min_fault_count(kinds).max(1);
         (SECONDS_MIN..)
             .find(|seconds| Timing::of(*seconds, count).fault_ms >= fault_ms)
             .unwrap_or(SECONDS_MIN)
     }
 
-    /// Does the same as [`new`](Self::new), but adds faults only while each takes `fault_ms`.
+    /// Like [`new`](Self::new), but adds extra faults only if each still lasts at least `fault_ms`.
     pub fn with_long_faults(
         kinds: &FaultKinds,
         seconds: u64,
@@ -83,7 +83,7 @@ impl FaultPlan {
         if let Some(kind) = kinds.0.iter().find(|kind| nodes < kind.spec().least_nodes) {
             return Err(PlanError::TooFewNodes { kind: *kind, nodes_min: kind.spec().least_nodes });
         }
-        let least = least_count(kinds);
+        let least = min_fault_count(kinds);
         let least_ms = kinds.0.iter().map(|kind| kind.spec().least_ms).max().unwrap_or_default();
         if Timing::of(seconds, least).fault_ms < least_ms {
             let seconds_min = Self::seconds_for(kinds, least_ms);
@@ -114,18 +114,18 @@ impl From<Schedule> for FaultPlan {
     }
 }
 
-/// Returns how many faults there must be: one of each kind, and at least two.
-fn least_count(kinds: &FaultKinds) -> usize {
+/// Returns the minimum number of faults: one of each kind, and usually at least two in total.
+fn min_fault_count(kinds: &FaultKinds) -> usize {
     let one_more = match kinds.0[..] {
         // Nothing can come after this kind.
         [kind] => !kind.outlasts_run(),
-        // The leader must have been on both sides.
+        // `halves` has to occur twice, so that the leader is on each side once.
         _ => kinds.0.contains(&FaultKind::Halves),
     };
     kinds.0.len() + usize::from(one_more)
 }
 
-/// Lets the kinds take turns.
+/// Plans `count` faults, cycling through the kinds.
 fn faults(kinds: &FaultKinds, timing: Timing, count: usize, nodes: usize, seed: u64) -> Vec<Fault> {
     let nodes = (1..=nodes as NodeId).collect::<Vec<_>>();
     let (last, turning): (Vec<FaultKind>, Vec<_>) =
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_run_has_two_cuts_between_quiet_periods() {
+    fn the_default_run_has_two_partitions_between_quiet_periods() {
         let plan = plan("halves", 20, 5, 7).unwrap();
         let times =
             plan.faults.iter().map(|fault| (fault.at_ms, fault.until_ms)).collect::<Vec<_>>();
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn flapping_links_are_cut_more_than_once_and_long_enough_to_be_probed() {
+    fn flapping_links_are_blocked_more_than_once_and_long_enough_to_be_probed() {
         let plan = plan("flap", 20, 5, 1).unwrap();
         let cuts = plan.faults.iter().filter(|fault| fault.group == 1).collect::<Vec<_>>();
         assert!(cuts.len() >= 2, "{cuts:?}");
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn chaos_has_several_faults_in_force_at_once() {
+    fn chaos_has_several_faults_active_at_the_same_time() {
         for seed in 0..50 {
             let plan = plan("chaos", 30, 5, seed).unwrap();
             let during = |at: u64| {
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn an_error_says_how_much_time_or_how_many_nodes_are_needed() {
         let error = plan("halves,kill,pause,isolate-leader", 12, 5, 1).unwrap_err().to_string();
-        assert!(error.contains("take at least 24 s per system; 12 s do not suffice"), "{error}");
+        assert!(error.contains("take at least 24 s per system; 12 s is not enough"), "{error}");
         assert!(plan("halves", 7, 5, 1).unwrap_err().to_string().contains("at least 8 s"));
         assert!(plan("halves", 20, 2, 1).unwrap_err().to_string().contains("at least 3 nodes"));
         assert!(

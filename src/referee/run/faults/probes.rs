@@ -1,4 +1,5 @@
-//! Checks whether the links are as the active faults should make them: every node tries all links.
+//! Verifies that partitions are real: every node probes all its links, and the results are compared
+//! with the active faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,21 +15,22 @@ use crate::run::system::Reach;
 use crate::run::workload::context::RunContext;
 use crate::run::workload::observer::at_all;
 
-/// How long one node may take to try its links. Nodes are busy, and a cut link takes time to fail.
+/// How long one node may take to probe its links. Nodes are busy, and a blocked link has to time
+/// out.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long links may take to change. After a partition, nodes have much to exchange.
 const CHANGE_TIMEOUT: Duration = Duration::from_millis(2_000);
 
-/// The state of a cut until the probes found all links as they should be.
+/// How a partition behaved until the probes confirmed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbedCut {
     Held,
-    /// An earlier probe got through the cut, so the cut is certain only from now on.
+    /// An earlier probe crossed the partition, so the partition is certain only from now on.
     Leaked,
 }
 
-/// Tries all links until they are as they should be, but hardly longer than `until`. `cut` has the
-/// links that were just cut. The error lists the differences that are left.
+/// Probes all links until they match the active faults, or until shortly after `until`. `cut` lists
+/// the links that were just blocked. The error lists the remaining differences.
 pub async fn probe(
     run: &Arc<RunContext>,
     cut: &[DirectedLink],
@@ -58,7 +60,7 @@ pub async fn probe(
         }
         let differences = answers.iter().filter_map(|(node, reach)| match reach {
             Ok(reach) => difference(&active, *node, reach),
-            Err(error) => Some(format!("node {node} did not try its links: {error:#}")),
+            Err(error) => Some(format!("node {node} did not probe its links: {error:#}")),
         });
         let differences = differences.collect::<Vec<_>>();
         if differences.is_empty() || Instant::now() >= end {
@@ -83,8 +85,8 @@ fn crosses(cut: &[DirectedLink], node: NodeId, reach: &Reach) -> bool {
 
 /// Compares the peers that a node reaches with those that it should reach.
 fn difference(active: &ActiveFaults, node: NodeId, reach: &Reach) -> Option<String> {
-    // Nodes that are stopped, and links that are only bad, may or may not pass a probe.
-    let counts = |peer: &NodeId| active.is_up(*peer) && active.is_cut_or_whole(node, *peer);
+    // A probe of a stopped node, or over a lossy or slow link, may either succeed or fail.
+    let counts = |peer: &NodeId| active.is_up(*peer) && active.has_no_loss_or_delay(node, *peer);
     let counted =
         |peers: &BTreeSet<NodeId>| peers.iter().copied().filter(counts).collect::<BTreeSet<_>>();
     let fully = counted(&reach.fully);
@@ -92,10 +94,12 @@ fn difference(active: &ActiveFaults, node: NodeId, reach: &Reach) -> Option<Stri
     let wanted = counted(&active.reach(node));
     if !partly.is_empty() || fully != wanted {
         return Some(format!(
-            "node {node} reaches {fully:?} fully and {partly:?} in part, not {wanted:?}"
+            "node {node} reaches {fully:?} fully and {partly:?} partly, but should reach {wanted:?}"
         ));
     }
     let heard_by = counted(reach.heard_by.as_ref()?);
     let wanted = counted(&active.heard_by(node));
-    (heard_by != wanted).then(|| format!("node {node} is heard by {heard_by:?}, not by {wanted:?}"))
+    (heard_by != wanted).then(|| {
+        format!("node {node} can send to {heard_by:?}, but should be able to send to {wanted:?}")
+    })
 }

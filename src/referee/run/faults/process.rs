@@ -19,7 +19,7 @@ pub(super) const KILL_ALL: FaultSpec = FaultSpec::new(
     One(BySeed(|nodes| Kill { nodes: nodes.all.clone() }.into())),
 );
 
-/// The leader is paused for longer than its followers wait for it.
+/// The leader is paused for longer than the election timeout.
 pub(super) const PAUSE: FaultSpec = FaultSpec::new(
     "pause",
     "the leader paused",

@@ -1,5 +1,5 @@
-//! The faults of a run with their times and targets, as `schedule.json` has them. Another run can
-//! repeat them, on any system.
+//! The format of `schedule.json`: the faults of a run with their times and targets. Another run can
+//! replay them on any system.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub struct Fault {
     pub at_ms: u64,
     /// None if the fault outlasts the run.
     pub until_ms: Option<u64>,
-    /// The node that the action takes for the leader when the first step begins.
+    /// The node that the action assumes to be the leader when the first step begins.
     pub leader: NodeId,
     pub action: FaultAction,
 }
@@ -56,10 +56,10 @@ pub struct Schedule {
     pub faults: Vec<Fault>,
 }
 
-/// The only format of `schedule.json` that is read.
+/// The only supported format of `schedule.json`.
 pub const FORMAT: u32 = 3;
 
-/// The length of the longest run.
+/// Maximum length of a run.
 pub const LENGTH_MS_MAX: u64 = 600_000;
 const PERCENT_MAX: u8 = 100;
 const DELAY_MS_MAX: u32 = 10_000;
@@ -69,17 +69,17 @@ const DELAY_MS_MAX: u32 = 10_000;
 pub enum ScheduleError {
     #[error("it is not JSON: {0}")]
     NotJson(serde_json::Error),
-    #[error("it is no schedule: it has no format")]
+    #[error("it is not a schedule: it has no format field")]
     MissingFormat,
     #[error("its format is {0}; this version reads {FORMAT}")]
     UnsupportedFormat(u64),
-    #[error("it is no schedule: {0}")]
+    #[error("it is not a schedule: {0}")]
     Malformed(serde_json::Error),
     #[error("its nodes are not 1, 2, …")]
     InvalidNodes,
     #[error("its length_ms is not in 1..={LENGTH_MS_MAX}")]
     InvalidLength,
-    #[error("its fault {id}: {why}")]
+    #[error("fault {id}: {why}")]
     InvalidFault { id: u64, why: String },
 }
 
@@ -111,7 +111,7 @@ impl Schedule {
                 Err(ScheduleError::InvalidFault { id: fault.id, why: what.to_owned() })
             };
             if !ids.insert(fault.id) {
-                return wrong("the id is there twice");
+                return wrong("the id is used twice");
             }
             let ends = fault.action.links().iter().flat_map(|(from, to)| [*from, *to]);
             let mut named = fault.action.nodes().into_iter().chain(ends).chain([fault.leader]);
@@ -128,10 +128,10 @@ impl Schedule {
                 | FaultAction::DropAnswers(DropAnswers { percent, .. })
                     if percent > PERCENT_MAX =>
                 {
-                    return wrong("percent is at most 100");
+                    return wrong("percent must be at most 100");
                 }
                 FaultAction::Delay(Delay { ms, .. }) if ms > DELAY_MS_MAX => {
-                    return wrong("ms is at most 10000");
+                    return wrong("ms must be at most 10000");
                 }
                 _ => {}
             }
@@ -144,8 +144,8 @@ impl Schedule {
     pub fn hash(&self) -> String {
         let faults = self.faults.iter().map(|fault| fault.aimed_at(1, self.nodes.len())).collect();
         let relative = Self { faults, nodes: self.nodes.clone(), ..*self };
-        // FNV-1a: good against accidents, not against forgers.
-        let text = serde_json::to_vec(&relative).expect("numbers and fixed words are JSON");
+        // FNV-1a is enough, because the hash only has to detect accidental differences.
+        let text = serde_json::to_vec(&relative).expect("a schedule serialises to JSON");
         let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
         });
@@ -190,7 +190,7 @@ mod tests {
         let mut other = with_every_kind(2);
         assert_ne!(with_every_kind(1), other);
         assert_eq!(with_every_kind(1).hash(), other.hash());
-        // The same nodes under another leader are another fault.
+        // A fault with the same nodes but a different leader is a different fault.
         other.faults[0].leader = 3;
         assert_ne!(with_every_kind(1).hash(), other.hash());
     }

@@ -7,11 +7,12 @@ use super::target::Target;
 /// The definition of a kind of fault.
 #[derive(Clone, Copy)]
 pub struct FaultSpec {
-    /// The name of the kind in `--faults` and in files: the name in the list below, in kebab-case.
+    /// The name in `--faults` and in files. It is the name of the `FaultKind` variant, in
+    /// kebab-case.
     pub name: &'static str,
     /// A description of the fault that follows "five servers, ".
     pub phrase: &'static str,
-    /// The shortest time in which the fault can have an effect, an election included.
+    /// The shortest duration in which the fault can have an effect, including an election.
     pub least_ms: u64,
     /// The smallest cluster for which the fault makes sense.
     pub least_nodes: usize,
@@ -29,11 +30,11 @@ impl FaultSpec {
 pub(super) enum FaultSteps {
     /// One step, which lasts as long as the fault.
     One(Target),
-    /// One step, with another target every second time.
+    /// One step, which alternates between two targets from fault to fault.
     Alternate([Target; 2]),
     /// Several steps between two times, one after the other or overlapping.
     Several(fn(u64, u64, &mut Xoshiro256PlusPlus) -> Vec<FaultStep>),
 }
 
-/// A target, and from when until when it is hit. Without an end, the step outlasts the run.
+/// A target with a start and an end, in milliseconds. A step without an end outlasts the run.
 pub(super) type FaultStep = (Target, u64, Option<u64>);

@@ -60,10 +60,10 @@ impl FaultPlan {
             return Err(PlanError::TooFewNodesForStress { nodes_min: NODES_MIN });
         }
         let long_ms = long_ms.max(LONG_PARTITION_MS_MIN);
-        let least_seconds = (2 * CALM_MS + long_ms + ROUND_MS_MAX + REST_MS).div_ceil(1_000);
-        let seconds = seconds.unwrap_or(DEFAULT_SECONDS.max(least_seconds));
-        if seconds < least_seconds {
-            return Err(PlanError::TooShortForStress { seconds_min: least_seconds });
+        let min_seconds = (2 * CALM_MS + long_ms + ROUND_MS_MAX + REST_MS).div_ceil(1_000);
+        let seconds = seconds.unwrap_or(DEFAULT_SECONDS.max(min_seconds));
+        if seconds < min_seconds {
+            return Err(PlanError::TooShortForStress { seconds_min: min_seconds });
         }
 
         let length_ms = seconds * 1_000;

@@ -44,7 +44,7 @@ impl Target {
 }
 
 impl Candidates {
-    /// Returns a minority of the largest size, with the leader in it.
+    /// Returns the largest possible minority that includes the leader.
     pub fn minority_with(&self, leader: NodeId, others: &[NodeId]) -> Vec<NodeId> {
         let mut nodes = others[..self.minority - 1].to_vec();
         nodes.push(leader);
@@ -61,7 +61,7 @@ impl Candidates {
         Cut { links: self.links(wanted) }.into()
     }
 
-    /// Cuts all links between these nodes and the others.
+    /// Returns a partition between these nodes and all others.
     pub fn separate(&self, side: &[NodeId]) -> FaultAction {
         self.cut(|(from, to)| side.contains(&from) != side.contains(&to))
     }
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_is_cut_in_one_direction_is_open_in_the_other() {
+    fn a_link_that_is_blocked_in_one_direction_is_open_in_the_other() {
         let unheard = begin(FaultKind::Oneway, 0, 0, 5, 4, 1);
         assert!(unheard.heard_by(4).is_empty() && unheard.heard_by(1).contains(&4));
         let deaf = begin(FaultKind::Oneway, 1, 0, 5, 4, 1);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_outside_of_the_core_are_cut_off_and_a_majority_is_left() {
+    fn nodes_outside_of_the_core_are_isolated_and_a_majority_is_left() {
         for nodes in [3, 5, 7] {
             for seed in 0..20 {
                 let cut = begin(FaultKind::CoreOnly, 0, 1, nodes, 1, seed);

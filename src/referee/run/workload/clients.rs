@@ -1,5 +1,5 @@
-//! Clients of a run: processes that are bound to nodes, each with at most one call at a time. The
-//! rate of calls does not depend on answers.
+//! The clients of a run. Each is bound to a node, and has at most one operation in flight.
+//! Operations are scheduled independently of response times.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use super::holders::{HolderStep, HoldingClient};
 use crate::run::history::Operation;
 use crate::run::system::{Abilities, Completion};
 
-/// Time between two looks for planned calls.
+/// How often a client checks whether a planned operation is due.
 const PLANNED_PERIOD: Duration = Duration::from_millis(20);
-/// Least number of tries for a final read, and the time between them.
+/// Minimum number of attempts at a final read, and the pause between them.
 pub const READ_TRIES: usize = 8;
 const READ_PAUSE: Duration = Duration::from_millis(250);
 /// Clients on each node that make the final reads. More could overload a cluster that has just
@@ -30,7 +30,7 @@ const LONG_FAULT_MS: u64 = 4_000;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct RunClients {
-    /// Clients for random calls, spread over all nodes.
+    /// Clients for random operations, spread over all nodes.
     pub random: Vec<ClientProcess>,
     /// One client on each node for planned writes.
     pub writing: Vec<ClientProcess>,
@@ -64,7 +64,7 @@ pub fn create_clients(run: &RunContext, abilities: Abilities) -> RunClients {
     }
 }
 
-/// Makes random calls until `end`, and leaves out those whose time comes during another call.
+/// Performs random operations until `end`. Skips any that fall due while another is in flight.
 pub async fn make_random_calls(
     run: Arc<RunContext>,
     mut caller: ClientProcess,
@@ -73,7 +73,7 @@ pub async fn make_random_calls(
     is_throttled: bool,
     end: Duration,
 ) -> ClientProcess {
-    let mut chance = Xoshiro256PlusPlus::seed_from_u64(
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(
         seed ^ (caller.process + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15),
     );
     let mean = clients as f64 / f64::from(run.settings.rate);
@@ -82,9 +82,10 @@ pub async fn make_random_calls(
     let end = run.instant(end);
     let mut next = run.instant(Duration::ZERO);
     loop {
-        // Exponential gaps make a Poisson process, as if every call came from another client.
+        // Exponential gaps form a Poisson process, as if each operation came from an independent
+        // client.
         next +=
-            Duration::from_secs_f64((-mean * (1.0 - chance.random::<f64>()).ln()).min(longest_gap));
+            Duration::from_secs_f64((-mean * (1.0 - rng.random::<f64>()).ln()).min(longest_gap));
         if next < Instant::now() {
             continue;
         }
@@ -94,7 +95,7 @@ pub async fn make_random_calls(
         sleep_until(next).await;
         if is_throttled {
             let is_long_fault = run.active_faults().separates_for(LONG_FAULT_MS);
-            if !chance.random_bool(run.throttle().share(is_long_fault)) {
+            if !rng.random_bool(run.throttle().share(is_long_fault)) {
                 continue;
             }
         }
@@ -113,7 +114,7 @@ pub async fn make_random_calls(
     }
 }
 
-/// Makes the planned reads or writes of the process's node until `end`.
+/// Performs the reads or writes that are planned for the client's node, until `end`.
 pub async fn make_planned_calls(
     run: Arc<RunContext>,
     mut caller: ClientProcess,
@@ -132,7 +133,7 @@ pub async fn make_planned_calls(
     caller
 }
 
-/// Holds names under one lease after the other until `end`. Returns all names and groups.
+/// Holds names under successive leases until `end`. Returns the names and groups that it used.
 pub async fn hold_names(
     run: Arc<RunContext>,
     mut caller: ClientProcess,
@@ -184,12 +185,11 @@ fn move_to_next_node(run: &RunContext, caller: &mut ClientProcess) {
     caller.client = run.running.client(caller.node);
 }
 
-/// Reads every key once, through the core nodes, with retries. A heal may cause one more election,
-/// so retries continue for as long as the nodes have to agree.
+/// Reads every key once through the majority, with retries. Healing a partition may cause another
+/// election, so retries continue for `agree_within`.
 ///
-/// No request starts after twice that time, whatever the nodes do. Returns the number of keys that
-/// were given up for this reason. With `finds_leader`, a client moves to the next node after a
-/// failure.
+/// No request starts after twice that time. Returns the number of keys that remained unread for
+/// this reason. With `finds_leader`, a client moves to the next node after a failure.
 pub async fn read_everything(
     run: &Arc<RunContext>,
     callers: Vec<ClientProcess>,

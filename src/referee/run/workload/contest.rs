@@ -1,14 +1,14 @@
-//! Planned part of the workload, made for the faults of the schedule. Each call is for one node and
-//! one time.
+//! The part of the workload that is planned around the faults. Each operation has a node and a
+//! time.
 //!
 //! *Contested names* are new names that `alice` and `bob` register on the two sides of a partition
 //! as it begins. They read them during the fault and after it, and otherwise leave them alone.
 //! Every second name is under a lease that is kept alive beyond the fault, so that its owner can be
 //! notified of its loss.
 //!
-//! *Kept names* are registered before a fault. During the fault, one is given up on the smaller
-//! side, one on the larger side, and one not at all. None is ever registered again, so a name that
-//! returns was resurrected, and a missing one was lost.
+//! *Kept names* are three names that are registered before a fault. During the fault, one is
+//! released in the minority, one is released in the majority, and one stays registered. They are
+//! never registered again, so a name that reappears was resurrected, and a missing name was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,25 +22,25 @@ use crate::run::system::{Abilities, Completion};
 
 /// Contested names of the first partition. Later partitions add a number.
 pub const CONTESTED: [&str; 4] = ["scheduler", "mailer", "cleaner", "indexer"];
-/// Time between the two registrations of a contested name. The first owner cannot have heard of the
-/// other one, even if a link is cut in one direction only.
+/// Time between the two registrations of a contested name. It ensures that the first owner cannot
+/// know of the second, even in a one-way partition.
 const HEAD_START: Duration = Duration::from_millis(100);
 const KEPT: usize = 3;
-/// Lease of every second contested name. It is kept alive for some time after the fault.
+/// TTL of the lease that every other contested name has. The lease outlives the fault.
 const LEASE_TTL_MS: u64 = 3_000;
 const KEEP_PERIOD: Duration = Duration::from_millis(600);
 const KEPT_AFTER: Duration = Duration::from_millis(3_000);
-/// Short lease of a name that each node's client keeps alive as a fault begins.
+/// TTL of the short lease that each node's client keeps alive while a fault begins.
 const SHORT_LEASE_TTL_MS: u64 = 1_000;
 const SHORT_LEASE_PERIOD: Duration = Duration::from_millis(250);
 const SHORT_LEASE_TIME: Duration = Duration::from_millis(4_000);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// Time for which calls are planned if a fault lasts.
+/// The duration that the plan assumes for a permanent fault.
 const LASTING: Duration = Duration::from_secs(3);
-/// Unknown outcomes after which a side gives up a contested name.
+/// Maximum number of retries of a contested registration after an unknown outcome.
 const UNKNOWN_MAX: u32 = 1;
 
-/// Planned calls. All times are since the run began.
+/// The planned operations. All times are measured from the start of the run.
 pub struct Contest {
     nodes: Vec<NodeId>,
     due: BTreeMap<NodeId, Vec<PlannedCall>>,
@@ -59,12 +59,12 @@ pub struct Contest {
 pub struct PlannedCall {
     pub operation: Operation,
     at: Duration,
-    /// Time after which the call is not made or repeated any more.
+    /// The time after which the operation is no longer sent or retried.
     until: Duration,
     unknown: u32,
 }
 
-/// The planned calls that one client makes.
+/// The kind of planned operation that a client performs.
 ///
 /// Reads have their own client. An isolated leader lets every write time out, so reads that waited
 /// behind those writes would never reach the node that is most likely to return a stale value.
@@ -79,7 +79,7 @@ pub enum PlannedKind {
 pub struct ExpectedFault {
     pub id: u64,
     pub at: Duration,
-    /// Time since which no other fault was in force.
+    /// The time at which the previous fault ends.
     pub calm_since: Duration,
 }
 
@@ -120,7 +120,7 @@ impl Contest {
         &self.used
     }
 
-    /// Plans the calls for a fault that is now in force.
+    /// Plans the operations for a fault that has just begun.
     pub fn began(&mut self, fault: &Fault, active: &ActiveFaults, now: Duration) {
         let on = |wanted: Side| {
             self.nodes.iter().copied().filter(move |node| active.side(*node) == wanted)
@@ -136,7 +136,7 @@ impl Contest {
         let choices = self.partitions * CONTESTED.len()..;
         let pairs = choices
             .take(CONTESTED.len())
-            .map_while(|k| self.unaware_pair(active, k))
+            .map_while(|k| self.partitioned_pair(active, k))
             .collect::<Vec<_>>();
         self.partitions += usize::from(!pairs.is_empty());
         for (k, pair) in pairs.into_iter().enumerate() {
@@ -145,7 +145,8 @@ impl Contest {
                 nth => format!("{}-{nth}", CONTESTED[k]),
             };
             let [alice, bob] = pair;
-            // Each side wins now and then, if neither hears the other.
+            // If the partition blocks both directions, vary who goes first, so that each side wins
+            // sometimes.
             let bob_first = k >= 2 && !active.audience(bob).contains(&alice);
             for (node, owner, is_first) in [(alice, "alice", !bob_first), (bob, "bob", bob_first)] {
                 let at = now
@@ -172,7 +173,7 @@ impl Contest {
         }
     }
 
-    /// Plans the calls after a fault, which is no longer in force.
+    /// Plans the reads that follow the end of a fault.
     pub fn ended(&mut self, fault: &Fault, now: Duration) {
         for (name, pair) in self.contested.get(&fault.id).cloned().unwrap_or_default() {
             for node in pair {
@@ -188,7 +189,7 @@ impl Contest {
         }
     }
 
-    /// Returns a planned call that is due. Its result is passed to [`learn`](Self::learn).
+    /// Returns a planned operation that is due. Pass its result to [`learn`](Self::learn).
     pub fn next(&mut self, node: NodeId, kind: PlannedKind, now: Duration) -> Option<PlannedCall> {
         let due = self.due.get_mut(&node)?;
         due.retain(|planned| planned.until >= now);
@@ -249,9 +250,9 @@ impl Contest {
                     result: Some(RegisterResult::NoLease), ..
                 }),
             ) => self.plan_after(node, operation, again, planned.until, planned.unknown),
-            // Each lease has one owner, so nobody else repeats this call.
+            // Each lease has exactly one owner, so this cannot be retried under another owner.
             (Operation::Register { lease: Some(_), .. }, Completion::Info(_)) => {}
-            // The next call has another owner, which shows which of the two took effect.
+            // The retry uses another owner, so that the history shows which attempt took effect.
             (Operation::Register { name, owner, .. }, Completion::Info(_))
                 if planned.unknown < UNKNOWN_MAX =>
             {
@@ -266,9 +267,9 @@ impl Contest {
         }
     }
 
-    /// Chooses two nodes of which the second cannot learn what the first does: one on the smallest
-    /// side, the other on the largest. None: no node is cut off.
-    fn unaware_pair(&self, active: &ActiveFaults, k: usize) -> Option<[NodeId; 2]> {
+    /// Chooses a node on the smallest side, and a node on the largest side that the first node's
+    /// writes cannot reach. Returns `None` if there is no partition.
+    fn partitioned_pair(&self, active: &ActiveFaults, k: usize) -> Option<[NodeId; 2]> {
         let audience = |node: &NodeId| active.audience(*node).len();
         let up = self.nodes.iter().copied().filter(|node| active.is_up(*node)).collect::<Vec<_>>();
         let least = up.iter().map(audience).min()?;
@@ -322,9 +323,8 @@ impl Contest {
         }
     }
 
-    /// Registers a name of a node under a short lease, which is kept alive there from before the
-    /// fault until some way into it. So a node that promises what it cannot keep has a client to
-    /// promise it to.
+    /// Registers a name under a short lease, which is kept alive at one node from before the fault
+    /// until well into it. This exposes a node that acknowledges keep-alives that it cannot honour.
     fn plan_short_lease(&mut self, fault: u64, node: NodeId, at: Duration) {
         let name = format!("session-{fault}-{node}");
         let until = at + SHORT_LEASE_TIME;
@@ -366,8 +366,8 @@ impl Contest {
     }
 }
 
-/// Returns the call that registers a name. An owner registers a name once, under one lease at most,
-/// because checkers tell grants apart by their owners.
+/// Returns the operation that registers a name. An owner registers a name only once, under at most
+/// one lease, because the checkers identify grants by their owners.
 fn registration(name: &str, owner: &str, lease: Option<&str>) -> Operation {
     Operation::Register {
         name: name.to_owned(),
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn kept_names_are_registered_before_and_two_of_three_given_up_during_the_fault() {
+    fn kept_names_are_registered_before_and_two_of_three_released_during_the_fault() {
         let (fault, active) = cut();
         let mut contest = contest();
         for (node, planned) in made_until(&mut contest, ms(1_400)) {

@@ -18,26 +18,26 @@ use crate::run::faults::active::ActiveFaults;
 use crate::run::history::{ANSWER_DROPPED, Operation, Process, Side};
 use crate::run::system::{Completion, Running, SystemClient};
 
-/// Time beyond its deadline after which the referee gives up on a call.
+/// How long the referee waits beyond an operation's deadline for the client to return.
 const MARGIN: Duration = Duration::from_millis(500);
 
-/// Time between two checks of whether the referee itself is late.
+/// How often the referee checks whether it has stalled itself.
 const TICK: Duration = Duration::from_millis(20);
-/// Lateness from which on the history has a stall. The bounds of all promises allow for less.
+/// The shortest delay that is recorded as a stall. All time limits tolerate shorter delays.
 const STALL: Duration = Duration::from_millis(100);
 
-/// Settings of a run. They are the same for all systems, but for the times of a system's pace.
+/// Settings of a run. They are the same for all systems, unless a system's `Pace` overrides them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Calls per second, by all clients together.
+    /// Total operations per second, over all clients.
     pub rate: u32,
-    /// Time that a call may take.
+    /// Timeout of an operation.
     pub timeout: Duration,
-    /// Number of clients on each node that make random calls.
+    /// Number of clients per node that perform random operations.
     pub clients_per_node: usize,
     /// Time between two observations of each node.
     pub view_period: Duration,
-    /// Time in which all nodes must agree after the last call.
+    /// Time allowed for all nodes to converge after the last operation.
     pub agree_within: Duration,
 }
 
@@ -60,8 +60,8 @@ pub struct RunContext {
     /// Held while links or clocks are set.
     pub turn: tokio::sync::Mutex<()>,
     active_faults: Mutex<ActiveFaults>,
-    /// Chooses the answers that a fault drops.
-    chance: Mutex<Xoshiro256PlusPlus>,
+    /// Chooses the responses that a fault drops.
+    rng: Mutex<Xoshiro256PlusPlus>,
     dropped: AtomicU64,
     generator: Mutex<Generator>,
     contest: Mutex<Contest>,
@@ -70,7 +70,7 @@ pub struct RunContext {
 }
 
 impl RunContext {
-    /// Creates the shared state. `seed` chooses the answers that faults drop.
+    /// Creates the shared state. `seed` determines which responses are dropped.
     pub fn new(
         running: Box<dyn Running>,
         settings: Settings,
@@ -79,7 +79,7 @@ impl RunContext {
         seed: u64,
     ) -> Self {
         let active_faults = Mutex::new(ActiveFaults::new(running.nodes()));
-        let chance = Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed));
+        let rng = Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed));
         let generator = Mutex::new(generator);
         let contest = Mutex::new(contest);
         let recorder = Recorder::start();
@@ -93,7 +93,7 @@ impl RunContext {
             settings,
             turn,
             active_faults,
-            chance,
+            rng,
             dropped,
             generator,
             contest,
@@ -102,8 +102,8 @@ impl RunContext {
         }
     }
 
-    /// Returns the faults in force. Locks are held for a few lines and never across an await, and a
-    /// panic inside one ends the run anyway.
+    /// Returns the active faults. The locks of this type must not be held across an await.
+    /// Poisoning is ignored, because a panic aborts the run anyway.
     pub fn active_faults(&self) -> MutexGuard<'_, ActiveFaults> {
         self.active_faults.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -138,23 +138,23 @@ impl RunContext {
         active_faults.nodes().iter().copied().filter(inside).collect()
     }
 
-    /// Returns how many answers were dropped since the last call.
+    /// Returns the number of dropped responses, and resets the counter.
     pub fn answers_dropped(&self) -> u64 {
         self.dropped.swap(0, Ordering::Relaxed)
     }
 
-    /// Returns whether a fault drops this answer.
+    /// Decides whether a fault drops the next response from this node.
     fn drops_answer(&self, node: NodeId) -> bool {
         let percent = self.active_faults().answers_lost(node);
         percent > 0
             && self
-                .chance
+                .rng
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .random_ratio(percent.into(), 100)
     }
 
-    /// Records each time in which the referee itself did not run, until the task ends.
+    /// Records each period in which the referee itself did not run, until the task is aborted.
     pub async fn record_stalls(self: Arc<Self>) {
         let mut ran = self.now();
         loop {
@@ -170,12 +170,12 @@ impl RunContext {
         self.recorder.began().elapsed()
     }
 
-    /// Returns the instant at a time of the run.
+    /// Converts a time since the start of the run to an instant.
     pub fn instant(&self, since: Duration) -> Instant {
         self.recorder.began() + since
     }
 
-    /// Makes and records one call of a client.
+    /// Performs one client operation, and records it in the history.
     pub async fn call(&self, caller: &mut ClientProcess, operation: &Operation) -> Completion {
         let process = Process::Client(caller.process);
         let invoked = self.recorder.invoke(process, caller.node, self.side(caller.node), operation);
@@ -194,7 +194,7 @@ impl RunContext {
             completion = nothing_known(ANSWER_DROPPED);
         }
         if let Completion::Info(_) = completion {
-            // The call can take effect at any later time, so the process must end.
+            // The operation may take effect at any later time, so its process number is retired.
             caller.process += caller.step;
             caller.client = self.running.client(caller.node);
         }
@@ -203,7 +203,7 @@ impl RunContext {
     }
 }
 
-/// Process of the history, with the client for its calls.
+/// A process in the history, and the client that performs its operations.
 pub struct ClientProcess {
     pub process: u64,
     /// Added to the process's number when it has to be replaced.

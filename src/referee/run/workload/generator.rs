@@ -1,8 +1,8 @@
-//! Random part of the workload: calls about a small pool of names and groups.
+//! The random part of the workload: operations on a small pool of names and groups.
 //!
-//! A key is replaced after a number of calls, or after too many unknown outcomes, so that the
-//! history of each key is short enough to be checked. The same seed and the same results lead to
-//! the same calls.
+//! A key is replaced after a number of operations, or after too many unknown outcomes, so that its
+//! history stays short enough to check. Given the same seed and results, the generator produces the
+//! same operations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,18 +19,18 @@ pub const MESSAGE_PREFIX: &str = "message-";
 
 const NAMES: usize = 12;
 const GROUPS: usize = 3;
-/// Number of members: few enough that joins and leaves of one member meet.
+/// Number of distinct members. It is small, so that joins and leaves of the same member race.
 const MEMBERS: u32 = 12;
-/// Calls about a key before it is replaced.
+/// Maximum number of operations on a key before it is replaced.
 const NAME_CALLS_MAX: u32 = 60;
 const GROUP_CALLS_MAX: u32 = 150;
-/// Unknown outcomes before a key is replaced, because each can double the search.
+/// Maximum number of unknown outcomes per key. Each one can double the checker's search space.
 const UNKNOWN_MAX: u32 = 3;
-/// Calls about one key at the same time.
+/// Maximum number of concurrent operations on one key.
 const OPEN_MAX: u32 = 10;
 
 pub struct Generator {
-    chance: Xoshiro256PlusPlus,
+    rng: Xoshiro256PlusPlus,
     abilities: Abilities,
     /// Makes all requests if the system has registers.
     registers: Option<RegisterGenerator>,
@@ -39,7 +39,7 @@ pub struct Generator {
     names_made: u64,
     groups_made: u64,
     owners_made: u64,
-    /// Last calls about names that were replaced.
+    /// Pending operations that release the names that were replaced.
     last_calls: VecDeque<Operation>,
     names_used: BTreeSet<String>,
     groups_used: BTreeSet<String>,
@@ -51,16 +51,16 @@ struct PoolKey {
     calls: u32,
     unknown: u32,
     open: u32,
-    /// Last granted tokens by member. Names have them under the empty text.
+    /// The latest fencing token of each member. A name stores its own under the empty string.
     tokens: BTreeMap<String, String>,
-    /// The fencing tokens before those.
+    /// The previous fencing token of each member.
     stale_tokens: BTreeMap<String, String>,
 }
 
 impl Generator {
     pub fn new(seed: u64, abilities: Abilities) -> Self {
         let mut generator = Self {
-            chance: Xoshiro256PlusPlus::seed_from_u64(seed),
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             abilities,
             registers: abilities.registers.then(RegisterGenerator::new),
             names: Vec::new(),
@@ -92,16 +92,16 @@ impl Generator {
         self.registers.iter().flat_map(RegisterGenerator::final_reads)
     }
 
-    /// Returns the next call. Its result is passed to [`learn`](Self::learn).
+    /// Returns the next operation. Pass its result to [`learn`](Self::learn).
     pub fn next_call(&mut self) -> Operation {
         if let Some(registers) = &mut self.registers {
-            return registers.next_request(&mut self.chance);
+            return registers.next_request(&mut self.rng);
         }
         if let Some(operation) = self.last_calls.pop_front() {
             return operation;
         }
         let about_name = match (self.abilities.names, self.abilities.groups) {
-            (true, true) => self.chance.random_ratio(4, 5),
+            (true, true) => self.rng.random_ratio(4, 5),
             (names, _) => names,
         };
         let operation = if about_name { self.name_call() } else { self.group_call() };
@@ -147,8 +147,8 @@ impl Generator {
     fn name_call(&mut self) -> Operation {
         let at = self.pick(Pool::Names);
         let name = self.names[at].key.clone();
-        let token = self.names[at].choose_token("", &mut self.chance);
-        match self.chance.random_range(0..100) {
+        let token = self.names[at].choose_token("", &mut self.rng);
+        match self.rng.random_range(0..100) {
             0..36 => {
                 self.owners_made += 1;
                 Operation::Register {
@@ -168,16 +168,16 @@ impl Generator {
         let at = self.pick(Pool::Groups);
         let group = self.groups[at].key.clone();
         if !self.abilities.leaves {
-            if self.chance.random() {
+            if self.rng.random() {
                 return Operation::Members { group, result: None };
             }
             let member = format!("{MESSAGE_PREFIX}{}", self.owners_made);
             self.owners_made += 1;
             return Operation::Join { group, member, lease: None, result: None };
         }
-        let member = format!("guest-{}", self.chance.random_range(1..=MEMBERS));
-        let token = self.groups[at].choose_token(&member, &mut self.chance);
-        match self.chance.random_range(0..100) {
+        let member = format!("guest-{}", self.rng.random_range(1..=MEMBERS));
+        let token = self.groups[at].choose_token(&member, &mut self.rng);
+        match self.rng.random_range(0..100) {
             0..38 => Operation::Join { group, member, lease: None, result: None },
             38..52 if token.is_some() => Operation::Leave { group, member, token, result: None },
             38..60 => Operation::Leave { group, member, token: None, result: None },
@@ -185,16 +185,16 @@ impl Generator {
         }
     }
 
-    /// Chooses a key for one more call, and replaces a used one first.
+    /// Chooses the key for the next operation, replacing it first if it has reached a limit.
     fn pick(&mut self, pool: Pool) -> usize {
         let (keys, calls_max) = match pool {
             Pool::Names => (&self.names, NAME_CALLS_MAX),
             Pool::Groups => (&self.groups, GROUP_CALLS_MAX),
         };
-        let free = (0..keys.len()).filter(|at| keys[*at].open < OPEN_MAX).choose(&mut self.chance);
+        let free = (0..keys.len()).filter(|at| keys[*at].open < OPEN_MAX).choose(&mut self.rng);
         let free =
             free.map(|at| (at, keys[at].calls >= calls_max || keys[at].unknown >= UNKNOWN_MAX));
-        // All keys are busy, so the pool grows by one for good.
+        // If all keys are busy, the pool permanently grows by one.
         let (at, used_up) = free.unwrap_or((keys.len(), true));
         if used_up {
             self.replace(pool, at);
@@ -222,9 +222,9 @@ impl Generator {
             return;
         }
         let old = std::mem::replace(&mut keys[at], fresh);
-        // Most names are given up when they are replaced, so that views stay small. The others can
-        // get lost, which the analysis would notice.
-        if matches!(pool, Pool::Names) && self.chance.random_ratio(2, 3) {
+        // Most replaced names are released, so that views stay small. The rest stay registered, so
+        // that the analysis can detect their loss.
+        if matches!(pool, Pool::Names) && self.rng.random_ratio(2, 3) {
             let token = old.tokens.get("").cloned();
             self.last_calls.push_back(Operation::Unregister { name: old.key, token, result: None });
         }
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
     use crate::run::history::RegisterResult;
 
-    /// Makes calls and answers each of them.
+    /// Generates operations, and completes each of them immediately.
     fn run(
         seed: u64,
         calls: usize,
@@ -303,13 +303,13 @@ mod tests {
     }
 
     #[test]
-    fn one_seed_makes_one_workload() {
+    fn the_same_seed_generates_the_same_workload() {
         assert_eq!(run(1, 2_000, granted).0, run(1, 2_000, granted).0);
         assert_ne!(run(1, 2_000, granted).0, run(2, 2_000, granted).0);
     }
 
     #[test]
-    fn a_system_gets_no_calls_that_it_does_not_support() {
+    fn a_system_gets_no_operations_that_it_does_not_support() {
         let mut generator = Generator::new(7, Abilities::NAMES);
         assert!((0..1_000).all(|_| matches!(generator.next_call().key(), ObjectKey::Name(_))));
     }
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_call_is_made() {
+    fn every_kind_of_operation_is_made() {
         let (calls, _) = run(4, 2_000, granted);
         let bare =
             |operation: &Operation| matches!(operation, Operation::Unregister { token: None, .. });
@@ -374,13 +374,13 @@ mod tests {
                 *per_name.entry(name).or_insert(0) += 1;
             }
         }
-        // Three calls, and the last one that gives up the name.
+        // Three operations, plus the final one that releases the name.
         assert!(per_name.values().all(|calls| *calls <= 4), "{per_name:?}");
         assert_eq!(per_name.len(), generator.used().0.len());
     }
 
     #[test]
-    fn at_most_ten_calls_on_one_key_are_under_way() {
+    fn at_most_ten_operations_on_one_key_are_in_flight() {
         let mut generator = Generator::new(6, Abilities::ALL);
         let mut open = BTreeMap::new();
         for _ in 0..1_000 {

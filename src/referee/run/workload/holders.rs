@@ -1,16 +1,16 @@
 //! Clients that hold names under leases.
 //!
-//! Each client creates a lease, registers and joins under it, and keeps it alive through any node.
-//! While it is certain to hold its names, it writes to the resources that they guard. Then it lets
-//! the lease run out, revokes it, or gives up its names. If the lease ran out, the client writes
-//! again long after that, like a process that was asleep, and its token must stop it.
+//! Each client creates a lease, attaches names and a membership to it, and keeps it alive through
+//! any node. While it is certain that it holds its names, it writes to the resources that they
+//! guard. It then lets the lease expire, revokes it, or releases its names. Long after an expiry,
+//! the client writes again like a process that was paused, and fencing must reject that write.
 //!
-//! Now and then the client plays an operator, and ends one of its own entries by force. It goes on
-//! believing in the entry, until the digest of a keep-alive shows the loss (protocol H1). It also
-//! tries to use leases that are over, which must not bring them back.
+//! Occasionally the client acts as an operator, and force-deletes one of its own entries. It keeps
+//! assuming that it holds the entry until the digest of a keep-alive reveals the loss (protocol
+//! H1). It also tries to use expired and revoked leases, which must not revive them.
 //!
-//! The same seed and the same results at the same times lead to the same calls. Each lease has an
-//! owner of its own, so that the end of a lease shows whose grants ended.
+//! Given the same seed, results and times, a client performs the same operations. Each lease has
+//! its own owner, so the history shows which grants disappear with which lease.
 
 use std::time::Duration;
 
@@ -23,17 +23,17 @@ use crate::run::history::{
 };
 use crate::run::system::{Abilities, Completion};
 
-/// Names that holders compete for at a time.
+/// Number of names that the holders compete for at any time.
 const NAMES: u64 = 2;
-/// Time after which new names replace these, so that the history of each name stays short.
-const NAMES_LAST: Duration = Duration::from_secs(6);
-/// Times to live, one of which each lease has. The first is the shortest that is allowed.
+/// How often these names are replaced, so that the history of each name stays short.
+const NAME_ROTATION_PERIOD: Duration = Duration::from_secs(6);
+/// The TTLs that a lease chooses from. The first is the minimum that the server allows.
 const TTLS_MS: [u64; 4] = [1_000, 1_200, 1_500, 2_500];
 const RETRY_AFTER: Duration = Duration::from_millis(280);
 const WRITE_PERIOD: Duration = Duration::from_millis(300);
 const RENEW_PERIOD: Duration = Duration::from_millis(1_100);
-/// Time between the writes of a sleeper, from when its lease may have run out. It writes several
-/// times, because it has not noticed.
+/// Interval between the late writes of a paused holder, starting when its lease may have expired.
+/// It writes several times, because it has not noticed the expiry.
 const SLEEP: Duration = Duration::from_millis(1_200);
 const WAKES: u32 = 3;
 const PAUSE: Duration = Duration::from_millis(150);
@@ -44,7 +44,7 @@ pub const PREFIX: &str = "lock-";
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum HolderStep {
-    /// Call whose result the holder needs for its next step.
+    /// An operation whose result the holder needs for its next step.
     Call {
         operation: Operation,
         node: NodeId,
@@ -63,16 +63,16 @@ pub struct HoldingClient {
     home: NodeId,
     nodes: Vec<NodeId>,
     abilities: Abilities,
-    chance: Xoshiro256PlusPlus,
+    rng: Xoshiro256PlusPlus,
     leases_made: u64,
     held: Option<HeldLease>,
     /// Time before which no new lease begins.
     rest_until: Duration,
-    /// Writes of sleepers, with the times at which they wake.
-    sleepers: Vec<(Duration, String, String, String)>,
-    /// Calls under leases that are over, with the times at which they are due, and their nodes.
+    /// Late writes of paused holders: due time, name, owner and fencing token.
+    late_writes: Vec<(Duration, String, String, String)>,
+    /// Operations on expired or revoked leases, each with its due time and node.
     late_calls: Vec<(Duration, Operation, NodeId)>,
-    /// Names and groups of all calls so far.
+    /// All names and groups that were used so far.
     used: (Vec<String>, Vec<String>),
 }
 
@@ -80,9 +80,9 @@ pub struct HoldingClient {
 struct HeldLease {
     lease: String,
     ttl: Duration,
-    /// Whether the creation was answered.
+    /// Whether the creation was acknowledged.
     made: bool,
-    /// Time until which the lease certainly lives.
+    /// The time until which the lease is certainly alive.
     certain_until: Duration,
     next_keep: Duration,
     keeps: u64,
@@ -91,10 +91,10 @@ struct HeldLease {
     names: Vec<Claim>,
     group: Option<Claim>,
     seen: Vec<String>,
-    /// When the client stops keeping the lease, and how.
+    /// When and how the client stops using the lease.
     stops_at: Duration,
     ending: Ending,
-    /// When an operator ends one of the entries.
+    /// When one of the entries is force-deleted.
     loses_at: Option<Duration>,
 }
 
@@ -108,26 +108,26 @@ struct Claim {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
-    RunOut,
+    Expire,
     Revoke,
-    /// Gives up the names one by one. The lease then runs out with nothing but a membership.
-    GiveUp,
+    /// Releases the names one by one. The lease then expires with only a membership attached.
+    Release,
 }
 
 impl HoldingClient {
     pub fn new(id: u64, home: NodeId, nodes: Vec<NodeId>, abilities: Abilities, seed: u64) -> Self {
-        let chance =
+        let rng =
             Xoshiro256PlusPlus::seed_from_u64(seed ^ (id + 77).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         Self {
             id,
             home,
             nodes,
             abilities,
-            chance,
+            rng,
             leases_made: 0,
             held: None,
             rest_until: Duration::ZERO,
-            sleepers: Vec::new(),
+            late_writes: Vec::new(),
             late_calls: Vec::new(),
             used: (Vec::new(), Vec::new()),
         }
@@ -138,8 +138,8 @@ impl HoldingClient {
     }
 
     pub fn next(&mut self, now: Duration) -> HolderStep {
-        if let Some(at) = self.sleepers.iter().position(|(wakes, ..)| *wakes <= now) {
-            let (_, name, owner, token) = self.sleepers.swap_remove(at);
+        if let Some(at) = self.late_writes.iter().position(|(wakes, ..)| *wakes <= now) {
+            let (_, name, owner, token) = self.late_writes.swap_remove(at);
             return HolderStep::Write { name, owner, token };
         }
         if let Some(at) = self.late_calls.iter().position(|(due, ..)| *due <= now) {
@@ -158,11 +158,12 @@ impl HoldingClient {
         if now >= held.next_keep {
             return self.keep_alive();
         }
-        self.end_by_force(now).or_else(|| self.act(now)).unwrap_or(HolderStep::Wait(IDLE))
+        self.force_delete(now).or_else(|| self.act(now)).unwrap_or(HolderStep::Wait(IDLE))
     }
 
-    /// Ends a name of the lease, or else its membership, if that is due. The claim keeps its token.
-    fn end_by_force(&mut self, now: Duration) -> Option<HolderStep> {
+    /// Force-deletes one of the lease's names, or else its membership, if that is due. The claim
+    /// keeps its fencing token, because the holder is not supposed to know.
+    fn force_delete(&mut self, now: Duration) -> Option<HolderStep> {
         let held = self.held.as_mut().filter(|_| self.abilities.tokens)?;
         held.loses_at.take_if(|at| *at <= now)?;
         let entry =
@@ -180,20 +181,20 @@ impl HoldingClient {
     fn begin(&mut self, now: Duration) -> HolderStep {
         self.leases_made += 1;
         let lease = format!("holder-{}-{}", self.id, self.leases_made);
-        let ttl_ms = TTLS_MS[self.chance.random_range(0..TTLS_MS.len())];
+        let ttl_ms = TTLS_MS[self.rng.random_range(0..TTLS_MS.len())];
         let ttl = Duration::from_millis(ttl_ms);
-        let epoch = now.as_secs() / NAMES_LAST.as_secs();
-        let first = self.chance.random_range(0..NAMES);
-        let count = self.chance.random_range(1..=2);
+        let epoch = now.as_secs() / NAME_ROTATION_PERIOD.as_secs();
+        let first = self.rng.random_range(0..NAMES);
+        let count = self.rng.random_range(1..=2);
         let number = |k: u64| epoch * NAMES + (first + k) % NAMES + 1;
         let names = (0..count).map(|k| format!("{PREFIX}{}", number(k))).collect::<Vec<_>>();
         let group = self.abilities.groups.then(|| format!("{PREFIX}holders-{}", epoch + 1));
         self.used.0.extend(names.iter().cloned());
         self.used.1.extend(group.clone());
-        let ending = match self.chance.random_range(0..10) {
-            0..6 => Ending::RunOut,
+        let ending = match self.rng.random_range(0..10) {
+            0..6 => Ending::Expire,
             6..8 => Ending::Revoke,
-            _ => Ending::GiveUp,
+            _ => Ending::Release,
         };
         self.held = Some(HeldLease {
             lease: lease.clone(),
@@ -206,9 +207,9 @@ impl HoldingClient {
             names: names.into_iter().map(Claim::new).collect(),
             group: group.map(Claim::new),
             seen: Vec::new(),
-            stops_at: now + ttl + Duration::from_millis(self.chance.random_range(500..3_000)),
+            stops_at: now + ttl + Duration::from_millis(self.rng.random_range(500..3_000)),
             ending,
-            loses_at: self.chance.random_ratio(1, 3).then_some(now + ttl / 2),
+            loses_at: self.rng.random_ratio(1, 3).then_some(now + ttl / 2),
         });
         HolderStep::Call {
             operation: Operation::CreateLease { lease, ttl_ms, result: None },
@@ -217,12 +218,12 @@ impl HoldingClient {
     }
 
     fn keep_alive(&mut self) -> HolderStep {
-        let held = self.held.as_mut().expect("asked while it lives");
+        let held = self.held.as_mut().expect("only called while a lease is held");
         held.keeps += 1;
         // Every third keep-alive goes through another node.
         let away = held.keeps.is_multiple_of(3) && self.nodes.len() > 1;
         let node = match away {
-            true => self.nodes[self.chance.random_range(0..self.nodes.len())],
+            true => self.nodes[self.rng.random_range(0..self.nodes.len())],
             false => self.home,
         };
         held.is_away = node != self.home;
@@ -287,10 +288,10 @@ impl HoldingClient {
 
     fn stop(&mut self, now: Duration) -> HolderStep {
         let node = self.home;
-        let held = self.held.as_mut().expect("asked while it lives");
+        let held = self.held.as_mut().expect("only called while a lease is held");
         let lease = held.lease.clone();
         match held.ending {
-            Ending::RunOut => {
+            Ending::Expire => {
                 let certain_until = held.certain_until;
                 let names = held
                     .names
@@ -303,11 +304,12 @@ impl HoldingClient {
                         .collect::<Vec<_>>()
                 });
                 if self.abilities.tokens {
-                    self.sleepers.extend(asleep);
+                    self.late_writes.extend(asleep);
                 }
-                // At any node: one that is cut off has not learnt of the end, and must refuse too.
+                // Use any node, because even a partitioned node that missed the expiry must reject
+                // this.
                 if self.leases_made.is_multiple_of(2) {
-                    let node = self.nodes[self.chance.random_range(0..self.nodes.len())];
+                    let node = self.nodes[self.rng.random_range(0..self.nodes.len())];
                     let keep_alive = Operation::KeepAlive { lease, seen: Vec::new(), result: None };
                     self.late_calls.push((wake(WAKES), keep_alive, node));
                 }
@@ -318,7 +320,7 @@ impl HoldingClient {
                 self.end(now);
                 HolderStep::Call { operation: Operation::Revoke { lease, result: None }, node }
             }
-            Ending::GiveUp => {
+            Ending::Release => {
                 match held
                     .names
                     .iter_mut()
@@ -345,7 +347,7 @@ impl HoldingClient {
         self.rest_until = now + PAUSE;
     }
 
-    /// Takes the result of a call that was sent at `sent`.
+    /// Processes the result of an operation that was sent at `sent`.
     pub fn learn(
         &mut self,
         operation: &Operation,
@@ -372,7 +374,8 @@ impl HoldingClient {
         let Some(held) = self.held.as_mut().filter(is_about) else { return };
         let answer = match completion {
             Completion::Ok(answer) => answer,
-            // The call may have had an effect that nobody knows. The end of the lease removes it.
+            // The operation may have created an entry. Abandon the lease, so that the entry
+            // expires.
             Completion::Info(_)
                 if !matches!(operation, Operation::KeepAlive { .. } | Operation::Renew { .. }) =>
             {
@@ -407,15 +410,15 @@ impl HoldingClient {
                     .as_ref()
                     .is_some_and(|digest| *digest != TokenDigest::from_iter(tokens).to_string())
                 {
-                    // This node does not show what the holder believes it has.
+                    // The node's entries differ from those that the holder believes it has.
                     held.names
                         .iter_mut()
                         .chain(&mut held.group)
                         .for_each(|claim| claim.token = None);
                 }
             }
-            // Another node may be cut off. If its own node does not know the lease, the client
-            // makes a new one.
+            // Another node may just be partitioned, so retry. The client creates a new lease only
+            // if its own node does not know the lease.
             Operation::KeepAlive { result: Some(KeepAliveResult::Unknown), .. } if held.is_away => {
                 held.next_keep = now
             }
@@ -489,7 +492,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs a holder for so many milliseconds, and returns its steps with their times.
+    /// Runs a holder for `ms` milliseconds, and returns its steps with their times.
     fn run_holder(ms: u64, answer: impl Fn(&Operation) -> Completion) -> Vec<(u64, HolderStep)> {
         let mut holder = HoldingClient::new(1, 1, vec![1, 2, 3], Abilities::ALL, 9);
         let mut at = 0;
@@ -532,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_run_makes_every_kind_of_lease_call() {
+    fn a_long_run_makes_every_kind_of_lease_operation() {
         let done = run_holder(60_000, granted);
         let called = done.iter().filter_map(|(_, step)| match step {
             HolderStep::Call { operation, .. } => {
@@ -549,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sleeper_writes_after_its_lease_may_have_run_out() {
+    fn a_paused_holder_writes_after_its_lease_may_have_expired() {
         let done = run_holder(60_000, granted);
         let last_keep = |until: usize, lease: &str| {
             let kept = done[..until].iter().rev().find_map(|(at, step)| match step {
@@ -585,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_without_answers_is_abandoned() {
+    fn a_lease_without_responses_is_abandoned() {
         let done = run_holder(20_000, |operation| match operation {
             Operation::KeepAlive { .. } => Completion::Fail("no leader".to_owned()),
             other => granted(other),

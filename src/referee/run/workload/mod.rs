@@ -1,12 +1,12 @@
-//! Everything that happens in a run beside the faults, and how it is recorded.
+//! The workload of a run, and its recording.
 //!
 //! - [`context`]: what the tasks of a run share
-//! - [`clients`]: the processes that call, and when
-//! - [`generator`], [`contest`], [`holders`]: which calls they make: random ones, ones planned for
-//!   the faults, and ones of lease holders
+//! - [`clients`]: the client processes and their timing
+//! - [`generator`], [`contest`], [`holders`]: random operations, operations that are planned around
+//!   faults, and the operations of lease holders
 //! - [`lin_kv`]: the random requests for a system that has registers, paced by [`throttle`]
-//! - [`resources`]: what names guard, and lease holders write to
-//! - [`observer`], [`watchers`]: look at every node, and follow its changes
+//! - [`resources`]: the fenced resources that lease holders write to
+//! - [`observer`], [`watchers`]: read the local state of every node, and watch its changes
 //! - [`recorder`]: writes the history
 
 pub mod clients;

@@ -1,4 +1,4 @@
-//! Observes every node's own view, beside the workload.
+//! Periodically reads the local state (the *view*) of every node while the workload runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const OBSERVATION_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Time between two observations of nodes that do not agree yet.
 const RETRY_PERIOD: Duration = Duration::from_millis(150);
 
-/// Observes one node until the task ends. The node is left alone while it is stopped.
+/// Observes one node until the task is aborted, except while the node is stopped.
 pub async fn observe_forever(run: Arc<RunContext>, node: NodeId) {
     let mut ticks = interval(run.settings.view_period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -28,12 +28,12 @@ pub async fn observe_forever(run: Arc<RunContext>, node: NodeId) {
     }
 }
 
-/// Observes all nodes until they show the same twice in a row, or time is up. Then records every
+/// Observes all nodes until they agree twice in a row, or until the timeout. Then records every
 /// node's conflicts, and returns whether the nodes agreed. Agreement counts only after
-/// `least_wait`.
-pub async fn wait_for_agreement(run: &Arc<RunContext>, least_wait: Duration) -> bool {
+/// `min_wait`.
+pub async fn wait_for_agreement(run: &Arc<RunContext>, min_wait: Duration) -> bool {
     let end = Instant::now() + run.settings.agree_within;
-    let earliest = Instant::now() + least_wait;
+    let earliest = Instant::now() + min_wait;
     let mut agreed = 0;
     let mut conflicts;
     loop {
@@ -42,7 +42,7 @@ pub async fn wait_for_agreement(run: &Arc<RunContext>, least_wait: Duration) -> 
             run.running.conflicts(node, Instant::now() + OBSERVATION_TIMEOUT).await.ok()
         })
         .await;
-        // Nodes that are cut off for good cannot agree.
+        // Permanently partitioned nodes cannot converge.
         let core = run.core();
         let views = views.iter().filter(|(node, _)| core.contains(node));
         let agree =
@@ -94,7 +94,7 @@ fn all_equal<T: PartialEq>(mut all: impl Iterator<Item = Option<T>>) -> bool {
     first.as_ref().is_some_and(Option::is_some) && all.all(|other| Some(other) == first)
 }
 
-/// Does the same at every node that is up, at all nodes at once.
+/// Runs `operation` concurrently for every node that is up.
 pub async fn at_all<T, F>(
     run: &Arc<RunContext>,
     operation: impl Fn(Arc<RunContext>, NodeId) -> F,

@@ -1,4 +1,4 @@
-//! Records events in the order of one clock.
+//! Records events, ordered by a single clock.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -9,8 +9,8 @@ use crate::run::history::{Conflict, EventKind, HistoryEvent, Operation, Process,
 use crate::run::system::Completion;
 use crate::run::watched::WatcherEvent;
 
-/// Greatest weight of a history. An event weighs one, and a view one more for each name and member.
-/// At the limit the run fails, because a missing event might be the one that proves a violation.
+/// Maximum weight of a history. Each event weighs 1, plus 1 for each entry that it lists. At the
+/// limit the run fails instead of dropping events, because any event might prove a violation.
 const WEIGHT_MAX: u64 = 6_000_000;
 
 pub struct Recorder {
@@ -119,7 +119,7 @@ impl Recorder {
         });
     }
 
-    /// Returns all events so far, and begins anew.
+    /// Removes and returns all events that were recorded so far.
     pub fn take(&self) -> Vec<HistoryEvent> {
         std::mem::take(&mut *self.recorded()).events
     }

@@ -1,7 +1,7 @@
 //! Resources that names guard, in the referee's memory.
 //!
-//! A resource accepts a write if its token is at least as great as all tokens before. Clients write
-//! while they believe that they hold the name, so this tests fencing from end to end.
+//! A resource accepts a write unless it has seen a higher fencing token. Clients write while they
+//! believe that they hold the name, so this tests fencing from end to end.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -9,19 +9,20 @@ use std::sync::{Mutex, PoisonError};
 use super::recorder::Recorder;
 use crate::run::history::Operation;
 
-/// One resource for each name. Resources begin without any token.
+/// One resource for each name. A new resource accepts any fencing token.
 #[derive(Default)]
 pub struct Resources {
     greatest: Mutex<BTreeMap<String, (TokenOrder, String)>>,
 }
 
-/// Order of a token. A token is a decimal number, or several hexadecimal numbers joined by dots, of
-/// which the first counts most.
+/// The sort key of a fencing token. A fencing token is either a decimal number, or hexadecimal
+/// numbers joined by dots, with the most significant first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TokenOrder(Vec<u64>);
 
 impl TokenOrder {
-    /// Returns the order of a token. None: the token has no order, and cannot stop anybody.
+    /// Parses a fencing token. Returns `None` if it has no order, and so cannot be used for
+    /// fencing.
     pub fn of(token: &str) -> Option<Self> {
         if let Ok(number) = token.parse() {
             return Some(Self(vec![number]));
@@ -64,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_token_is_refused_after_a_higher_one() {
+    fn a_lower_token_is_rejected_after_a_higher_one() {
         let resources = Resources::default();
         let recorder = Recorder::start();
         for token in ["5", "5", "7", "6", "7"] {

@@ -1,6 +1,6 @@
-//! Watches changes beside the workload. Each watcher begins with the state. Then it reads one
-//! stream after the other, and each stream continues where the last one ended. After a `resync`
-//! it begins with the state again.
+//! Watches changes while the workload runs. Each watcher starts with the current state, and
+//! regularly reconnects and resumes from its last position. After a `resync`, it starts from the
+//! current state again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use super::context::RunContext;
 use crate::run::system::Watcher;
 use crate::run::watched::{QUIET, WatcherEvent};
 
-/// Time before a watcher ends a stream, so that positions are carried from stream to stream.
+/// How long a watcher keeps a stream open. This is short, so that resuming is tested often.
 const STREAM_TIME: Duration = Duration::from_millis(2_600);
-/// Time that each further watcher stays longer, so that not all of them are away at once.
+/// Extra stream time per watcher id, so that the watchers do not all disconnect together.
 const STAGGER: Duration = Duration::from_millis(250);
 const BEGIN_TIMEOUT: Duration = Duration::from_millis(800);
 /// Time between two streams, long enough that changes can be missed.
 const PAUSE: Duration = Duration::from_millis(400);
 /// Time that a slow watcher takes for each event.
 const SLOW_READ_TIME: Duration = Duration::from_millis(10);
-/// Time for catching up after the last call.
+/// Time allowed for catching up after the last operation.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(9);
 
 #[derive(Clone, Debug)]
@@ -33,7 +33,8 @@ pub struct WatcherSettings {
     pub slow: bool,
 }
 
-/// Returns a watcher for each node, the first one slow, and one with a prefix.
+/// Returns one watcher for each node, of which the first is slow, and an extra watcher with a
+/// prefix.
 pub fn for_nodes(nodes: &[NodeId], prefix: &str) -> Vec<WatcherSettings> {
     let each = nodes.iter().enumerate();
     let each = each.map(|(at, node)| WatcherSettings {
@@ -72,8 +73,9 @@ pub async fn follow(
                 watcher.position = None;
                 continue;
             }
-            // Every third stream continues at the same node, the only one where `ap` knows the
-            // position. A move costs `ap` two streams, so it resumes once at each node.
+            // Every third stream resumes at the same node, because no other `ap` node knows the
+            // position. Moving to another node takes two streams in `ap`, so the watcher resumes
+            // once at each node.
             Some(_) if streams.is_multiple_of(3) => {}
             Some(_) | None => watcher.node = next_of(&watcher.run.up(), watcher.node),
         }
@@ -87,7 +89,7 @@ struct RunWatcher {
     node: NodeId,
     position: Option<String>,
     finish: watch::Receiver<bool>,
-    /// When the watcher learned that the last call was made.
+    /// When the watcher learned that the workload had finished.
     finished: Option<Instant>,
 }
 
@@ -115,14 +117,15 @@ impl RunWatcher {
         Some(stream)
     }
 
-    /// Records a stream, and returns its last event. None: the node is of no use at present.
+    /// Records a stream, and returns its last event, or `None` if the node cannot serve watches
+    /// now.
     async fn read(&mut self, mut stream: Box<dyn Watcher>) -> Option<WatcherEvent> {
         let began = Instant::now();
         let mut last_change: Option<Instant> = None;
         let leave = || WatcherEvent::Ended { why: "the watcher moves on".to_owned() };
         loop {
             let (until, at_the_end) = match (self.finished(), last_change) {
-                // A node that is cut off for good never gets the last changes.
+                // A permanently partitioned node never gets the last changes.
                 (Some(_), _) if !self.run.core().contains(&self.node) => (began, leave()),
                 (Some(finished), _) if finished.elapsed() > CATCH_UP_TIMEOUT => (began, leave()),
                 (Some(finished), Some(last)) => {

@@ -1,8 +1,8 @@
-//! The referee's calls, as requests to an adapter. Names and members are both keys with an owner:
+//! Translates operations into adapter requests. Both names and members are keys with an owner:
 //! `n/NAME` and `g/GROUP/MEMBER`.
 //!
-//! An answer of the wrong shape is the adapter's mistake, and ends the run. What a well-formed
-//! answer says is the system's, and is judged.
+//! A malformed response is a bug in the adapter, and aborts the run. The content of a well-formed
+//! response is attributed to the system, and is checked against its guarantees.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::run::system::{Completion, SystemClient};
 use crate::systems::calls::{CallError, CallResult, completion, members_result};
 use crate::systems::messages::{MessageClient, RequestError};
 
-/// The name, group and owner with which an adapter is tried before a run. Views leave it out.
+/// The name, group and owner for the trial requests before a run. Views omit them.
 pub const TRIAL: &str = "trial";
 
 #[derive(Deserialize)]
@@ -35,7 +35,7 @@ struct RemoveOk {
 
 #[derive(Deserialize)]
 struct ReadOk {
-    // Null is allowed, but not leaving the field out.
+    // The value may be null, but the field must be present.
     #[serde(deserialize_with = "Option::deserialize")]
     owner: Option<String>,
     token: Option<u64>,
@@ -60,12 +60,13 @@ struct ViewedEntry {
 
 pub struct AdapterClient {
     pub client: MessageClient,
-    /// Without tokens, the owner of a name is its token. A member has none: it may join again.
+    /// Whether the system has fencing tokens. If not, the owner identifies the grant of a name.
+    /// Nothing identifies a membership then, because the same member may join again.
     pub has_tokens: bool,
 }
 
 impl AdapterClient {
-    /// Sends a request with the time that it has. `check` says what is wrong with an answer.
+    /// Sends a request with the remaining time as its `timeout_ms`. `check` validates the response.
     pub async fn request<T: DeserializeOwned, U>(
         &self,
         mut body: Value,
@@ -77,33 +78,40 @@ impl AdapterClient {
         self.client.request_and(body, deadline, check).await
     }
 
-    /// Returns owner and token as the history has them.
+    /// Returns the owner and the fencing token in the form that the history records.
     fn grant(&self, owner: Option<String>, token: Option<u64>) -> Result<(String, String), String> {
         let owner = owner.filter(|owner| !owner.is_empty()).ok_or("`owner` is missing or empty")?;
         let token = match self.has_tokens {
-            true => {
-                token.ok_or("`token` is missing, and the system's file has \"tokens\"")?.to_string()
-            }
+            true => token
+                .ok_or("`token` is missing, although the system's file has \"tokens\"")?
+                .to_string(),
             false => owner.clone(),
         };
         Ok((owner, token))
     }
 
-    /// Returns whether the key was created, and the owner and token that it has then.
+    /// Returns whether the key was created, and its resulting owner and fencing token.
     async fn create(
         &self,
         key: String,
-        asker: &str,
+        requested_owner: &str,
         deadline: Instant,
     ) -> CallResult<(bool, (String, String))> {
         let check = |CreateOk { created, owner, token }| match owner {
-            Some(owner) if created && owner != asker => {
-                Err("a key that was created has the request's owner".into())
+            Some(owner) if created && owner != requested_owner => {
+                Err("if `created` is true, `owner` has to be the owner in the request".into())
             }
-            owner => Ok((created, self.grant(owner.or(created.then(|| asker.to_owned())), token)?)),
+            owner => Ok((
+                created,
+                self.grant(owner.or(created.then(|| requested_owner.to_owned())), token)?,
+            )),
         };
         Ok(self
-            .request(json!({"type": "create", "key": key, "owner": asker}), deadline, check)
+            .request(
+                json!({"type": "create", "key": key, "owner": requested_owner}),
+                deadline,
+                check,
+            )
             .await?)
     }
 
@@ -130,7 +138,7 @@ impl AdapterClient {
         Ok(if removed { EndResult::Now } else { otherwise })
     }
 
-    /// Makes a call, and returns it with its result.
+    /// Performs an operation, and returns it with its result.
     pub async fn answer(
         &self,
         mut operation: Operation,
@@ -182,7 +190,11 @@ impl AdapterClient {
                     .await?;
                 *result = Some(members_result(members));
             }
-            _ => return Err(CallError::NotApplied("adapters have no such call".to_owned())),
+            _ => {
+                return Err(CallError::NotApplied(
+                    "adapters do not support this operation".to_owned(),
+                ));
+            }
         }
         Ok(operation)
     }

@@ -11,13 +11,14 @@ use toml::Spanned;
 
 use crate::run::system::{Abilities, Pace, Promises};
 
-/// The placeholders that `peer` has beside the ports, and those that only commands have.
-const OF_NODE: [&str; 2] = ["node", "address"];
-const OF_COMMAND: [&str; 5] = ["peers", "servers", "data", "shared", "quorate"];
+/// The placeholders that are valid everywhere, in addition to the ports, and those that are valid
+/// only in commands.
+const NODE_PLACEHOLDERS: [&str; 2] = ["node", "address"];
+const COMMAND_PLACEHOLDERS: [&str; 5] = ["peers", "servers", "data", "shared", "quorate"];
 /// With longer bounds no run would have room for two faults.
 const BOUND_MS: Range<u64> = 100..60_001;
 
-/// A checked file: its commands have only known placeholders, and its promises can be judged.
+/// A validated file: its commands use only known placeholders, and its guarantees can be checked.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SystemFile {
@@ -26,7 +27,7 @@ pub struct SystemFile {
     promises: Spanned<Vec<PromiseName>>,
     election_ms: Option<Spanned<u64>>,
     convergence_ms: Option<Spanned<u64>>,
-    /// Number of nodes that run a server. None: all.
+    /// Number of nodes that run a server. By default, all nodes do.
     pub servers: Option<NonZeroUsize>,
     #[serde(default = "one_port")]
     pub ports: Spanned<Vec<String>>,
@@ -42,7 +43,7 @@ pub struct SystemFile {
 pub struct Requirement {
     /// A command that fails if something is not installed.
     pub check: String,
-    /// The advice for that case. It is never run.
+    /// The advice to print if the check fails. It is never executed.
     pub install: String,
 }
 
@@ -80,7 +81,7 @@ fn one_port() -> Spanned<Vec<String>> {
 }
 
 impl SystemFile {
-    /// Reads a file. The error begins with the number of the line that is wrong, if there is one.
+    /// Parses a file. The error begins with the number of the invalid line, if there is one.
     pub fn parse(text: &str) -> Result<Self, String> {
         let at = |(span, why): (Range<usize>, String)| match span.end {
             0 => why,
@@ -110,36 +111,40 @@ impl SystemFile {
         require(
             promises != Promises::NONE,
             promised(),
-            "name at least one promise, such as \"linearizable\"",
+            "list at least one guarantee in `promises`, such as \"linearizable\"",
         )?;
         require(
             has.views || !promises.converges,
             promised(),
             "\"converges\" needs \"views\" in `has`",
         )?;
-        let why =
-            "\"majority\" refuses on the small side, and \"available\" answers there: choose one";
+        let why = "\"majority\" rejects requests in a minority, but \"available\" serves them: \
+            choose one";
         require(!(promises.majority && promises.available), promised(), why)?;
         for bound in self.election_ms.iter().chain(&self.convergence_ms) {
             require(
                 BOUND_MS.contains(bound.get_ref()),
                 bound.span(),
-                "give 100 to 60000 milliseconds",
+                "expected 100 to 60000 milliseconds",
             )?;
         }
         require(
             (1..=16).contains(&self.ports.get_ref().len()),
             self.ports.span(),
-            "name 1 to 16 ports",
+            "expected 1 to 16 port names",
         )?;
-        let mut known = OF_NODE.to_vec();
+        let mut known = NODE_PLACEHOLDERS.to_vec();
         for port in self.ports.get_ref() {
-            let is_new = !known.contains(&port.as_str()) && !OF_COMMAND.contains(&port.as_str());
-            let why = format!("a port cannot be called {port:?}: use a new word in small letters");
+            let is_new =
+                !known.contains(&port.as_str()) && !COMMAND_PLACEHOLDERS.contains(&port.as_str());
+            let why = format!(
+                "a port cannot be called {port:?}: use a lowercase word that is not already a \
+                 placeholder"
+            );
             require(is_new && is_word(port), self.ports.span(), &why)?;
             known.push(port);
         }
-        let all = [&known[..], &OF_COMMAND].concat();
+        let all = [&known[..], &COMMAND_PLACEHOLDERS].concat();
         let commands = [(&self.server, &all), (&self.adapter, &all)];
         for (template, known) in self.peer.iter().map(|peer| (peer, &known)).chain(commands) {
             let Range { start, end } = template.span();
@@ -148,7 +153,7 @@ impl SystemFile {
                 placeholders(&text[start..end]).find(|(_, name)| !known.contains(name))
             {
                 let why = format!(
-                    "unknown placeholder {{{name}}}; known here are {{{}}}",
+                    "unknown placeholder {{{name}}}; expected one of {{{}}}",
                     known.join("}, {")
                 );
                 return Err((start + at.start..end, why));
@@ -219,7 +224,7 @@ fn is_word(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
 }
 
-/// Finds each `{word}`. All other braces are the shell's, and so is `${word}`.
+/// Finds each `{word}`. All other braces, including `${word}`, are left for the shell.
 fn placeholders(template: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
     template.match_indices('{').filter_map(|(at, _)| {
         let (name, _) = template[at + 1..].split_once('}')?;
@@ -247,26 +252,26 @@ mod tests {
         cd {data}\ns'''\n";
 
     #[test]
-    fn a_wrong_file_is_refused_with_its_line() {
+    fn an_invalid_file_is_rejected_with_its_line() {
         SystemFile::parse(GOOD).unwrap();
         for (from, to, expected) in [
             ("'names'", "'name'", "line 1: unknown variant `name`, expected one of `names`"),
             ("'names'", "'tokens'", "line 1: `has` needs"),
-            ("'linearizable'", "", "line 2: name at least one promise"),
+            ("'linearizable'", "", "line 2: list at least one guarantee in `promises`"),
             ("'linearizable'", "'converges'", "line 2: \"converges\" needs"),
-            ("'linearizable'", "'majority', 'available'", "line 2: \"majority\" refuses"),
+            ("'linearizable'", "'majority', 'available'", "line 2: \"majority\" rejects"),
             ("adapter", "adaptor", "line 3: unknown field `adaptor`"),
             ("adapter = 'a'", "", "missing field `adapter`"),
             ("'a'", "a b", "line 3: "),
             ("'a'", "' '", "line 3: this cannot be empty"),
             ("'a'", "'a'\nservers = 0", "line 4: "),
-            ("'a'", "'a'\nelection_ms = 5", "line 4: give 100 to"),
+            ("'a'", "'a'\nelection_ms = 5", "line 4: expected 100 to"),
             ("'a'", "'a'\nports = ['data']", "line 4: a port cannot be called \"data\""),
             ("'a'", "'a'\npeer = '{peers}'", "line 4: unknown placeholder {peers}"),
             (
                 "{data}",
                 "{dir}",
-                "line 5: unknown placeholder {dir}; known here are {node}, {address}, {port},",
+                "line 5: unknown placeholder {dir}; expected one of {node}, {address}, {port},",
             ),
         ] {
             let why = SystemFile::parse(&GOOD.replace(from, to)).unwrap_err();
@@ -275,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shells_own_braces_are_no_placeholders() {
+    fn the_shells_own_braces_are_not_placeholders() {
         let values = BTreeMap::from([("node", "2".to_owned())]);
         assert_eq!(
             fill("{ a ${node} n{node}; } {\"id\":{node}}", &values),

@@ -1,11 +1,11 @@
-//! Real servers, which a file describes: a command for the server, one for an adapter that calls
-//! it, and the promises.
+//! External systems: real servers that a TOML file describes. The file has a command for the
+//! server, a command for its adapter, and the guarantees that the system claims.
 //!
 //! - [`mod@file`]: the file and its placeholders
-//! - [`adapter`]: the requests to an adapter, and their answers
+//! - [`adapter`]: the requests to an adapter, and their responses
 //! - [`node`]: a server with its adapter
 //! - [`storage`]: the data directory and the disk of a node
-//! - [`built_in`]: etcd, ZooKeeper and the others, which are such files too
+//! - [`built_in`]: the files for etcd, ZooKeeper and the other built-in systems
 
 mod adapter;
 pub mod built_in;
@@ -48,8 +48,8 @@ use crate::run::system::{
 
 /// The first port of a node that has an address of its own.
 const FIRST_PORT: u16 = 7_100;
-const NO_NAMESPACES: &str = "needs --net netns: only the kernel can cut its links";
-const FAKETIME_ADVICE: &str = "For the fault skew the servers run with libfaketime, which breaks \
+const NO_NAMESPACES: &str = "needs --net netns: only the kernel can partition this system";
+const FAKETIME_ADVICE: &str = "With --faults skew, the servers run with libfaketime, which breaks \
     some programs. See \"Disks and clocks\" in docs/your-system.md";
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
@@ -59,7 +59,7 @@ pub struct ExternalSystem {
     file: SystemFile,
     /// The directory of the file, in which its commands run.
     home: PathBuf,
-    /// True if `home` has to get the built-in files first.
+    /// True if the built-in files have to be unpacked into `home` first.
     is_built_in: bool,
     environment: TestEnvironment,
 }
@@ -91,7 +91,7 @@ impl ExternalSystem {
 
     pub fn built_in(name: &str, environment: &TestEnvironment) -> Option<Self> {
         let (_, text) = built_in::systems().find(|(known, _)| *known == name)?;
-        let file = SystemFile::parse(text).expect("a test reads it");
+        let file = SystemFile::parse(text).expect("a test parses every built-in file");
         let environment = environment.for_system(name);
         Some(Self {
             name: name.to_owned(),
@@ -106,8 +106,8 @@ impl ExternalSystem {
         if self.is_built_in { built_in::unpack(&self.home) } else { Ok(()) }
     }
 
-    /// Returns the node that runs the server of this node. Nodes without a server of their own take
-    /// the servers in turn.
+    /// Returns the node that runs this node's server. Nodes without a server are assigned
+    /// round-robin.
     fn server_of(&self, node: NodeId) -> NodeId {
         self.file.servers.map_or(node, |servers| (node - 1) % servers.get() as NodeId + 1)
     }
@@ -251,9 +251,9 @@ struct ExternalCluster {
     system: ExternalSystem,
     nodes: BTreeMap<NodeId, ExternalNode>,
     spawner: ChildSpawner,
-    /// Until the first disk fault, a server that exits is taken for a mistake in the file, and the
-    /// run has no verdict. Afterwards the exit is a result. That holds for all servers and for the
-    /// rest of the run, because damage can be replicated, or be noticed late.
+    /// Before the first disk fault, a server that exits indicates a mistake in the file, so the run
+    /// has no verdict. Afterwards, an exit is part of the result. This applies to all servers for
+    /// the rest of the run, because damage can be replicated, or be noticed late.
     has_had_disk_fault: AtomicBool,
     /// The first server on which clock skew would have no effect.
     ignores_clock: OnceLock<NodeId>,
@@ -274,7 +274,8 @@ impl ExternalCluster {
         first.echo_time().await?;
         first.try_all_calls(file.abilities().leader && !file.has_one_server()).await?;
 
-        // The commands may have set the servers up without a sync. That is not what is tested.
+        // The commands may have initialised the servers without a sync, and that setup is not under
+        // test.
         self.servers().try_for_each(|node| node.storage.with_disk(NodeDisk::sync))?;
         for node in self.servers() {
             if node.ignores_clock().await? {
@@ -372,7 +373,7 @@ impl Running for ExternalCluster {
         }
     }
 
-    /// Returns the first text that an adapter gives for each fact, or the sum of their numbers.
+    /// Merges the facts of all adapters. Numbers are summed, and for texts the first value wins.
     async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
         let mut merged = BTreeMap::<String, Value>::new();
         let mut echoes = Vec::new();
@@ -406,7 +407,8 @@ impl Running for ExternalCluster {
         Ok(facts)
     }
 
-    /// Returns the only server that says that it leads. A former leader says so until it times out.
+    /// Returns the leader if exactly one server claims to be it. A deposed leader keeps claiming
+    /// leadership until it times out.
     async fn leader(&self) -> Option<NodeId> {
         let mut servers = self.running();
         servers.retain(|node| node.server.is_some());
@@ -482,7 +484,7 @@ impl Running for ExternalCluster {
     async fn corrupt(&self, node: NodeId, seed: u64) -> anyhow::Result<CorruptionOutcome> {
         let damage = self.begin_disk_fault(node).damage(seed)?;
         let Err(error) = self.restart(node).await else {
-            return Ok(CorruptionOutcome::Runs(format!("{damage}; it serves nevertheless")));
+            return Ok(CorruptionOutcome::Runs(format!("{damage}; it still serves requests")));
         };
         let StartFailure(message) = error.downcast()?;
         Ok(CorruptionOutcome::Refused(format!("{damage}; {message}")))
@@ -509,7 +511,7 @@ impl Running for ExternalCluster {
     }
 
     async fn stop(self: Box<Self>) -> anyhow::Result<()> {
-        // Waits for processes, so not on a thread that drives other tasks.
+        // This blocks until the processes exit, so it must not run on an async worker thread.
         Ok(tokio::task::spawn_blocking(move || drop(self)).await?)
     }
 }

@@ -22,11 +22,12 @@ use crate::systems::messages::{Envelope, PendingRequests, RequestError, SETUP_TI
 use crate::systems::process::ChildSpawner;
 use crate::systems::program::{Program, shorten};
 
-/// The longest start of a cluster. A JVM takes its time on a busy machine.
+/// Timeout for starting a cluster. A JVM starts slowly on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Less than a fault waits for a restart, so that the error is the one with the logs.
+/// This is shorter than the nemesis's restart timeout, so that the user gets the error that
+/// includes the logs.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
-/// The longest answer to a call that is not a part of the workload.
+/// Timeout of requests that are not part of the workload.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time in which a server has to read its wall clock, so that clock skew counts as a fault.
 const CLOCK_READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,7 +62,8 @@ impl ExternalNode {
         }
     }
 
-    /// Starts server and adapter. `prepare` gives each its directory and its namespace.
+    /// Starts the server and the adapter. `prepare` sets the working directory and namespace of
+    /// each.
     pub fn start(
         &self,
         spawner: &ChildSpawner,
@@ -86,7 +88,7 @@ impl ExternalNode {
         let ready = |deadline| {
             client.request(json!({"type": "ready", "restarted": restarted}), deadline, Ok)
         };
-        self.insist("ready", if restarted { RESTART_TIMEOUT } else { START_TIMEOUT }, ready)
+        self.retry("ready", if restarted { RESTART_TIMEOUT } else { START_TIMEOUT }, ready)
             .await
             .map(|IgnoredAny| ())
     }
@@ -108,7 +110,7 @@ impl ExternalNode {
                 if ready.is_ok() {
                     return Ok(());
                 }
-                // The server is not to blame for an adapter that is silent.
+                // The server must not be blamed for an unresponsive adapter.
                 self.echo_time().await?;
                 format!("it was not ready within {} s", RESTART_TIMEOUT.as_secs())
             }
@@ -143,8 +145,9 @@ impl ExternalNode {
         Ok(!was_read())
     }
 
-    /// Repeats a request until it succeeds. The error has the last failure, and both logs.
-    async fn insist<T, E: Display, F: Future<Output = Result<T, E>>>(
+    /// Retries a request until it succeeds or `timeout` passes. The error includes the last failure
+    /// and both logs.
+    async fn retry<T, E: Display, F: Future<Output = Result<T, E>>>(
         &self,
         kind: &str,
         timeout: Duration,
@@ -156,7 +159,7 @@ impl ExternalNode {
                 Ok(answer) => return Ok(answer),
                 Err(why) if Instant::now() >= deadline => {
                     let why = format!(
-                        "{kind:?} has failed for {} s. The last try: {why}",
+                        "{kind:?} has failed for {} s. The last error: {why}",
                         timeout.as_secs()
                     );
                     let server =
@@ -169,12 +172,12 @@ impl ExternalNode {
         }
     }
 
-    /// Makes each kind of call once. An adapter that fails at one of them would otherwise look like
-    /// a system that is not available.
+    /// Tries each type of request. Otherwise an adapter that fails on one type would look like an
+    /// unavailable system.
     pub async fn try_all_calls(&self, has_leader: bool) -> anyhow::Result<()> {
         let client = &self.client();
         let trial = || TRIAL.to_owned();
-        // No grant has this token, be it a number or an owner.
+        // This value matches neither a fencing token nor an owner.
         let stale = || Some(i64::MAX.to_string());
         let whereis = || ("read", Operation::Whereis { name: trial(), result: None });
         let register = || {
@@ -207,15 +210,15 @@ impl ExternalNode {
             calls.extend([members(), leave(), join(), join(), members(), leave()]);
         }
         for (kind, call) in calls {
-            self.insist(kind, SETUP_TIMEOUT, |deadline| client.answer(call.clone(), deadline))
+            self.retry(kind, SETUP_TIMEOUT, |deadline| client.answer(call.clone(), deadline))
                 .await?;
             if self.abilities.views {
-                self.insist("view", SETUP_TIMEOUT, |deadline| client.view(self.id, deadline))
+                self.retry("view", SETUP_TIMEOUT, |deadline| client.view(self.id, deadline))
                     .await?;
             }
         }
         if has_leader {
-            self.insist("leader", SETUP_TIMEOUT, |_| self.leads()).await?;
+            self.retry("leader", SETUP_TIMEOUT, |_| self.leads()).await?;
         }
         Ok(())
     }
@@ -231,8 +234,8 @@ impl ExternalNode {
             .await
     }
 
-    /// Returns the median time of a request that the adapter answers without its server. An error:
-    /// the adapter is silent, which must not be held against the system.
+    /// Returns the median latency of a request that the adapter handles without its server. Fails
+    /// if the adapter does not respond, which must not be held against the system.
     pub async fn echo_time(&self) -> anyhow::Result<Duration> {
         let client = self.client();
         let mut times = Vec::new();
@@ -242,11 +245,11 @@ impl ExternalNode {
                 Ok(IgnoredAny) | Err(RequestError::Answered { .. }) => times.push(began.elapsed()),
                 Err(why) => {
                     self.adapter.check()?;
-                    let advice = "Answer unknown requests with error 10, and let no request wait \
-                        for another";
+                    let advice = "Respond to unknown requests with error 10, and handle requests \
+                        concurrently";
                     return Err(self
                         .adapter
-                        .error(format!("it does not answer \"echo\" ({why}). {advice}")));
+                        .error(format!("it does not respond to \"echo\" ({why}). {advice}")));
                 }
             }
         }
@@ -254,7 +257,7 @@ impl ExternalNode {
         Ok(times[ECHOES / 2])
     }
 
-    /// Returns what the adapter wants the page to say, if anything.
+    /// Returns the adapter's details for the report, if it has any.
     pub async fn facts(&self) -> BTreeMap<String, Value> {
         #[derive(Deserialize)]
         struct FactsOk {
@@ -272,7 +275,7 @@ impl ExternalNode {
 impl Drop for ExternalNode {
     fn drop(&mut self) {
         let _ = self.adapter.kill();
-        // The server has to end before its data is removed.
+        // The server has to exit before its data is removed.
         self.server = None;
     }
 }

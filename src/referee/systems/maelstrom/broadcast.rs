@@ -1,4 +1,5 @@
-//! Groups in the workload `broadcast`. Each join is a message with a new number, and nobody leaves.
+//! Maps Maelstrom's `broadcast` workload to groups. Each join broadcasts a new number, and members
+//! never leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ use crate::run::workload::generator::MESSAGE_PREFIX;
 use crate::systems::calls::{CallError, CallResult, completion, members_result};
 use crate::systems::lock;
 
-/// The group of numbers that a node shows although nobody has sent them.
+/// The group for messages that a node returns although no client has sent them.
 const NEVER_SENT: &str = "never-sent";
 
 /// The group of each message that was sent.

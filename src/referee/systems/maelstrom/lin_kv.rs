@@ -15,7 +15,7 @@ use crate::run::system::{Completion, SystemClient};
 use crate::systems::calls::{CallError, CallResult, completion};
 use crate::systems::messages::{NO_SUCH_KEY, NOT_SUPPORTED, OTHER_VALUE, RequestError};
 
-/// The key that shows whether the cluster serves. The workload never gets as far as this number.
+/// The key for checking that the cluster is ready. The workload never reaches this number.
 const TRIAL_KEY: u64 = 9_999_999;
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const TRIAL_PAUSE: Duration = Duration::from_millis(200);

@@ -1,5 +1,5 @@
-//! Nodes that were written for Maelstrom (`jepsen-io/maelstrom`). They talk only through their
-//! standard input and output, so faults of links need no root.
+//! Nodes that were written for Maelstrom (`jepsen-io/maelstrom`). They communicate only through
+//! standard input and output, so network faults do not need root.
 //!
 //! - [`router`]: the network between the nodes, and its [`trace`] of their messages
 //! - [`lin_kv`], [`broadcast`]: the clients for two of Maelstrom's workloads
@@ -41,12 +41,12 @@ const LIN_KV_CLIENTS: usize = 20;
 const RATE: u32 = 20;
 /// Long enough for a deposed leader to respond after a short partition has healed.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The Rafts of Maelstrom's tutorial stand after two to four seconds. This allows one split vote.
+/// The Raft nodes of Maelstrom's tutorial campaign after 2 to 4 s. This allows for one split vote.
 const ELECTION: Duration = Duration::from_secs(9);
-/// As long as Maelstrom waits before its last reads.
+/// The same time that Maelstrom waits before its final reads.
 const CONVERGENCE: Duration = Duration::from_secs(10);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// A silence at the end of a run that is worth a warning.
+/// The report warns about a node that has printed nothing for this long at the end of a run.
 const SILENCE: Duration = Duration::from_secs(5);
 /// The placeholder in a command by which a node declares that it can be killed and restarted.
 const DATA: &str = "{data}";
@@ -213,8 +213,8 @@ impl MaelstromCluster {
     async fn wait_until_writable(&self, node: NodeId) -> anyhow::Result<()> {
         self.kv_client(node).wait_until_writable(Instant::now() + START_TIMEOUT).await.map_err(
             |why| {
-                let advice = "It needs write, read and cas; a node for broadcast goes after \
-                    maelstrom-broadcast:";
+                let advice = "A lin-kv node has to support write, read and cas. For a broadcast \
+                    node, use maelstrom-broadcast:COMMAND";
                 self.router.nodes[&node]
                     .error(format!("no node acknowledges a write ({why}). {advice}"))
             },
@@ -253,7 +253,7 @@ impl Running for MaelstromCluster {
             crate::run::system::MAELSTROM_NAMES,
             "n0 is node 1 in the history and the schedule".to_owned(),
         ));
-        facts.push(("its links are cut", "by the referee, which passes each line on".to_owned()));
+        facts.push(("its links are cut", "by the referee, which routes all messages".to_owned()));
         match self.workload {
             MaelstromWorkload::Broadcast => {
                 facts.push((ABOUT, "a node for Maelstrom's broadcast".to_owned()))

@@ -1,6 +1,6 @@
-//! The network between Maelstrom's nodes. It passes their lines on, and injects the link faults.
+//! The network between Maelstrom nodes. It routes their messages, and injects the link faults.
 //!
-//! Always true:
+//! Invariants:
 //!
 //! - A message is delivered at most once. Messages overtake each other only because of `delay`.
 //! - A partition drops the messages that are sent during it. Those in flight still arrive.
@@ -72,13 +72,14 @@ pub struct LineRouter {
     /// leader that has not served anybody yet cannot lose anything.
     pub serving_leader: Mutex<Option<NodeId>>,
     requests: Arc<PendingRequests>,
-    /// Messages that were sent before all nodes had responded to `init`. None: the links are open.
+    /// Messages that were sent before all nodes had responded to `init`. `None` once the links are
+    /// open.
     early: Mutex<Option<Vec<MessageInFlight>>>,
     /// One permit for each byte in flight.
     memory: Arc<Semaphore>,
     traffic: Mutex<Traffic>,
     kills: Mutex<Kills>,
-    /// The table of the service, by the JSON of its keys.
+    /// The data of the `lin-kv` service. Keys are stored as JSON text.
     table: Mutex<HashMap<String, Value>>,
 }
 
@@ -120,7 +121,7 @@ impl LineRouter {
         }
     }
 
-    /// Lets the nodes hear each other from now on, and delivers what they have sent so far.
+    /// Opens the links between the nodes, and delivers the messages that were held back.
     pub fn open_links(&self) {
         let mut early = lock(&self.early);
         early.take().into_iter().flatten().for_each(|message| self.deliver(message));
@@ -146,7 +147,7 @@ impl LineRouter {
         NodeClient { router: self.clone(), node, client: self.setup_client(node) }
     }
 
-    /// Passes on a line that a node has printed. Its link begins at that node, and not at `src`: a
+    /// Routes a line that a node has printed. The sender is that node rather than `src`, because a
     /// follower forwards a request with the client's `src`.
     pub fn route(self: Arc<Self>, from: NodeId, line: OutputLine) {
         let Some(message) = Envelope::parse(&line) else { return };
@@ -163,7 +164,8 @@ impl LineRouter {
         } else {
             let last = node_name(self.nodes.len() as NodeId);
             line.reject(format!(
-                "has an unknown dest. There are n0 to {last}, clients, and the service {SERVICE}:"
+                "has an unknown dest. The valid destinations are n0 to {last}, clients, and the \
+                 service {SERVICE}:"
             ));
         }
     }
@@ -235,7 +237,7 @@ impl LineRouter {
         );
     }
 
-    /// Returns the peers to which a node's links are not cut in either direction.
+    /// Returns the peers that a node can reach in both directions.
     pub fn reached(&self, node: NodeId) -> BTreeSet<NodeId> {
         let cut = &lock(&self.links).cut;
         let passes = |peer: &NodeId| {
@@ -273,7 +275,7 @@ impl LineRouter {
         lock(&self.traffic).printed.get(&node).map_or(Duration::ZERO, Instant::elapsed)
     }
 
-    /// Answers a call to the service. Like a real one, it serves only the large side of a cut.
+    /// Handles a request to the `lin-kv` service. Like a real store, it serves only the majority.
     fn serve(&self, node: NodeId, message: &Envelope) {
         if (self.reached(node).len() + 1) * 2 > self.nodes.len() {
             let request: Value = serde_json::from_str(message.body.get()).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! `messages.ndjson`: every message between nodes, with its times and what became of it.
 //!
 //! Times are seconds on the clock of the history, so they are negative while the cluster starts.
-//! Neither the file nor the memory grows without bound, whatever the nodes send.
+//! File size and memory use are bounded, regardless of what the nodes send.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 pub const TRACE_FILE: &str = "messages.ndjson";
 const FILE_BYTES_MAX: usize = 256 << 20;
-/// A longer body is saved as a string with its beginning. Some nodes send their whole log.
+/// A longer body is truncated and saved as a string. Some nodes send their whole log.
 const BODY_BYTES_MAX: usize = 4 << 10;
 /// An upper estimate of the bytes in a line apart from its body.
 const LINE_BYTES: usize = 110;

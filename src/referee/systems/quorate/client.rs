@@ -1,6 +1,6 @@
-//! The referee's calls to one of our nodes. One call is one request, and never claims more
-//! certainty than its answer gives. An answer that the API does not allow for the call is not
-//! repaired: it is recorded as an error that begins with [`MISFIT`].
+//! The referee's client for a Quorate node. Each operation is exactly one request, and its outcome
+//! is recorded as definite only if the response proves that. A response that the API does not allow
+//! for the request is recorded as an error that begins with [`MISFIT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::systems::calls::members_result;
 pub struct Guarantees {
     /// The consistency of reads.
     pub consistency: Option<Consistency>,
-    /// `ap`: the number of nodes that have to have a write.
+    /// In `ap`, the number of nodes that must acknowledge a write.
     pub acks: Option<usize>,
 }
 
@@ -107,7 +107,7 @@ impl RegistryClient {
 }
 
 fn to_completion(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
-    // A strange outcome does not prove that nothing was done.
+    // An unexpected outcome does not prove that the command had no effect.
     let Some(answered) = with_outcome(operation, reply) else {
         return Completion::Info(misfit(&reply.value));
     };
@@ -115,7 +115,7 @@ fn to_completion(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
     let wrote_nothing =
         matches!(reply.value, Outcome::Refused(_) | Outcome::Ended(EndTime::Before));
     match reply.provenance.acks {
-        // Too few nodes have the write, and those that have it keep it (protocol A8).
+        // Too few nodes have the write, but it is not rolled back (protocol A8).
         Some((have, wanted)) if have < wanted && !wrote_nothing => {
             Completion::Info(format!("{have} of {wanted} servers have it"))
         }
@@ -151,7 +151,7 @@ fn has_group(entry: &Entry, group: &str) -> bool {
     matches!(&entry.holder, Holder::Member(of, _) if of.as_str() == group)
 }
 
-/// Returns whether an outcome is about the name, owner, member or lease of its call.
+/// Returns whether an outcome matches the name, owner, member or lease of the operation.
 fn is_about(outcome: &Outcome, operation: &Operation) -> bool {
     match (outcome, operation) {
         (
@@ -166,7 +166,7 @@ fn is_about(outcome: &Outcome, operation: &Operation) -> bool {
             Outcome::Refused(Refusal::NameTaken { current }),
             Operation::Register { name, .. } | Operation::Renew { name, .. },
         ) => has_name(current, name),
-        // The call named no token.
+        // The request had no fencing token, so it cannot have had a stale one.
         (
             Outcome::Refused(Refusal::TokenStale { .. }),
             Operation::Register { .. }
@@ -204,7 +204,7 @@ enum Request {
     Query(Query),
 }
 
-/// Translates a call into the registry's command or query.
+/// Translates an operation into a command or a query.
 fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
     let token = |token: &Option<String>| {
         token.as_deref().map(|token| Token::parse(mode, token)).transpose()
@@ -258,11 +258,11 @@ fn to_request(mode: Mode, operation: &Operation) -> anyhow::Result<Request> {
         | Operation::Read { .. }
         | Operation::Write { .. }
         | Operation::Cas { .. }
-        | Operation::Conflicts { .. } => bail!("no command and no question"),
+        | Operation::Conflicts { .. } => bail!("the operation is neither a command nor a query"),
     }))
 }
 
-/// Returns the call with its outcome. None: this call cannot have that outcome.
+/// Returns the operation with its result, or `None` if it cannot have that outcome.
 fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operation> {
     if !is_about(&reply.value, operation) {
         return None;
@@ -363,7 +363,7 @@ fn ended(outcome: &Outcome) -> Option<EndResult> {
     }
 }
 
-/// Returns the query with its answer. None: the answer belongs to another query.
+/// Returns the read with its result, or `None` if the response does not match the query.
 fn with_answer(operation: &Operation, reply: &Reply<Answer>) -> Option<Operation> {
     let mut operation = operation.clone();
     match (&mut operation, &reply.value) {
@@ -397,7 +397,7 @@ fn whole_page(after: Option<String>) -> Page {
     Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() }
 }
 
-/// Reads everything that one node knows, one list after the other.
+/// Reads the local state of one node. This takes several requests, so it is not atomic.
 pub async fn read_view(
     caller: &Caller,
     mode: Mode,
@@ -479,7 +479,7 @@ impl Reader<'_> {
         loop {
             let Answer::Entries { entries, next } = self.query(query(whole_page(after))).await?
             else {
-                bail!("the answer is no list of entries");
+                bail!("the response is not a list of entries");
             };
             all.extend(entries);
             match next {
@@ -496,7 +496,7 @@ impl Reader<'_> {
             let Answer::Groups { groups, next } =
                 self.query(Query::Groups { page: whole_page(after) }).await?
             else {
-                bail!("the answer is no list of groups");
+                bail!("the response is not a list of groups");
             };
             all.extend(groups.into_iter().map(|count| count.group));
             match next {
@@ -562,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn too_few_acks_make_a_write_unknown_but_not_a_refusal() {
+    fn too_few_acks_make_a_write_unknown_but_not_a_rejection() {
         let with_one_ack =
             |operation, outcome| to_completion(&operation, &reply(outcome, Some((1, 2))));
         let unregister = || Operation::Unregister {
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_about_another_name_or_owner_is_not_repaired() {
+    fn a_response_about_another_name_or_owner_is_recorded_as_an_error() {
         let held = reply(Outcome::Held { entry: entry() }, None);
         assert!(matches!(to_completion(&register("job", "alice"), &held), Completion::Ok(_)));
         for other in [register("job", "bob"), register("other", "alice")] {

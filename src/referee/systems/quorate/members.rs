@@ -1,4 +1,4 @@
-//! Changes of the leader and of the members of a cluster.
+//! Leadership transfers and membership changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use super::node::Node;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-/// Attempts to remove a member, at each of the other nodes.
+/// Number of attempts to remove a member through each of the other nodes.
 const REMOVE_TRIES: usize = 10;
 
-// Some of these functions wait for as long as it takes: their callers have a timeout.
+// Some of these functions wait indefinitely, because their callers apply a timeout.
 impl Cluster {
-    /// Returns the node that a majority of all nodes takes for the leader of `cp`.
+    /// Returns the node that a majority of all nodes considers the leader of `cp`.
     pub(super) async fn cp_leader(&self) -> Option<NodeId> {
         let leaders = self
             .call_all(|_, caller| async move {
@@ -39,8 +39,8 @@ impl Cluster {
         self.node_of(leader)
     }
 
-    /// Returns all running nodes but one.
-    fn running_but(&self, excluded: NodeId) -> impl Iterator<Item = &Node> {
+    /// Returns all running nodes except `excluded`.
+    fn running_except(&self, excluded: NodeId) -> impl Iterator<Item = &Node> {
         let others = self
             .nodes
             .iter()
@@ -51,8 +51,8 @@ impl Cluster {
     /// Makes a node the leader, and waits until it leads.
     pub(super) async fn transfer_leader(&self, to: NodeId) -> anyhow::Result<()> {
         let member = self.node(to)?.member_id();
-        let mut error = anyhow!("no other node runs");
-        for node in self.running_but(to) {
+        let mut error = anyhow!("no other node is running");
+        for node in self.running_except(to) {
             match node
                 .caller
                 .call(Call::transfer_leader(Some(member)), &CallOptions::with_timeout(CALL_TIMEOUT))
@@ -73,9 +73,11 @@ impl Cluster {
     /// Removes the member at a node from the cluster.
     pub(super) async fn remove_member(&self, node: NodeId) -> anyhow::Result<()> {
         let member = self.node(node)?.member_id();
-        let others =
-            self.running_but(node).map(|other| other.caller.clone()).collect::<Vec<Arc<Caller>>>();
-        ensure!(!others.is_empty(), "no other node runs");
+        let others = self
+            .running_except(node)
+            .map(|other| other.caller.clone())
+            .collect::<Vec<Arc<Caller>>>();
+        ensure!(!others.is_empty(), "no other node is running");
         let mut error = String::new();
         for other in others.iter().cycle().take(others.len() * REMOVE_TRIES) {
             match other
@@ -83,7 +85,7 @@ impl Cluster {
                 .await
             {
                 Ok(_) => return Ok(()),
-                // An earlier attempt removed the member, and its answer was lost.
+                // An earlier attempt removed the member, but its response was lost.
                 Err(CommandError::NotApplied(Cause::Rejected { code: Code::NotFound, .. })) => {
                     return Ok(());
                 }

@@ -1,10 +1,10 @@
-//! Our own nodes, each a process of this program: on loopback, where the nodes cut their links
-//! themselves, or in a network that the kernel cuts.
+//! Quorate as a system under test. Each node is a process of this program. On loopback the nodes
+//! inject network faults themselves, and with network namespaces the kernel does.
 //!
 //! - [`node`]: one node, and the member that runs there
-//! - [`members`]: changes of leader and members
+//! - [`members`]: leadership transfers and membership changes
 //! - [`power`]: the heavy writes before a power failure
-//! - [`client`]: the referee's calls
+//! - [`client`]: the referee's operations
 //! - [`watch`]: the referee's watches
 
 pub mod client;
@@ -38,17 +38,17 @@ use crate::run::system::{
     Watcher,
 };
 
-/// Attempts to start a cluster, if other programs take its ports first.
+/// Maximum number of attempts to start a cluster, because other programs may take its ports.
 const STARTS_MAX: usize = 3;
-/// The time until every node serves and knows all others.
+/// Time allowed for every node to become ready and to know all its peers.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest answer to a call that is not part of the workload.
+/// Timeout of requests that are not part of the workload.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time that a link has to carry a probe and its echo.
+/// Timeout for the round trip of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// The ports for clients and for peers, where each node has its own address.
+/// The client port and the peer port, if each node has its own IP address.
 const PORTS: [u16; 2] = [7401, 7501];
 
 /// The guarantees that the clients ask for.
@@ -56,9 +56,9 @@ const PORTS: [u16; 2] = [7401, 7501];
 pub(super) enum ClientSetting {
     /// The defaults of each mode.
     Default,
-    /// `cp`: reads that may be behind.
+    /// Stale reads in `cp`.
     StaleReads,
-    /// `ap`: writes to a majority, and reads from a majority.
+    /// Quorum reads and writes in `ap`.
     Quorums,
 }
 
@@ -82,19 +82,19 @@ impl ClientSetting {
         match (mode, self) {
             (Mode::Cp, Self::Default | Self::Quorums) => raft(Promises::LINEARIZABLE),
             (Mode::Cp, Self::StaleReads) => raft(Promises::CONSENSUS),
-            // A call that needs a majority is not answered on every side of a cut.
+            // Requests that need a majority are not available in a minority.
             (Mode::Ap, Self::Quorums) => Promises { quorum_writes: true, ..gossip },
             (Mode::Ap, Self::Default | Self::StaleReads) => Promises { available: true, ..gossip },
         }
     }
 }
 
-/// Returns what a mode promises to clients with the default settings.
+/// Returns what a mode guarantees to clients with the default settings.
 pub fn default_promises(mode: Mode) -> Promises {
     ClientSetting::Default.promises(mode)
 }
 
-/// The systems `cp` and `ap`, their variants, and those with a planted flaw.
+/// The systems `cp` and `ap` and their variants, including those with an injected bug.
 pub(super) struct Quorate {
     pub name: String,
     pub mode: Mode,
@@ -135,13 +135,14 @@ impl System for Quorate {
         &self.name
     }
 
-    /// Returns the promises of the mode, also for a planted flaw: only so can the flaw be found.
+    /// Returns the guarantees of the mode. An injected bug does not change them, or it could not be
+    /// detected.
     fn promises(&self) -> Promises {
         self.setting.promises(self.mode)
     }
 
     fn abilities(&self) -> Abilities {
-        // In `cp` a name is lost only by a takeover, which is no conflict.
+        // In `cp`, a name is lost only by a takeover, which is not a conflict.
         Abilities {
             conflicts: self.mode == Mode::Ap,
             leader: self.mode == Mode::Cp,
@@ -168,7 +169,7 @@ impl System for Quorate {
     }
 }
 
-/// A running cluster. Dropped, it kills the nodes and removes their data; their logs stay.
+/// A running cluster. Dropping it kills the nodes and removes their data, but keeps their logs.
 struct Cluster {
     mode: Mode,
     guarantees: Guarantees,
@@ -176,7 +177,8 @@ struct Cluster {
     environment: TestEnvironment,
     /// The id of the next new member. Ids are never used again.
     next_member: AtomicU64,
-    /// The faults of disks. A node takes all its faults in one call, so each call repeats them.
+    /// The current disk faults. One request replaces all faults of a node, so each has to repeat
+    /// these.
     disk_faults: Mutex<BTreeMap<NodeId, DiskFault>>,
 }
 
@@ -199,7 +201,7 @@ impl Cluster {
                 match check_ready(node).await {
                     Ok(()) => break,
                     Err(why) if Instant::now() >= deadline => {
-                        return Err(why.context(format!("node {id} does not serve")));
+                        return Err(why.context(format!("node {id} is not ready")));
                     }
                     Err(_) => sleep(POLL_PERIOD).await,
                 }
@@ -208,7 +210,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns whether a node answers its clients.
+    /// Returns whether a node is ready to serve clients.
     async fn is_ready(&self, node: &Node) -> bool {
         node.caller
             .call(Call::ready(Some(self.mode)), &CallOptions::with_timeout(ANSWER_TIMEOUT))
@@ -216,7 +218,7 @@ impl Cluster {
             .is_ok_and(|answer| answer.ready)
     }
 
-    /// Calls all running nodes at once, and returns the results by node.
+    /// Applies `call` concurrently to all running nodes, and returns the results by node.
     async fn call_all<T, F>(&self, call: impl Fn(NodeId, Arc<Caller>) -> F) -> Vec<(NodeId, T)>
     where
         T: Send + 'static,
@@ -231,9 +233,9 @@ impl Cluster {
         tasks.join_all().await
     }
 
-    /// Returns the faults that each node has to put on its own links. Both ends cut a link, because
-    /// a packet may be in the sender's kernel already; only the sender loses or delays, or it would
-    /// happen twice.
+    /// Returns the link faults that each node has to apply. Both ends block a partitioned link,
+    /// because a packet may already be in the sender's kernel. Only the sender applies loss and
+    /// delay, which would otherwise be doubled.
     fn link_faults(&self, links: &BrokenLinks) -> BTreeMap<NodeId, Faults> {
         let mut faults = BTreeMap::<NodeId, Faults>::new();
         let member = |node: NodeId| self.nodes.get(&node).map_or(node, Node::member_id);
@@ -282,7 +284,7 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
     }
 }
 
-/// Returns whether a node and one of its peers refuse each other.
+/// Returns whether a node rejects one of its peers, or is rejected by one.
 async fn is_refused(node: &Node) -> bool {
     let status =
         node.caller.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await;
@@ -327,9 +329,10 @@ impl Running for Cluster {
             }
         });
         for (node, (reply, wanted)) in replies.await {
-            let in_force = reply.with_context(|| format!("node {node} did not take its faults"))?;
+            let in_force =
+                reply.with_context(|| format!("node {node} did not accept its fault settings"))?;
             if in_force != wanted {
-                bail!("node {node} has put {in_force:?} in force, not {wanted:?}");
+                bail!("node {node} applied {in_force:?} instead of {wanted:?}");
             }
         }
         Ok(())
@@ -363,7 +366,8 @@ impl Running for Cluster {
     async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
         let node = self.node(node)?;
         node.start(&self.environment)?;
-        // A node that has lost writes may be refused for good. That is for the promises to judge.
+        // Peers may permanently reject a node that has lost writes. The analysis decides whether
+        // that is a violation.
         while !self.is_ready(node).await && !is_refused(node).await {
             if node.process.exit_status()?.is_some() {
                 let last_line = node.process.last_log_line();
@@ -422,13 +426,13 @@ impl Running for Cluster {
 
     async fn empty_disk(&self, node: NodeId) -> anyhow::Result<String> {
         let node = self.node(node)?;
-        let last_words = match node.process.check_alive() {
+        let last_message = match node.process.check_alive() {
             Err(why) => format!("{why:#}"),
-            Ok(()) => "it went on without room".to_owned(),
+            Ok(()) => "it kept running with a full disk".to_owned(),
         };
         node.process.kill()?;
         node.disk()?.empty()?;
-        Ok(last_words)
+        Ok(last_message)
     }
 
     async fn set_disk(&self, node: NodeId, fault: DiskFault) -> anyhow::Result<()> {
@@ -438,7 +442,7 @@ impl Running for Cluster {
         let wanted = Faults { disk: fault, ..caller.call(Call::faults(), &options).await? };
         let in_force = caller.call(Call::set_faults(&wanted), &options).await?;
         if in_force != wanted {
-            bail!("it has put {in_force:?} in force, not {wanted:?}");
+            bail!("it applied {in_force:?} instead of {wanted:?}");
         }
         Ok(())
     }
@@ -451,12 +455,12 @@ impl Running for Cluster {
         loop {
             if node.process.check_alive().is_err() {
                 return Ok(CorruptionOutcome::Refused(format!(
-                    "{damage}; it said: {}",
+                    "{damage}; it exited with: {}",
                     node.process.last_log_line()
                 )));
             }
             if self.is_ready(node).await {
-                return Ok(CorruptionOutcome::Runs(format!("{damage}; it serves nevertheless")));
+                return Ok(CorruptionOutcome::Runs(format!("{damage}; it still serves requests")));
             }
             sleep(POLL_PERIOD).await;
         }
@@ -493,12 +497,12 @@ impl Running for Cluster {
     async fn stop(self: Box<Self>) -> anyhow::Result<()> {
         let mut children =
             self.nodes.values().filter_map(|node| node.process.take_child()).collect::<Vec<_>>();
-        // Waits for processes, so not on a thread that drives other tasks.
+        // This blocks until the processes exit, so it must not run on an async worker thread.
         let in_time =
             tokio::task::spawn_blocking(move || stop_all(&mut children, STOP_TIMEOUT)).await?;
         if !in_time {
             bail!(
-                "a node did not end within {} s of SIGTERM and was killed",
+                "a node did not exit within {} s of SIGTERM and was killed",
                 STOP_TIMEOUT.as_secs()
             );
         }

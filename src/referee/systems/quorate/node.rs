@@ -15,13 +15,13 @@ use crate::systems::power::SyncBlocker;
 use crate::systems::process::{ChildSpawner, ProcessConfig, ServerProcess};
 use crate::systems::{TestEnvironment, lock};
 
-/// A node. Its addresses, disk and clock stay when another member takes the place of the first.
+/// A node. It keeps its addresses, disk and clock when its cluster member is replaced.
 pub(super) struct Node {
     /// The referee's number of the node: 1, 2, …
     number: NodeId,
     pub http: SocketAddr,
     peer: SocketAddr,
-    /// The id of the present member, which the cluster takes from its name.
+    /// The id of the current member. The cluster derives it from the member's name.
     member: Mutex<NodeId>,
     /// The directory for the data of all members.
     dir: PathBuf,
@@ -80,12 +80,12 @@ impl Node {
         })
     }
 
-    /// Returns the id that the cluster knows the present member by.
+    /// Returns the node id of the current member.
     pub fn member_id(&self) -> NodeId {
         *lock(&self.member)
     }
 
-    /// Returns the data directory of the present member.
+    /// Returns the data directory of the current member.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.join(format!("as-{}", self.member_id()))
     }
@@ -98,7 +98,7 @@ impl Node {
         self.sync_blocker.as_ref().context("it has no disk of its own")
     }
 
-    /// Sets the node's wall clock off from the machine's, and checks that the node follows it.
+    /// Sets the offset of the node's wall clock, and checks that the node uses that clock.
     pub fn set_clock(&self, offset_ms: i64) -> anyhow::Result<()> {
         self.clock.as_ref().context(clock::MISSING)?.skew(self.process.id()?, offset_ms)
     }
@@ -118,7 +118,8 @@ impl Node {
             {
                 command.env_remove(name);
             }
-            // The history has every call, and their lines would hide all others.
+            // The history already has every request, and audit lines would drown out the rest of
+            // the log.
             if std::env::var_os("RUST_LOG").is_none() {
                 command.env("RUST_LOG", "info,openraft=off,audit=off");
             }
@@ -145,7 +146,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // A node that does not run cannot be killed.
+        // This fails harmlessly if the node is not running.
         let _ = self.process.kill();
         self.disk = None;
         let _ = fs::remove_dir_all(&self.dir);

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{ANSWER_TIMEOUT, Cluster, POLL_PERIOD};
 
-/// The size of one batch of the heavy writes: commands, and bytes of each meta.
+/// Number of commands in one batch of the heavy writes, and bytes of metadata in each command.
 const BATCH_LEN: usize = 32;
 const META_LEN: usize = 4_000;
 /// The number of batches after which syncs are blocked, about 3 MB.

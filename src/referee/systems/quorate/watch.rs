@@ -1,4 +1,4 @@
-//! The referee's watches: one stream of events from one of our nodes, as the history records them.
+//! Converts the watch stream of a Quorate node to history events.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use tokio::time::Instant;
 use crate::run::system::Watcher;
 use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 
-/// Opens a watch of names and groups with a prefix, after a position or with the state.
+/// Opens a watch of the names and groups with a prefix. It resumes at `after`, or otherwise starts
+/// with the current state.
 pub async fn open(
     caller: &Arc<Caller>,
     mode: Mode,
@@ -32,7 +33,10 @@ pub async fn open(
     let timeout = deadline.saturating_duration_since(Instant::now());
     let stream =
         caller.watch(mode, &WatchRequest { filter, from, initial: after.is_none() }, timeout).await;
-    Ok(Box::new(RegistryWatcher { stream: stream.context("no watch")?, pages: Vec::new() }))
+    Ok(Box::new(RegistryWatcher {
+        stream: stream.context("cannot open a watch")?,
+        pages: Vec::new(),
+    }))
 }
 
 struct RegistryWatcher {

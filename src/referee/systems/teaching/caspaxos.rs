@@ -1,15 +1,16 @@
 //! CASPaxos: one register for each name, without a leader and without a log.
 //!
 //! Denis Rystsov, *CASPaxos: Replicated State Machines without logs*, arXiv 1802.07000. The node
-//! that a client calls is the proposer; every node is an acceptor.
+//! that receives a client's request is the proposer, and every node is an acceptor.
 //!
-//! 1. The proposer sends a ballot (*prepare*). An acceptor promises to refuse lesser ballots, and
-//!    returns the value that it accepted last, with its ballot.
-//! 2. Of a majority's values the proposer takes the one with the greatest ballot, applies the
-//!    change to it, and sends the result (*accept*). Once a majority accepted it, it is chosen.
+//! 1. The proposer sends a ballot (*prepare*). An acceptor promises to reject lower ballots, and
+//!    returns its last accepted value with that value's ballot.
+//! 2. Once a majority has promised, the proposer takes the value with the highest ballot, applies
+//!    the change to it, and sends the result (*accept*). The result is chosen when a majority has
+//!    accepted it.
 //!
-//! A read is a change that changes nothing. A value that only some acceptors have is finished by
-//! the next proposer if its majority has one of them, and else overwritten.
+//! A read is a change that applies the identity function. If only some acceptors have a value, the
+//! next proposer completes it if its majority includes one of them, and overwrites it otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +20,11 @@ use super::protocol::{Answer, CallId, Outbox, Protocol};
 use crate::systems::calls::{Change, Holder};
 
 /// Ticks after which a proposer gives up.
-const TRIES_FOR: u32 = 15;
+const PROPOSAL_TIMEOUT_TICKS: u32 = 15;
 /// Ticks between two reports of the chosen values to another node.
 const REPORT_TICKS: usize = 5;
 
-/// Orders the proposals for a name. No two proposers share one.
+/// A ballot, which orders the proposals for a name. Two proposers never use the same ballot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ballot {
     number: u64,
@@ -49,12 +50,12 @@ pub(super) enum Message {
     Accepted {
         ballot: Ballot,
     },
-    /// The acceptor promised a greater ballot to somebody else.
+    /// The acceptor has promised a higher ballot to another proposer.
     Conflict {
         ballot: Ballot,
         promised: Ballot,
     },
-    /// Values that majorities accepted, by name: for nodes that were cut off.
+    /// The chosen values by name, so that partitioned nodes can catch up.
     Chosen(BTreeMap<String, (Ballot, Holder)>),
 }
 
@@ -70,7 +71,7 @@ struct Proposal {
     change: Change,
     ballot: Ballot,
     phase: Phase,
-    /// Acceptors with a conflict, and the greatest number that they promised.
+    /// The acceptors that reported a conflict, and the highest ballot number that they promised.
     conflicts: BTreeSet<NodeId>,
     promised: u64,
     age: u32,
@@ -129,8 +130,8 @@ impl CasPaxos {
         if ballot < register.promised {
             return Message::Conflict { ballot, promised: register.promised };
         }
-        // This acceptor may have missed the prepare. A lesser ballot that arrives late must not
-        // replace what is accepted here.
+        // This acceptor may have missed the prepare, so raise the promise too. Otherwise a delayed
+        // lower ballot could replace the accepted value.
         register.promised = ballot;
         register.accepted = (ballot, value);
         Message::Accepted { ballot }
@@ -138,7 +139,8 @@ impl CasPaxos {
 
     // The proposer.
 
-    /// Begins with a ballot above all that this node promised, and above `promised`.
+    /// Starts a proposal with a ballot that is higher than this node's own promise and than
+    /// `promised`.
     fn propose(
         &mut self,
         call: CallId,
@@ -193,7 +195,7 @@ impl CasPaxos {
         self.proposals.remove(&call);
     }
 
-    /// Gives a ballot up once no majority can be left for it.
+    /// Abandons a ballot once it can no longer get a majority.
     fn on_conflict(
         &mut self,
         from: NodeId,
@@ -212,13 +214,15 @@ impl CasPaxos {
         if lost.is_harmless() {
             self.propose(call, (lost.name, lost.change), lost.promised, lost.age, out);
         } else {
-            // Some acceptors may have the value, and the proposer of the greater ballot may have
-            // found it there. Another try could register a name again that was given up since.
-            out.answer(call, Answer::Unknown("a greater ballot came in between".to_owned()));
+            // Some acceptors may have the value, and the proposer of the higher ballot may have
+            // adopted it. A retry could therefore register a name again that has since been
+            // released.
+            out.answer(call, Answer::Unknown("preempted by a higher ballot".to_owned()));
         }
     }
 
-    /// Returns whether an answer is for the call's present ballot, and not for an earlier one.
+    /// Returns whether a response is for the operation's current ballot, rather than an earlier
+    /// one.
     fn is_current(&self, call: CallId, ballot: Ballot) -> bool {
         self.proposals.get(&call).is_some_and(|proposal| proposal.ballot == ballot)
     }
@@ -275,8 +279,10 @@ impl Protocol for CasPaxos {
 
     fn tick(&mut self, out: &mut Outbox<Message>) {
         self.proposals.values_mut().for_each(|proposal| proposal.age += 1);
-        for (call, late) in self.proposals.extract_if(.., |_, proposal| proposal.age >= TRIES_FOR) {
-            let why = "no majority of acceptors answered".to_owned();
+        for (call, late) in
+            self.proposals.extract_if(.., |_, proposal| proposal.age >= PROPOSAL_TIMEOUT_TICKS)
+        {
+            let why = "no majority of acceptors responded".to_owned();
             out.answer(
                 call,
                 if late.is_harmless() { Answer::NotDone(why) } else { Answer::Unknown(why) },

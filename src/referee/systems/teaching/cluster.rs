@@ -1,9 +1,9 @@
-//! A cluster of one protocol's nodes in this process: each node is a task, and between them are
-//! links that the referee cuts.
+//! An in-process cluster for a teaching protocol. Each node is a task, and the referee can
+//! partition the links between them.
 //!
-//! **Every cut hits every phase.** Messages take microseconds here, so hardly any registration
-//! would be half-way when a cut comes. Therefore a cut still lets some messages through: the first
-//! one of the first registration that meets it, the first two of the second one, and so on.
+//! **Every partition interrupts every phase.** Messages take microseconds here, so a partition
+//! would almost never begin in the middle of a registration. A new partition therefore lets some
+//! messages through: one message of the first registration, two of the second, and so on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,12 +24,14 @@ use crate::run::history::{Conflict, Operation, View};
 use crate::run::system::{Completion, MODEL, Reach, Running, SystemClient, interruption_fact};
 use crate::systems::calls::{Change, answered};
 
-/// Messages after which a cut can fall: the longest protocol has five in a row.
+/// Number of points at which a partition can interrupt a registration. The longest protocol has a
+/// chain of five messages.
 const PLACES: u32 = 4;
-/// Registrations that a cut hits: two after each message, since one may be refused anyway.
+/// Number of registrations that a partition interrupts: two at each point, because one may be
+/// rejected anyway.
 const HIT_MAX: u32 = 2 * PLACES;
-/// Time that a cut waits for registrations.
-const FALLS_FOR: Duration = Duration::from_secs(1);
+/// How long a new partition waits for registrations to interrupt.
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum Input<M> {
     Call {
@@ -41,13 +43,13 @@ enum Input<M> {
     Message {
         from: NodeId,
         call: CallId,
-        /// The number of the message in the chain that the call started: 1, 2, …
+        /// The position of the message in the operation's chain of messages, starting at 1.
         place: u32,
         message: M,
     },
 }
 
-/// The links, and what a cut lets through.
+/// The links between the nodes, and the messages that a partition lets through.
 struct Network<M> {
     /// The inboxes of all nodes that run.
     inboxes: BTreeMap<NodeId, UnboundedSender<Input<M>>>,
@@ -57,9 +59,9 @@ struct Network<M> {
     registrations: BTreeMap<CallId, String>,
     /// Number and name of the first message that each interrupted registration lost.
     first_dropped: BTreeMap<CallId, (u32, &'static str)>,
-    /// True while the cut still hits registrations that it meets.
-    falling: bool,
-    /// Registrations that the cut hit, and how many of their messages get through.
+    /// True while the partition is still selecting registrations to interrupt.
+    is_interrupting: bool,
+    /// The interrupted registrations, each with the number of its messages that get through.
     hit: BTreeMap<CallId, u32>,
 }
 
@@ -99,11 +101,11 @@ impl<M> Network<M> {
     }
 
     fn gets_through(&mut self, call: CallId, place: u32) -> bool {
-        if self.falling && self.registrations.contains_key(&call) {
+        if self.is_interrupting && self.registrations.contains_key(&call) {
             let next = self.hit.len() as u32 % PLACES + 1;
             self.hit.entry(call).or_insert(next);
         }
-        self.falling &= self.hit.len() < HIT_MAX as usize;
+        self.is_interrupting &= self.hit.len() < HIT_MAX as usize;
         self.hit.get(&call).is_some_and(|last| place <= *last)
     }
 }
@@ -135,7 +137,7 @@ impl<P: Protocol> Cluster<P> {
             calls: 0,
             registrations: BTreeMap::new(),
             first_dropped: BTreeMap::new(),
-            falling: false,
+            is_interrupting: false,
             hit: BTreeMap::new(),
         };
         let node = |core: P| {
@@ -166,7 +168,7 @@ impl<P: Protocol> Cluster<P> {
     }
 }
 
-/// Gives a node's core its calls, messages and ticks, one at a time.
+/// Feeds operations, messages and ticks to a node's core, one at a time.
 async fn serve<P: Protocol>(
     core: Arc<Mutex<P>>,
     mut inbox: UnboundedReceiver<Input<P::Message>>,
@@ -195,7 +197,7 @@ async fn serve<P: Protocol>(
                 place.saturating_add(1),
                 lock(&core).step(|core, out| core.receive(from, call, message, out)),
             ),
-            // Timeouts come long after the cut.
+            // A timeout fires long after the partition began, so its messages never get through.
             None => (u32::MAX, lock(&core).step(P::tick)),
         };
         let Outbox { messages, answers } = out;
@@ -205,7 +207,7 @@ async fn serve<P: Protocol>(
         }
         for (call, answer) in answers {
             if let Some(caller) = callers.remove(&call) {
-                // The caller may have gone.
+                // The client may have timed out.
                 let _ = caller.send(answer);
             }
         }
@@ -223,7 +225,8 @@ impl<P: Protocol> Running for Cluster<P> {
     }
 
     async fn facts(&self) -> anyhow::Result<Vec<(String, String)>> {
-        let mut facts = vec![(MODEL.to_owned(), format!("{}; in memory, not for use", self.about))];
+        let mut facts =
+            vec![(MODEL.to_owned(), format!("{}; in memory, for teaching only", self.about))];
         let network = lock(&self.network);
         for (call, (place, kind)) in &network.first_dropped {
             let last = place - 1;
@@ -236,19 +239,20 @@ impl<P: Protocol> Running for Cluster<P> {
         Ok(facts)
     }
 
-    /// Returns when the cut has met its registrations, or there were too few.
+    /// Sets the links, and waits until a new partition has interrupted enough registrations, or has
+    /// timed out waiting for them.
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
         {
             let mut network = lock(&self.network);
-            network.falling = !links.cut.is_subset(&network.cut);
+            network.is_interrupting = !links.cut.is_subset(&network.cut);
             network.cut = links.cut.clone();
             network.hit.clear();
         }
-        let end = Instant::now() + FALLS_FOR;
-        while lock(&self.network).falling && Instant::now() < end {
+        let end = Instant::now() + INTERRUPT_TIMEOUT;
+        while lock(&self.network).is_interrupting && Instant::now() < end {
             sleep(Duration::from_millis(5)).await;
         }
-        lock(&self.network).falling = false;
+        lock(&self.network).is_interrupting = false;
         Ok(())
     }
 
@@ -320,7 +324,7 @@ struct NodeClient<M> {
 impl<M: Send + 'static> SystemClient for NodeClient<M> {
     async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
         let Some((name, change)) = Change::of(operation) else {
-            return Completion::Fail("the model has names alone".to_owned());
+            return Completion::Fail("the model supports only names".to_owned());
         };
         let (sender, answer) = oneshot::channel();
         lock(&self.network).call(self.node, name, change, sender);

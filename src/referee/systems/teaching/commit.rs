@@ -1,14 +1,16 @@
-//! Two-phase and three-phase commit. Every node is a site with a copy of all names; a change is a
-//! transaction at all of them. The site that a client calls coordinates.
+//! Two-phase and three-phase commit. Every node is a *site* with a copy of all names, and each
+//! change is a transaction across all sites. The site that receives the request is the coordinator.
 //!
 //! - **Two phases** (Gray 1978): all sites vote; if all vote yes, the coordinator commits. A site
 //!   that voted yes keeps the name locked until it hears the outcome, however long that takes.
-//! - **Three phases** (Skeen, *Nonblocking Commit Protocols*, SIGMOD 1981): between vote and commit
-//!   all sites learn that all voted yes (*pre-commit*). So a site that hears nothing more can take
-//!   the coordinator's place and decide by its own state (*termination rule*). That is right while
-//!   only sites fail. When the network splits, each side decides, and they may not decide the same.
+//! - **Three phases** (Skeen, *Nonblocking Commit Protocols*, SIGMOD 1981): between the vote and
+//!   the commit, all sites learn that the vote was unanimous (*pre-commit*). If the coordinator
+//!   stops responding, a site can therefore take over and decide from its own state (*termination
+//!   rule*). This is correct as long as the only failures are crashes. In a network partition, both
+//!   sides decide, and their decisions may differ.
 //!
-//! Reads are local: a copy that is not locked is the truth, since nothing commits without its vote.
+//! Reads are local. An unlocked copy is up to date, because nothing commits without its site's
+//! vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +22,8 @@ use crate::systems::calls::{Change, Holder};
 
 /// Ticks that a coordinator waits for votes, and for acknowledgements of a pre-commit.
 const COORDINATOR_WAITS: u32 = 6;
-/// Ticks of silence after which a site takes the coordinator's place: more than the coordinator
-/// waits, and more from site to site, so that one comes first.
+/// Ticks without a message after which a site takes over as coordinator. This exceeds the
+/// coordinator's own timeout, and is staggered by site, so that one site goes first.
 const SITE_WAITS: u32 = 12;
 const NEXT_SITE_WAITS: u32 = 2;
 /// Ticks that a read waits for a lock.
@@ -48,8 +50,8 @@ pub(super) enum State {
 }
 
 impl State {
-    /// Returns the outcome that all sites in this state come to: the termination rule. Nobody
-    /// commits before all that have not failed have pre-committed.
+    /// Returns the outcome that the termination rule prescribes for this state. No site commits
+    /// until all live sites have pre-committed.
     fn outcome(self) -> Outcome {
         match self {
             State::Uncertain => Outcome::Abort,
@@ -58,7 +60,7 @@ impl State {
     }
 }
 
-/// The call that a message is for is its transaction.
+/// A protocol message. The id of the client's operation serves as the transaction id.
 #[derive(Clone, Debug)]
 pub(super) enum Message {
     VoteRequest {
@@ -68,29 +70,30 @@ pub(super) enum Message {
     },
     Yes,
     No,
-    /// Has a site enter a state and acknowledge.
+    /// Tells a site to enter a state and to acknowledge that.
     Enter(State),
     Ack,
     Outcome(Outcome),
 }
 
-/// A yes to a transaction. The name is locked until the outcome is known.
+/// A yes vote for a transaction. The name stays locked until the outcome is known.
 struct Vote {
     name: String,
     value: Holder,
     coordinator: NodeId,
     state: State,
-    /// Ticks without a word from a coordinator.
+    /// Ticks since the last message from a coordinator.
     silence: u32,
-    /// The site failed since. The others may have decided without it, so it only asks.
+    /// True if the site has crashed since it voted. The others may have decided without it, so it
+    /// asks for the outcome instead of applying the termination rule.
     recovering: bool,
 }
 
-/// A phase that a coordinator is in, and who has answered.
+/// A coordinator's current phase, and the sites that have responded.
 struct Round {
     /// The name's previous holder, for the client. None if this site replaced the coordinator.
     found: Option<Holder>,
-    /// The state that all are to enter. None: they are to vote.
+    /// The state that all sites have to enter, or `None` in the voting phase.
     state: Option<State>,
     heard: BTreeSet<NodeId>,
     age: u32,
@@ -130,7 +133,7 @@ impl Site {
         self.votes.iter().find(|(_, vote)| vote.name == name).map(|(call, _)| *call)
     }
 
-    /// Votes yes if the name is not locked, and has the holder here that the coordinator found.
+    /// Votes yes if the name is unlocked, and has the same holder here as at the coordinator.
     fn vote(
         &mut self,
         from: NodeId,
@@ -188,7 +191,7 @@ impl Site {
         }
     }
 
-    /// Writes an outcome down and carries it out. The first one counts: a site never takes it back.
+    /// Logs an outcome and applies it. A site never changes an outcome that it has logged.
     fn finish(&mut self, call: CallId, outcome: Outcome, out: &mut Outbox<Message>) {
         if self.log.contains_key(&call) {
             return;
@@ -221,15 +224,17 @@ impl Site {
         }
     }
 
-    /// Does what can be done about a transaction of which this site has heard nothing for long.
+    /// Handles a transaction whose coordinator has timed out.
     fn on_silence(&mut self, call: CallId, out: &mut Outbox<Message>) {
         let Some(vote) = self.votes.get(&call) else { return };
         match self.phases {
-            // Nobody but the coordinator can know. One that failed before it decided aborts.
+            // Only the coordinator may decide. If it crashed before deciding, it aborts on
+            // recovery.
             Phases::Two if vote.recovering && vote.coordinator == self.me => {
                 out.send_all(&self.nodes, call, &Message::Outcome(Outcome::Abort));
             }
-            // This site may fail too: first all enter its state, so that the next decides alike.
+            // This site may crash too, so it first moves all sites to its own state. Its successor
+            // would then make the same decision.
             Phases::Three if !vote.recovering => {
                 let state = vote.state;
                 self.begin(call, None, Some(state), &Message::Enter(state), out);
@@ -308,7 +313,8 @@ impl Protocol for Site {
         for (call, round) in &mut self.rounds {
             round.age += 1;
             if round.age >= COORDINATOR_WAITS {
-                // A site that did not enter the state has failed, and asks when it is back.
+                // A site that did not acknowledge is assumed to have crashed. It asks for the
+                // outcome when it recovers.
                 let outcome = round.state.map_or(Outcome::Abort, State::outcome);
                 out.send_all(&self.nodes, *call, &Message::Outcome(outcome));
             }

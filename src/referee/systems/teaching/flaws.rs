@@ -21,7 +21,7 @@ pub(in crate::systems) const FORGETS_FREE: Model = Model {
 /// The bugs to inject.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Flaws {
-    /// Accepting does not raise the promise (scylladb/scylladb#6139).
+    /// Accepting does not raise the promised ballot (scylladb/scylladb#6139).
     pub low_promise: bool,
     /// An acceptor forgets a name that it accepted as free (peterbourgon/caspaxos#4).
     pub forget_free: bool,

@@ -1,10 +1,10 @@
-//! Teaching models: protocols in a few hundred lines each, to be read beside their papers and put
-//! through the same faults as real systems. They have names alone, live in this process and need
-//! nothing installed.
+//! Teaching models: protocols in a few hundred lines each, to be read alongside their papers and
+//! tested with the same faults as real systems. They support only names, run in this process, and
+//! need nothing installed.
 //!
-//! - [`protocol`]: what the core of a node consists of, in every protocol
+//! - [`protocol`]: the interface that the core of each protocol implements
 //! - [`caspaxos`], [`commit`] (two and three phases): the cores, without network or clock
-//! - [`cluster`]: runs the cores as tasks, and decides where a cut hits them
+//! - [`cluster`]: runs the cores as tasks, and decides where a partition interrupts them
 //! - `flaws`: CASPaxos with injected bugs, in test builds only
 
 mod caspaxos;
@@ -32,7 +32,7 @@ enum Kind {
     FlawedCasPaxos(flaws::Flaws),
 }
 
-/// A system of `--systems`.
+/// A teaching model that `--systems` can select.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Model {
     pub name: &'static str,
@@ -43,7 +43,7 @@ pub(super) struct Model {
 pub(super) const MODELS: [Model; 3] = [
     Model {
         name: "caspaxos",
-        about: "CASPaxos (Rystsov 2018): a majority decides, and nobody leads",
+        about: "CASPaxos (Rystsov 2018): a majority decides, without a leader",
         kind: Kind::CasPaxos,
     },
     Model {
@@ -53,7 +53,8 @@ pub(super) const MODELS: [Model; 3] = [
     },
     Model {
         name: "3pc",
-        about: "three-phase commit (Skeen 1981): nobody waits, so two sides of a cut decide alone",
+        about: "three-phase commit (Skeen 1981): non-blocking, so each side of a partition decides \
+            on its own",
         kind: Kind::Commit(Phases::Three),
     },
 ];
@@ -64,7 +65,8 @@ impl System for Model {
         self.name
     }
 
-    /// Commit promises a single truth too, but no side of a cut that goes on.
+    /// All models claim linearizability, but the commit protocols claim no progress during a
+    /// partition.
     fn promises(&self) -> Promises {
         Promises { majority: !matches!(self.kind, Kind::Commit(_)), ..Promises::LINEARIZABLE }
     }

@@ -1,5 +1,5 @@
-//! The interface of the teaching protocols. A node's core takes a call, a message or a tick of its
-//! clock, and leaves messages and answers in an [`Outbox`]. It knows no network and no time of day.
+//! The interface of the teaching protocols. A node's core takes an operation, a message or a clock
+//! tick, and puts messages and responses into an [`Outbox`]. It does no I/O and reads no clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,21 +11,21 @@ use crate::systems::calls::{Change, Holder};
 /// The time between two ticks of a node's clock. Timeouts are counted in ticks.
 pub(super) const TICK: Duration = Duration::from_millis(20);
 
-/// Number of a client's call. Every message says which call it is for; 0 stands for none.
+/// The id of a client operation. Each message carries the id of its operation, or 0 if it has none.
 pub(super) type CallId = u64;
 
-/// The end of a call.
+/// The outcome of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// The change was applied to this holder.
+    /// The change was applied. This is the previous holder.
     Done(Holder),
-    /// The call has no effect, now or later.
+    /// The operation has no effect, now or later.
     NotDone(String),
     /// The change may have been applied, or may be applied later.
     Unknown(String),
 }
 
-/// Messages to nodes and answers to clients, as one step of a core leaves them.
+/// The messages to nodes and the responses to clients that one step of a core produces.
 #[derive(Debug)]
 pub(super) struct Outbox<M> {
     pub messages: Vec<(NodeId, CallId, M)>,
@@ -53,7 +53,7 @@ pub(super) trait Protocol: Send + Sized + 'static {
     /// Returns the name that the protocol's paper has for a message.
     fn message_name(message: &Self::Message) -> &'static str;
     fn id(&self) -> NodeId;
-    /// Begins a client's call.
+    /// Starts a client operation.
     fn call(&mut self, call: CallId, name: &str, change: Change, out: &mut Outbox<Self::Message>);
     fn receive(
         &mut self,
@@ -63,7 +63,7 @@ pub(super) trait Protocol: Send + Sized + 'static {
         out: &mut Outbox<Self::Message>,
     );
     fn tick(&mut self, out: &mut Outbox<Self::Message>);
-    /// Forgets what was not on disk.
+    /// Discards all volatile state.
     fn crash(&mut self);
     /// Returns who holds which name, as far as this node knows.
     fn names(&self) -> BTreeMap<String, String>;

@@ -1,5 +1,5 @@
-//! The cores of the teaching models under seeded schedules, without network and clock. Messages
-//! come late, twice or not at all, and nodes fail; the results of all calls must still be possible.
+//! Deterministic simulation of the teaching models. Messages are delayed, duplicated and lost, and
+//! nodes crash. The history must still be linearizable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,18 +18,18 @@ use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
 use crate::systems::calls::{Change, answered};
 
 const NODES: [NodeId; 3] = [1, 2, 3];
-/// Number of calls in one schedule, all about one name.
+/// Number of operations in one schedule. All use the same name.
 const CALLS: usize = 14;
 
 /// A cluster whose messages wait until the schedule delivers them.
 struct Simulation<P: Protocol> {
-    chance: Xoshiro256PlusPlus,
+    rng: Xoshiro256PlusPlus,
     nodes: Vec<P>,
     down: BTreeSet<NodeId>,
-    /// Nodes that are cut off.
+    /// Nodes that are partitioned from the others.
     cut_off: BTreeSet<NodeId>,
     messages: Vec<(NodeId, NodeId, CallId, P::Message)>,
-    /// The position of a call is its number.
+    /// All operations, indexed by id.
     calls: Vec<Operation>,
     events: Vec<HistoryEvent>,
 }
@@ -37,7 +37,7 @@ struct Simulation<P: Protocol> {
 impl<P: Protocol> Simulation<P> {
     fn new(seed: u64, node: impl Fn(NodeId) -> P) -> Self {
         Self {
-            chance: Xoshiro256PlusPlus::seed_from_u64(seed),
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             nodes: NODES.map(node).into(),
             down: BTreeSet::new(),
             cut_off: BTreeSet::new(),
@@ -48,7 +48,7 @@ impl<P: Protocol> Simulation<P> {
     }
 
     fn any_node(&mut self) -> NodeId {
-        NODES[self.chance.random_range(0..NODES.len())]
+        NODES[self.rng.random_range(0..NODES.len())]
     }
 
     fn step(&mut self, node: NodeId, act: impl FnOnce(&mut P, &mut Outbox<P::Message>)) {
@@ -96,7 +96,7 @@ impl<P: Protocol> Simulation<P> {
         if self.calls.len() == CALLS || self.down.contains(&node) {
             return;
         }
-        let operation = match self.chance.random_range(0..5) {
+        let operation = match self.rng.random_range(0..5) {
             0 | 1 => {
                 Operation::Register { name, owner: format!("o{call}"), lease: None, result: None }
             }
@@ -109,12 +109,12 @@ impl<P: Protocol> Simulation<P> {
         self.step(node, |core, out| core.call(call, name, change, out));
     }
 
-    /// Delivers any one of the messages.
+    /// Delivers one random message.
     fn deliver(&mut self) {
         if self.messages.is_empty() {
             return;
         }
-        let at = self.chance.random_range(0..self.messages.len());
+        let at = self.rng.random_range(0..self.messages.len());
         let (from, to, call, message) = self.messages.swap_remove(at);
         if self.cut_off.contains(&from) == self.cut_off.contains(&to) {
             self.step(to, |core, out| core.receive(from, call, message, out));
@@ -123,7 +123,7 @@ impl<P: Protocol> Simulation<P> {
 
     /// Stops a node. Some of the messages that it has just sent are lost with it.
     fn crash(&mut self, node: NodeId) {
-        self.messages.retain(|(from, ..)| *from != node || self.chance.random());
+        self.messages.retain(|(from, ..)| *from != node || self.rng.random());
         self.nodes[node as usize - 1].crash();
         self.down.insert(node);
     }
@@ -132,15 +132,15 @@ impl<P: Protocol> Simulation<P> {
     /// with a time without faults.
     fn disorder(mut self) -> Self {
         for _ in 0..1_500 {
-            match self.chance.random_range(0..1_000) {
+            match self.rng.random_range(0..1_000) {
                 0..20 => self.call(),
                 20..700 => self.deliver(),
                 700..800 if !self.messages.is_empty() => {
-                    let at = self.chance.random_range(0..self.messages.len());
+                    let at = self.rng.random_range(0..self.messages.len());
                     self.messages.swap_remove(at);
                 }
                 800..850 if !self.messages.is_empty() => {
-                    let at = self.chance.random_range(0..self.messages.len());
+                    let at = self.rng.random_range(0..self.messages.len());
                     self.messages.push(self.messages[at].clone());
                 }
                 850..995 => {
@@ -182,7 +182,7 @@ impl<P: Protocol> Simulation<P> {
         Self { down: BTreeSet::new(), cut_off: BTreeSet::new(), ..self }.order(40, |_| {})
     }
 
-    /// Returns the different answers of the nodes to who holds which name.
+    /// Returns the distinct states of the nodes.
     fn views(&self) -> BTreeSet<BTreeMap<String, String>> {
         self.nodes.iter().map(P::names).collect()
     }
@@ -194,48 +194,48 @@ impl<P: Protocol> Simulation<P> {
     }
 }
 
-/// Makes calls, and stops nodes in the middle of them for long enough that others take their place.
-/// The last node never fails, so that somebody always knows what was decided.
+/// Starts operations, and crashes nodes in the middle of them, for long enough that other nodes
+/// take over. The last node never crashes, so that some node always knows what was decided.
 fn failures<P: Protocol>(simulation: &mut Simulation<P>) {
-    if simulation.chance.random_ratio(1, 8) {
+    if simulation.rng.random_ratio(1, 8) {
         simulation.call();
     }
-    for _ in 0..simulation.chance.random_range(0..8) {
+    for _ in 0..simulation.rng.random_range(0..8) {
         simulation.deliver();
     }
-    let node = simulation.chance.random_range(1..NODES.len() as NodeId);
-    if !simulation.messages.is_empty() && simulation.chance.random_ratio(1, 4) {
+    let node = simulation.rng.random_range(1..NODES.len() as NodeId);
+    if !simulation.messages.is_empty() && simulation.rng.random_ratio(1, 4) {
         simulation.crash(node);
-    } else if simulation.chance.random_ratio(1, 20) {
+    } else if simulation.rng.random_ratio(1, 20) {
         simulation.down.remove(&node);
     }
 }
 
 #[test]
-fn caspaxos_is_linearizable_in_any_disorder() {
+fn caspaxos_is_linearizable_under_message_faults_and_crashes() {
     for seed in 0..400 {
         Simulation::new(seed, |me| CasPaxos::new(me, &NODES)).disorder().assert_sound(seed);
     }
 }
 
 #[test]
-fn an_acceptor_that_forgets_is_convicted() {
+fn an_acceptor_that_forgets_is_detected() {
     let low_promise = Flaws { low_promise: true, ..Flaws::default() };
     let forget_free = Flaws { forget_free: true, ..Flaws::default() };
     for flaws in [low_promise, forget_free] {
-        let convicted = |seed: &u64| {
+        let violating = |seed: &u64| {
             let run =
                 Simulation::new(*seed, |me| flaws.inject(CasPaxos::new(me, &NODES))).disorder();
             run.verdict().violation().is_some()
         };
-        let found = (0..5_000).find(convicted);
+        let found = (0..5_000).find(violating);
         println!("{flaws:?}: seed {found:?}");
         assert!(found.is_some(), "{flaws:?}");
     }
 }
 
 #[test]
-fn two_phase_commit_is_linearizable_in_any_disorder() {
+fn two_phase_commit_is_linearizable_under_message_faults_and_crashes() {
     for seed in 0..400 {
         Simulation::new(seed, |me| Site::new(me, &NODES, Phases::Two))
             .disorder()
@@ -253,11 +253,11 @@ fn three_phase_commit_is_linearizable_while_only_nodes_fail() {
 }
 
 #[test]
-fn three_phase_commit_decides_twice_when_the_network_splits() {
+fn three_phase_commit_diverges_in_a_partition() {
     let split = |seed: &u64| {
         let cut = |simulation: &mut Simulation<Site>| {
             failures(simulation);
-            let cut_off = simulation.chance.random_ratio(1, 2).then_some(1);
+            let cut_off = simulation.rng.random_ratio(1, 2).then_some(1);
             simulation.cut_off = cut_off.into_iter().collect();
         };
         let run = Simulation::new(*seed, |me| Site::new(me, &NODES, Phases::Three)).order(150, cut);

@@ -15,7 +15,7 @@ use crate::tests::clusters::links::bind;
 use crate::tests::clusters::{register, test_world};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_alone_serves_at_once() {
+async fn a_single_node_serves_immediately() {
     let directory = temporary();
     let links = bind(&test_world(), 1, 7, "127.0.0.1:0").await;
     let nobody = "127.0.0.1:9".to_owned();
@@ -35,7 +35,7 @@ async fn a_node_alone_serves_at_once() {
     node.stop().await;
 }
 
-/// Until it has its peers' state, a node knows of no conflict. That says nothing about the cluster.
+/// A node knows of no conflicts until it has its peers' state, although the cluster may have some.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
     let directory = temporary();

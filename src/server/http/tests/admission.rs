@@ -33,7 +33,7 @@ fn credential(name: &str) -> (String, String) {
 }
 
 #[tokio::test]
-async fn without_a_credential_only_health_and_the_description_are_answered() {
+async fn without_a_credential_only_health_and_the_description_are_served() {
     let (token, line) = credential("team");
     let (next, next_line) = credential("next");
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&line).unwrap()));
@@ -45,7 +45,7 @@ async fn without_a_credential_only_health_and_the_description_are_answered() {
     let get = async |path: &str, headers: &[(&str, &str)]| {
         raw::send(server.addr, "GET", path, headers, b"").await
     };
-    // The `ap` registry here is starting, and any caller may know that.
+    // The `ap` registry here is starting, and any client may know that.
     for (open, status) in [
         ("/", 200),
         ("/livez", 200),
@@ -100,7 +100,7 @@ async fn without_a_credential_only_health_and_the_description_are_answered() {
     // A command that was not admitted has certainly not been applied.
     let put = raw::send(server.addr, "PUT", "/v1/cp/names/x", &[], br#"{"owner":"o"}"#).await;
     assert_eq!((put.status, put.json()["outcome"].as_str()), (401, Some("not_applied")));
-    // A browser asks before it shows anything.
+    // A browser's preflight request carries no credentials.
     let asks = [("Origin", "https://console.example"), ("Access-Control-Request-Method", "PUT")];
     assert_eq!(raw::send(server.addr, "OPTIONS", "/v1/cp/names/x", &asks, b"").await.status, 204);
     credentials.store(Arc::new(Credentials::parse(&next_line).unwrap()));
@@ -169,14 +169,14 @@ async fn a_stalled_tls_handshake_times_out() {
 }
 
 #[tokio::test]
-async fn a_long_answer_is_not_held_for_a_caller_who_does_not_read() {
+async fn a_long_response_is_not_held_for_a_client_that_does_not_read() {
     for (options, whole) in [(short_timeouts(), false), (ServeOptions::default(), true)] {
         let server =
             Server::start_with(options, router(state(long_list(), Scripted::new(Mode::Ap)))).await;
         let mut stream = unread(server.addr).await;
         sleep(Duration::from_secs(2)).await;
         let came = drained(&mut stream).await;
-        // The control: with enough time a slow reader gets the whole answer.
+        // The control: with enough time a slow reader gets the whole response.
         assert_eq!(came > LONG, whole, "{came}");
     }
 }
@@ -200,7 +200,7 @@ async fn connections_beyond_the_limit_get_429() {
         (answer.header("retry-after"), answer.header("connection")),
         (Some("1"), Some("close"))
     );
-    // With the same answer here, a supervisor would kill a healthy node.
+    // If `/livez` also returned 429, a supervisor would kill a healthy node.
     for _ in 0..30 {
         assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
     }
@@ -279,7 +279,7 @@ async fn a_web_page_reads_nothing_through_dns_rebinding() {
 }
 
 #[tokio::test]
-async fn malformed_headers_are_refused_and_do_not_affect_other_callers() {
+async fn malformed_headers_are_rejected_and_do_not_affect_other_clients() {
     let server = Server::start_with(ServeOptions::default(), router(reference())).await;
     let long = "x".repeat(100_000);
     let many = (0..500).map(|at| format!("h{at}: v\r\n")).collect::<String>();
@@ -303,8 +303,8 @@ async fn malformed_headers_are_refused_and_do_not_affect_other_callers() {
         let _ = stream.write_all(&head).await;
         let mut answer = Vec::new();
         let mut piece = [0; 4096];
-        // An answer, or the end of the connection; never silence.
-        if let Ok(read) = timeout(SOON, stream.read(&mut piece)).await.expect("an answer") {
+        // The server must respond or close the connection, but never hang.
+        if let Ok(read) = timeout(SOON, stream.read(&mut piece)).await.expect("a response") {
             answer.extend_from_slice(&piece[..read]);
         }
         let status =

@@ -28,7 +28,7 @@ fn register(name: &Name, owner: &str) -> Action {
 }
 
 #[tokio::test]
-async fn any_name_comes_through_a_path() {
+async fn any_name_round_trips_through_a_path() {
     let server = Server::start(reference()).await;
     let caller = Caller::new(&server.url()).unwrap();
     let options = CallOptions::default();
@@ -65,7 +65,7 @@ async fn any_name_comes_through_a_path() {
 }
 
 #[tokio::test]
-async fn oversized_input_is_refused() {
+async fn oversized_input_is_rejected() {
     let server = Server::start(reference()).await;
     let too_long = "\u{1F600}".repeat(128) + "x";
     let path = format!("/v1/cp/names/{}", quote(&too_long));
@@ -81,7 +81,7 @@ async fn oversized_input_is_refused() {
     let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
     assert_eq!((answer.status, answer.code().as_str()), (413, "too_large"));
     assert_eq!(answer.header("connection"), Some("close"));
-    // A client that writes the whole body before it reads gets an answer, not a connection reset.
+    // A client that writes the whole body before it reads gets a response, not a connection reset.
     let body = vec![b' '; 4 << 20];
     for _ in 0..10 {
         let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], &body).await;
@@ -98,7 +98,7 @@ async fn oversized_input_is_refused() {
 }
 
 #[tokio::test]
-async fn invalid_utf8_is_refused() {
+async fn invalid_utf8_is_rejected() {
     let server = Server::start(reference()).await;
     let answer =
         raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], b"{\"owner\":\"\xff\"}").await;
@@ -147,7 +147,7 @@ async fn fault_routes_do_not_exist_unless_faults_are_enabled() {
 }
 
 #[tokio::test]
-async fn a_caller_who_wants_no_forwarding_is_sent_to_the_leader() {
+async fn a_client_that_disables_forwarding_is_redirected_to_the_leader() {
     let cp = Scripted::new(Mode::Cp);
     let server = Server::start(state(cp.clone(), Scripted::new(Mode::Ap))).await;
     let caller = Caller::new(&server.url()).unwrap();
@@ -174,7 +174,7 @@ async fn a_caller_who_wants_no_forwarding_is_sent_to_the_leader() {
 }
 
 #[tokio::test]
-async fn two_writers_of_meta_cannot_overwrite_each_other_unseen() {
+async fn two_writers_cannot_silently_overwrite_each_others_metadata() {
     let server = Server::start(reference()).await;
     let caller = Caller::new(&server.url()).unwrap();
     let options = CallOptions::default();
@@ -269,13 +269,13 @@ async fn every_route_is_described_with_the_parameters_that_it_takes() {
             let parameters = operation["parameters"].as_array().unwrap();
             for parameter in parameters.iter().filter(|parameter| parameter["in"] == "query") {
                 let name = parameter["name"].as_str().unwrap();
-                // Refused in any case: a stream would not end.
+                // Make sure that the request is rejected, because a stream would never end.
                 let late = if name == "timeout_ms" { "" } else { "&timeout_ms=0" };
                 let answer =
                     raw::send(server.addr, &method, &format!("{at}?{name}=%00{late}"), &[], b"")
                         .await;
                 assert!(
-                    !answer.body.contains("there is no parameter"),
+                    !answer.body.contains("unknown parameter"),
                     "{method} {at}: {}",
                     answer.body
                 );
@@ -285,7 +285,7 @@ async fn every_route_is_described_with_the_parameters_that_it_takes() {
 }
 
 #[tokio::test]
-async fn every_answer_is_described_by_its_own_status() {
+async fn every_response_is_described_by_its_own_status() {
     let server = Server::start(reference()).await;
     let described = raw::send(server.addr, "GET", "/openapi.json", &[], b"").await;
     assert_eq!(described.header("content-type"), Some("application/json"));
@@ -321,7 +321,7 @@ fn the_guides_status_table_matches_the_code() {
     let printed = format_code_table();
     same_as_golden("status.txt", &printed);
     let guide = std::fs::read_to_string(root().join("docs/http-api.md")).unwrap();
-    assert!(guide.contains(&printed), "docs/http-api.md prints another table of statuses");
+    assert!(guide.contains(&printed), "docs/http-api.md has an outdated table of statuses");
 }
 
 fn same_as_golden(file: &str, printed: &str) {
@@ -330,5 +330,5 @@ fn same_as_golden(file: &str, printed: &str) {
         std::fs::write(&path, printed).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
-    assert!(golden == printed, "{file} is another one; UPDATE_GOLDENFILES=1 writes it anew");
+    assert!(golden == printed, "{file} has changed; UPDATE_GOLDENFILES=1 regenerates it");
 }

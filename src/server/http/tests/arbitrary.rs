@@ -1,4 +1,4 @@
-//! Any command, query, outcome, answer and failure, for property tests.
+//! Any command, query, outcome, response and failure, for property tests.
 
 use proptest::collection::vec;
 use proptest::option;
@@ -159,7 +159,7 @@ pub fn command(
     )
 }
 
-/// Generates a query and a possible answer.
+/// Generates a query and a possible response.
 pub fn query(mode: Mode) -> impl Strategy<Value = (Query, Result<Reply<Answer>, QueryFailure>)> {
     let found = move |name: bool| {
         prop_oneof![

@@ -11,7 +11,7 @@ use super::support::{Asked, Scripted, Server, reference, state};
 use crate::registry::CommandFailure;
 
 #[tokio::test]
-async fn each_command_has_its_own_status_and_a_refusal_does_not_stop_the_others() {
+async fn each_command_has_its_own_status_and_a_rejection_does_not_stop_the_others() {
     let server = Server::start(reference()).await;
     let body = r#"{"commands":[
         {"register":{"name":"a","owner":"x","meta":{"n": 1}}},
@@ -44,7 +44,7 @@ async fn each_command_has_its_own_status_and_a_refusal_does_not_stop_the_others(
 }
 
 #[tokio::test]
-async fn one_malformed_command_refuses_them_all() {
+async fn one_malformed_command_fails_the_whole_batch() {
     let cp = Scripted::new(Mode::Cp);
     let server = Server::start(state(cp.clone(), Scripted::new(Mode::Ap))).await;
     let good = r#"{"register":{"name":"a","owner":"x"}}"#;

@@ -1,4 +1,4 @@
-//! Every call ends by its deadline, whatever the registry does.
+//! Every request finishes by its deadline, regardless of what the registry does.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ fn unregister() -> Action {
 }
 
 #[tokio::test]
-async fn a_registry_that_never_answers_makes_commands_unknown_and_queries_late() {
+async fn a_hanging_registry_makes_commands_unknown_and_queries_time_out() {
     let server = Server::start(silent()).await;
     let began = Instant::now();
     let answer =
@@ -78,7 +78,7 @@ async fn a_server_that_dies_during_a_command_leaves_it_unknown() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let caller = Caller::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let options = CallOptions::default();
-    // The server dies after reading the request, then in the middle of its answer, and then sends
+    // The server dies after reading the request, then in the middle of its response, and then sends
     // garbage.
     for answer in [
         "",
@@ -102,7 +102,7 @@ async fn a_server_that_dies_during_a_command_leaves_it_unknown() {
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_has_died_is_noticed_before_anything_is_sent() {
+async fn a_dead_pooled_connection_is_detected_before_anything_is_sent() {
     let server = Server::start(reference()).await;
     let caller = Caller::new(&server.url()).unwrap();
     caller.call(Call::execute(Mode::Cp, &unregister()), &CallOptions::default()).await.unwrap();
@@ -121,7 +121,7 @@ async fn a_kept_connection_that_has_died_is_noticed_before_anything_is_sent() {
 }
 
 #[tokio::test]
-async fn requests_beyond_the_limit_are_refused_except_health_checks_and_heals() {
+async fn requests_beyond_the_limit_are_rejected_except_health_checks_and_heals() {
     let server = Server::start(HttpState { max_in_flight: 2, ..silent() }).await;
     let caller = Caller::new(&server.url()).unwrap();
     let options = CallOptions { timeout: Duration::from_millis(500), ..CallOptions::default() };
@@ -145,8 +145,8 @@ async fn requests_beyond_the_limit_are_refused_except_health_checks_and_heals() 
     );
     assert!(matches!(one, Err(CommandError::Unknown(_))), "{one:?}");
     assert!(matches!(two, Err(CommandError::Unknown(_))), "{two:?}");
-    // Their permits are free again by their deadlines. A caller that has hung up looks like one
-    // that has only closed its side, and still waits for its answer.
+    // The permits are released by their deadlines. Until then, a client that has disconnected looks
+    // like one that has half-closed and is still waiting for its response.
     let is_free = async {
         while raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status != 200 {}
     };
@@ -154,7 +154,7 @@ async fn requests_beyond_the_limit_are_refused_except_health_checks_and_heals() 
 }
 
 #[tokio::test]
-async fn a_stopping_server_answers_what_it_has_begun() {
+async fn a_stopping_server_finishes_requests_in_progress() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();

@@ -13,7 +13,7 @@ use crate::tests::memory_registry::Reference;
 
 const PATH: &str = "/v1/cp/groups/web/http_sd";
 
-/// Joins `count` members, each with this meta.
+/// Joins `count` members, each with this metadata.
 async fn join(server: &Server, count: usize, meta: impl Fn(usize) -> serde_json::Value) {
     for first in (0..count).step_by(1_000) {
         let member = |at| {
@@ -29,7 +29,7 @@ async fn join(server: &Server, count: usize, meta: impl Fn(usize) -> serde_json:
 }
 
 #[tokio::test]
-async fn prometheus_gets_all_members_of_a_group_at_once() {
+async fn prometheus_gets_all_members_of_a_group_in_one_response() {
     let server = Server::start(reference()).await;
     join(&server, 2_500, |at| json!({"rack": at % 2})).await;
     let answer = raw::send(server.addr, "GET", PATH, &[], b"").await;
@@ -50,7 +50,7 @@ async fn prometheus_gets_all_members_of_a_group_at_once() {
 }
 
 #[tokio::test]
-async fn a_list_that_is_not_whole_is_an_error() {
+async fn an_incomplete_list_is_an_error() {
     let table = Arc::new(Reference::default());
     let roomy = Server::start(state(table.clone(), Scripted::new(Mode::Ap))).await;
     join(&roomy, 1_500, |at| json!({"id": at})).await;
@@ -64,7 +64,7 @@ async fn a_list_that_is_not_whole_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_list_is_refused_if_any_of_its_pages_is_unsure() {
+async fn a_list_is_rejected_if_any_of_its_pages_is_unsure() {
     let ap = Scripted::new(Mode::Ap);
     let server = Server::start(state(Scripted::new(Mode::Cp), ap.clone())).await;
     for (unsure_page, query, status) in

@@ -38,7 +38,7 @@ const CANNOT_FAIL: [(&str, &str); 9] = [
     ("GET", "/v1/{mode}/inbox/{owner}"),
 ];
 
-/// Fails for this reason, or never answers.
+/// Fails for this reason, or never responds.
 #[derive(Clone)]
 struct Broken(Mode, Option<FailureReason>);
 
@@ -173,7 +173,7 @@ impl Cluster for Broken {
         Err(self.reason().await)
     }
 
-    // These two answer at once or not at all.
+    // These two methods are synchronous, so they cannot hang.
     fn conflicts(
         &self,
         _: Option<&RecordId>,
@@ -243,7 +243,7 @@ async fn routes() -> Vec<(String, String, String)> {
 /// Empty lists after an error, errors inside a 200, redirects that turn a PUT into a GET: in other
 /// registries, each of these has made a failure look like success.
 #[tokio::test]
-async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
+async fn no_route_passes_a_failure_off_as_an_empty_response_or_a_success() {
     let routes = routes().await;
     let behind = FailureReason::Behind { applied: Revision::Cp(1) };
     let reasons = [
@@ -262,9 +262,9 @@ async fn no_route_passes_a_failure_off_as_an_empty_answer_or_a_success() {
                 raw::send(server.addr, method, asked, &[], valid_body(method, path).as_bytes())
                     .await;
             let status = match path.as_str() {
-                // It may have been started, whatever happened since.
+                // The snapshot may have been started, regardless of the failure.
                 "/v1/cluster/snapshot" if status != 500 => 504,
-                // This is done at once or not at all, so a timeout means that it was not done.
+                // This is synchronous, so a timeout means that it was not applied.
                 "/v1/ap/conflicts/{id}/ack" if status == 504 => 503,
                 // The leases are listed first, so nothing has been revoked yet.
                 "/v1/{mode}/credentials/{credential}/leases" if status == 504 => 503,

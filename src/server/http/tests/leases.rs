@@ -1,4 +1,4 @@
-//! Leases over HTTP: requests, answers, and what is rejected before it reaches the registry.
+//! Leases over HTTP: requests, responses, and what is rejected before it reaches the registry.
 
 use std::sync::Arc;
 
@@ -65,7 +65,8 @@ async fn creating_the_same_lease_again_keeps_it_alive() {
     assert_eq!((answer.status, answer.json()["expires_in_ms"].as_u64()), (200, Some(4_321)));
     let keep = KeepAlive { leases: vec!["l".parse().unwrap()], ..KeepAlive::default() };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
-    // The lease has ended in between. After that, the keep-alive's outcome is unknown.
+    // The lease expires between the two steps. In the next case, the keep-alive's outcome is
+    // unknown.
     *cp.kept.lock().unwrap() = Ok(reply(vec![Err(Refusal::LeaseExpired)]));
     let answer = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
     assert_eq!((answer.status, answer.code().as_str()), (410, "lease_expired"));
@@ -75,7 +76,7 @@ async fn creating_the_same_lease_again_keeps_it_alive() {
 }
 
 #[tokio::test]
-async fn an_invalid_lease_is_refused_with_the_reason() {
+async fn an_invalid_lease_is_rejected_with_the_reason() {
     let (server, cp) = scripted().await;
     for (body, status, code) in [
         ("", 400, "malformed"),
@@ -92,7 +93,7 @@ async fn an_invalid_lease_is_refused_with_the_reason() {
         assert_eq!(answer.json()["outcome"], "not_applied");
     }
     assert_eq!(cp.asked.lock().unwrap().take(), None);
-    // Without an id from the caller, a retry might create a second lease.
+    // Without an id from the client, a retry might create a second lease.
     *cp.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     let answer = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await;
     assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(false)));
@@ -143,13 +144,13 @@ async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
         by: None,
     };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
-    // A script names its token, and needs only the status.
+    // A script passes its fencing token, and needs only the status.
     for (token, status) in [("7", 200), ("8", 412), ("9", 412), ("x", 400)] {
         let answer =
             send(&server, "POST", &format!("/v1/cp/leases/l/keepalive?token={token}"), "").await;
         assert_eq!(answer.status, status, "{token}");
     }
-    // A keep-alive needs no body, and its answer omits empty fields.
+    // A keep-alive needs no body, and its response omits empty fields.
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(kept(7))]));
     let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
     assert_eq!(

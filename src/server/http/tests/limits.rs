@@ -1,4 +1,4 @@
-//! Limits on what callers hold at once: bodies that arrive slowly, answers that nobody reads.
+//! Limits on the resources that clients hold: slow request bodies and unread responses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::{Rights, create_credential};
 
 const SOON: Duration = Duration::from_secs(20);
 const OWNER: &[u8] = br#"{"owner":"o"}"#;
-/// How many bytes the metas of [`long_list`] have.
+/// The total size of the metadata in [`long_list`].
 pub const LONG: usize = 900 * 16_000;
 
 fn entry(at: usize) -> Entry {
@@ -40,7 +40,7 @@ fn reply<T>(value: T) -> Reply<T> {
     Reply { value, revision: Revision::Cp(1), provenance: Provenance::default() }
 }
 
-/// Returns a registry whose answer is too long for the socket buffers of a caller that does not
+/// Returns a registry whose response is too long for the socket buffers of a client that does not
 /// read.
 pub fn long_list() -> Arc<Scripted> {
     let cp = Scripted::new(Mode::Cp);
@@ -49,7 +49,7 @@ pub fn long_list() -> Arc<Scripted> {
     cp
 }
 
-/// Asks for names, and reads one byte of the answer.
+/// Asks for names, and reads one byte of the response.
 pub async fn unread(addr: SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(8 * 1024).unwrap();
@@ -143,7 +143,7 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
 }
 
 #[tokio::test]
-async fn a_caller_who_may_not_write_there_is_refused_before_the_body_comes() {
+async fn a_forbidden_write_is_rejected_before_its_body_arrives() {
     let created = create_credential(&Rights {
         name: "team".parse().unwrap(),
         read: vec![],
@@ -172,7 +172,7 @@ async fn a_caller_who_may_not_write_there_is_refused_before_the_body_comes() {
 }
 
 #[tokio::test]
-async fn queries_are_refused_while_unread_answers_fill_the_limit() {
+async fn queries_are_rejected_while_unread_responses_fill_the_limit() {
     let cp = long_list();
     let max_body_bytes = LONG + LONG / 20;
     let api = router(HttpState { max_body_bytes, ..state(cp.clone(), Scripted::new(Mode::Ap)) });
@@ -181,7 +181,7 @@ async fn queries_are_refused_while_unread_answers_fill_the_limit() {
     let held = unread(server.addr).await;
     let refused = list().await;
     assert_eq!((refused.status, refused.code().as_str()), (429, "overloaded"));
-    // A batch's answer may be long, so room for it is reserved before anything is applied.
+    // A batch's response may be long, so room for it is reserved before anything is applied.
     let batch = async |len: usize| {
         let body = format!(
             r#"{{"commands":[{}]}}"#,
@@ -202,7 +202,7 @@ async fn queries_are_refused_while_unread_answers_fill_the_limit() {
 }
 
 #[tokio::test]
-async fn a_command_is_answered_although_there_is_no_room_for_the_answer() {
+async fn a_command_gets_its_response_even_over_the_response_limit() {
     let cp = long_list();
     *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Held { entry: entry(0) }));
     let state = HttpState { max_body_bytes: 10_000, ..state(cp, Scripted::new(Mode::Ap)) };
@@ -213,7 +213,7 @@ async fn a_command_is_answered_although_there_is_no_room_for_the_answer() {
 }
 
 #[tokio::test]
-async fn the_refusals_of_a_batch_bring_a_mebibyte_of_metas_at_most() {
+async fn the_rejections_of_a_batch_contain_at_most_a_mebibyte_of_metadata() {
     let cp = Scripted::new(Mode::Cp);
     *cp.batched.lock().unwrap() = Ok(reply(
         (0..100).map(|at| Outcome::Refused(Refusal::NameTaken { current: entry(at) })).collect(),

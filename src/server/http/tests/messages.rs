@@ -1,4 +1,4 @@
-//! Messages over HTTP: what is sent, who reads it, and what is refused.
+//! Messages over HTTP: what is sent, who reads it, and what is rejected.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ async fn a_message_goes_from_its_sender_to_every_inbox() {
 }
 
 #[tokio::test]
-async fn a_message_without_a_recipient_or_with_a_malformed_body_is_refused() {
+async fn a_message_without_a_recipient_or_with_a_malformed_body_is_rejected() {
     let server = Server::start(reference()).await;
     let long = format!(r#"{{"message":"{}"}}"#, "x".repeat(64 * 1024));
     let cases = [
@@ -97,7 +97,7 @@ async fn an_inbox_counts_against_the_stream_limit() {
 }
 
 #[tokio::test]
-async fn metas_and_messages_that_would_break_a_reader_are_refused() {
+async fn metadata_and_messages_that_would_break_a_reader_are_rejected() {
     let server = Server::start(reference()).await;
     let nested = |levels: usize| format!("{}1{}", "[".repeat(levels), "]".repeat(levels));
     let good = [
@@ -119,7 +119,7 @@ async fn metas_and_messages_that_would_break_a_reader_are_refused() {
         r#"{"$serde_json::private::RawValue":"x"}"#.to_owned(),
         nested(32),
     ];
-    // What a string has in it is neither a number nor a level.
+    // The content of a string counts neither as a number nor as nesting.
     let text = format!("\"{} 1e999\"", "[".repeat(200));
     let cases = good
         .iter()

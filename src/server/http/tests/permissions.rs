@@ -1,5 +1,5 @@
-//! Permissions of callers with a credential. Each request here names its caller directly, so no
-//! token is needed.
+//! The permissions of authenticated clients. Each request here carries its principal directly, so
+//! no access token is needed.
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request};
@@ -25,7 +25,7 @@ fn caller(name: &str, read: &[&str], write: &[&str], admin: bool) -> Principal {
     })
 }
 
-/// Sends a request, and returns the status and body of the answer.
+/// Sends a request, and returns the status and body of the response.
 async fn send(
     api: &HttpApi,
     caller: &Principal,
@@ -87,7 +87,7 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
 }
 
 #[tokio::test]
-async fn a_caller_can_ask_for_its_own_rights() {
+async fn a_client_can_ask_for_its_own_permissions() {
     let api = router(reference());
     for (name, read, write, admin, may_read, may_write) in [
         (
@@ -135,7 +135,7 @@ async fn lists_show_what_may_be_read_in_whole_pages() {
                 pages += 1;
                 let Some(next) = page["next"].as_str() else { break };
                 assert_eq!(items.len(), limit, "a page with a next one is full");
-                assert_eq!(Some(next), seen.last().map(String::as_str), "tells of nothing else");
+                assert_eq!(Some(next), seen.last().map(String::as_str), "leaks no other key");
                 after = format!("&after={next}");
             }
             assert_eq!(seen, ["b/1", "b/2", "d/1", "d/2", "d/3", "e"]);
@@ -152,7 +152,8 @@ async fn lists_show_what_may_be_read_in_whole_pages() {
     );
 }
 
-/// A lease's id is enough to bind entries to it, and to push out its owner's loss notices.
+/// Without this check, knowing a lease id would be enough to bind entries to it, and to displace
+/// its holder's conflict notifications.
 #[tokio::test]
 async fn leases_of_other_credentials_cannot_be_listed_or_used() {
     let api = router(reference());
@@ -216,7 +217,7 @@ async fn leases_belong_to_the_credential_that_made_them() {
         assert_eq!(send(&api, &team, Method::GET, "/v1/cp/leases/l", "").await.0, expected);
         assert_eq!(send(&api, &admin, Method::GET, "/v1/cp/leases/l", "").await.0, 200);
     }
-    // The registry learns which credential made the call.
+    // The registry learns which credential made the request.
     let created = Outcome::LeaseCreated { lease: "l".parse().unwrap(), ttl_ms: 5_000 };
     *cp.outcome.lock().unwrap() =
         Ok(Reply { value: created, revision: Revision::Cp(1), provenance: Provenance::default() });

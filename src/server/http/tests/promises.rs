@@ -1,5 +1,5 @@
-//! The promises that every registry keeps. One suite runs against the reference, `cp` and `ap`,
-//! both directly and through the client and HTTP. Promises of a single mode have their own tests.
+//! The guarantees of every registry. One suite runs against the reference, `cp` and `ap`, both
+//! directly and through the client and HTTP. Mode-specific guarantees have their own tests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,43 +15,43 @@ use super::subjects::{Direct, SOON, Subject, SuiteEvent, SuiteWatch, World, remo
 use crate::tests::memory_registry::Reference;
 
 /// Runs the whole suite, except for the parts that need a running clock.
-async fn keeps_its_promises(subject: &dyn Subject) {
+async fn check_guarantees(subject: &dyn Subject) {
     a_name_has_one_owner(subject).await;
-    a_condition_is_held_or_refused(subject).await;
+    a_write_is_rejected_unless_its_condition_holds(subject).await;
     a_group_has_its_members(subject).await;
-    what_is_bound_to_a_lease_ends_with_it(subject).await;
+    entries_are_deleted_with_their_lease(subject).await;
     a_batch_is_carried_out_in_order(subject).await;
     a_keep_alive_shows_every_entry_that_has_ended(subject).await;
-    a_watch_tells_everything_in_order(subject).await;
+    a_watch_reports_every_change_in_order(subject).await;
 }
 
 #[tokio::test]
-async fn the_reference_keeps_its_promises() {
-    keeps_its_promises(&Direct(Arc::new(Reference::default()))).await;
+async fn the_reference_meets_its_guarantees() {
+    check_guarantees(&Direct(Arc::new(Reference::default()))).await;
 }
 
 #[tokio::test]
-async fn the_reference_keeps_its_promises_through_http() {
-    keeps_its_promises(&remote(Arc::new(Reference::default())).await).await;
+async fn the_reference_meets_its_guarantees_through_http() {
+    check_guarantees(&remote(Arc::new(Reference::default())).await).await;
 }
 
 #[tokio::test]
-async fn both_modes_keep_their_promises() {
+async fn both_modes_meet_their_guarantees() {
     let world = World::start().await;
     for mode in Mode::ALL {
         let subject = Direct(world.registry(mode));
-        keeps_its_promises(&subject).await;
-        a_lease_lives_its_time_and_no_longer(&subject).await;
+        check_guarantees(&subject).await;
+        a_lease_expires_after_its_ttl_and_not_before(&subject).await;
     }
 }
 
 #[tokio::test]
-async fn both_modes_keep_their_promises_through_http() {
+async fn both_modes_meet_their_guarantees_through_http() {
     let world = World::start().await;
     for mode in Mode::ALL {
         let subject = remote(world.registry(mode)).await;
-        keeps_its_promises(&subject).await;
-        a_lease_lives_its_time_and_no_longer(&subject).await;
+        check_guarantees(&subject).await;
+        a_lease_expires_after_its_ttl_and_not_before(&subject).await;
     }
 }
 
@@ -158,14 +158,14 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
     assert_eq!(subject.execute(unregister("own", None)).await, Outcome::Ended(EndTime::Now));
 }
 
-async fn a_condition_is_held_or_refused(subject: &dyn Subject) {
+async fn a_write_is_rejected_unless_its_condition_holds(subject: &dyn Subject) {
     let with = |owner: &str, condition| register("cond", owner, None, condition);
     let absent = refused(subject.execute(with("a", Condition::Present)).await);
     assert_eq!(absent, Refusal::RevisionStale { current: None });
     let first = granted(subject.execute(with("a", Condition::Absent)).await);
     let exists = refused(subject.execute(with("a", Condition::Absent)).await);
     assert_eq!(exists, Refusal::NameExists { current: first.clone() });
-    // Handover: a new owner presents the current token, and retries as if the answer was lost.
+    // Handover: a new owner presents the current token, and retries as if the response was lost.
     let second = granted(subject.execute(with("b", Condition::Token(first.token))).await);
     assert!(second.token > first.token);
     assert_eq!(
@@ -178,8 +178,8 @@ async fn a_condition_is_held_or_refused(subject: &dyn Subject) {
     let third =
         granted(subject.execute(with("c", Condition::Unchanged(second.revision.clone()))).await);
     assert!(third.token > second.token);
-    // The holder changes the meta, guarded by the revision. The second writer learns that it was
-    // not first.
+    // The holder changes the metadata, guarded by the revision. The second writer learns that it
+    // was not first.
     let update = |text: &str, revision: &Revision| Action::Register {
         name: "cond".parse().unwrap(),
         owner: "c".parse().unwrap(),
@@ -236,7 +236,7 @@ async fn a_group_has_its_members(subject: &dyn Subject) {
     assert_eq!(refused(subject.execute(leave(None)).await), Refusal::NotFound);
 }
 
-async fn what_is_bound_to_a_lease_ends_with_it(subject: &dyn Subject) {
+async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     let unknown: LeaseId = match subject.mode() {
         Mode::Cp => "never".parse().unwrap(),
         Mode::Ap => "1.1.ffff".parse().unwrap(),
@@ -246,7 +246,7 @@ async fn what_is_bound_to_a_lease_ends_with_it(subject: &dyn Subject) {
         Refusal::LeaseUnknown
     );
     assert_eq!(subject.keep_alive(&unknown, vec![]).await, Err(Refusal::LeaseUnknown));
-    // With an id that the client chose, the call can be retried.
+    // With an id that the client chose, the request can be retried.
     let own = lease(subject, Some("own-lease"), 60_000).await;
     let again = Action::CreateLease { lease: Some(own.clone()), ttl_ms: 60_000, credential: None };
     assert_eq!(
@@ -388,7 +388,7 @@ async fn changes_to(watch: &mut Box<dyn SuiteWatch>, last: &str) -> Vec<String> 
     }
 }
 
-async fn a_watch_tells_everything_in_order(subject: &dyn Subject) {
+async fn a_watch_reports_every_change_in_order(subject: &dyn Subject) {
     granted(subject.execute(register("seen/0", "a", None, Condition::Free)).await);
     granted(subject.execute(register("unseen", "a", None, Condition::Free)).await);
     let filter = Filter {
@@ -401,7 +401,7 @@ async fn a_watch_tells_everything_in_order(subject: &dyn Subject) {
     let synced = loop {
         match watch.next().await {
             (SuiteEvent::State(entries), _) => state.extend(entries),
-            (SuiteEvent::Synced, position) => break position.expect("a place to go on from"),
+            (SuiteEvent::Synced, position) => break position.expect("a position to resume from"),
             (SuiteEvent::Change(event), _) => panic!("a change before the state: {event:?}"),
         }
     };
@@ -444,9 +444,9 @@ async fn a_watch_tells_everything_in_order(subject: &dyn Subject) {
     assert_eq!(changes_to(&mut again, last).await, changes);
 }
 
-/// Checks protocol C5 and A1–A3 on a running clock: a lease ends eventually, but no sooner than its
-/// ttl after the last keep-alive was sent.
-async fn a_lease_lives_its_time_and_no_longer(subject: &dyn Subject) {
+/// Checks protocol C5 and A1–A3 on a running clock: a lease expires eventually, but no sooner than
+/// its TTL after the last keep-alive was sent.
+async fn a_lease_expires_after_its_ttl_and_not_before(subject: &dyn Subject) {
     let ttl = Duration::from_millis(1_000);
     let lease = lease(subject, None, 1_000).await;
     granted(subject.execute(register("timed", "a", Some(&lease), Condition::Free)).await);
@@ -459,7 +459,7 @@ async fn a_lease_lives_its_time_and_no_longer(subject: &dyn Subject) {
                 assert!(kept.expires_in_ms <= 1_000);
                 sent = now;
             }
-            // If the machine stalls for a whole ttl, this proves nothing.
+            // If the machine stalls for a whole TTL, this proves nothing.
             Err(Refusal::LeaseExpired) if now.duration_since(sent) >= ttl => return,
             Err(other) => panic!("{other:?} after {:?}", now.duration_since(sent)),
         }
@@ -469,9 +469,9 @@ async fn a_lease_lives_its_time_and_no_longer(subject: &dyn Subject) {
         let answer = subject.query(whereis("timed", None)).await;
         let after = sent.elapsed();
         match answer {
-            Answer::Entry(_) => assert!(Instant::now() < deadline, "it never ended"),
+            Answer::Entry(_) => assert!(Instant::now() < deadline, "the lease never expired"),
             Answer::Refused(Refusal::NotFound) => {
-                assert!(after >= ttl, "it ended {after:?} after the keep-alive was sent");
+                assert!(after >= ttl, "the lease expired {after:?} after the keep-alive was sent");
                 break;
             }
             other => panic!("{other:?}"),

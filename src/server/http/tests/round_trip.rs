@@ -1,4 +1,4 @@
-//! Every result that a registry can return reaches the caller unchanged.
+//! Every result that a registry can return reaches the client unchanged.
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
@@ -68,7 +68,7 @@ fn commands_come_through() {
 }
 
 #[test]
-fn queries_and_their_answers_come_through_unchanged() {
+fn queries_and_their_responses_come_through_unchanged() {
     with_a_large_stack(queries_come_through);
 }
 

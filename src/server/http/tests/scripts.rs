@@ -1,4 +1,4 @@
-//! Golden scripts of the API: requests as a user types them, and their answers.
+//! Golden scripts of the API: requests as a user types them, and their responses.
 
 use std::error::Error;
 
@@ -57,7 +57,7 @@ fn run(script: &str) {
 }
 
 #[test]
-fn names_are_registered_looked_up_and_ended() {
+fn names_are_registered_looked_up_and_unregistered() {
     run("names.txt");
 }
 
@@ -72,7 +72,7 @@ fn bad_input_of_every_kind_gets_an_error_that_says_what_is_wrong() {
 }
 
 #[test]
-fn nodes_come_and_go() {
+fn nodes_are_promoted_and_removed() {
     run("nodes.txt");
 }
 

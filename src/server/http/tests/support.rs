@@ -28,20 +28,20 @@ use crate::registry::{
 use crate::service::{Backends, Credentials, Service};
 use crate::tests::memory_registry::Reference;
 
-/// The default limit for requests at once.
+/// The default limit of concurrent requests.
 const MAX_IN_FLIGHT_DEFAULT: usize = 4_096;
 
-/// A limit of streams for an API without a node, whose budget would give one.
+/// The stream limit for tests. A real node derives it from its memory budget.
 const MAX_STREAMS_DEFAULT: usize = 4_096;
 
-/// A registry that answers as scripted, and remembers the last call.
+/// A registry that responds as scripted, and remembers the last request.
 pub struct Scripted {
     pub mode: Mode,
     pub outcome: Mutex<Result<Reply<Outcome>, CommandFailure>>,
     /// The results of the next commands; `None` hangs. Any further command gets `outcome`.
     pub first_outcomes: Mutex<VecDeque<Option<CommandResult>>>,
     pub answer: Mutex<Result<Reply<Answer>, QueryFailure>>,
-    /// The answers to the next queries. Any further query gets `answer`.
+    /// The responses to the next queries. Any further query gets `answer`.
     pub first_answers: Mutex<VecDeque<Reply<Answer>>>,
     pub batched: Mutex<Result<Reply<Vec<Outcome>>, CommandFailure>>,
     pub kept: Mutex<Result<Reply<Vec<KeepAliveResult>>, CommandFailure>>,
@@ -165,7 +165,7 @@ impl Registry for Scripted {
     }
 }
 
-/// Never answers, whatever the deadline.
+/// Never responds, regardless of the deadline.
 pub struct Silent(pub Mode);
 
 #[async_trait]

@@ -96,7 +96,7 @@ async fn a_stream_has_the_events_of_the_registry() {
         let read = read_message(Mode::Cp, &event.event, id, &event.data).unwrap();
         assert_eq!(read.as_ref(), Some(message), "{event:?}");
     }
-    // Nothing follows an overflow, whatever the registry sends.
+    // Nothing follows an overflow, even if the registry sends more.
     let _ = senders[0].send(registered("e", 9)).await;
     assert_eq!(stream.next().await, None);
     assert!(stream.text.starts_with("retry: 1000\n\n"), "{}", stream.text);
@@ -112,7 +112,7 @@ async fn a_stream_has_the_events_of_the_registry() {
 }
 
 #[tokio::test]
-async fn a_state_without_entries_is_sent_all_the_same() {
+async fn an_empty_state_is_still_sent() {
     let (server, _, senders) = scripted(1).await;
     let mut stream = Stream::open(server.addr, "/v1/cp/watch?name=free&initial=true", &[]).await;
     senders[0].send(message(WatchEvent::Synced, Some(7))).await.unwrap();
@@ -172,7 +172,7 @@ async fn watch_parameters_reach_the_registry_unchanged() {
 }
 
 #[tokio::test]
-async fn a_watch_that_cannot_begin_is_refused_before_the_stream() {
+async fn a_watch_that_cannot_begin_is_rejected_before_the_stream() {
     let (server, cp, _) = scripted(0).await;
     let many = (0..257).map(|n| format!("name=n{n}")).collect::<Vec<_>>().join("&");
     let many = format!("?{many}");
@@ -237,7 +237,7 @@ async fn streams_have_permits_of_their_own() {
     let answer = raw::send(server.addr, "GET", "/v1/cp/watch", &[], b"").await;
     assert_eq!((answer.status, answer.code().as_str()), (429, "overloaded"));
     assert_eq!(answer.header("retry-after"), Some("1"));
-    // Streams do not use the permits of calls.
+    // Streams do not use the permits of requests.
     assert_eq!(raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status, 200);
     // HEAD asks whether one could watch, and holds nothing.
     drop(second);
@@ -283,7 +283,7 @@ async fn a_reader_that_stops_reading_blocks_nobody() {
 }
 
 #[tokio::test]
-async fn a_stopping_server_ends_its_streams_at_once() {
+async fn a_stopping_server_ends_its_streams_immediately() {
     let cp = Scripted::new(Mode::Cp);
     let (_sender, receiver) = mpsc::channel(4);
     cp.watches.lock().unwrap().push_back(Ok(receiver));
@@ -303,6 +303,6 @@ async fn a_stopping_server_ends_its_streams_at_once() {
     drop(stop);
     assert_eq!(stream.next().await, None);
     serving.await.unwrap().unwrap();
-    // Sooner than the timeout for calls in flight.
+    // Sooner than the timeout for requests in flight.
     assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
 }

@@ -1,5 +1,5 @@
-//! A credential without rights reaches no name and no group: not by any route, and not by any call
-//! of the service.
+//! A credential without permissions cannot access any name or group, through any route or service
+//! method.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +25,11 @@ fn rights(name: &str, admin: bool) -> Rights {
     Rights { name: name.parse().unwrap(), read: Vec::new(), write: Vec::new(), admin }
 }
 
-/// Returns what a route that is open to every credential asks a registry for `nobody`, if anything.
-/// None for all other routes, so that a new route is expected to refuse.
+/// For a route that is open to every credential, returns the registry request (if any) that it
+/// makes for `nobody`. Returns `None` for all other routes, so that a new route is expected to
+/// reject the request.
 ///
-/// `permissions.rs` checks that the answers have nothing that the caller may not read.
+/// `permissions.rs` checks that the responses have nothing that the client may not read.
 fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
     let nobody = Some("nobody".parse().unwrap());
     let lease = "1".parse().unwrap();
@@ -69,7 +70,7 @@ async fn call(api: &HttpApi, token: Option<&str>, method: &str, path: &str, pref
 }
 
 #[tokio::test]
-async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_rights() {
+async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions() {
     let registries = Mode::ALL.map(Scripted::new);
     let asked = || {
         registries
@@ -117,9 +118,10 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_rights() {
     assert!(refused >= 3 * 21 && reached_by_admin >= 3 * 10, "{refused} {reached_by_admin}");
 }
 
-/// Some routes check early, and would hide a check that the service lacks. Another API would not.
+/// Some routes check permissions early, which would mask a missing check in the service. Another
+/// API would then be unprotected.
 #[tokio::test]
-async fn the_service_refuses_a_caller_without_rights_on_its_own() {
+async fn the_service_rejects_a_client_without_permissions_on_its_own() {
     let cp = Scripted::new(Mode::Cp);
     let service = Service::new(backends(cp.clone(), cp.clone()));
     let deadline = Instant::now() + Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! The bytes of the handshake, a seed's answers and a frame, compared with `tests/golden/net/`.
+//! Compares the encoding of the handshake, a seed's responses and a frame with `tests/golden/net/`.
 
 use bytes::BytesMut;
 use test_support::golden::Golden;

@@ -62,7 +62,7 @@ async fn frames_arrive_whole_and_in_order() {
 }
 
 #[tokio::test]
-async fn incompatible_nodes_refuse_each_other_with_one_line() {
+async fn incompatible_nodes_reject_each_other_with_a_reason() {
     let two = links(identity(2)).await;
     let at = two.local_addr().to_string();
     let misfits = [
@@ -79,7 +79,7 @@ async fn incompatible_nodes_refuse_each_other_with_one_line() {
                 assert!(!why.contains('\n'));
                 assert!(
                     !why.contains(&two.identity().cluster),
-                    "a stranger learns the cluster's id: {why}"
+                    "an outsider learns the cluster's id: {why}"
                 );
                 assert_eq!(misfit.refusals().borrow().of(to), Some(why.as_str()));
             }
@@ -126,14 +126,14 @@ async fn a_dial_to_a_node_without_a_cluster_ends_as_soon_as_the_node_has_one() {
     let at = two.local_addr().to_string();
     let mut dialling =
         tokio::spawn(async move { one.dial(2, &at, Purpose::Election).await.map(drop) });
-    assert!(timeout(BRIEFLY, &mut dialling).await.is_err(), "it is not refused");
+    assert!(timeout(BRIEFLY, &mut dialling).await.is_err(), "it is not rejected");
     two.close();
     let ended = timeout(Duration::from_secs(2), dialling).await.expect("it may dial anew").unwrap();
     assert!(!matches!(ended, Ok(()) | Err(DialError::Refused(_))), "{ended:?}");
 }
 
 #[tokio::test]
-async fn a_stream_waits_for_the_end_of_a_cut() {
+async fn a_stream_waits_until_a_partition_heals() {
     for (at_sender, direction) in [(true, Direction::Outgoing), (false, Direction::Incoming)] {
         let one = links(identity(1)).await;
         let two = links(identity(2)).await;
@@ -155,12 +155,12 @@ async fn a_stream_waits_for_the_end_of_a_cut() {
 }
 
 #[tokio::test]
-async fn a_dial_over_a_cut_link_hangs_and_goes_through_after_the_heal() {
+async fn a_dial_across_a_partition_hangs_and_succeeds_after_it_heals() {
     let one = links(identity(1)).await;
     let two = links(identity(2)).await;
     let _accepted = two.accept(Purpose::Forward);
     let at = two.local_addr().to_string();
-    // A cut at the far end alone: the handshake is not answered.
+    // If only the far end drops the traffic, the handshake gets no response.
     cut(&two, 1, Direction::Incoming);
     assert!(timeout(BRIEFLY, one.dial(2, &at, Purpose::Forward)).await.is_err());
     cut(&one, 2, Direction::Incoming);
@@ -171,7 +171,7 @@ async fn a_dial_over_a_cut_link_hangs_and_goes_through_after_the_heal() {
 }
 
 #[tokio::test]
-async fn a_probe_fails_through_a_cut_link() {
+async fn a_probe_fails_across_a_partition() {
     let one = links(identity(1)).await;
     let two = links(identity(2)).await;
     let there = two.local_addr().to_string();
@@ -193,7 +193,7 @@ async fn a_write_fails_if_the_other_side_does_not_read() {
         test_world().network.connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
     let _unread = listener.accept().await.unwrap();
     let writing = async { while writer.write_all(&[7; 64 * 1024]).await.is_ok() {} };
-    timeout(4 * SOON, writing).await.expect("TCP alone would wait for ever");
+    timeout(4 * SOON, writing).await.expect("TCP alone would wait forever");
 }
 
 #[tokio::test]
@@ -239,7 +239,7 @@ async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
         let mut stream = tokio::net::TcpStream::connect(two.local_addr()).await.unwrap();
         stream.write_all(garbage).await.unwrap();
         let mut answer = Vec::new();
-        // The connection is closed or reset at once, and only an HTTP client gets an answer.
+        // The connection is closed or reset immediately, and only an HTTP client gets a response.
         let _ = timeout(SOON, stream.read_to_end(&mut answer)).await.unwrap();
         assert!(
             answer.starts_with(answered.as_bytes()) && answer.is_empty() == answered.is_empty()
@@ -247,7 +247,7 @@ async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
     }
 }
 
-/// Each of them could hold a long frame that is never completed.
+/// Each connection could buffer a large frame that is never completed.
 #[tokio::test]
 async fn of_several_connections_for_one_purpose_only_the_latest_is_read() {
     let one = links(identity(1)).await;
@@ -261,7 +261,7 @@ async fn of_several_connections_for_one_purpose_only_the_latest_is_read() {
 }
 
 #[tokio::test]
-async fn a_megabyte_frame_on_a_vote_connection_is_refused() {
+async fn a_megabyte_frame_on_a_vote_connection_is_rejected() {
     let one = links(identity(1)).await;
     let two = links(identity(2)).await;
     let mut accepted = two.accept(Purpose::Election);
@@ -286,7 +286,7 @@ async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
     }
 }
 
-/// The side that dialled drops a cut connection without sending a packet.
+/// During a partition, the dialling side drops its connection without notifying the other side.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn an_idle_connection_is_checked_by_both_sides() {
@@ -312,9 +312,9 @@ async fn an_idle_connection_is_checked_by_both_sides() {
     }
 }
 
-/// On a lossy network one connection stalls long enough to make a live peer down.
+/// On a lossy network, a single connection can stall long enough for a live peer to be marked down.
 #[tokio::test]
-async fn a_peer_whose_answers_are_late_gets_pings_and_pongs_over_the_other_connection_too() {
+async fn a_peer_that_responds_late_gets_pings_and_pongs_over_the_other_connection_too() {
     let one = links(identity(1)).await;
     let two = links(identity(2)).await;
     let _stalled = two.accept(Purpose::Operations);

@@ -1,4 +1,4 @@
-//! Many requests over one connection, and the errors for requests that get no answer.
+//! Multiplexed requests, and the errors for requests that get no response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,7 +47,7 @@ async fn ask(client: &RpcClient, text: &'static str, time: Duration) -> Result<B
 }
 
 #[tokio::test]
-async fn answers_find_their_requests_in_whatever_order_they_come() {
+async fn responses_are_matched_to_their_requests_in_any_order() {
     let one = links(1).await;
     let two = links(2).await;
     let echo = |_: u64, bytes: &[u8]| {
@@ -71,7 +71,7 @@ async fn answers_find_their_requests_in_whatever_order_they_come() {
         (&slow.unwrap()[..], &fast.unwrap()[..], &none.unwrap()[..]),
         (&b"a slow request"[..], &b"f"[..], &b""[..])
     );
-    // An unreadable request closes the connection, and all requests over it are lost at once.
+    // An unreadable request closes the connection, which immediately fails all pending requests.
     let (pending, bad) = tokio::join!(
         ask(
             &client,
@@ -117,7 +117,7 @@ async fn a_request_that_is_longer_than_a_frame_fails_alone() {
 
 #[tokio::test]
 async fn a_request_that_reached_a_connection_may_have_arrived() {
-    // The peer reads the request and never answers.
+    // The peer reads the request and never responds.
     let (link, mut other, _links) = pair().await;
     let client = connected(link, LateAnswer::ClosesSilentConnection);
     let (answer, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
@@ -134,7 +134,7 @@ async fn a_request_that_reached_a_connection_may_have_arrived() {
     assert!(begun.elapsed() < SOON, "the error comes as soon as the connection breaks");
 }
 
-/// All callers of a node share its connection to the leader.
+/// All clients of a node share its connection to the leader.
 #[tokio::test]
 async fn a_caller_with_a_short_deadline_does_not_fail_the_others() {
     let (link, mut other, _links) = pair().await;
@@ -166,7 +166,7 @@ async fn a_connection_that_is_silent_for_long_is_closed() {
 }
 
 #[tokio::test]
-async fn a_request_that_a_cut_link_holds_back_never_arrives() {
+async fn an_overdue_request_that_a_partition_delays_never_arrives() {
     let (link, mut other, [one, _two]) = pair().await;
     let client = connected(link, LateAnswer::ClosesConnection);
     one.faults().set([(
@@ -189,7 +189,7 @@ fn request(id: u64, len: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn requests_wait_in_the_connection_while_many_bytes_are_being_answered() {
+async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() {
     let one = links(1).await;
     let two = links(2).await;
     let begun = Arc::new(AtomicUsize::new(0));
@@ -210,7 +210,7 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_answered() {
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_read_its_answers_loses_its_connection() {
+async fn a_peer_that_does_not_read_its_responses_loses_its_connection() {
     let one = links(1).await;
     let two = links(2).await;
     let made = Arc::new(AtomicUsize::new(0));

@@ -52,7 +52,7 @@ async fn bind(identity: NodeIdentity, security: Option<PeerSecurity>) -> Links {
     links
 }
 
-/// An authority, and the directory with its files.
+/// A certificate authority, and the directory with its files.
 struct Cluster {
     authority: Authority,
     dir: tempfile::TempDir,
@@ -149,17 +149,17 @@ async fn rejection_at(links: &Links) -> String {
 }
 
 #[tokio::test]
-async fn a_certificate_has_to_name_the_node_that_shows_it() {
+async fn a_certificate_must_name_the_node_that_presents_it() {
     let cluster = Cluster::new();
     let _accepted = cluster.node(1, 100).await;
     let two = cluster.node(2, 200).await;
     let _taken = two.accept(Purpose::Forward);
-    // A node that says it is node 1 shows node 9's certificate.
+    // A node claims to be node 1, but presents node 9's certificate.
     let thief = bind(identity(1, 100), Some(security(cluster.tls(9), &key(1)))).await;
     let why = refusal(&thief, &two).await;
     assert!(why.contains("node-1.quorate"), "{why}");
     assert_eq!(two.refusals().borrow().of(1), Some(why.as_str()));
-    // A node that answers as node 2 shows node 9's certificate.
+    // A node responds as node 2, but presents node 9's certificate.
     let impostor = bind(identity(2, 200), Some(security(cluster.tls(9), &key(1)))).await;
     let _taken = impostor.accept(Purpose::Forward);
     let one = cluster.node(1, 100).await;
@@ -174,16 +174,16 @@ async fn a_certificate_has_to_name_the_node_that_shows_it() {
     assert!(error.contains("node-1.quorate") && error.contains("own.crt"), "{error}");
 }
 
-/// An authority may have signed certificates for others, too.
+/// The CA may also have signed certificates for machines outside the cluster.
 #[tokio::test]
-async fn a_node_without_the_cluster_key_is_refused_in_both_directions() {
+async fn a_node_without_the_cluster_key_is_rejected_in_both_directions() {
     let cluster = Cluster::new();
     let one = cluster.node(1, 100).await;
     let _taken = one.accept(Purpose::Forward);
     let thief = bind(identity(77, 1), Some(security(cluster.tls(77), &key(2)))).await;
     let why = refusal(&thief, &one).await;
     assert!(why.contains("--cluster-key-file"), "{why}");
-    // This node accepts the right key, and has to prove the same.
+    // This node accepts the right key, but creates its own proof with a wrong key.
     let both = format!("{}\n{}", key(2), key(1));
     let impostor = bind(identity(2, 200), Some(security(cluster.tls(2), &both))).await;
     let _taken = impostor.accept(Purpose::Forward);
@@ -192,14 +192,14 @@ async fn a_node_without_the_cluster_key_is_refused_in_both_directions() {
 }
 
 #[tokio::test]
-async fn a_node_without_a_certificate_of_the_authority_is_refused_with_one_line_on_both_sides() {
+async fn a_node_without_a_certificate_from_the_ca_is_rejected_and_both_sides_report_why() {
     let cluster = Cluster::new();
     let other = Cluster::new();
     let two = cluster.node(2, 200).await;
     let foreign = other.node(1, 100).await;
     assert!(refusal(&foreign, &two).await.contains("certificates"));
     assert!(rejection_at(&two).await.contains("TLS"));
-    // A node with TLS and a node without refuse each other.
+    // A node with TLS and a node without TLS reject each other.
     let two = cluster.node(2, 200).await;
     let plain = bind(identity(1, 100), None).await;
     assert!(refusal(&plain, &two).await.contains("--peer-cert"));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::world::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
 
-/// A disk that ignores the syncs of the log's journal and database.
+/// A disk that ignores the syncs of the Raft log's WAL and database.
 pub struct UnsyncedLog {
     pub disk: Arc<dyn Disk>,
     /// The directory of the log.

@@ -1,7 +1,7 @@
 //! Injects bugs from outside the registries. Only test builds compile this directory.
 //!
-//! - [`registry`]: wrong calls and wrong answers
-//! - [`wall_clock`]: leases that end when the clock is set forward
+//! - [`registry`]: corrupted requests and responses
+//! - [`wall_clock`]: leases that expire when the clock jumps forward
 //! - [`disk`]: syncs that do nothing
 
 pub mod disk;
@@ -21,7 +21,7 @@ use crate::service::Backends;
 use crate::world::World;
 use crate::world::sled::KEEPS_RANGE_SYNCS;
 
-/// Returns the world as a node with these flaws sees it.
+/// Returns the world as a node with these injected bugs sees it.
 pub fn wrap_world(config: &Config, world: World) -> World {
     if config.flaws.contains(&Flaw::RangeSyncs) || config.flaws.contains(&Flaw::LostFsync) {
         KEEPS_RANGE_SYNCS.store(true, Ordering::Relaxed);
@@ -35,7 +35,7 @@ pub fn wrap_world(config: &Config, world: World) -> World {
     }
 }
 
-/// Returns `cp` and `ap` as the callers of a node with these flaws see them.
+/// Returns `cp` and `ap` as the clients of a node with these injected bugs see them.
 pub fn wrap_registries(
     flaws: &[Flaw],
     world: &World,

@@ -1,4 +1,4 @@
-//! A registry that changes calls on their way in, and answers on their way out.
+//! A registry wrapper that corrupts requests and responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +19,12 @@ use crate::registry::{
     WatchFailure, WatchStream,
 };
 
-/// The token of every grant without fencing.
+/// The fencing token of every grant when fencing is disabled.
 const ONLY_TOKEN: Token = Token::Cp(1);
 /// The time after which a leader that acknowledges early stops waiting for its followers.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// A sound registry behind the flaws that its callers meet.
+/// Wraps a correct registry, and injects bugs that clients can observe.
 pub struct FlawedRegistry {
     inner: Arc<dyn Registry>,
     /// The same registry, if it is `cp`.
@@ -37,7 +37,7 @@ impl FlawedRegistry {
         Self { inner: inner.clone(), raft: Some(inner), flaws: flaws.to_vec() }
     }
 
-    /// Takes only the flaws that both modes have.
+    /// Wraps `ap`, and injects only the bugs that apply to both modes.
     pub fn ap(inner: Arc<dyn Registry>, flaws: &[Flaw]) -> Self {
         Self {
             inner,
@@ -50,7 +50,7 @@ impl FlawedRegistry {
         self.flaws.contains(&flaw)
     }
 
-    /// Returns the part of its time that a lease really lasts, as numerator and denominator.
+    /// Returns the fraction of its TTL that a lease really lasts, as numerator and denominator.
     fn lease_share(&self) -> (u64, u64) {
         match (self.has(Flaw::EarlyExpiry), self.has(Flaw::LateExpiry)) {
             (true, _) => (1, 2),
@@ -59,7 +59,7 @@ impl FlawedRegistry {
         }
     }
 
-    /// Turns the real time of a lease into the one that its holder has asked for.
+    /// Converts a lease's real duration back to the duration that its holder requested.
     fn disguise(&self, time_ms: &mut u64) {
         let (numerator, denominator) = self.lease_share();
         *time_ms = *time_ms * denominator / numerator;
@@ -120,14 +120,14 @@ impl FlawedRegistry {
     }
 }
 
-/// Executes a command. A leader whose followers are late does not wait for them, and answers with
-/// the outcome on a copy of its table.
+/// Executes a command. If the followers are slow, the leader does not wait for them, and responds
+/// with the outcome computed on a copy of its table.
 async fn acknowledge_early(
     raft: &Arc<RaftRegistry>,
     action: Action,
     call: &CommandOptions,
 ) -> Result<Reply<Outcome>, CommandFailure> {
-    // The table would choose another id for a new lease than the node does.
+    // The copy would choose a different id for a new lease than the node does.
     let table = raft.table_if_leading().filter(|_| !matches!(action, Action::CreateLease { .. }));
     let Some(mut table) = table else { return raft.execute(action, call).await };
     let command = raft.command(action.clone());

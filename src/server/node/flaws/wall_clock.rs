@@ -10,26 +10,26 @@ use crate::raft::RaftRegistry;
 use crate::registry::{CommandOptions, QueryOptions, Registry};
 use crate::world::clock::Clock;
 
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const CHECK_PERIOD: Duration = Duration::from_millis(100);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Ends the leases that have less time left than the wall clock was set forward since the start.
-/// Runs until the node stops.
+/// Revokes the leases that would have expired according to the wall clock, if it has jumped
+/// forward. Runs until the node stops.
 pub async fn end_leases(registry: Weak<RaftRegistry>, clock: Arc<dyn Clock>) {
     let began = Instant::now();
     let began_ms = clock.wall_ms();
     loop {
-        sleep(LOOK_PERIOD).await;
+        sleep(CHECK_PERIOD).await;
         let Some(registry) = registry.upgrade() else { return };
         let ahead = Duration::from_millis(clock.wall_ms().saturating_sub(began_ms))
             .saturating_sub(began.elapsed());
-        if ahead >= LOOK_PERIOD && registry.table_if_leading().is_some() {
+        if ahead >= CHECK_PERIOD && registry.table_if_leading().is_some() {
             end_within(&registry, ahead).await;
         }
     }
 }
 
-/// Ends the leases that run out within this time. Gives up at the first call that fails.
+/// Revokes the leases that expire within this time. Stops at the first failure.
 async fn end_within(registry: &RaftRegistry, time: Duration) -> Option<()> {
     let deadline = Instant::now() + CALL_TIMEOUT;
     let options = QueryOptions::new(deadline, Consistency::Linearizable);

@@ -8,12 +8,12 @@ use tokio::time::Instant;
 /// Maximum number of entries that are timed on their way to the disk.
 const SAMPLES_MAX: usize = 64;
 
-/// How far the leader's disk is behind a majority without the leader.
+/// How far the leader's disk lags behind a majority that consists only of followers.
 ///
-/// - Only committed entries count. If the others are no majority, nobody could do without this
-///   disk, and reads and keep-alives still work under this leader.
-/// - The time that the others took does not count. Where all disks are slow, any disk may be one
-///   sync behind another, and the lead would circle.
+/// - Only committed entries count. If the followers cannot form a majority alone, any other leader
+///   would need this disk too, and reads and keep-alives still work under this leader.
+/// - The time that the followers took is subtracted. If all disks are slow, any disk may be one
+///   sync behind another, and the leadership would keep moving from node to node.
 #[derive(Debug, Default)]
 pub struct DiskLag {
     /// Some entries that are not on this node's disk, oldest first.
@@ -28,8 +28,8 @@ struct EntrySample {
 }
 
 impl DiskLag {
-    /// Returns the lag, given the last and the last committed index, and the first index that is
-    /// not on disk. Call this at short intervals.
+    /// Returns the lag, given the last log index, the commit index, and the first index that is not
+    /// on disk. Call this at short intervals.
     pub fn measure(
         &mut self,
         last: Option<u64>,
@@ -58,8 +58,9 @@ impl DiskLag {
 mod tests {
     use super::*;
 
-    /// Returns the greatest lag in 20 s, in milliseconds. An entry comes every 100 ms, and each
-    /// function says how many milliseconds it takes to the others' disks and to the own one.
+    /// Returns the greatest lag in 20 s, in milliseconds. An entry is appended every 100 ms. The
+    /// two functions return how many milliseconds it takes to reach the followers' disks and the
+    /// leader's disk.
     fn greatest_lag(others: impl Fn(u64) -> u64, own: impl Fn(u64) -> u64) -> u128 {
         let began = Instant::now();
         let mut lag = DiskLag::default();
@@ -82,7 +83,7 @@ mod tests {
     #[test]
     fn a_disk_lags_only_if_it_is_much_slower_than_those_of_a_majority() {
         const NEVER: u64 = 1 << 40;
-        // An entry waits for the sync under way, and then for its own.
+        // An entry waits for the sync in progress, and then for its own.
         let syncs = |ms: u64, phase: u64| move |at: u64| 2 * ms - (100 * at + phase) % ms;
         assert!(greatest_lag(|_| 1, |_| NEVER) > 19_000);
         assert!(greatest_lag(|_| 1, syncs(1_000, 0)) >= 1_000);

@@ -60,7 +60,7 @@ impl Elector {
         let view = observe(&self.registry);
         let decision = self.machine().pre_vote(request.vote, request.last_log_id, &view);
         if decision == PreVoteDecision::GrantAndYield {
-            self.registry.contacts.give_way();
+            self.registry.contacts.yield_to_candidate();
         }
         VoteResponse::new(view.stored_vote, view.last_log_id, decision != PreVoteDecision::Reject)
     }

@@ -1,8 +1,9 @@
-//! Ends leases that have run out, while this node leads (protocol C4, C5 and C16).
+//! Expires leases while this node leads (protocol C4, C5 and C16).
 //!
-//! Timers start when the leadership has applied its first own entry, and end with it. An expiry is
-//! proposed under the leadership whose timer ran out, which openraft compares when it appends, and
-//! is never forwarded. So a former leader that was asleep ends nothing.
+//! The timers start once the leader has applied the first entry of its term, and stop when it loses
+//! the leadership. An expiry is proposed for the term in which the timer fired, and is never
+//! forwarded. openraft checks that term when it appends the entry, so a former leader that resumes
+//! after a pause cannot expire a lease.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,13 +17,13 @@ use crate::flaws::{FlawSet, injected};
 use crate::metrics::Counter;
 use crate::raft::leadership::{Leadership, ServerMetrics, Timing};
 use crate::raft::log::store::LogStore;
-use crate::raft::propose::note;
+use crate::raft::propose::propose_internal;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::step::{EXPIRE_RELEASES_MAX, Step};
 use crate::registry::CommandFailure;
 use crate::world::World;
 
-/// Ends the leases that have run out.
+/// The task that expires leases whose TTL has elapsed.
 pub struct LeaseExpiry {
     pub world: World,
     pub raft: Raft,
@@ -45,7 +46,7 @@ impl LeaseExpiry {
                 self.clock.load();
                 if self.applied_first_entry(leadership, &mut metrics).await {
                     let table = self.view.now().table.clone();
-                    // A million leases take a second, in which this thread has others to serve.
+                    // A million leases take a second, which is too long to block this thread.
                     let begin =
                         move || LeaseTimers::begin(leadership, table.leases(), Instant::now());
                     let Ok(timers) = self.world.spawn_blocking(begin).await else { return };
@@ -60,8 +61,7 @@ impl LeaseExpiry {
         }
     }
 
-    /// Waits until this leadership has applied an entry of its own. Returns false if it ended
-    /// before.
+    /// Waits until an entry of this term is applied. Returns false if the leadership is lost first.
     async fn applied_first_entry(&self, leadership: u64, metrics: &mut ServerMetrics) -> bool {
         let applied = self.view.wait_until(|state| state.leadership() == leadership);
         tokio::pin!(applied);
@@ -77,21 +77,21 @@ impl LeaseExpiry {
         }
     }
 
-    /// Returns when this leadership is over.
+    /// Expires leases until this node no longer leads in this term.
     async fn lead(&self, leadership: u64, metrics: &mut ServerMetrics) {
-        let mut looked = Instant::now();
-        let mut quorum_seen = looked;
+        let mut checked_at = Instant::now();
+        let mut quorum_seen = checked_at;
         let mut has_quorum = true;
         let mut expiring = None;
         let releasing = self.release_rest(leadership);
         tokio::pin!(releasing);
         while leading(metrics) == Some(leadership) {
-            let Some(next_due) = self.clock.timers(|timers| timers.next_look(looked)) else {
+            let Some(next_due) = self.clock.timers(|timers| timers.next_check(checked_at)) else {
                 return;
             };
-            // The quorum is observed all the time, so that every gap is an outage.
-            let next_heartbeat = looked + self.timing.heartbeat;
-            let look = if has_quorum && expiring.is_none() {
+            // Check the quorum at every heartbeat, so that any longer gap indicates an outage.
+            let next_heartbeat = checked_at + self.timing.heartbeat;
+            let check_at = if has_quorum && expiring.is_none() {
                 next_due.min(next_heartbeat)
             } else {
                 next_heartbeat
@@ -99,12 +99,12 @@ impl LeaseExpiry {
             tokio::select! {
                 never = &mut releasing => match never {},
                 changed = metrics.changed() => if changed.is_err() { return },
-                () = sleep_until(look) => {
-                    looked = Instant::now();
+                () = sleep_until(check_at) => {
+                    checked_at = Instant::now();
                     has_quorum = injected!(self.flaws, ExpireDuringOutage)
-                        || self.follow_quorum(&mut quorum_seen, looked);
+                        || self.follow_quorum(&mut quorum_seen, checked_at);
                     let due = if has_quorum && expiring.is_none() {
-                        self.due(leadership, looked)
+                        self.due(leadership, checked_at)
                     } else {
                         Vec::new()
                     };
@@ -146,22 +146,25 @@ impl LeaseExpiry {
             [lease] if self.is_long(lease) => release(lease),
             _ => Step::Expire { leases: leases.clone() },
         };
-        match note(&self.raft, leadership, &step).await {
-            // The state machine has already reported their end to the lease clock.
+        match propose_internal(&self.raft, leadership, &step).await {
+            // The state machine has already notified the lease clock that these leases are gone.
             Ok(()) => {
                 self.expired.inc_by(leases.len() as u64);
             }
             Err(CommandFailure::NotApplied(_)) => self.clock.postpone(leadership, &leases),
-            // Their fate shows when the entry is applied after all, or when this leadership is
-            // over.
+            // The leases stay in the expiring state until the entry is applied or the leadership is
+            // lost.
             Err(CommandFailure::Unknown(why)) => {
-                tracing::warn!("the expiry of {} leases: {why:?}", leases.len())
+                tracing::warn!(
+                    "the outcome of expiring {} leases is unknown: {why:?}",
+                    leases.len()
+                )
             }
         }
     }
 
-    /// Releases the remaining entries of large leases, whether this leader, a former leader or a
-    /// client began to end them.
+    /// Releases the remaining entries of large leases that have expired or were revoked, regardless
+    /// of whether this leader, a former leader or a client started the release.
     async fn release_rest(&self, leadership: u64) -> Infallible {
         let mut clock_changed = self.clock.subscribe();
         loop {
@@ -169,7 +172,7 @@ impl LeaseExpiry {
             let next = self.view.now().table.ending().first();
             match next {
                 Some(lease) => {
-                    if note(&self.raft, leadership, &release(lease)).await.is_err() {
+                    if propose_internal(&self.raft, leadership, &release(lease)).await.is_err() {
                         sleep(RETRY).await;
                     }
                 }
@@ -183,7 +186,7 @@ fn release(lease: u64) -> Step {
     Step::Release { lease, entries_max: EXPIRE_RELEASES_MAX }
 }
 
-/// Returns the leadership that this node has, as far as it knows.
+/// Returns the current term if this node believes that it is the leader.
 fn leading(metrics: &ServerMetrics) -> Option<u64> {
     let metrics = metrics.borrow_watched();
     (metrics.state == ServerState::Leader).then(|| metrics.vote.leader_id().term)

@@ -1,9 +1,13 @@
-//! Keeps leases alive at the leader, which answers a keep-alive only when it surely counts
-//! (protocol C4).
+//! Handles keep-alives at the leader, which acknowledges one only when the renewal is certain to
+//! hold (protocol C4).
 //!
-//! The steps: move the deadline when the call arrives; wait for an expiry that is under way; ask a
-//! majority, in a round that begins after the arrival, and apply what the round shows; and check
-//! that the lease and the leadership still exist. One round serves all calls that arrived together.
+//! One round serves all keep-alives that arrived together:
+//!
+//! 1. Extend the deadlines when the requests arrive.
+//! 2. Wait for any expiry of these leases that is in progress.
+//! 3. Confirm the leadership with a majority, in a read round that starts after the arrival, and
+//!    apply the log up to the read index.
+//! 4. Check that the leases still exist, and that this node still leads in the same term.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,10 +29,10 @@ use crate::raft::reads::Reads;
 use crate::raft::state_machine::StateView;
 use crate::registry::{CommandFailure, KeepAlive};
 
-/// Longest pause before a waiting call looks again.
+/// The longest time before a waiting request checks again.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// Keep-alives to carry out here, each with its deadline.
+/// Batches the keep-alives that this node handles as the leader, each with its deadline.
 pub type KeepAliveBatcher = Batcher<(KeepAlive, Instant), ForwardResult>;
 
 /// Renews leases while this node leads.
@@ -40,12 +44,12 @@ pub struct LeaseRenewer {
     pub flaws: FlawSet,
 }
 
-/// A round of keep-alives at its beginning.
+/// The state at the start of a keep-alive round.
 struct Round {
     leadership: u64,
-    /// The leases whose deadline was moved.
+    /// The leases whose deadline was extended.
     moved: BTreeSet<u64>,
-    /// True if the expiry of a lease is under way, so that the round has to wait.
+    /// True if one of the leases is being expired, so the round has to wait.
     expiring: bool,
 }
 
@@ -74,7 +78,7 @@ impl LeaseRenewer {
         })
     }
 
-    /// Keeps the leases of all callers alive. Returns a reply for each, or one failure for all.
+    /// Renews the leases of all requests. Returns a reply for each request, or one failure for all.
     async fn keep(&self, callers: &[KeepAlive]) -> Result<Vec<ForwardReply>, CommandFailure> {
         if !self.leadership.has_quorum() && !injected!(self.flaws, KeepAliveWithoutRound) {
             return Err(CommandFailure::NotApplied(FailureReason::NoQuorum));
@@ -102,7 +106,7 @@ impl LeaseRenewer {
         }
     }
 
-    /// Moves the deadlines. None means that this node has no timers.
+    /// Extends the deadlines. Returns `None` if this node is not running lease timers.
     fn begin_round(&self, callers: &[KeepAlive]) -> Option<Round> {
         let state = self.view.now();
         self.clock.timers(|timers| {
@@ -126,8 +130,8 @@ impl LeaseRenewer {
         })
     }
 
-    /// Asks a majority whether this leadership still exists, and applies what the majority has.
-    /// Returns false if that has to be tried again.
+    /// Confirms the leadership with a majority, and waits until the read index is applied. Returns
+    /// false if that must be retried.
     async fn confirm(&self, round: &Round) -> Result<bool, CommandFailure> {
         let reading = async {
             let read = self.reads.leaders_index().await?;
@@ -135,15 +139,15 @@ impl LeaseRenewer {
         };
         match reading.await {
             Ok(read) if read.leadership == round.leadership => Ok(true),
-            // The majority confirmed another leadership, so these timers are over, or about to be.
+            // The majority confirmed another term, so these timers have stopped or soon will.
             Ok(_) | Err(FailureReason::NotLeader { .. }) => Err(NOT_LEADER),
             Err(FailureReason::NoQuorum | FailureReason::NoLeader) => Ok(false),
             Err(why) => Err(CommandFailure::Unknown(why)),
         }
     }
 
-    /// Returns the replies, if the deadlines of all existing leases were moved. None means that the
-    /// round has to be repeated.
+    /// Returns the replies if the deadlines of all existing leases were extended. Returns `None` if
+    /// the round must be repeated.
     fn replies(&self, round: &Round, callers: &[KeepAlive]) -> Option<Vec<ForwardReply>> {
         let state = self.view.now();
         let revision = state.table.revision();

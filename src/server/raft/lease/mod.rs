@@ -1,8 +1,8 @@
 //! Leases of `cp`, while this node leads (protocol C4 and C5).
 //!
-//! - [`timers`]: when each lease runs out
-//! - [`keep_alive`]: answers keep-alives
-//! - [`expiry`]: ends the leases that have run out
+//! - [`timers`]: the deadline of each lease
+//! - [`keep_alive`]: handles keep-alives
+//! - [`expiry`]: expires the leases whose deadline has passed
 
 pub mod expiry;
 pub mod keep_alive;

@@ -1,13 +1,14 @@
-//! When leases run out. The timers belong to one leadership and end with it (protocol C4).
+//! Lease deadlines. The timers belong to one leader's term, and are dropped when the leadership is
+//! lost (protocol C4).
 //!
-//! [`LeaseTimers`] are pure: time is an argument. A keep-alive only moves a deadline. The queue has
-//! each lease once, never later than its deadline, and is corrected when the old time comes, so
-//! that renewing a lease costs one hash. [`LeaseClock`] is where the state machine, keep-alives and
-//! the expiry of leases share the timers.
+//! [`LeaseTimers`] is pure: the time is an argument. A keep-alive only updates a deadline in a hash
+//! map. The priority queue holds each lease once, no later than its deadline, and an outdated queue
+//! entry is corrected when it comes due. The state machine, the keep-alive handler and the expiry
+//! task share the timers through [`LeaseClock`].
 
 #![allow(
     clippy::disallowed_types,
-    reason = "the hash maps are only looked into, so their order does not count"
+    reason = "the hash maps are used for lookups, so their order does not matter"
 )]
 
 use std::cmp::Reverse;
@@ -21,24 +22,24 @@ use tokio::time::Instant;
 use crate::raft::step::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX};
 use crate::raft::table::{LeaseEvent, LeaseFacts};
 
-/// Pause before an expiry that was surely not proposed is tried again.
+/// The delay before retrying an expiry that was definitely not proposed.
 pub const RETRY: Duration = Duration::from_millis(200);
-/// Shortest pause between two looks at the timers, in which expiries gather.
-const LOOK_PERIOD_MIN: Duration = Duration::from_millis(100);
-/// Longest pause between two looks: shorter than the shortest lease, so that a new lease need not
-/// wake the leader.
-const LOOK_PERIOD_MAX: Duration = Duration::from_millis(500);
+/// The minimum interval between two checks of the timers, so that expiries are batched.
+const CHECK_PERIOD_MIN: Duration = Duration::from_millis(100);
+/// The maximum interval between two checks. It is shorter than the minimum TTL, so a new lease does
+/// not need to wake the expiry task.
+const CHECK_PERIOD_MAX: Duration = Duration::from_millis(500);
 
 /// The longest queue that a test build checks.
 const CHECKED_LEN_MAX: usize = 256;
 
-/// The timers of one leadership.
+/// The lease timers of one leader's term.
 ///
-/// Always true, and asserted in test builds at each look for due leases:
+/// Test builds assert these invariants at each check for due leases:
 /// - A timer that is not expiring is in the queue, no later than its deadline or the retry of its
 ///   expiry. Otherwise the name of a dead holder would stay taken.
-/// - A lease is given out for expiry only after its deadline, and keep-alives then no longer move
-///   it: the expiry may be committed already.
+/// - A lease is selected for expiry only after its deadline. From then on, keep-alives no longer
+///   extend it, because the expiry may already be committed.
 #[derive(Debug)]
 pub struct LeaseTimers {
     leadership: u64,
@@ -52,7 +53,7 @@ struct Timer {
     deadline: Instant,
     /// True if its expiry is proposed and not decided yet.
     expiring: bool,
-    /// True if an outage has given the lease its full ttl since its last keep-alive.
+    /// True if the timer has been reset to the full TTL after an outage, with no keep-alive since.
     was_restarted: bool,
 }
 
@@ -60,15 +61,15 @@ struct Timer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimerState {
     Running,
-    /// Its expiry is under way: the keep-alive waits for the outcome.
+    /// The expiry has been proposed, so the keep-alive waits for its outcome.
     Expiring,
     /// There is no timer for this lease.
     Unknown,
 }
 
 impl LeaseTimers {
-    /// Starts the timers, each with the lease's full time: the keep-alives under former leaders are
-    /// in no log. The leadership must have applied its first own entry.
+    /// Starts each timer with the lease's full TTL, because the keep-alives that former leaders
+    /// received are not in the log. The leader must have applied the first entry of its term.
     pub fn begin(leadership: u64, leases: impl Iterator<Item = LeaseFacts>, now: Instant) -> Self {
         let mut timers = Self { leadership, leases: HashMap::new(), queue: BinaryHeap::new() };
         leases.for_each(|facts| timers.insert(facts.number, facts.ttl_ms, now));
@@ -91,19 +92,19 @@ impl LeaseTimers {
         }
     }
 
-    /// Notes that a lease began or ended. Duplicates are ignored.
+    /// Records that a lease was created or deleted. Duplicates are ignored.
     pub fn apply(&mut self, event: &LeaseEvent, now: Instant) {
         match *event {
             LeaseEvent::Began { number, .. } if self.leases.contains_key(&number) => {}
             LeaseEvent::Began { number, ttl_ms } => self.insert(number, ttl_ms, now),
-            // The queue drops the lease when its time comes.
+            // The queue entry is dropped when it comes due.
             LeaseEvent::Ended { number } => {
                 self.leases.remove(&number);
             }
         }
     }
 
-    /// Moves the deadline. Call this when a keep-alive arrives, before anything else.
+    /// Extends the deadline. Call this when a keep-alive arrives, before anything else.
     pub fn renew(&mut self, number: u64, now: Instant) -> TimerState {
         match self.leases.get_mut(&number) {
             None => TimerState::Unknown,
@@ -116,11 +117,11 @@ impl LeaseTimers {
         }
     }
 
-    /// Notes that an outage of this length has just ended (protocol C16).
+    /// Records that an outage of this length has just ended (protocol C16).
     ///
-    /// Each lease gets its full ttl, because its holder needs time to come back. After a further
+    /// Each lease gets its full TTL, because its holder needs time to reconnect. After another
     /// outage without a keep-alive in between, a lease only keeps the time that it had left, so
-    /// that a flapping quorum keeps no dead lease alive.
+    /// that a flapping quorum cannot keep a dead holder's lease alive.
     pub fn resume(&mut self, outage: Duration, now: Instant) {
         for timer in self.leases.values_mut().filter(|timer| !timer.expiring) {
             let full = now + timer.ttl;
@@ -130,7 +131,7 @@ impl LeaseTimers {
         }
     }
 
-    /// Returns what a keep-alive would find, and moves nothing.
+    /// Returns the state of a lease's timer without renewing it.
     pub fn state(&self, number: u64) -> TimerState {
         match self.leases.get(&number) {
             None => TimerState::Unknown,
@@ -139,8 +140,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Returns the leases to expire now, as many as one log entry may end. `entries` returns how
-    /// many entries end with a lease.
+    /// Returns the leases to expire now, up to the limits of one log entry. `entries` returns the
+    /// number of entries that are bound to a lease.
     pub fn due(&mut self, now: Instant, entries: impl Fn(u64) -> u64) -> Vec<u64> {
         if cfg!(debug_assertions) {
             self.assert_invariants(now);
@@ -151,7 +152,7 @@ impl LeaseTimers {
             && at <= now
         {
             match self.leases.get_mut(&number) {
-                // The lease has ended, or its expiry was postponed and is under way again.
+                // The lease is gone, or its expiry was postponed and has been proposed again.
                 None => {}
                 Some(timer) if timer.expiring => {}
                 Some(timer) if timer.deadline > now => {
@@ -175,7 +176,8 @@ impl LeaseTimers {
         due
     }
 
-    /// Asserts that the expiring leases have run out, and that the queue has all others in time.
+    /// Asserts that expiring leases are past their deadline, and that all others are queued in
+    /// time.
     fn assert_invariants(&self, now: Instant) {
         if self.queue.len().max(self.leases.len()) > CHECKED_LEN_MAX {
             return;
@@ -200,7 +202,8 @@ impl LeaseTimers {
         }
     }
 
-    /// Lets leases live on for a moment, because their expiry was surely not proposed.
+    /// Schedules a retry for leases whose expiry was definitely not proposed. They can be renewed
+    /// until then.
     pub fn postpone(&mut self, numbers: &[u64], now: Instant) {
         for number in numbers {
             if let Some(timer) = self.leases.get_mut(number) {
@@ -210,17 +213,16 @@ impl LeaseTimers {
         }
     }
 
-    /// Returns when to look for due leases after a look at `looked`: perhaps too early, never too
-    /// late.
-    pub fn next_look(&self, looked: Instant) -> Instant {
+    /// Returns when to check for due leases next, given the last check at `checked_at`. The result
+    /// may be too early, but never too late.
+    pub fn next_check(&self, checked_at: Instant) -> Instant {
         match self.queue.peek() {
-            // More leases were due than one log entry may end: they must not wait for the next
-            // look.
-            Some(Reverse((due, _))) if *due <= looked => looked,
+            // More leases were due than fit in one log entry, so check again immediately.
+            Some(Reverse((due, _))) if *due <= checked_at => checked_at,
             Some(Reverse((due, _))) => {
-                (*due).clamp(looked + LOOK_PERIOD_MIN, looked + LOOK_PERIOD_MAX)
+                (*due).clamp(checked_at + CHECK_PERIOD_MIN, checked_at + CHECK_PERIOD_MAX)
             }
-            None => looked + LOOK_PERIOD_MAX,
+            None => checked_at + CHECK_PERIOD_MAX,
         }
     }
 
@@ -234,8 +236,7 @@ impl LeaseTimers {
 #[derive(Debug)]
 pub struct LeaseClock {
     phase: Mutex<Phase>,
-    /// Notified when a waiting keep-alive should look again: the phase changed, or an expiry was
-    /// decided.
+    /// Notifies waiting keep-alives that the phase has changed, or that an expiry was decided.
     changed: watch::Sender<()>,
 }
 
@@ -243,7 +244,7 @@ pub struct LeaseClock {
 enum Phase {
     /// Another node leads, or this node does not know yet that it leads.
     Idle,
-    /// The timers are about to start. The events from the state machine are kept for them.
+    /// The timers are being built. Events from the state machine are buffered until they start.
     Loading(Vec<LeaseEvent>),
     Leading(LeaseTimers),
 }
@@ -259,7 +260,7 @@ impl LeaseClock {
         self.phase.lock().expect("no panic while held")
     }
 
-    /// Notes what was applied. Call this when readers can see it.
+    /// Records applied lease events. Call this only once readers can see the new state.
     pub fn apply(&self, events: &[LeaseEvent]) {
         if events.is_empty() {
             return;
@@ -277,7 +278,7 @@ impl LeaseClock {
         }
     }
 
-    /// Keeps the events for the timers that will [`start`](Self::start).
+    /// Begins to buffer events for the timers that will be passed to [`start`](Self::start).
     pub fn load(&self) {
         *self.phase() = Phase::Loading(Vec::new());
     }
@@ -308,7 +309,7 @@ impl LeaseClock {
         }
     }
 
-    /// Reads or changes the timers of this leadership, as [`timers`](Self::timers) does.
+    /// Like [`timers`](Self::timers), but only if the timers belong to the term `leadership`.
     pub fn timers_of<T>(
         &self,
         leadership: u64,
@@ -317,14 +318,14 @@ impl LeaseClock {
         self.timers(|timers| (timers.leadership() == leadership).then(|| work(timers))).flatten()
     }
 
-    /// Postpones expiries that were surely not proposed.
+    /// Postpones expiries that were definitely not proposed.
     pub fn postpone(&self, leadership: u64, numbers: &[u64]) {
         self.timers_of(leadership, |timers| timers.postpone(numbers, Instant::now()));
         self.changed.send_replace(());
     }
 
-    /// Returns a watch that changes whenever a waiting keep-alive should look again. Subscribe
-    /// first, then look.
+    /// Returns a watch that changes whenever a waiting keep-alive should check again. Subscribe
+    /// before checking, so that no change is missed.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }

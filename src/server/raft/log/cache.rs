@@ -1,4 +1,4 @@
-//! The log in memory, from which openraft replicates and applies, so that sled is only written to.
+//! The in-memory log. openraft replicates and applies entries from here, so sled is rarely read.
 //!
 //! The cache holds the whole log up to a limit. Beyond that it drops the oldest entries that are on
 //! disk and committed, and peers that need them are served from disk.
@@ -10,7 +10,7 @@ use openraft::EntryPayload;
 
 use crate::raft::types::{LogEntry, LogId, Vote};
 
-/// Memory that an entry takes beside its command.
+/// The memory that an entry uses in addition to its command.
 pub const ENTRY_OVERHEAD_BYTES: usize = 96;
 /// Distance between two `marks`.
 pub const MARK_BYTES: u64 = 1024 * 1024;
@@ -22,15 +22,15 @@ pub struct LogCache {
     pub committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// Index of the first entry ever pushed: 0 in a log that Raft began.
+    /// Index of the first entry ever pushed. It is 0 in a log that Raft initialised.
     origin: u64,
     /// Index of the first entry in the cache. The others follow without a gap.
     first: u64,
     entries: VecDeque<LogEntry>,
     bytes: usize,
-    /// Bytes of all entries pushed and not truncated, with those that left the cache.
+    /// Bytes of all entries pushed and not truncated, including evicted entries.
     written: u64,
-    /// Some indexes, each with the bytes written before it.
+    /// A sample of log indexes, each with the number of bytes written before it.
     marks: VecDeque<(u64, u64)>,
 }
 
@@ -84,8 +84,8 @@ impl LogCache {
         self.written
     }
 
-    /// Returns the bytes of the entries from this index on, or up to [`MARK_BYTES`] more. None
-    /// means that some of them are purged.
+    /// Returns the size of the entries from this index on, overestimated by up to [`MARK_BYTES`].
+    /// Returns `None` if some of them have been purged.
     pub fn bytes_from(&self, next: u64) -> Option<u64> {
         let at = self.marks.partition_point(|(index, _)| *index <= next);
         let before =
@@ -133,7 +133,8 @@ impl LogCache {
         self.marks[at.saturating_sub(1)].0.checked_sub(1).filter(|upto| *upto >= self.begin())
     }
 
-    /// Drops the oldest entries beyond `bytes_max`, but none from `keep_from` on.
+    /// Evicts the oldest entries until the cache fits `bytes_max`, but keeps those from `keep_from`
+    /// on.
     pub fn evict(&mut self, bytes_max: usize, keep_from: u64) {
         while self.bytes > bytes_max && self.first < keep_from && self.entries.len() > 1 {
             self.pop_front();
@@ -147,8 +148,8 @@ impl LogCache {
         }
     }
 
-    /// Returns the part of this range that is only on disk, and then entries from memory: as many
-    /// as `bytes_max` allows, at least one.
+    /// Returns the part of the range that is only on disk, and the cached entries that follow it.
+    /// The entries are limited to `bytes_max`, except that the first one is always included.
     pub fn read(&self, range: Range<u64>, bytes_max: usize) -> (Range<u64>, Vec<LogEntry>) {
         let start = range.start.max(self.begin());
         let end = range.end.min(self.next_index());
@@ -168,7 +169,7 @@ impl LogCache {
     }
 }
 
-/// Returns about how much memory an entry takes.
+/// Returns the approximate memory usage of an entry.
 pub fn entry_bytes(entry: &LogEntry) -> usize {
     ENTRY_OVERHEAD_BYTES
         + match &entry.payload {

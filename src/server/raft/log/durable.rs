@@ -1,5 +1,5 @@
-//! A sled database whose commits survive a power cut, how long its syncs take, and the data
-//! directory around it.
+//! A sled database whose commits survive a power failure. Also tracks sync latencies and the owner
+//! of the data directory.
 //!
 //! sled syncs its one data file by itself, on several threads (see [`crate::world::sled`]). This
 //! module has a second descriptor of that file, and syncs it again after every flush. The kernel
@@ -24,45 +24,45 @@ use crate::world::sled::SEGMENT_LEN;
 /// The bytes that sled fills before it reuses purged segments.
 pub const SLACK_LEN: u64 = 8 * SEGMENT_LEN as u64;
 
-/// File that names the directory's owner, so that another node's databases are refused before
-/// anything in them changes.
+/// The file that names the directory's owner, so that another node's databases are rejected before
+/// they are modified.
 ///
-/// The node's identity file, one directory up, is written before the databases exist, and this file
-/// once they are complete. So an interrupted first start does not look like lost databases.
+/// The node's identity file is written before the databases exist, and this file is written once
+/// they are complete. An interrupted first start is therefore not mistaken for lost databases.
 const OWNER_FILE: &str = "cp.owner";
 const OWNER_TITLE: &str = "quorate cp data";
 
-/// Reason why a node cannot start, in one line that says what to do. Nothing on disk was changed.
+/// The reason why a node cannot start. The message says what to do. Nothing on disk was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RaftStartError {
     #[error("cannot use the data directory {}: {source}; {}", path.display(), advice(source))]
     Unusable { path: PathBuf, source: io::Error },
     #[error(
-        "the data directory {} is in use by another process; stop that one, or choose another with \
-         --data",
+        "the data directory {} is in use by another process; stop that process, or choose another \
+         directory with --data",
         path.display()
     )]
     InUse { path: PathBuf },
     #[error(
-        "the data directory {} belongs to node {found}, not to node {wanted}; its files are of \
-         different nodes: {REPLACE_NODE}",
+        "the data directory {} belongs to node {found}, not to node {wanted}; it contains files \
+         from different nodes: {REPLACE_NODE}",
         path.display()
     )]
     OtherNode { path: PathBuf, found: NodeId, wanted: NodeId },
     #[error(
         "the data directory {} belongs to the cluster {found:?}, not to {wanted:?}; choose another \
-         with --data",
+         directory with --data",
         path.display()
     )]
     OtherCluster { path: PathBuf, found: String, wanted: String },
     #[error(
-        "the data directory {} is of format {found}, this program reads format {DATA_FORMAT}; use \
-         the version of quorate that wrote it",
+        "the data directory {} has format {found}, but this program reads format {DATA_FORMAT}; \
+         use the version of quorate that wrote it",
         path.display()
     )]
     OtherVersion { path: PathBuf, found: String },
     #[error(
-        "the data in {} is damaged: {why}; nothing was changed. To go on, {REPLACE_NODE}",
+        "the data in {} is damaged: {why}; nothing was changed. To recover, {REPLACE_NODE}",
         path.display()
     )]
     Damaged { path: PathBuf, why: String },
@@ -151,14 +151,15 @@ impl SledDatabase {
         self.db.set(key, None)
     }
 
-    /// Returns once everything written so far survives a power cut. After an error the data cannot
-    /// be trusted: a repeated `fsync` can report success for pages that the kernel has dropped.
+    /// Returns once everything written so far would survive a power failure. After an error the
+    /// data cannot be trusted, because a repeated `fsync` can report success for pages that the
+    /// kernel has dropped.
     pub fn commit(&mut self) -> io::Result<()> {
         self.db.flush()?;
         self.barrier.sync(&*self.file)
     }
 
-    /// Makes the content of another file durable, by the same barrier.
+    /// Makes the content of another file durable, using the same barrier.
     pub fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
         self.barrier.sync(file)
     }
@@ -172,8 +173,8 @@ pub struct DataOwner {
 }
 
 impl DataOwner {
-    /// Checks that the directory belongs to this node. Returns true if it was claimed before, so
-    /// that its data must exist.
+    /// Checks that the directory belongs to this node. Returns true if the directory has been
+    /// claimed, in which case its databases must exist.
     pub fn check(&self, disk: &dyn Disk, data: &Path) -> Result<bool, RaftStartError> {
         let path = || data.to_owned();
         let text = match disk.read(&data.join(OWNER_FILE)) {
@@ -213,7 +214,7 @@ impl DataOwner {
         Ok(true)
     }
 
-    /// Writes the owner down. From then on the databases must exist.
+    /// Writes the owner file. From then on, the databases must exist.
     pub fn claim(&self, disk: &dyn Disk, data: &Path) -> io::Result<()> {
         let Self { cluster, node } = self;
         let text = format!("{OWNER_TITLE}\nformat {DATA_FORMAT}\ncluster {cluster}\nnode {node}\n");
@@ -221,7 +222,7 @@ impl DataOwner {
     }
 }
 
-/// Length of a period. The times of the present period and the one before are kept.
+/// The length of a measurement period. Latencies are kept for the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Upper bound of a recorded time, in microseconds.
 const MICROS_MAX: u64 = 600_000_000;
@@ -231,7 +232,7 @@ pub struct SyncTimes {
     /// The histogram of the node's metrics.
     all: OnceLock<Arc<histogram::Histogram>>,
     recent: Mutex<Recent>,
-    /// Start of the work that the log's thread is doing. Any write or read of it may hang.
+    /// When the log writer started its current operation. Any of its reads or writes may hang.
     busy_since: Mutex<Option<Instant>>,
 }
 
@@ -239,8 +240,8 @@ struct Recent {
     began: Instant,
     present: Histogram<u32>,
     former: Histogram<u32>,
-    /// Start of the sync that is under way.
-    under_way: Option<Instant>,
+    /// When the sync in progress started.
+    in_progress: Option<Instant>,
 }
 
 /// Durations of the syncs of the last 10 to 20 seconds.
@@ -257,7 +258,7 @@ impl Default for SyncTimes {
             began: Instant::now(),
             present: empty.clone(),
             former: empty,
-            under_way: None,
+            in_progress: None,
         };
         Self { all: OnceLock::new(), recent: Mutex::new(recent), busy_since: Mutex::default() }
     }
@@ -267,11 +268,11 @@ impl SyncTimes {
     /// Runs a sync and records how long it takes.
     pub fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
         let began = Instant::now();
-        self.recent(began).under_way = Some(began);
+        self.recent(began).in_progress = Some(began);
         let result = sync();
         let ended = Instant::now();
         let mut recent = self.recent(ended);
-        recent.under_way = None;
+        recent.in_progress = None;
         recent.present.saturating_record(micros(ended - began));
         if let Some(all) = self.all.get() {
             all.record(ended - began);
@@ -279,12 +280,12 @@ impl SyncTimes {
         result
     }
 
-    /// Notes that the log's thread begins a piece of work, or has finished it.
+    /// Records that the log writer has started or finished an operation.
     pub fn set_busy(&self, is_busy: bool) {
         *self.busy_since.lock().expect("no panic while held") = is_busy.then(Instant::now);
     }
 
-    /// Returns how long the log's thread has been busy with its present work.
+    /// Returns how long the log writer has been busy with its current operation.
     pub fn stall(&self) -> Duration {
         self.busy_since
             .lock()
@@ -297,16 +298,17 @@ impl SyncTimes {
         let _ = self.all.set(all);
     }
 
-    /// Returns none if there was no sync. A hanging sync counts as soon as it is the slowest.
+    /// Summarises recent syncs, or returns `None` if there were none. A hanging sync is included as
+    /// soon as it is the slowest.
     pub fn summary(&self) -> Option<SyncSummary> {
         let now = Instant::now();
         let times = {
             let recent = self.recent(now);
             let mut times = recent.former.clone();
             times.add(&recent.present).expect("both have the same bounds");
-            let under_way = recent.under_way.map_or(0, |began| micros(now - began));
-            if under_way > times.max() {
-                times.saturating_record(under_way);
+            let in_progress = recent.in_progress.map_or(0, |began| micros(now - began));
+            if in_progress > times.max() {
+                times.saturating_record(in_progress);
             }
             times
         };

@@ -1,5 +1,4 @@
-//! The fault that a test has put on this node's disk. It acts on every sync of the log and of the
-//! snapshots.
+//! Disk faults that a test can inject. They affect every sync of the log and of the snapshots.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use super::durable::Barrier;
 use crate::world::World;
 use crate::world::disk::DiskFile;
 
-/// The disk fault in force. Clones share it, and a change also counts for syncs under way.
+/// The active disk fault. Clones share it, and a change also affects syncs in progress.
 #[derive(Clone, Default)]
 pub struct DiskFaultSwitch(watch::Sender<DiskFault>);
 
@@ -25,7 +24,7 @@ impl DiskFaultSwitch {
         self.0.send_replace(fault);
     }
 
-    /// Returns a barrier that waits as the fault says, and then syncs with this one.
+    /// Wraps a barrier, so that the active fault delays each of its syncs.
     pub fn wrap(&self, world: &World, barrier: Box<dyn Barrier>) -> Box<dyn Barrier> {
         Box::new(FaultyBarrier { world: world.clone(), switch: self.clone(), barrier })
     }

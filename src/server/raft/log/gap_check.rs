@@ -1,13 +1,13 @@
-//! Notices at the start when the end of the log is missing.
+//! Detects at startup that the tail of the log is missing.
 //!
-//! sled takes whatever it can read for the whole: if its file is cut short or damaged in the
-//! middle, sled opens without an error, and acknowledged entries are gone. The journal also ends at
-//! the first record that cannot be read. A voter that has forgotten its promises breaks the
-//! cluster.
+//! sled treats whatever it can read as the complete database. If its file is truncated or corrupt
+//! in the middle, sled opens without an error, and acknowledged entries are lost. The write-ahead
+//! log also ends at the first unreadable record. A voter that forgets its vote or its acknowledged
+//! entries breaks Raft's safety.
 //!
-//! So after each commit the end of the log and the vote are written to a small file. This write
-//! needs no sync, because it follows the log's own. The file never claims more than was durable,
-//! and after a mere kill it is exact.
+//! After each commit, the last log id and the vote are therefore written to a small file. This
+//! write needs no sync, because it follows the sync of the log. The file never claims more than was
+//! durable, and it is exact if only the process was killed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ impl GapCheck {
         Ok((Self { file, noted: note }, note))
     }
 
-    /// Writes down what has just become durable.
+    /// Records what has just become durable.
     pub fn note(&mut self, note: LogEnd) -> io::Result<()> {
         if Some(note) != self.noted {
             self.file.write_at(&encode(&note), 0)?;
@@ -55,8 +55,9 @@ impl GapCheck {
         Ok(())
     }
 
-    /// Writes a note that survives a power cut: the first one, which every start requires, or one
-    /// that takes a promise back before the log does.
+    /// Writes a note and syncs it. The first note needs this, because every restart requires a
+    /// note. So does the note before a truncation, because the file must never claim more than the
+    /// log has.
     pub fn note_durably(&mut self, note: LogEnd) -> io::Result<()> {
         self.note(note)?;
         self.file.sync()
@@ -64,14 +65,14 @@ impl GapCheck {
 }
 
 impl LogEnd {
-    /// Returns what is missing from a log with this end, or none.
+    /// Describes what `found` lacks compared with this note. Returns `None` if nothing is missing.
     pub fn missing(&self, found: &LogEnd) -> Option<String> {
         let end = |note: &LogEnd| {
-            note.last.map_or("nothing".to_owned(), |last| format!("entry {}", last.index()))
+            note.last.map_or("its start".to_owned(), |last| format!("entry {}", last.index()))
         };
         if self.last.map(|last| last.index()) > found.last.map(|last| last.index()) {
             return Some(format!(
-                "the log had gone as far as {}, but only {} is found",
+                "the log had reached {}, but only extends to {} now",
                 end(self),
                 end(found)
             ));
@@ -102,12 +103,12 @@ fn decode(bytes: &[u8; NOTE_LEN]) -> Option<LogEnd> {
     postcard::from_bytes(&content[1..]).ok()
 }
 
-/// A copy of sled's file from before the check: sled overwrites what it cannot read when it opens a
-/// damaged file. The journal stays unchanged until the check is over.
+/// A copy of sled's file from before the startup check. It is needed because sled overwrites what
+/// it cannot read when it opens a damaged file. The WAL is not modified until the check has passed.
 pub struct DatabaseCopy<'a> {
     disk: &'a dyn Disk,
     directory: PathBuf,
-    /// True if the copy is from an interrupted opening. It may be better than the present file, or
+    /// True if an interrupted start left the copy. It may be better than the current file, or
     /// incomplete.
     inherited: bool,
 }
@@ -121,13 +122,13 @@ impl<'a> DatabaseCopy<'a> {
         let db = directory.join("db");
         let kept = directory.join(Self::KEPT);
         let copying = directory.join("db.before.copying");
-        // Half a copy, from an interrupted start.
+        // Remove a partial copy that an interrupted start may have left.
         disk.remove(&copying)?;
         let inherited = disk.exists(&kept);
         if let Some(len) = disk.len(&db).filter(|_| !inherited) {
             let copied = match disk.space(directory).free >= len + SLACK_LEN {
                 true => disk.copy(&db, &copying).and_then(|()| disk.rename(&copying, &kept)),
-                // The rest of the start takes space, too.
+                // The rest of the startup needs disk space too.
                 false => Err(io::ErrorKind::StorageFull.into()),
             };
             match copied {
@@ -136,7 +137,8 @@ impl<'a> DatabaseCopy<'a> {
                 Err(e) if is_disk_full(&e) => {
                     disk.remove(&copying)?;
                     tracing::warn!(
-                        "no room to copy the Raft log before it is checked: {e}; starting without"
+                        "not enough disk space to copy the Raft log before checking it: {e}; \
+                         starting without a copy"
                     );
                 }
                 Err(e) => return Err(e),
@@ -151,7 +153,7 @@ impl<'a> DatabaseCopy<'a> {
         if self.inherited || !self.disk.exists(&kept) {
             return Ok(());
         }
-        // sled's index files may describe its changes, and it can usually rebuild them.
+        // sled's index files may describe the modified file, and sled can usually rebuild them.
         remove_index(self.disk, &self.directory)?;
         self.disk.open(&kept)?.sync()?;
         self.disk.rename(&kept, &self.directory.join("db"))

@@ -1,19 +1,20 @@
-//! A small file in which log entries become durable before sled has them.
+//! The write-ahead log (WAL): a small file in which log entries become durable before sled has
+//! them.
 //!
-//! A flush of sled wakes all of its threads and grows its file, so that the file system also
-//! commits metadata. The journal is filled with zeros once and then overwritten: a group commit is
-//! one `pwrite` and one `fdatasync`. When the journal is full, sled gets all entries, and the
-//! journal begins again.
+//! Flushing sled is expensive: it wakes all of sled's threads and grows its file, so the file
+//! system also has to commit metadata. The WAL is filled with zeros once and then overwritten, so a
+//! group commit is one `pwrite` and one `fdatasync`. When the WAL is full, all its entries are
+//! written to sled, and the WAL restarts from the beginning.
 //!
-//! Each beginning has a *generation*, and sled names the generation that counts
-//! ([`layout::JOURNAL`]). sled gets the name of the next generation after all entries of this one,
-//! and before anything that the journal cannot hold: a vote, a truncation, a purge beyond the end.
-//! After a crash sled has everything up to some moment and nothing after it. So:
+//! Each pass through the file has a *generation* id, and sled stores the id of the valid generation
+//! ([`layout::JOURNAL`]). The next id is written to sled after all entries of the current
+//! generation, and before anything that the WAL cannot hold: a vote, a truncation, or a purge
+//! beyond the end of the log. After a crash, sled recovers a prefix of its writes. Therefore:
 //!
-//! - If sled names this generation, it lacks at most entries, and the journal has them.
-//! - If sled names the next one, it has all entries of this one, and no record counts.
+//! - If sled has the current generation's id, it can only be missing entries, and the WAL has them.
+//! - If sled has the next id, it has all entries of this generation, and the WAL is ignored.
 //!
-//! The first record of a generation is written once its name is durable in sled.
+//! The first record of a generation is written only after the generation's id is durable in sled.
 
 use std::io;
 use std::path::Path;
@@ -26,20 +27,20 @@ use crate::raft::types::LogEntry;
 use crate::world::World;
 use crate::world::disk::{Disk, DiskFile};
 
-/// Short, so that handing all entries to sled takes little time.
+/// The size of the WAL. It is small, so that moving all its entries to sled is quick.
 pub const LEN: usize = 1024 * 1024;
 const PAGE_LEN: usize = 4096;
-/// Alignment of records, so that no head spans two sectors.
+/// The alignment of records, so that no header spans two sectors.
 const RECORD_ALIGN: usize = 64;
-/// Generation, index of the first entry, length of the entries.
+/// A record's header: the generation, the index of the first entry, and the length of the entries.
 const HEAD_LEN: usize = 8 + 8 + 4;
 const CRC_LEN: usize = 4;
 
 pub struct Journal {
     file: Box<dyn DiskFile>,
     len: usize,
-    /// A secret random number: old entries lie behind the last record, and clients choose what is
-    /// in them.
+    /// The generation id, which is random and secret. Stale entries follow the last record, and
+    /// clients control their content, so a client that knew the id could forge a record.
     generation: u64,
     /// Position of the next record, or none before the generation begins.
     end: Option<usize>,
@@ -54,8 +55,8 @@ impl Journal {
         let file = disk.open(path)?;
         let filled = disk.len(path).unwrap_or(0) as usize;
         if filled < len {
-            // Page by page: Linux would keep one large write as one large page, and walk through
-            // all of it at each sync.
+            // Write page by page. Linux would cache one large write as one large page, and scan all
+            // of it at each sync.
             for at in (filled..len).step_by(PAGE_LEN) {
                 file.write_at(&[0; PAGE_LEN][..PAGE_LEN.min(len - at)], at as u64)?;
             }
@@ -100,14 +101,15 @@ impl Journal {
         self.end == Some(0)
     }
 
-    /// Ends the generation and returns the next one, for sled. None means that it has ended before.
+    /// Ends the generation, and returns the next id to store in sled. Returns `None` if the
+    /// generation has already ended.
     pub fn end_generation(&mut self, world: &World) -> Option<u64> {
         self.end.take()?;
         self.generation = world.random();
         Some(self.generation)
     }
 
-    /// Begins the next generation, whose name must be durable in sled by now.
+    /// Begins the next generation, whose id must be durable in sled by now.
     pub fn begin_generation(&mut self) {
         self.end = Some(0);
         self.record.clear();
@@ -116,16 +118,17 @@ impl Journal {
 
 /// Reads the entries of one generation.
 pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> Result<Vec<LogEntry>, Damage> {
-    let file =
-        disk.read(path).map_err(|e| Damage(format!("the log's journal cannot be read: {e}")))?;
+    let file = disk
+        .read(path)
+        .map_err(|e| Damage(format!("the write-ahead log (journal) cannot be read: {e}")))?;
     let mut rest = Bytes::from(file);
     let mut entries = Vec::new();
     while let Some((first, record)) = next_record(&mut rest, generation) {
         entries.extend(layout::get_entries(first, record)?);
     }
-    // Only the last record may be torn: each one is written when the one before it is durable.
+    // Only the last record may be torn, because each is written after its predecessor is durable.
     if rest.chunks(RECORD_ALIGN).skip(1).any(|piece| piece.starts_with(generation)) {
-        return Err(Damage("the log's journal is damaged in the middle".into()));
+        return Err(Damage("the write-ahead log (journal) is damaged in the middle".into()));
     }
     Ok(entries)
 }
@@ -175,14 +178,15 @@ mod tests {
     }
 
     #[test]
-    fn old_records_do_not_count_wherever_a_client_has_placed_them() {
+    fn records_that_a_client_has_forged_inside_old_entries_are_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
         let mut journal = Journal::open(&SystemDisk, &path, LEN).unwrap();
         let old = next_generation(&mut journal);
         write(&mut journal, &[&[entry(7, b"forged")]]);
         let forged = fs::read(&path).unwrap()[..RECORD_ALIGN].to_vec();
-        // An entry full of records, one of which begins wherever a later record may end.
+        // An entry that is filled with forged records, one at each offset where a later record may
+        // end.
         let in_head = HEAD_LEN + 4 + 9;
         let content = [vec![0; RECORD_ALIGN - in_head], forged.repeat(20)].concat();
         let old_again = next_generation(&mut journal);
@@ -192,7 +196,7 @@ mod tests {
         let new = next_generation(&mut journal);
         write(&mut journal, &[&[entry(6, b"new")]]);
         assert_eq!(read(&SystemDisk, &path, &new).unwrap(), [entry(6, b"new")]);
-        // Had the client known the generation, its forged record would count.
+        // If the client had known the generation, its forged record would be accepted.
         let mut rest = Bytes::from(fs::read(&path).unwrap()).slice(RECORD_ALIGN..);
         assert_eq!(next_record(&mut rest, &old).map(|(first, _)| first), Some(7));
     }

@@ -1,11 +1,12 @@
-//! How the log lies in sled: keys, chunks and entries, all with a version and a checksum.
+//! The layout of the log in sled: keys, chunks and entries, protected by a version and a checksum.
 //!
-//! The value under `L` and an index holds a *chunk*: the entries from that index on. One key per
-//! entry would cost four times the CPU at 128 entries a chunk. An entry that is longer than a value
-//! may be has a chunk of its own, cut into *pieces*. The chunk's checksum covers all of them.
+//! The key `L` followed by an index holds a *chunk*: consecutive entries that start at that index.
+//! One key per entry would cost four times as much CPU as chunks of 128 entries. An entry that
+//! exceeds the maximum value length gets its own chunk, which is split into *pieces*. The chunk's
+//! checksum covers all pieces.
 //!
-//! Rows are appended in the order of their keys, and truncated in the reverse order. A crash can
-//! therefore leave only the last chunk without its last pieces. Such a chunk does not count.
+//! Rows are appended in key order, and truncated in reverse order. After a crash, only the last
+//! chunk can therefore be missing its last pieces. Such a chunk is ignored.
 
 use std::io;
 
@@ -17,15 +18,15 @@ use crate::raft::encoding::{Damage, Encodable};
 use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
 use crate::world::disk::DatabaseRow;
 
-/// Version of everything that `cp` stores in a data directory. Other versions are refused.
+/// The version of everything that `cp` stores in a data directory. Other versions are rejected.
 pub const DATA_FORMAT: u8 = 7;
 
-/// Longest value in sled. Longer ones could become blob files, which sled never syncs, and sled
-/// keeps some thousand values in memory.
+/// Maximum length of a value in sled. Longer values could become blob files, which sled never
+/// syncs. sled also keeps several thousand values in memory.
 pub const CHUNK_LEN_MAX: usize = 8 * 1024;
 
 const CHUNK_VERSION: u8 = 1;
-/// In place of the chunk's version: the value is the first piece of a chunk.
+/// Replaces the chunk version to mark a value as the first piece of a split chunk.
 pub const PIECES_VERSION: u8 = 2;
 const CHUNK_HEAD_LEN: usize = 1 + 4 + 8;
 const CRC_LEN: usize = 4;
@@ -36,7 +37,7 @@ pub const PURGED: &[u8] = b"M:purged";
 pub const COMMITTED: &[u8] = b"M:committed";
 /// Key of the [`DATA_FORMAT`].
 pub const META: &[u8] = b"M:meta";
-/// Key of the [journal](super::journal) generation whose records count.
+/// The key of the valid [WAL](super::journal) generation.
 pub const JOURNAL: &[u8] = b"M:journal";
 
 const KIND_BLANK: u8 = 0;
@@ -66,7 +67,7 @@ fn put_entry(entry: &LogEntry, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends an entry behind its length.
+/// Appends an entry with a length prefix.
 pub fn put_with_length(entry: &LogEntry, out: &mut Vec<u8>) {
     let at = out.len();
     out.put_u32_le(0);
@@ -79,11 +80,11 @@ pub fn put_with_length(entry: &LogEntry, out: &mut Vec<u8>) {
 pub fn get_entries(first: u64, mut bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
     let mut entries = Vec::new();
     while !bytes.is_empty() {
-        // A peer may name any first index, and the check of its request refuses a wrong one.
+        // A peer can send any first index. Request validation later rejects an invalid one.
         let index = first.wrapping_add(entries.len() as u64);
         let len = if bytes.len() < 4 { usize::MAX } else { bytes.get_u32_le() as usize };
         if bytes.len() < len {
-            return Err(Damage(format!("entry {index} is cut short")));
+            return Err(Damage(format!("entry {index} is truncated")));
         }
         entries.push(get_entry(index, bytes.split_to(len))?);
     }
@@ -101,9 +102,9 @@ fn get_entry(index: u64, mut bytes: Bytes) -> Result<LogEntry, Damage> {
         KIND_COMMAND => EntryPayload::Normal(Proposal::from_bytes(bytes)),
         KIND_MEMBERSHIP => EntryPayload::Membership(
             RaftMembership::decode(&bytes)
-                .map_err(|e| Damage(format!("entry {index} holds no membership: {e}")))?,
+                .map_err(|e| Damage(format!("entry {index} has an invalid membership: {e}")))?,
         ),
-        kind => return Err(Damage(format!("entry {index} is of an unknown kind, {kind}"))),
+        kind => return Err(Damage(format!("entry {index} has the unknown kind {kind}"))),
     };
     Ok(LogEntry::new(log_id, payload))
 }
@@ -170,11 +171,11 @@ impl ChunkWriter {
 pub fn read_chunk(first: u64, bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
     let damage = |why: &str| Damage(format!("the log from entry {first} on {why}"));
     if bytes.len() < CHUNK_HEAD_LEN + CRC_LEN {
-        return Err(damage("is cut short"));
+        return Err(damage("is truncated"));
     }
     if bytes[0] != CHUNK_VERSION {
         return Err(damage(&format!(
-            "is of version {}; this program reads {CHUNK_VERSION}",
+            "has version {}, but this program reads {CHUNK_VERSION}",
             bytes[0]
         )));
     }
@@ -185,11 +186,11 @@ pub fn read_chunk(first: u64, bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
     let mut rest = bytes.slice(1..bytes.len() - CRC_LEN);
     let count = rest.get_u32_le();
     if rest.get_u64_le() != first {
-        return Err(damage("lies under the wrong key"));
+        return Err(damage("is stored under the wrong key"));
     }
     let entries = get_entries(first, rest)?;
     if entries.len() != count as usize {
-        return Err(damage("has another number of entries than it says"));
+        return Err(damage("has the wrong number of entries"));
     }
     Ok(entries)
 }
@@ -207,7 +208,7 @@ pub struct RowKey {
 }
 
 impl RowKey {
-    /// Returns none for other kinds of keys.
+    /// Decodes a key. Returns `None` for other kinds of keys.
     pub fn of(key: &[u8]) -> Option<Self> {
         let (first, piece) = key.split_at_checked(chunk_key(0).len())?;
         let (&prefix, mut first) = first.split_first()?;
@@ -231,7 +232,7 @@ pub fn piece_key(first: u64, piece: u32) -> [u8; 13] {
     key
 }
 
-/// Returns the rows of a chunk in the order of their keys. None is longer than [`CHUNK_LEN_MAX`].
+/// Returns the rows of a chunk in key order. No value is longer than [`CHUNK_LEN_MAX`].
 pub fn chunk_rows(first: u64, chunk: Vec<u8>) -> Vec<DatabaseRow> {
     if chunk.len() <= CHUNK_LEN_MAX {
         return vec![(chunk_key(first).to_vec(), chunk)];
@@ -261,7 +262,8 @@ pub struct ChunkReader<R> {
 }
 
 impl<R> ChunkReader<R> {
-    /// Skips long entries before `begin`: a purge may have removed some of their pieces.
+    /// Creates a reader that skips split entries before `begin`, because a purge may have removed
+    /// some of their pieces.
     pub fn from(begin: u64, rows: R) -> Self {
         Self { rows, begin }
     }
@@ -297,21 +299,21 @@ impl<R: Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>> ChunkReader<R> {
         }
     }
 
-    /// Joins the pieces of a chunk. Returns none if the log ends within the chunk. If that chunk
-    /// was acknowledged, the journal has it, or else the gap check reports the loss.
+    /// Joins the pieces of a chunk. Returns `None` if the log ends within the chunk. If that chunk
+    /// was acknowledged, either the WAL has it, or the gap check reports the loss.
     fn whole(&mut self, at: RowKey, value: Vec<u8>) -> io::Result<Option<Bytes>> {
         let damage = |why: String| {
             io::Error::other(Damage(format!("the log from entry {} on {why}", at.first)))
         };
         if at.piece != 0 {
-            return Err(damage(format!("has no beginning: piece {} lies alone", at.piece)));
+            return Err(damage(format!("has no beginning: it starts with piece {}", at.piece)));
         }
         if !is_split(&value) {
             return Ok(Some(value.into()));
         }
         let mut head = value.as_slice();
         if head.len() < HEAD_LEN {
-            return Err(damage("is cut short".into()));
+            return Err(damage("is truncated".into()));
         }
         head.advance(1);
         let pieces = head.get_u32_le();
@@ -413,7 +415,7 @@ mod tests {
         for at in 0..rows.len() {
             let mut torn = rows.clone();
             torn.remove(at);
-            // A whole chunk that is missing is noticed later, by the indexes.
+            // A chunk that is missing completely is detected later, by the gap in the indexes.
             let found = read(&torn);
             let is_whole_chunk = rows[at].0.len() == 9 && !is_split(&rows[at].1);
             assert_eq!(found.is_ok(), is_whole_chunk, "without row {at}");
@@ -425,7 +427,7 @@ mod tests {
             short[at].1.pop();
             assert!(read(&short).is_err(), "with row {at} cut short");
         }
-        // The rows end after any of them.
+        // A crash can truncate the log after any row.
         for len in 0..rows.len() {
             let complete = [1, 8, 15].iter().filter(|end| **end <= len).count();
             assert_eq!(read(&rows[..len]).unwrap(), entries[..complete], "after {len} rows");

@@ -1,13 +1,13 @@
 //! The Raft log, in memory and on disk.
 //!
 //! - [`store`]: openraft's log storage
-//! - [`cache`]: the log in memory, which answers nearly every read
+//! - [`cache`]: the log in memory, which serves nearly every read
 //! - [`writer`]: the thread that makes every write durable
-//! - [`journal`]: a small file in which entries become durable before sled has them
+//! - [`journal`]: the write-ahead log (WAL), in which entries become durable before sled has them
 //! - [`layout`]: keys and values in sled
-//! - [`durable`]: a sled database whose commits survive a power cut
-//! - [`gap_check`]: notices at the start when the end of the log is missing
-//! - [`fault`]: makes the disk hang or slow, for tests
+//! - [`durable`]: a sled database whose commits survive a power failure
+//! - [`gap_check`]: detects at startup that the tail of the log is missing
+//! - [`fault`]: makes syncs hang or slows them down, for tests
 
 pub mod cache;
 pub mod durable;

@@ -1,4 +1,4 @@
-//! openraft's log storage. The [cache](super::cache) answers reads, and the [writer](super::writer)
+//! openraft's log storage. The [cache](super::cache) serves reads, and the [writer](super::writer)
 //! makes every write durable.
 
 use std::fmt::Debug;
@@ -26,7 +26,7 @@ use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::world::World;
 use crate::world::disk::Disk;
 
-/// Bytes of entries in one AppendEntries request, at most.
+/// Maximum bytes of entries in one AppendEntries request.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// The sizes of a log's parts.
@@ -58,7 +58,7 @@ pub struct LogStore {
     full_since: Arc<Mutex<Option<Instant>>>,
 }
 
-/// How far this node's latest vote has come. openraft shows nothing while it saves a vote.
+/// The progress of saving this node's latest vote. openraft publishes no metrics during the save.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum VoteProgress {
     /// The vote is the one that the node started with.
@@ -76,21 +76,21 @@ pub enum VoteProgress {
 pub struct CloseSignal(World, oneshot::Receiver<()>);
 
 impl CloseSignal {
-    /// Returns a signal that comes when the sender is dropped.
+    /// Returns a signal that fires when the sender is dropped.
     pub fn new(world: &World) -> (oneshot::Sender<()>, Self) {
         let (open, closed) = oneshot::channel();
         (open, Self(world.clone(), closed))
     }
 
-    /// Blocks the thread until the signal comes, or for this long.
+    /// Blocks the thread until the signal fires, or `at_most` has elapsed.
     pub fn wait(self, at_most: Duration) {
         self.0.block_for(Some(at_most), self.1);
     }
 }
 
 impl LogStore {
-    /// Opens or creates the log in this directory, and checks every byte of it. `required` says
-    /// that the log must exist.
+    /// Opens or creates the log in this directory, and verifies all of it. If `required` is true,
+    /// the log must already exist.
     pub fn open(
         world: &World,
         path: &Path,
@@ -106,7 +106,7 @@ impl LogStore {
             return Err(damaged("the Raft log is missing".into()));
         }
         files.create_directory(path).map_err(unusable)?;
-        // Before anything changes: sled's own lock comes too late for that.
+        // Lock the directory before modifying anything. sled takes its own lock too late for that.
         let lock = files.open(&path.join("lock")).map_err(unusable)?;
         if !lock.try_lock().map_err(unusable)? {
             return Err(RaftStartError::InUse { path: path.to_owned() });
@@ -164,7 +164,7 @@ impl LogStore {
             _open,
         };
         io.begin(&unfinished).map_err(unusable)?;
-        // A note that was found may be from a process that was killed before it had synced any.
+        // Sync the note even if it is unchanged: its writer may have been killed before any sync.
         io.gap_check.note_durably(LogEnd { last, vote }).map_err(unusable)?;
         before.discard().map_err(unusable)?;
         world.threads.spawn_thread("raft-io", Box::new(move || io.run())).map_err(unusable)?;
@@ -201,13 +201,13 @@ impl LogStore {
         self.sync_times.stall().max(full_since.map_or(Duration::ZERO, |since| since.elapsed()))
     }
 
-    /// Notes whether the disk is too full for entries.
+    /// Records whether the disk is too full for entries.
     pub fn set_full(&self, is_full: bool) {
         let mut since = self.full_since.lock().expect("no panic while held");
         *since = is_full.then(|| since.unwrap_or_else(Instant::now));
     }
 
-    /// Returns the vote whose term and candidate are on disk. openraft acts on no later one.
+    /// Returns the vote whose term and candidate are on disk. openraft never acts on a later vote.
     pub fn stored_vote(&self) -> Option<Vote> {
         self.cache().vote
     }
@@ -228,8 +228,8 @@ impl LogStore {
     /// Returns the last index that this node may have applied before its restart. Reads wait until
     /// that index is applied again.
     ///
-    /// The commit index on disk is as old as the last checkpoint, so the whole log counts.
-    /// Truncated entries do not: they were never committed.
+    /// The commit index on disk dates from the last checkpoint, so any entry in the log may have
+    /// been applied. Truncated entries are excluded, because they were never committed.
     pub fn recovery(&self) -> Option<u64> {
         *self.recovery.lock().expect("no panic while held")
     }
@@ -240,18 +240,19 @@ impl LogStore {
         self.cache().purge_point(bytes_max)
     }
 
-    /// Waits until the log has grown by about [`MARK_BYTES`] since the last call. For one caller.
+    /// Waits until the log has grown by about [`MARK_BYTES`] since the last call. Only one task may
+    /// call this.
     pub async fn grown(&self) {
         self.growth.notified().await;
     }
 
-    /// Returns how many bytes of entries this log has taken in since it was opened.
+    /// Returns how many bytes of entries were loaded or appended since this log was opened.
     pub fn written(&self) -> u64 {
         self.cache().written()
     }
 
-    /// Returns about how many bytes of entries there are from this index on, or none if some of
-    /// them are purged.
+    /// Returns the approximate size of the entries from this index on, or `None` if some were
+    /// purged.
     pub fn bytes_from(&self, next: u64) -> Option<u64> {
         self.cache().bytes_from(next)
     }
@@ -260,7 +261,7 @@ impl LogStore {
         index < self.cache().begin()
     }
 
-    /// Returns whether this node has never taken part in an election or a log.
+    /// Returns whether this node has never voted or stored a log entry.
     pub fn is_pristine(&self) -> bool {
         let cache = self.cache();
         cache.vote.is_none() && cache.last().is_none()
@@ -289,7 +290,8 @@ impl LogStore {
             self.send(LogOp::Read { from: on_disk.start, to: on_disk.end, bytes_max, reply })?;
             let mut entries = entries.await.map_err(|_| log_closed())??;
             if entries.is_empty() && self.cache().begin() > on_disk.start {
-                // Purged while the request waited: the remaining entries begin later.
+                // The entries were purged while the read was queued. Retry from the new start of
+                // the log.
                 continue;
             }
             if entries.last().is_some_and(|last| last.log_id.index() + 1 == on_disk.end) {
@@ -310,8 +312,8 @@ fn journal_of(path: &Path) -> PathBuf {
     path.join("journal")
 }
 
-/// Reads the log, and checks that nothing is missing. Also returns the entries that only the
-/// journal has.
+/// Reads the log, and checks that nothing is missing. Also returns the entries that are only in the
+/// WAL.
 fn check(
     files: &dyn Disk,
     disk: &SledDatabase,
@@ -328,7 +330,7 @@ fn check(
         Some([layout::DATA_FORMAT]) | None => {
             return Err("the beginning of the Raft log is missing".into());
         }
-        Some(_) => return Err("its log is of another format".into()),
+        Some(_) => return Err("its log has another format".into()),
     }
     let mut cache = load(disk, cache_bytes_max)?;
     let unfinished = match generation {
@@ -347,7 +349,7 @@ fn check(
     }
 }
 
-/// Adds the journal's entries to the cache, and returns those that sled does not have.
+/// Adds the WAL's entries to the cache, and returns those that sled does not have.
 fn append_journal(
     cache: &mut LogCache,
     mut journal: Vec<LogEntry>,
@@ -356,7 +358,7 @@ fn append_journal(
     let lacking = journal.split_off(journal.partition_point(|entry| entry.log_id.index() < next));
     let before = journal.last().map(|entry| entry.log_id);
     if !lacking.is_empty() && before.is_some() && before != cache.last() {
-        return Err(format!("the log's journal does not follow entry {}", next - 1));
+        return Err(format!("the write-ahead log (journal) does not follow entry {}", next - 1));
     }
     lacking.iter().try_for_each(|entry| append(cache, entry.clone()))?;
     Ok(lacking)
@@ -391,7 +393,9 @@ fn load(disk: &SledDatabase, cache_bytes_max: usize) -> Result<LogCache, String>
         cache.evict(cache_bytes_max, u64::MAX);
     }
     if committed > cache.last() {
-        return Err("the end of the log is missing: it was committed further".into());
+        return Err(
+            "the end of the log is missing: the commit index is beyond its last entry".into()
+        );
     }
     cache.committed = committed;
     Ok(cache)
@@ -432,8 +436,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start, end, usize::MAX).await
     }
 
-    /// Reads the entries to apply. A missing entry is an error, since replicas would differ without
-    /// it.
+    /// Reads the entries to apply. A missing entry is an error, because skipping it would make the
+    /// replicas diverge.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -444,7 +448,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 if lack_beginning(&entries, start) || (entries.is_empty() && start < end) =>
             {
                 Err(io::Error::other(format!(
-                    "entry {start} is to be applied, and is not in the log any more"
+                    "entry {start} must be applied, but is no longer in the log"
                 )))
             }
             other => other,
@@ -462,8 +466,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let entries = self.read(start, end, READ_BYTES_MAX).await?;
-        // Purged meanwhile. With no entries openraft sends a heartbeat and learns from the answer
-        // that the peer needs a snapshot. An error would end this node.
+        // If the entries were purged meanwhile, return none. openraft then sends a heartbeat, and
+        // learns from the response that the peer needs a snapshot. An error would stop this node.
         Ok(if lack_beginning(&entries, start) { Vec::new() } else { entries })
     }
 }
@@ -483,8 +487,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let began = Instant::now();
         if self.stored_vote().is_some_and(|stored| stored.leader_id() == vote.leader_id()) {
-            // The promise is on disk, and only the news that the candidate has won is not. That is
-            // safe to lose, and the winner would be silent for a whole sync.
+            // The term and candidate are already on disk. The only change is that the candidate has
+            // won, which is safe to lose. Waiting for the sync would keep the new leader silent.
             self.send(LogOp::SaveVote { vote: *vote, done: None })?;
         } else {
             self.set_vote_progress(VoteProgress::Saving(*vote));
@@ -518,7 +522,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries = entries.into_iter().collect::<Vec<_>>();
         {
-            // The entries must be readable on return: replication reads them at once.
+            // The entries must be readable on return, because replication reads them immediately.
             let mut cache = self.cache();
             let before = cache.written() / MARK_BYTES;
             entries.iter().for_each(|entry| cache.push(entry.clone()));
@@ -526,7 +530,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 self.growth.notify_one();
             }
         }
-        // The callback comes when the entries are on disk: a majority counts only durable entries.
+        // The callback fires once the entries are on disk: only durable entries count towards a
+        // quorum.
         self.send(LogOp::Append { entries, flushed: callback })
     }
 

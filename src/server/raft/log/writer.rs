@@ -1,11 +1,13 @@
 //! The thread that owns the log's files.
 //!
 //! The thread drains its queue, makes everything durable as one group commit, and then completes
-//! the callbacks in order. There is no timer: the next group gathers while one `fdatasync` runs.
+//! the callbacks in order. No timer is needed, because the next group accumulates during the
+//! `fdatasync`.
 //!
-//! Entries become durable in the [journal](super::journal). sled gets them in large chunks and is
-//! made durable at a *checkpoint*: when the journal is full or old, for everything that is not an
-//! entry, and when the log is idle. A storage error is reported once and is final.
+//! Entries become durable in the [write-ahead log](super::journal) (WAL). They are also written to
+//! sled in large chunks, and sled is synced at a *checkpoint*. A checkpoint happens when the WAL is
+//! full or old, when something other than an entry must become durable, and when the log is idle. A
+//! storage error is fatal, and is reported once.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -29,15 +31,15 @@ use crate::world::disk::DiskFile;
 /// Limits of one group commit: entries, and bytes of entries.
 const GROUP_ENTRIES_MAX: usize = 4096;
 const GROUP_BYTES_MAX: usize = 1024 * 1024;
-/// Keys deleted between two checkpoints while purging.
+/// Maximum number of keys that a purge deletes between two checkpoints.
 const PURGE_KEYS_MAX: usize = 1024;
 // All pieces of a chunk are deleted together.
 const _: () = assert!(STEP_LEN_MAX / layout::CHUNK_LEN_MAX + 2 < PURGE_KEYS_MAX);
-/// Longest time between two checkpoints under load. So a full disk is noticed soon, though the
-/// journal needs no space, and a restarted node knows what was committed.
+/// The maximum time between two checkpoints under load. It ensures that a full disk is noticed
+/// soon, although the WAL never grows, and that a restarted node has a recent commit index.
 const JOURNAL_TIME_MAX: Duration = Duration::from_secs(2);
-/// Time after which an idle log writes the commit index to disk. Under load the next group commit
-/// does.
+/// The time after which an idle log writes the commit index to disk. Under load, checkpoints do
+/// that.
 const COMMITTED_IDLE: Duration = Duration::from_millis(50);
 /// Longest pause between two such attempts while the last entries stay uncommitted.
 const COMMITTED_IDLE_MAX: Duration = Duration::from_secs(2);
@@ -58,7 +60,7 @@ pub enum LogOp {
         after: Option<LogId>,
         done: oneshot::Sender<io::Result<()>>,
     },
-    /// Drops the entries up to this one, sooner or later.
+    /// Drops the entries up to this one, in the background.
     Purge {
         upto: LogId,
     },
@@ -79,19 +81,19 @@ enum Waiter {
 
 /// The state of the thread.
 ///
-/// Always true between two groups, and asserted in test builds:
-/// - Every entry that was written is durable, and `durable` says so. A leader applies only such
-///   entries, and would wait for ever for one that no later commit covers.
+/// These invariants hold between two group commits, and test builds assert them:
+/// - Every entry that was written is durable, and `durable` reflects that. A leader applies only
+///   durable entries, and would wait forever for an entry that no later commit covers.
 /// - sled has all full chunks, so that only the open chunk waits in memory.
-/// - A vote that is not durable has ended the journal's generation. The journal cannot hold a vote,
-///   so a commit to it alone would acknowledge a vote that a power cut takes back.
+/// - If the vote is not durable, the WAL's generation has ended. The WAL cannot hold a vote, so a
+///   commit to the WAL alone would acknowledge a vote that a power failure could lose.
 ///
-/// And after each commit the vote is durable.
+/// In addition, the vote is durable after each commit.
 pub struct LogWriter {
     pub world: World,
     pub disk: SledDatabase,
     pub journal: Journal,
-    /// Time of the first record in the journal's present generation.
+    /// The time of the first record in the WAL's current generation.
     pub journal_began: Instant,
     pub sync_times: Arc<SyncTimes>,
     pub gap_check: GapCheck,
@@ -108,7 +110,7 @@ pub struct LogWriter {
     pub durable_vote: Option<Vote>,
     /// Commit index that sled has.
     pub noted_committed: Option<LogId>,
-    /// End of the log that sled does not have yet, and full chunks before it.
+    /// The tail of the log that sled does not have yet: the open chunk, and full chunks before it.
     pub chunk: ChunkWriter,
     pub full_chunks: Vec<(u64, Vec<u8>)>,
     /// Chunks below this index are still to be deleted.
@@ -120,17 +122,17 @@ pub struct LogWriter {
 }
 
 impl LogWriter {
-    /// Gives sled the entries that only the journal has, and begins a new journal.
+    /// Writes the entries that are only in the WAL to sled, and begins a new WAL generation.
     pub fn begin(&mut self, unfinished: &[LogEntry]) -> io::Result<()> {
         // A crash may have left the first pieces of the next entry.
         let next = self.last.map_or(0, |last| last.index() + 1);
         self.remove_chunks_from(next - unfinished.len() as u64)?;
         self.add_to_chunk(unfinished);
         self.end_journal()?;
-        // After the generation: a start refuses a log that has a format and names no journal.
+        // Write the format last, because startup rejects a log that has a format but no generation.
         self.disk.insert(layout::META, vec![layout::DATA_FORMAT])?;
         self.checkpoint()?;
-        // The entries from the journal had to stay in memory until sled had them.
+        // The entries from the WAL had to stay in memory until sled had them.
         self.cache().evict(self.cache_bytes_max, u64::MAX);
         Ok(())
     }
@@ -152,8 +154,8 @@ impl LogWriter {
             self.sync_times.set_busy(false);
             if let Err(e) = result {
                 (self.world.fatal)(&format!(
-                    "cannot write the Raft log in {}: {e}; this node stops, since nothing can be \
-                     promised any more",
+                    "cannot write the Raft log in {}: {e}; this node stops, because it can no \
+                     longer guarantee durability",
                     self.disk.path().display()
                 ));
                 // No success may be reported from here on: callers find the queue closed.
@@ -163,7 +165,7 @@ impl LogWriter {
                 self.assert_invariants();
             }
         }
-        // An error here does no harm: the next start reads the journal.
+        // An error here is harmless, because the next start replays the WAL.
         let _ = self.write_all_to_sled();
     }
 
@@ -190,8 +192,8 @@ impl LogWriter {
         self.write_all_to_sled()
     }
 
-    /// Writes the whole log and its commit index to sled, so that a restarted node serves at once
-    /// what it served before.
+    /// Writes the whole log and its commit index to sled, so that a restarted node can immediately
+    /// serve the state that it served before.
     fn write_all_to_sled(&mut self) -> io::Result<()> {
         let is_done = !self.note_committed()? && !self.purged && self.journal.is_empty();
         if is_done { Ok(()) } else { self.checkpoint() }
@@ -204,7 +206,7 @@ impl LogWriter {
         let result = result.and_then(|()| if has_waiters { self.commit() } else { Ok(()) });
         if result.is_ok() && has_waiters {
             let next = self.last.map_or(0, |last| last.index() + 1);
-            // Before the waiters are notified: they must see the new value.
+            // Update this before notifying the waiters, because they must see the new value.
             self.durable.send_if_modified(|durable| std::mem::replace(durable, next) != next);
         }
         for waiter in waiters {
@@ -254,7 +256,7 @@ impl LogWriter {
         self.gap_check.note(LogEnd { last: self.last, vote: self.vote })
     }
 
-    /// Makes everything written so far durable in sled, and begins a new journal.
+    /// Makes everything written so far durable in sled, and begins a new WAL generation.
     fn checkpoint(&mut self) -> io::Result<()> {
         self.end_journal()?;
         self.note_committed()?;
@@ -265,8 +267,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Makes the next commit a checkpoint. Call this before sled gets anything that the journal
-    /// cannot hold.
+    /// Forces the next commit to be a checkpoint. Call this before writing anything to sled that
+    /// the WAL cannot hold.
     fn end_journal(&mut self) -> io::Result<()> {
         self.end_chunk()?;
         match self.journal.end_generation(&self.world) {
@@ -280,7 +282,8 @@ impl LogWriter {
         self.write_full_chunks()?;
         let keep_from = self.committed().map_or(0, |committed| committed.index());
         self.cache().evict(self.cache_bytes_max, keep_from);
-        // A follower that catches up with a new leader may learn of no commit for a whole log.
+        // A follower that catches up with a new leader may receive a whole log before the commit
+        // index advances, so uncommitted entries need a limit too.
         let written = self.last.map_or(0, |last| last.index() + 1);
         self.cache().evict(self.cache_bytes_max + BACKLOG_BYTES_MAX, written);
         if self.purge_below.is_some() && !self.purged { self.purge_some() } else { Ok(()) }
@@ -289,8 +292,8 @@ impl LogWriter {
     fn write(&mut self, op: LogOp, waiters: &mut Vec<Waiter>) -> io::Result<()> {
         match op {
             LogOp::Append { entries, flushed } => {
-                // openraft wants to know how far the log is on disk. Of several appends in a row
-                // the last callback says it all, and each callback would wake openraft's task.
+                // openraft only needs the highest durable index, and each callback wakes its task.
+                // For consecutive appends, keep only the last callback.
                 match (&flushed, waiters.last_mut()) {
                     (IOFlushed::Notify(_), Some(Waiter::Flushed(last @ IOFlushed::Notify(_)))) => {
                         *last = flushed
@@ -312,7 +315,8 @@ impl LogWriter {
                 self.truncate(after)?;
             }
             LogOp::Purge { upto } => {
-                // Beyond the end, the next entry does not follow the journal's last one.
+                // After a purge beyond the end of the log, the next entry does not follow the last
+                // one in the WAL.
                 if Some(upto) > self.last { self.end_journal() } else { self.end_chunk() }?;
                 self.disk.insert(layout::PURGED, upto.encode())?;
                 self.last = self.last.max(Some(upto));
@@ -330,7 +334,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Adds entries to the chunk that sled gets when it is full.
+    /// Adds entries to the open chunk, which is written to sled when it is full.
     fn add_to_chunk(&mut self, entries: &[LogEntry]) {
         for entry in entries {
             self.full_chunks.extend(self.chunk.push(entry));
@@ -338,7 +342,7 @@ impl LogWriter {
         }
     }
 
-    /// Gives sled all entries that it does not have.
+    /// Writes all buffered entries to sled.
     fn end_chunk(&mut self) -> io::Result<()> {
         self.full_chunks.extend(self.chunk.finish());
         self.write_full_chunks()
@@ -353,7 +357,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Returns the commit index, but never more than the log has: a restart applies up to there.
+    /// Returns the commit index, capped at the end of the log, because a restart applies up to
+    /// there.
     fn committed(&self) -> Option<LogId> {
         let committed = self.cache().committed?;
         let last = self.last?;
@@ -380,12 +385,13 @@ impl LogWriter {
     }
 
     fn truncate(&mut self, after: Option<LogId>) -> io::Result<()> {
-        // The durable vote: the gap check must not demand one that is still in the queue.
+        // Use the durable vote, because the gap check must not require a vote that is not synced
+        // yet.
         self.gap_check.note_durably(LogEnd { last: after, vote: self.durable_vote })?;
         let keep = after.map_or(0, |after| after.index() + 1);
         self.remove_chunks_from(keep)?;
-        // The chunk with the last kept entry is rewritten without its end. A chunk in pieces has
-        // one entry, and stays.
+        // Rewrite the chunk that contains the last kept entry, without its tail. A split chunk
+        // holds only one entry, so it stays as it is.
         if keep > 0
             && let Some((key, value)) = self.disk.at_or_before(&layout::chunk_key(keep - 1))?
             && let Some(RowKey { first, piece: 0 }) = RowKey::of(&key)
@@ -404,19 +410,20 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Removes the chunks that begin at this index or later. The last row goes first, so that a
-    /// crash leaves no hole.
+    /// Removes the chunks that begin at this index or later. Rows are removed in reverse order, so
+    /// that a crash leaves no hole.
     fn remove_chunks_from(&self, first: u64) -> io::Result<()> {
         let mut keys = self.disk.keys(&layout::chunk_key(first)).collect::<io::Result<Vec<_>>>()?;
         keys.retain(|key| RowKey::of(key).is_some());
         keys.iter().rev().try_for_each(|key| self.disk.remove(key))
     }
 
-    /// Deletes the next chunks that are wholly below the purged index. This needs no commit: if a
-    /// chunk comes back, [`layout::PURGED`] says to ignore it.
+    /// Deletes the next chunks that are entirely below the purged index. This needs no commit: if a
+    /// chunk reappears after a crash, it is ignored because of [`layout::PURGED`].
     fn purge_some(&mut self) -> io::Result<()> {
         let Some(below) = self.purge_below else { return Ok(()) };
-        // The chunk with `below - 1` may go on beyond that entry, and stays until a later purge.
+        // The chunk that contains `below - 1` may hold later entries too, so it stays until a later
+        // purge.
         let mut keys = Vec::new();
         for key in self.disk.keys(&layout::chunk_key(0)) {
             let key = key?;
@@ -429,8 +436,8 @@ impl LogWriter {
         }
         let log_is_empty = self.last.is_none_or(|last| last.index() < below);
         let full = keys.len() > PURGE_KEYS_MAX;
-        // The last chunk stays: its key says where the chunk before it ends. If nothing follows, it
-        // can go too.
+        // Keep the last chunk found, whose key only shows where the previous chunk ends. If the
+        // whole log is purged, it can be deleted too.
         if full || !log_is_empty {
             let last = keys.last().map(|(first, _)| *first);
             while keys.last().map(|(first, _)| *first) == last && keys.pop().is_some() {}

@@ -1,5 +1,5 @@
-//! The memory that each lease and each credential takes (protocol M2). It follows from the rest of
-//! the table, so a snapshot does not store it.
+//! Accounts for the memory that each lease and each credential uses (protocol M2). This is derived
+//! from the rest of the table, so snapshots do not store it.
 
 use quorate_api::{Change, CredentialName, EndReason, Entry, Holder, LeaseId, Meta, Page};
 
@@ -7,18 +7,17 @@ use super::Table;
 use super::packed::PackedMap;
 use crate::room::{LeaseLedger, LeaseUsage, SizedTable, TableUsage, text_len};
 
-/// The approximate bytes of rows beside their texts: of an entry, of its binding to a lease, of a
-/// lease, and of a group.
+/// The approximate size of a row without its strings: for an entry, for its binding to a lease, for
+/// a lease, and for a group.
 const ENTRY_ROW_BYTES: usize = 24;
 const BINDING_ROW_BYTES: usize = 36;
 const LEASE_ROW_BYTES: usize = 36;
 const GROUP_ROW_BYTES: usize = 9;
 
-/// The most by which an encoded command grows when it becomes a part of the table.
+/// The maximum factor by which an encoded command grows when it is stored in the table.
 pub const GROWTH_FACTOR_MAX: usize = 8;
 
-/// Returns the memory that rows take with the branches of their tree, and with the sizes that the
-/// allocator rounds up.
+/// Adds the overhead of the tree's branches and of the allocator's rounding to a size of rows.
 pub(super) fn with_overhead(row_bytes: usize) -> usize {
     row_bytes + row_bytes / 4
 }
@@ -37,7 +36,7 @@ impl Charges {
         self.ledger.replace(credential, LeaseUsage::default(), LeaseUsage { leases: 1, bytes });
     }
 
-    /// Removes a lease together with its entries, although later steps may release those.
+    /// Removes the charge for a lease and its entries, even if later steps release the entries.
     pub fn remove_lease(&mut self, number: u64, id: &LeaseId, credential: &Option<CredentialName>) {
         let bytes = Table::lease_bytes(Some(id), credential.as_ref())
             + self.entry_bytes.remove(&number).unwrap_or(0);

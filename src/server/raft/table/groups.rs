@@ -26,12 +26,12 @@ impl Groups {
         self.members.bytes() + self.sizes.bytes()
     }
 
-    /// Returns the groups from the beginning of a page on, with the number of their members.
+    /// Returns the groups and their member counts, starting at a page's cursor.
     pub fn sizes(&self, page: &Page) -> impl Iterator<Item = (Group, u64)> {
         self.sizes.page(&[], page)
     }
 
-    /// Returns the members of a group from the beginning of a page on.
+    /// Returns the members of a group, starting at a page's cursor.
     pub fn members(
         &self,
         group: &Group,
@@ -134,7 +134,7 @@ impl Table {
         Some(grant.entry(Holder::Member(group.clone(), member.clone())))
     }
 
-    /// Returns the grant of a membership, unless its lease has ended.
+    /// Returns the grant of a membership, unless its lease has expired or was revoked.
     fn membership(&self, group: &Group, member: &Member) -> Option<Grant> {
         let key = || Key::Member(group.clone(), member.clone());
         self.groups.get(group, member).filter(|grant| self.leases.shows(grant.lease.as_ref(), key))
@@ -156,7 +156,7 @@ impl Table {
             Some(grant) if grant.lease == new.lease && grant.meta == new.meta => {
                 Outcome::Held { entry: grant.entry(holder) }
             }
-            // The same member under another lease is the same membership.
+            // Joining again with another lease updates the membership, and keeps its fencing token.
             Some(grant) => {
                 self.leases.unbind(&grant, key());
                 let previous = Some(Box::new(grant.entry(holder.clone())));
@@ -204,7 +204,7 @@ impl Table {
         }
     }
 
-    /// Removes a membership. The caller counts the revision.
+    /// Removes a membership. The caller must increment the revision.
     pub(super) fn end_member(
         &mut self,
         group: &Group,

@@ -1,8 +1,9 @@
-//! Leases: which are live, which have ended, and which entries end with them (protocol C5).
+//! Leases, and the entries that are bound to them (protocol C5). A lease has *ended* once it has
+//! expired or was revoked.
 //!
-//! The number of a lease is the revision that created it. A lease with very many entries ends over
-//! several steps: callers no longer see the lease and its entries after the first step, and later
-//! steps release the entries.
+//! The *number* of a lease is the revision that created it. A lease with very many entries ends
+//! over several steps. The first step hides the lease and its entries from clients, and later steps
+//! release the entries.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,22 +20,24 @@ use crate::raft::step::EXPIRE_RELEASES_MAX;
 
 /// How many ended leases the table remembers, to tell them from leases that never existed.
 pub const ENDED_KEPT_MAX: usize = 100_000;
-/// The most bytes of their ids and revisions. Deleting cannot free them, so no share counts them.
+/// Maximum size of the ids and revisions of ended leases. Clients cannot free this memory, so it is
+/// not charged to any share.
 const ENDED_BYTES_MAX: usize = 4 << 20;
-/// The most entries that end in one revision. A lease with more entries takes several revisions.
+/// Maximum number of entries that are released in one revision. A larger lease takes several
+/// revisions.
 pub const RELEASES_PER_EVENT_MAX: usize = EXPIRE_RELEASES_MAX as usize;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Leases {
     live: PackedMap<LeaseId, Lease>,
     ids: PackedMap<u64, LeaseId>,
-    /// The entries of all leases, by the number of the lease. `None` is before all keys of a lease,
-    /// and never in the map.
+    /// The entries of all leases, by lease number. `None` is never stored. It sorts before all keys
+    /// of a lease, and so serves as the start of a range.
     #[serde(with = "super::packed::keys")]
     bound: PackedMap<(u64, Option<Key>), ()>,
-    /// The number of the lease of each of these entries, by the entry's token.
+    /// The lease number of each bound entry, by the entry's fencing token.
     tokens: PackedMap<u64, u64>,
-    /// Ended leases with the revision of their end.
+    /// Ended leases, with the revision at which each ended.
     ended: PackedMap<LeaseId, u64>,
     /// The same leases, by that revision.
     ended_at: PackedMap<u64, LeaseId>,
@@ -48,7 +51,7 @@ struct Lease {
     credential: Option<CredentialName>,
     /// The number of entries that are bound to the lease.
     entries: u64,
-    /// The digest of their tokens.
+    /// The digest of those entries' fencing tokens.
     digest: TokenDigest,
 }
 
@@ -63,7 +66,7 @@ impl PackedKey for (u64, Option<Key>) {
     fn to_bytes(&self) -> Cow<'_, [u8]> {
         let number = self.0.to_be_bytes();
         let key = &self.1;
-        // No text has a zero byte.
+        // A zero byte is a safe separator, because no identifier contains one.
         let key = match key {
             None => number.to_vec(),
             Some(Key::Name(name)) => [&number, &[0][..], name.as_str().as_bytes()].concat(),
@@ -88,7 +91,7 @@ impl PackedKey for (u64, Option<Key>) {
     }
 }
 
-/// Ended leases whose entries are not all released, by number, and why they ended.
+/// Ended leases that still have entries to release, by number, with the reason why each ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndingLeases(PackedMap<u64, (LeaseId, EndReason)>);
 
@@ -97,7 +100,7 @@ impl EndingLeases {
         self.0.is_empty()
     }
 
-    /// Returns the lease to release entries of next.
+    /// Returns the lease whose entries are released next.
     pub fn first(&self) -> Option<u64> {
         self.0.first().map(|(number, _)| number)
     }
@@ -112,18 +115,18 @@ impl EndingLeases {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Release {
     Now,
-    /// With the steps that follow.
+    /// In later `Release` steps.
     Later,
 }
 
-/// The facts of a live lease that the leader needs for its timer.
+/// What the leader needs to know about a live lease to renew and expire it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseFacts {
     pub number: u64,
     pub ttl_ms: u64,
-    /// The number of entries that end with the lease.
+    /// The number of entries that are bound to the lease.
     pub entries: u64,
-    /// The digest of their tokens.
+    /// The digest of those entries' fencing tokens.
     pub digest: TokenDigest,
 }
 
@@ -147,7 +150,8 @@ impl Leases {
         self.ids.contains_key(&number)
     }
 
-    /// Returns whether the lease with this id, live or ending, has this entry and its token.
+    /// Returns whether this entry and fencing token are bound to this lease, which may be live or
+    /// ending.
     pub fn binds_grant(&self, lease: &LeaseId, key: Key, token: u64) -> bool {
         self.tokens.get(&token).is_some_and(|number| {
             let id = self.ids.get(&number).or_else(|| self.ending.0.get(&number).map(|(id, _)| id));
@@ -179,19 +183,19 @@ impl Leases {
         self.live.len() + self.ended.len()
     }
 
-    /// Checks that the parts of a table with this revision fit together.
+    /// Checks the invariants of the leases, for a table at this revision.
     pub fn check(&self, revision: u64) -> Result<(), &'static str> {
         let is_live =
             |number: u64, id: &LeaseId| self.number(id) == Some(number) && number <= revision;
         if self.ids.len() != self.live.len()
             || !self.ids.iter().all(|(number, id)| is_live(number, &id))
         {
-            return Err("a lease and its number do not fit together");
+            return Err("a lease and its number are inconsistent");
         }
         let mut bound = BTreeMap::<u64, u64>::new();
         for ((number, key), ()) in self.bound.iter() {
             if key.is_none() {
-                return Err("a lease binds nothing");
+                return Err("a lease has a binding without a key");
             }
             *bound.entry(number).or_default() += 1;
         }
@@ -200,7 +204,7 @@ impl Leases {
         let is_known =
             |number: &u64| self.has_number(*number) != self.ending.0.contains_key(number);
         if !bound.keys().all(is_known) || !self.live.iter().all(|(_, lease)| counted(lease)) {
-            return Err("a lease and its entries do not fit together");
+            return Err("a lease and its entries are inconsistent");
         }
         let mut digests = BTreeMap::<u64, TokenDigest>::new();
         self.tokens
@@ -211,14 +215,14 @@ impl Leases {
         if self.tokens.len() != self.bound.len()
             || !self.live.iter().all(|(_, lease)| has_digest(lease))
         {
-            return Err("a lease and its tokens do not fit together");
+            return Err("a lease and its tokens are inconsistent");
         }
         let has_ended =
             |at: u64, id: &LeaseId| self.ended.get(id) == Some(at) && !self.live.contains_key(id);
         if self.ended.len() != self.ended_at.len()
             || !self.ended_at.iter().all(|(at, id)| has_ended(at, &id))
         {
-            return Err("a lease has ended and has not");
+            return Err("the records of ended leases are inconsistent");
         }
         Ok(())
     }
@@ -306,7 +310,7 @@ impl Leases {
         (id, lease)
     }
 
-    /// Removes up to so many entries from an ended lease, in order. Returns their keys.
+    /// Unbinds up to `len_max` entries from an ended lease, in order. Returns their keys.
     pub fn release(&mut self, number: u64, len_max: usize) -> Vec<Key> {
         let keys = self.keys(number, None).take(len_max).collect::<Vec<_>>();
         for key in &keys {
@@ -315,13 +319,13 @@ impl Leases {
         keys
     }
 
-    /// Returns whether callers see a grant with this lease. If not, the lease has ended and will
-    /// release the grant.
+    /// Returns whether a grant with this lease is visible to clients. If not, the lease has ended,
+    /// and a later step will release the grant.
     pub fn shows(&self, lease: Option<&LeaseId>, key: impl FnOnce() -> Key) -> bool {
         self.ending.is_empty() || lease.is_none_or(|lease| self.binds(lease, key()))
     }
 
-    /// Removes this entry from an ended lease. Returns why the lease ended, if one had the entry.
+    /// Unbinds this entry if it belongs to an ended lease, and returns why that lease ended.
     pub fn unbind_ended(&mut self, key: &Key) -> Option<EndReason> {
         let bound = &mut self.bound;
         let mut ending = self.ending.0.iter();
@@ -336,7 +340,7 @@ impl Lease {
         LeaseInfo { lease: id.clone(), ttl_ms: self.ttl_ms, credential: self.credential.clone() }
     }
 
-    /// Returns whether a caller may renew or revoke the lease. `None` may do so with any lease.
+    /// Returns whether a credential may renew or revoke the lease. `None` may change any lease.
     fn may_change(&self, by: Option<&CredentialName>) -> bool {
         by.is_none() || self.credential.as_ref() == by
     }
@@ -394,20 +398,20 @@ impl Table {
                 }
                 Outcome::Ended(EndTime::Now)
             }
-            // Most likely a repeated command.
+            // This is probably a retry.
             None if self.leases.ended.contains_key(lease) => Outcome::Ended(EndTime::Before),
             None => Outcome::Refused(Refusal::LeaseUnknown),
         }
     }
 
-    /// Ends an expired lease, unless it has ended before.
+    /// Expires a lease, unless it has already ended.
     pub(super) fn expire(&mut self, number: u64, events: &mut Events) {
         if self.leases.ids.contains_key(&number) {
             self.end_lease(number, &EndReason::LeaseExpired, events);
         }
     }
 
-    /// Ends a live lease with its entries.
+    /// Deletes a live lease and its entries.
     fn end_lease(&mut self, number: u64, reason: &EndReason, events: &mut Events) {
         let mut changes = self.remove_lease(number, reason, events);
         for (at, key) in self.leases.release(number, usize::MAX).iter().enumerate() {
@@ -447,7 +451,8 @@ impl Table {
         changes
     }
 
-    /// Releases up to so many entries of an ended lease. A live lease expires first.
+    /// Releases up to `entries_max` entries of a lease. If the lease is still live, it expires
+    /// first.
     pub(super) fn release_some(&mut self, number: u64, entries_max: u64, events: &mut Events) {
         let mut changes = match self.leases.has_number(number) {
             true => self.begin_ending(number, EndReason::LeaseExpired, events),
@@ -478,7 +483,7 @@ impl Table {
         }
     }
 
-    /// Returns a live lease if this caller may renew it.
+    /// Returns a live lease if this credential may renew it.
     pub fn renewable(
         &self,
         lease: &LeaseId,
@@ -491,7 +496,7 @@ impl Table {
         }
     }
 
-    /// Returns the answer to a keep-alive of a live lease that asks about these tokens.
+    /// Returns the response to a keep-alive of a live lease that asks about these fencing tokens.
     pub fn keep_alive_reply(&self, lease: &LeaseFacts, tokens: &[Token]) -> KeepAliveReply {
         let holds = |token: &Token| {
             matches!(
@@ -520,19 +525,19 @@ impl Table {
         leases.map(|lease| self.leases.facts(&lease))
     }
 
-    /// Returns the ids of the live leases with the longest ttls, longest first.
+    /// Returns the ids of the live leases with the longest TTLs, longest first.
     pub fn longest_leases(&self, count: usize) -> Vec<LeaseId> {
         let mut leases = self.leases().collect::<Vec<_>>();
         leases.sort_by_key(|lease| std::cmp::Reverse(lease.ttl_ms));
         leases.iter().take(count).filter_map(|lease| self.leases.id(lease.number)).collect()
     }
 
-    /// Returns the live leases from the beginning of a page on.
+    /// Returns the live leases, starting at a page's cursor.
     pub(super) fn lease_infos(&self, page: &Page) -> impl Iterator<Item = LeaseInfo> {
         self.leases.live.page(&[], page).map(|(id, lease)| lease.info(&id))
     }
 
-    /// Returns the number of a live lease, and what a list shows of it.
+    /// Returns the number and the public description of a live lease.
     pub(super) fn lease_info(&self, id: &LeaseId) -> Result<(u64, LeaseInfo), Refusal> {
         match self.leases.live.get(id) {
             Some(lease) => Ok((lease.number, lease.info(id))),

@@ -4,11 +4,12 @@
 //! A clone is O(1) and shares memory: a snapshot is a clone, and readers never wait for a writer.
 //! Read in this order:
 //!
-//! - this file: steps, grants, the changes that a step reports, and the check of a foreign table
+//! - this file: steps, grants, the changes that a step reports, and the validation of a received
+//!   table
 //! - [`names`], [`groups`]: registering and joining
-//! - [`leases`]: which entries end with which lease
+//! - [`leases`]: leases, and the entries that are bound to them
 //! - [`charges`]: the memory that each credential takes
-//! - [`queries`]: answers to queries
+//! - [`queries`]: read-only queries
 //! - [`packed`], [`rows`]: the maps that hold all this
 
 mod charges;
@@ -39,27 +40,30 @@ use super::step::{CommandResult, Step};
 pub use charges::GROWTH_FACTOR_MAX;
 pub use leases::LeaseFacts;
 
-/// The greatest revision of a valid table, far from the end of the numbers.
+/// The highest revision of a valid table, so that later revisions cannot overflow.
 const REVISION_MAX: u64 = 1 << 63;
 
-/// The most entries and leases in a table that a test build checks as a whole.
+/// Test builds check the whole table only up to this number of entries and leases.
 const CHECKED_LEN_MAX: usize = 512;
 
-/// Names, groups and leases, and the counter of their changes.
+/// Names, groups and leases, and the revision that counts their changes.
 ///
-/// Always true between two steps, and asserted in test builds:
-/// - Each revision has exactly one change set. A watcher that resumes counts on that.
-/// - A grant's token is at most its last change, and that is at most the revision. So the next
-///   token is greater than all before it, which is what fences a former owner off.
-/// - A grant names a lease exactly if that lease, live or ending, binds the grant and its token.
-///   Otherwise a name would outlive its holder, or end with another holder's lease.
-/// - A live lease has the number and the digest of its tokens, by which a holder sees a loss.
+/// These invariants hold between steps, and test builds assert them:
+/// - Each revision has exactly one change set. Resuming a watch relies on that.
+/// - For each grant, `token <= changed <= revision`. The next fencing token is therefore greater
+///   than all earlier ones, which is what fences off a former owner.
+/// - A grant refers to a lease if and only if that lease, live or ending, lists the grant and its
+///   fencing token. Otherwise a name would outlive its holder, or be deleted with another holder's
+///   lease.
+/// - A live lease has the correct count and digest of its fencing tokens. A holder uses the digest
+///   to detect that it has lost an entry.
 /// - A lease is live or ended, never both. A group exists only while it has members.
-/// - The charges are those of a fresh count.
+/// - The charges equal the result of recomputing them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredTable")]
 pub struct Table {
-    /// +1 for every change. The token of a grant is its first revision, so that tokens only rise.
+    /// Incremented by every change. A grant's fencing token is the revision that created it, so
+    /// fencing tokens only increase.
     revision: u64,
     names: PackedMap<Name, (Owner, Grant)>,
     groups: Groups,
@@ -90,7 +94,8 @@ struct Grant {
     meta: Meta,
     lease: Option<LeaseId>,
     token: u64,
-    /// The token of the grant that was handed over to this one. A repeated handover still names it.
+    /// The fencing token of the grant that was handed over to this one. A retried handover still
+    /// presents that token.
     superseded: Option<u64>,
     /// The revision of the last change.
     changed: u64,
@@ -121,7 +126,7 @@ pub struct Events {
     pub leases: Vec<LeaseEvent>,
 }
 
-/// The beginning or end of a lease, for the leader that keeps its time.
+/// The creation or deletion of a lease, for the leader's lease timers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEvent {
     /// `number` is the revision that created the lease.
@@ -134,7 +139,7 @@ pub enum LeaseEvent {
     },
 }
 
-/// The error for a token that no grant ever had.
+/// The error for a fencing token that was never issued.
 struct NeverIssued;
 
 impl Table {
@@ -151,7 +156,7 @@ impl Table {
         self.leases.live_len()
     }
 
-    /// Returns about how much memory the entries and live leases take, in bytes.
+    /// Returns the approximate memory usage of the entries and live leases, in bytes.
     pub fn bytes(&self) -> usize {
         with_overhead(self.names.bytes() + self.groups.bytes() + self.leases.bytes())
     }
@@ -164,25 +169,27 @@ impl Table {
         }
     }
 
-    /// Continues the revisions from a greater one, for a new cluster.
+    /// Advances the revision, for a cluster that is restored from this table.
     pub fn skip_to(&mut self, revision: u64) {
         assert!(revision >= self.revision, "revisions never go back");
         self.revision = revision;
     }
 
-    /// Applies one step. Returns the results of its commands in order; a leader's note has none.
+    /// Applies one step, and returns the results of its commands in order. The leader's internal
+    /// steps have no results.
     pub fn apply_step(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
         let revision = self.revision;
         let change_sets = events.change_sets.len();
-        let results = self.carry_out(step, events);
+        let results = self.execute_step(step, events);
         if cfg!(debug_assertions) {
             self.assert_invariants(revision, events.change_sets.len() - change_sets);
         }
         results
     }
 
-    /// Asserts the invariants after a step that began at this revision and made so many change
-    /// sets. A table of n rows is checked once in about n revisions, so that a step stays cheap.
+    /// Asserts the invariants after a step that started at revision `before` and produced
+    /// `change_sets` change sets. A table of n rows is checked about every n revisions, so that
+    /// steps stay cheap.
     fn assert_invariants(&self, before: u64, change_sets: usize) {
         assert_eq!(self.revision - before, change_sets as u64, "each revision has one change set");
         let len = self.names.len() + self.members_len() as usize + self.leases.known_len();
@@ -193,7 +200,7 @@ impl Table {
         }
     }
 
-    fn carry_out(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
+    fn execute_step(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
         match step {
             Step::Command(command) => {
                 return self.apply_all(None, slice::from_ref(command), events);
@@ -232,7 +239,7 @@ impl Table {
         commands.iter().map(apply).collect()
     }
 
-    /// Applies one command. A refused command changes nothing, not even the revision.
+    /// Applies one command. A rejected command changes nothing, not even the revision.
     pub fn apply(&mut self, command: &Command, events: &mut Events) -> Outcome {
         match &command.action {
             Action::Register { name, owner, meta, lease, condition } => {
@@ -252,7 +259,7 @@ impl Table {
         }
     }
 
-    /// Applies the command of a caller, who may bind entries only to leases of this credential.
+    /// Applies a command from a client that may bind entries only to leases of this credential.
     fn apply_by(
         &mut self,
         by: Option<&CredentialName>,
@@ -268,7 +275,7 @@ impl Table {
         self.apply(command, events)
     }
 
-    /// Returns the grant that a command will make if it is not refused.
+    /// Returns the grant that a command creates unless it is rejected.
     fn new_grant(&self, command: &Command, meta: &Meta, lease: &Option<LeaseId>) -> Grant {
         Grant {
             meta: meta.clone(),
@@ -281,14 +288,14 @@ impl Table {
         }
     }
 
-    /// Returns when the grant with this token ends or has ended. No token stands for the current
-    /// grant.
+    /// Decides whether a delete with this fencing token removes the current grant, or refers to a
+    /// grant that is already gone. Without a token, it refers to the current grant.
     fn end_time(&self, current: Option<u64>, token: Option<Token>) -> Result<EndTime, NeverIssued> {
         match (current, token) {
             (Some(_), None) => Ok(EndTime::Now),
             (None, None) => Err(NeverIssued),
             (Some(current), Some(Token::Cp(token))) if token == current => Ok(EndTime::Now),
-            // Every revision up to now may have been the token of a grant.
+            // Any past revision may have been the fencing token of a grant.
             (_, Some(Token::Cp(token))) if (1..=self.revision).contains(&token) => {
                 Ok(EndTime::Before)
             }
@@ -296,22 +303,22 @@ impl Table {
         }
     }
 
-    /// Counts one revision with these changes.
+    /// Increments the revision, and records these changes for it.
     fn changed(&mut self, changes: Vec<Change>, events: &mut Events) {
         changes.iter().for_each(|change| self.charge(change));
         self.revision += 1;
         events.change_sets.push(ChangeSet { revision: Revision::Cp(self.revision), changes });
     }
 
-    /// Checks that the parts of a table from a peer or a backup fit together (protocol T2). The
-    /// error says which do not.
+    /// Validates a table from a peer or a backup (protocol T2). The error names the broken
+    /// invariant.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.revision > REVISION_MAX {
             return Err("its revision is too large");
         }
         self.check_parts()?;
         if self.leases().any(|lease| lease.ttl_ms > TTL_MS_MAX) {
-            Err("a lease lives too long")
+            Err("a lease exceeds the maximum TTL")
         } else {
             Ok(())
         }
@@ -325,7 +332,7 @@ impl Table {
         let mut leased = 0;
         for (grant, key) in names.chain(members) {
             if grant.token == 0 || grant.token > grant.changed || grant.changed > self.revision {
-                return Err("a grant is younger than the table");
+                return Err("an entry has an impossible fencing token or revision");
             }
             if let Some(lease) = &grant.lease {
                 if !self.leases.binds_grant(lease, key, grant.token) {
@@ -335,7 +342,7 @@ impl Table {
             }
         }
         if leased != self.leases.bound_len() {
-            return Err("a lease binds what is not there");
+            return Err("a lease refers to an entry that does not exist");
         }
         if self.groups.sizes(&Page::default()).any(|(_, size)| size == 0) {
             return Err("a group has no members");

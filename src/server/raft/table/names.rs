@@ -15,7 +15,7 @@ impl Table {
         Some(grant.entry(Holder::Owner(name.clone(), owner)))
     }
 
-    /// Returns the grant of a name, unless its lease has ended.
+    /// Returns the grant of a name, unless its lease has expired or was revoked.
     fn held(&self, name: &Name) -> Option<(Owner, Grant)> {
         let key = || Key::Name(name.clone());
         self.names.get(name).filter(|(_, grant)| self.leases.shows(grant.lease.as_ref(), key))
@@ -37,8 +37,7 @@ impl Table {
             let current = grant.entry(Holder::Owner(name.clone(), owner.clone()));
             return Outcome::Refused(Refusal::NameExists { current });
         }
-        // A retry after an unknown outcome has to find its own grant before other conditions are
-        // checked.
+        // For idempotence, a retry must find its own grant before other conditions are checked.
         if let Some((holder, grant)) = &held
             && holder == owner
             && grant.lease == new.lease
@@ -65,7 +64,7 @@ impl Table {
             };
         let grant = Grant { superseded, ..new };
         let entry = grant.entry(Holder::Owner(name.clone(), owner.clone()));
-        // The history keeps this list, so it has no spare capacity.
+        // Avoid spare capacity, because the watch history keeps this list.
         let mut changes = Vec::with_capacity(1);
         changes.extend(self.clear(&Key::Name(name.clone())));
         let previous = self.replace(name, owner, grant).map(Box::new);
@@ -91,8 +90,8 @@ impl Table {
         }
     }
 
-    /// Checks the condition of a registration by a new owner or lease. Returns the token of the
-    /// grant that is handed over, if any.
+    /// Checks the condition of a registration by a new owner or lease. Returns the fencing token of
+    /// the grant that is handed over, if any.
     fn others_refusal(
         &self,
         name: &Name,
@@ -140,7 +139,7 @@ impl Table {
         }
     }
 
-    /// Removes the grant of a name. The caller counts the revision.
+    /// Removes the grant of a name. The caller must increment the revision.
     pub(super) fn end_name(&mut self, name: &Name, reason: EndReason) -> Option<Change> {
         let (owner, grant) = self.names.remove(name)?;
         self.leases.unbind(&grant, Key::Name(name.clone()));

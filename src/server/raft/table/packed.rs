@@ -1,5 +1,5 @@
-//! An ordered map that keeps its entries encoded, as a snapshot does. A million small entries take
-//! a tenth of the memory that they would take as values, and a clone is cheap.
+//! An ordered map that stores its entries encoded, as a snapshot does. A million small entries use
+//! a tenth of the memory that decoded values would use, and cloning is cheap.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -18,10 +18,10 @@ const VALUE_LEN: usize = 128;
 
 /// A key of a [`PackedMap`].
 pub trait PackedKey: Sized {
-    /// Returns bytes with the same order as the keys.
+    /// Encodes the key, preserving the sort order.
     fn to_bytes(&self) -> Cow<'_, [u8]>;
 
-    /// Returns the key that `to_bytes` was called on.
+    /// Decodes a key that `to_bytes` has encoded.
     fn from_bytes(bytes: &[u8]) -> Self;
 }
 
@@ -36,7 +36,7 @@ impl<K: PackedKey, V: Serialize + DeserializeOwned> PackedMap<K, V> {
         self.rows.len()
     }
 
-    /// Returns the bytes of all keys and values. Equal maps have equally many.
+    /// Returns the total size of all keys and values. Equal maps have the same size.
     pub fn bytes(&self) -> usize {
         self.rows.bytes()
     }
@@ -76,8 +76,8 @@ impl<K: PackedKey, V: Serialize + DeserializeOwned> PackedMap<K, V> {
         self.rows.range(Bound::Excluded(&key.to_bytes())).map(entry)
     }
 
-    /// Returns the entries of a list from the beginning of a page on. The keys of the list are
-    /// those that begin with `list`.
+    /// Returns the entries whose keys begin with `list` and the page's prefix, starting at its
+    /// cursor.
     pub fn page(&self, list: &[u8], page: &Page) -> impl Iterator<Item = (K, V)> + use<'_, K, V> {
         let prefix = [list, page.prefix.as_bytes()].concat();
         let after = page.after.as_ref().map(|after| [list, after.as_bytes()].concat());
@@ -159,8 +159,8 @@ impl<K, V> Default for PackedBuilder<K, V> {
     }
 }
 
-/// Reads an encoded map entry by entry, until `take` refuses one. Memory is not reserved for the
-/// number of entries that a peer claims.
+/// Reads an encoded map entry by entry, and fails if `take` rejects one. No memory is reserved in
+/// advance, because the number of entries is untrusted.
 pub struct EachEntry<K, V, F> {
     take: F,
     types: PhantomData<fn(K, V)>,
@@ -292,7 +292,7 @@ impl PackedKey for (Group, Member) {
     }
 }
 
-/// Returns the beginning of the keys of a group's members. No text has a zero byte.
+/// Returns the key prefix of a group's members. No identifier contains a zero byte.
 pub fn group_prefix(group: &Group) -> Vec<u8> {
     [group.as_str().as_bytes(), &[0]].concat()
 }

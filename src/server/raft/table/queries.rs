@@ -1,4 +1,4 @@
-//! Answers to queries.
+//! Read-only queries of the table.
 
 use quorate_api::{
     Answer, Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, Refusal, Token,
@@ -9,7 +9,8 @@ use super::leases::Key;
 use super::{Grant, Table};
 
 impl Table {
-    /// Answers a query. The time that a lease has left is the one that a new leader would give it.
+    /// Evaluates a query. A lease's remaining time is reported as its full TTL, which is what a new
+    /// leader would give it.
     pub fn query(&self, query: &Query) -> Answer {
         match query {
             Query::Whereis { name, token } => found(self.name(name), *token),
@@ -49,7 +50,8 @@ impl Table {
             }
             Query::Lease { lease, page } => match self.lease_info(lease) {
                 Ok((number, info)) => {
-                    // What the leader's clock says is put in its place where that is asked for.
+                    // Except in stale reads, the registry replaces this with the time on the
+                    // leader's timer.
                     let expires_in_ms = info.ttl_ms;
                     let after = page.after.as_deref().and_then(Key::from_cursor);
                     let bound = self.leases.keys(number, after).filter_map(|key| self.entry(&key));
@@ -60,7 +62,7 @@ impl Table {
                 Err(refusal) => Answer::Refused(refusal),
             },
             Query::Leases { page, of } => {
-                // Leases of others are removed before the page is cut, or `next` could name one.
+                // Filter before paginating, or `next` could reveal a lease of another credential.
                 let infos =
                     self.lease_infos(page).filter(|info| of.is_none() || info.credential == *of);
                 let (leases, next) =
@@ -94,8 +96,7 @@ impl Key {
     }
 }
 
-/// Returns the answer to a lookup. If a token is given, only the grant with that token is an
-/// answer.
+/// Returns the result of a lookup. If a fencing token is given, the entry must have that token.
 pub fn found(entry: Option<Entry>, token: Option<Token>) -> Answer {
     match (entry, token) {
         (Some(entry), None) => Answer::Entry(entry),

@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::{iter, mem, slice};
 
-/// The most bytes of a block, unless it has only one row.
+/// Maximum size of a block, unless it has only one row.
 const BLOCK_LEN_MAX: usize = 4 * 1024;
 const CHILDREN_MAX: usize = 8;
 /// The lengths of the key and value, which are at the beginning of a row.
@@ -34,8 +34,9 @@ enum Node {
 /// The children of a node. Only an empty tree has a branch without children.
 #[derive(Clone, Debug)]
 struct Branch {
-    /// One row for each child, without a value. The key is not after the keys of the child, and
-    /// after those of the children before it. The first key is not used.
+    /// One separator row for each child, without a value. A separator is less than or equal to all
+    /// keys of its child, and greater than all keys of earlier children. The first separator is
+    /// unused.
     ///
     /// Every write copies the branches above its row, but few writes change their keys.
     keys: Arc<[u8]>,
@@ -142,7 +143,7 @@ impl Node {
         Node::Branch(Arc::new(Branch { keys: keys.into(), children }))
     }
 
-    /// Returns a key that is not after any key of this node, which was just divided.
+    /// Returns a lower bound of the keys of this node, which was just split off.
     fn first_key(&self) -> &[u8] {
         let keys = match self {
             Node::Block(rows) => rows,
@@ -158,7 +159,7 @@ impl Node {
         }
     }
 
-    /// Inserts a row. Returns the second half of the node if it was divided.
+    /// Inserts a row. Returns the second half of the node if it was split.
     fn insert(&mut self, key: &[u8], value: &[u8], previous: &mut Option<Vec<u8>>) -> Option<Node> {
         let block = match self {
             Node::Branch(branch) => return Arc::make_mut(branch).insert(key, value, previous),
@@ -179,7 +180,7 @@ impl Node {
             return None;
         }
         let whole = parts.concat();
-        // Rows that are inserted in order fill their blocks.
+        // When appending, split at the end, so that sequential inserts leave full blocks.
         let middle = if after.is_empty() { before.len() } else { middle(&whole) };
         let (left, right) = whole.split_at(middle);
         *block = left.into();
@@ -304,7 +305,7 @@ impl<'a> Iterator for RowIter<'a> {
 /// The rows of a map, in order.
 pub struct RangeIter<'a> {
     rows: RowIter<'a>,
-    /// The nodes after these rows. The next ones are last.
+    /// A stack of the nodes that remain to be visited after these rows.
     later: Vec<slice::Iter<'a, Node>>,
 }
 
@@ -344,7 +345,7 @@ fn join(parts: &[&[u8]]) -> Arc<[u8]> {
     parts.concat().into()
 }
 
-/// Divides a block before the row with this key, or before the place for it.
+/// Splits a block before the row with this key, or where that row would be inserted.
 fn split<'a>(block: &'a [u8], key: &[u8]) -> (&'a [u8], &'a [u8]) {
     let mut rows = RowIter(block);
     let mut rest = rows.0;

@@ -9,7 +9,7 @@ use crate::tests::clusters::raft::{Cluster, command_call, count_names, with_meta
 use crate::tests::clusters::register;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_large_commands_go_through_any_node_and_outlive_a_restart_of_all() {
+async fn a_thousand_large_commands_succeed_at_any_node_and_survive_a_cluster_restart() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for (through, prefix) in [(leader, "l"), (leader % 3 + 1, "f")] {
@@ -24,7 +24,7 @@ async fn a_thousand_large_commands_go_through_any_node_and_outlive_a_restart_of_
             assert_eq!(name.as_str(), format!("{prefix}{at:04}"));
         }
     }
-    // All of them are refused, and each answer has a large entry.
+    // All commands are rejected, and each result contains a large entry.
     let again = (0..1000).map(|at| register(&format!("f{at:04}"), "other")).collect();
     let follower = leader % 3 + 1;
     let reply =
@@ -42,7 +42,7 @@ async fn a_thousand_large_commands_go_through_any_node_and_outlive_a_restart_of_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_too_large_for_a_log_entry_is_refused_before_it_is_proposed() {
+async fn a_batch_too_large_for_a_log_entry_is_rejected_before_it_is_proposed() {
     let cluster = Cluster::start(1).await;
     cluster.leader().await;
     let node = &cluster.nodes[&1];
@@ -51,7 +51,7 @@ async fn a_batch_too_large_for_a_log_entry_is_refused_before_it_is_proposed() {
     let long = (0..1000).map(|at| with_meta(&format!("n{at}"), 16_000)).collect::<Vec<_>>();
     let many = (0..1001).map(|at| register(&format!("n{at}"), "a")).collect();
     let lease = vec![Action::CreateLease { lease: None, ttl_ms: 5_000, credential: None }];
-    for (actions, why) in [(long, "too long"), (many, "more commands"), (lease, "of a lease")] {
+    for (actions, why) in [(long, "too long"), (many, "more commands"), (lease, "revoke a lease")] {
         match node.registry.batch(actions, &command_call(5_000)).await {
             Err(CommandFailure::NotApplied(FailureReason::Internal(line))) => {
                 assert!(line.contains(why), "{line}")

@@ -1,4 +1,4 @@
-//! Nodes of `cp` that restart on real disks, and planted flaws of writes and reads.
+//! Restarts of `cp` nodes on real disks.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ async fn a_single_node_is_a_cluster_and_keeps_acknowledged_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_nodes_restarted_at_once_have_lost_nothing() {
+async fn restarting_all_nodes_together_loses_nothing() {
     let mut cluster = Cluster::start(3).await;
     cluster.leader().await;
     for at in 0..20 {
@@ -36,7 +36,7 @@ async fn all_nodes_restarted_at_once_have_lost_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_was_away_too_long_takes_a_snapshot_and_keeps_it() {
+async fn a_follower_that_was_offline_too_long_installs_a_snapshot_and_keeps_it() {
     let mut cluster = Cluster::start_tuned(3, |config| {
         config.snapshot_every = 50;
         config.log_kept = 10;

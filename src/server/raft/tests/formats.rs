@@ -513,7 +513,7 @@ async fn a_data_directory_has_its_golden_bytes() {
     golden.check();
 
     assert!(owner.check(&SystemDisk, copy).unwrap());
-    // A start takes a note that it cannot read for none, so the note is read here.
+    // Startup treats an unreadable note as absent, so read the note directly.
     let (_, note) = GapCheck::open(&SystemDisk, &copy.join("raft/log-end")).unwrap();
     assert_eq!(note, Some(LogEnd { last: Some(id(7, 3)), vote: Some(vote) }));
     let (mut log, closed) = open_with(&copy.join("raft"), true, Fdatasync).unwrap();
@@ -531,10 +531,10 @@ async fn a_data_directory_has_its_golden_bytes() {
     assert_eq!(found.meta, snapshot_meta());
 }
 
-/// Gives a closed log a journal with this entry. A real generation is random; a new file's is 0.
+/// Gives a closed log a WAL with this entry. The generation id is 0 instead of random.
 fn replace_journal(log: &Path, entry: &LogEntry) {
     fs::remove_file(log.join("journal")).unwrap();
-    // Short: more zeros after the record would look like more records of this generation.
+    // Keep the file short, because further zeros would look like more records of generation 0.
     let mut journal = Journal::open(&SystemDisk, &log.join("journal"), 128).unwrap();
     journal.push(entry);
     journal.write().unwrap();

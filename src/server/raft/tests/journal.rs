@@ -1,4 +1,4 @@
-//! Crash recovery of the log while its entries move from the journal to sled.
+//! Crash recovery of the log while its entries move from the write-ahead log (WAL) to sled.
 
 use std::any::Any;
 use std::fs::{self, File};
@@ -38,7 +38,7 @@ struct Crashed {
     after: Content,
 }
 
-/// The step under way, and what a crash at each of its syncs would leave.
+/// The current step, and what a crash at each of its syncs would leave.
 #[derive(Default)]
 struct Crashes {
     before: Content,
@@ -46,7 +46,7 @@ struct Crashes {
     found: Vec<Crashed>,
 }
 
-/// Records what a kill and a power cut would leave at each sync.
+/// Records what a kill and a power failure would leave at each sync.
 struct Crashing {
     path: PathBuf,
     /// Both files as of their last sync.
@@ -80,15 +80,15 @@ impl Barrier for Crashing {
             let [db, journal] = &self.durable;
             self.keep("a kill", [&written[0], &written[1]]);
             if *db != written[0] {
-                self.keep("a power cut that takes all", [db, journal]);
+                self.keep("a power failure that loses all writes", [db, journal]);
                 self.keep(
-                    "a power cut that tears sled's file",
+                    "a power failure that tears sled's file",
                     [&half_written(db, &written[0]), journal],
                 );
             }
             if *journal != written[1] {
                 self.keep(
-                    "a power cut that tears the journal",
+                    "a power failure that tears the journal",
                     [db, &half_written(journal, &written[1])],
                 );
             }
@@ -149,8 +149,7 @@ impl Barrier for CountingSled {
     }
 }
 
-/// The journal needs no disk space: under light load a node with a full disk once went on for 20
-/// seconds.
+/// The WAL never grows, so under light load a node once took 20 seconds to notice a full disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_of_a_busy_log_reach_sled_within_seconds() {
     let data = directory();
@@ -193,7 +192,7 @@ async fn nothing_acknowledged_is_missing_after_a_crash_at_any_sync() {
         Step::Append(entries(2, 5..7)),
         Step::TruncateAfter(5),
         Step::Vote(3),
-        // Nearly fills the journal, so that the next record begins another generation.
+        // Nearly fills the WAL, so that the next record begins another generation.
         Step::Append(vec![long_entry(3, 6, journal::LEN - 2_000)]),
         Step::Append(entries(3, 7..20)),
         Step::Append(entries(3, 20..22)),
@@ -250,7 +249,7 @@ impl Step {
 
 /// Entries after a truncation have the position and length of those that it removed.
 #[tokio::test]
-async fn entries_of_a_truncated_end_do_not_come_back_behind_those_that_replaced_them() {
+async fn truncated_entries_do_not_reappear_after_their_replacements() {
     let data = directory();
     let mut store = open(data.path()).unwrap().0;
     for index in 0..10 {
@@ -264,7 +263,7 @@ async fn entries_of_a_truncated_end_do_not_come_back_behind_those_that_replaced_
 }
 
 #[tokio::test]
-async fn entries_behind_a_purge_outlive_a_kill_that_follows_at_once() {
+async fn entries_after_a_purge_survive_an_immediate_kill() {
     let data = directory();
     let mut store = open(data.path()).unwrap().0;
     store.blocking_append(entries(1, 0..10)).await.unwrap();
@@ -282,10 +281,10 @@ async fn entries_behind_a_purge_outlive_a_kill_that_follows_at_once() {
     assert_eq!(all(&mut again).await, entries(2, 100..104));
 }
 
-/// The last record of a journal may be torn. So a damaged record could look like one that was never
-/// acknowledged.
+/// The last record of the WAL may be torn, so a damaged record could be mistaken for one that was
+/// never acknowledged.
 #[tokio::test]
-async fn a_damaged_or_missing_journal_is_refused_with_one_line_and_left_as_it_is() {
+async fn a_damaged_or_missing_wal_is_rejected_and_left_unchanged() {
     let data = directory();
     let mut store = open(data.path()).unwrap().0;
     for index in 0..3 {
@@ -309,9 +308,9 @@ async fn a_damaged_or_missing_journal_is_refused_with_one_line_and_left_as_it_is
     assert_eq!(all(&mut open_with(&killed, true, Fdatasync).unwrap().0).await, entries(1, 0..3));
 }
 
-/// Without the generation a start cannot tell which entries only the journal has.
+/// Without the generation id, recovery cannot tell which entries are only in the WAL.
 #[tokio::test]
-async fn a_log_of_another_format_or_without_its_journals_generation_is_refused() {
+async fn a_log_with_another_format_or_without_a_wal_generation_is_rejected() {
     let other_format: fn(&SledDatabase) -> io::Result<()> =
         |disk| disk.insert(META, vec![DATA_FORMAT - 1]);
     for (change, why) in

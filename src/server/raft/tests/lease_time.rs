@@ -2,7 +2,8 @@
 //! keep-alives at any time (protocol C4 and C5). The table and the timers are real; the log is a
 //! list.
 //!
-//! Each rule of C4 can be disabled, and a test shows the run that then ends a lease early.
+//! Each rule of C4 can be disabled, and a test gives the counterexample in which a lease then
+//! expires early.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,12 +22,12 @@ const TICK_MS: u64 = 100;
 /// The rule that is disabled.
 #[derive(Clone, Copy, Debug, Default)]
 struct Flaws {
-    /// Leases run out in half their time.
+    /// Leases expire after half their TTL.
     hasty: bool,
-    /// A leader starts its timers, and answers, before it has applied the entries that it
+    /// A leader starts its timers, and responds, before it has applied the entries that it
     /// inherited.
     before_first_entry: bool,
-    /// A keep-alive does not wait for an expiry that is under way.
+    /// A keep-alive does not wait for an expiry that is in flight.
     over_expiry: bool,
     /// A node that leads again continues with the timers of its last leadership.
     old_timers: bool,
@@ -132,7 +133,7 @@ impl World {
         (0..ms / TICK_MS).for_each(|_| self.tick());
     }
 
-    /// Sends a keep-alive while a majority is in reach. Returns whether it was acknowledged.
+    /// Sends a keep-alive while a majority is reachable. Returns whether it was acknowledged.
     fn keep(&mut self, number: u64) -> bool {
         let now = self.now();
         let arrival = self.timers.renew(number, now);
@@ -141,7 +142,7 @@ impl World {
         }
         let acknowledged = match arrival {
             TimerState::Running => true,
-            // It waits for the end of the lease.
+            // The keep-alive waits until the lease has expired.
             TimerState::Expiring => self.flaws.over_expiry,
             TimerState::Unknown => false,
         };
@@ -153,7 +154,7 @@ impl World {
         acknowledged
     }
 
-    /// Elects another leader or, with the planted flaw, an earlier one again. The proposal in
+    /// Elects another leader or, with the injected bug, an earlier one again. The proposal in
     /// flight is inherited or lost.
     fn elect(&mut self, leadership_to_go_on_with: Option<u64>, inherits: bool) {
         let inherited = self.in_flight.take().filter(|_| inherits);
@@ -226,7 +227,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_lease_ends_early_and_every_abandoned_lease_ends(events in events()) {
+    fn no_lease_expires_early_and_every_abandoned_lease_expires(events in events()) {
         let world = run(&events, Flaws::default());
         prop_assert!(world.violations.is_empty(), "{:?}", world.violations);
     }
@@ -234,7 +235,7 @@ proptest! {
 
 /// Protocol C5: the log has no keep-alives, so a new leader cannot know how old the last one is.
 #[test]
-fn every_lease_has_its_full_time_again_when_a_leadership_starts() {
+fn a_new_leader_resets_every_lease_to_its_full_ttl() {
     let mut world = World::new(Flaws::default());
     world.create();
     for _ in 0..3 {
@@ -247,7 +248,7 @@ fn every_lease_has_its_full_time_again_when_a_leadership_starts() {
     assert!(world.clients.is_empty() && world.violations.is_empty(), "{:?}", world.violations);
 }
 
-/// Checks that the run ends a lease early without this rule, and does not with all rules.
+/// Checks that the scenario expires a lease early without this rule, but not with all rules.
 fn only_without(flaws: Flaws, run: fn(Flaws) -> World) {
     let sound = run(Flaws::default());
     assert!(sound.violations.is_empty(), "{:?}", sound.violations);
@@ -277,7 +278,7 @@ fn an_inherited_expiry_is_applied_before_the_new_leader_keeps_anything_alive() {
 }
 
 #[test]
-fn a_keep_alive_waits_for_an_expiry_that_is_on_its_way() {
+fn a_keep_alive_waits_for_an_expiry_in_flight() {
     only_without(Flaws { over_expiry: true, ..Flaws::default() }, |flaws| {
         let mut world = World::new(flaws);
         world.create();
@@ -304,7 +305,7 @@ fn a_node_that_leads_again_has_forgotten_its_old_deadlines() {
 }
 
 #[test]
-fn a_planted_early_expiry_is_detected() {
+fn an_injected_early_expiry_is_detected() {
     only_without(Flaws { hasty: true, ..Flaws::default() }, |flaws| {
         let mut world = World::new(flaws);
         world.create();
@@ -314,9 +315,9 @@ fn a_planted_early_expiry_is_detected() {
     });
 }
 
-/// All clients in a rack lose power (protocol C5). One log entry ends at most a thousand leases.
+/// All clients in a rack lose power (protocol C5). One log entry expires at most a thousand leases.
 #[test]
-fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
+fn leases_with_the_same_deadline_all_expire_within_a_second() {
     let mut table = Table::default();
     for _ in 0..30_000 {
         let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
@@ -337,7 +338,7 @@ fn leases_that_run_out_at_one_instant_are_all_gone_a_second_later() {
         // Committing takes time.
         now = looked + Duration::from_millis(20);
         events.leases.iter().for_each(|event| timers.apply(event, now));
-        look = timers.next_look(looked);
+        look = timers.next_check(looked);
     }
     assert!(now - due <= Duration::from_secs(1), "{:?}", now - due);
 }

@@ -6,10 +6,10 @@ use crate::registry::Registry;
 use crate::tests::clusters::raft::{Cluster, command_call};
 use crate::tests::clusters::raft_leases::{create, execute, id};
 
-/// Protocol C5: a lease with very many entries ends over several log entries, and a revoke is
-/// answered after the last one.
+/// Protocol C5: a lease with very many entries is released over several log entries, and a
+/// revocation returns after the last of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revoke_of_a_lease_with_very_many_entries_is_answered_after_the_last_one() {
+async fn revoking_a_large_lease_returns_after_its_last_entry_is_released() {
     let cluster = Cluster::start(3).await;
     let node = cluster.leader().await % 3 + 1;
     execute(&cluster, node, create("l", 3_600_000)).await;

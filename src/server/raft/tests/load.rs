@@ -1,4 +1,4 @@
-//! `cp` under load: new followers, and very many leases and calls at once.
+//! `cp` under load: new followers, and very many leases and concurrent requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,15 +18,16 @@ use crate::tests::clusters::raft::{Cluster, addition, change_members, command_ca
 use crate::tests::clusters::register;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The promises are for a release build. Without optimisation the long runs are smaller, and only
-/// show that nothing stalls. At full size they would be slow enough to cause elections.
+/// The performance targets apply to a release build. Without optimisation, the long tests are
+/// scaled down, and only show that nothing stalls. At full size they would be slow enough to cause
+/// elections.
 const IS_OPTIMISED: bool = !cfg!(debug_assertions);
 const SCALE: usize = if IS_OPTIMISED { 10 } else { 1 };
 
-/// Thousands of calls wait just when an election needs the CPU. Each of them once polled for a
+/// Thousands of requests wait just when an election needs the CPU. Each of them once polled for a
 /// leader fifty times a second.
 #[tokio::test]
-async fn calls_that_wait_for_a_leader_cost_next_to_nothing() {
+async fn requests_that_wait_for_a_leader_use_almost_no_cpu() {
     const fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
     }
@@ -43,7 +44,7 @@ async fn calls_that_wait_for_a_leader_cost_next_to_nothing() {
     });
     let mut calls = calls.collect::<FuturesUnordered<_>>();
     assert!(timeout(ms(300), calls.next()).await.is_err(), "they wait");
-    // The nodes and the calls run in this thread.
+    // The nodes and the requests run on this thread.
     let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
     let before = used();
     assert!(timeout(ms(1_000), calls.next()).await.is_err(), "they wait");
@@ -51,7 +52,7 @@ async fn calls_that_wait_for_a_leader_cost_next_to_nothing() {
     assert!(cost < ms(100), "{cost:?} in a second");
 }
 
-/// Runs all calls, this many at once.
+/// Runs all requests with the given concurrency.
 async fn run_all(calls: impl Iterator<Item = impl Future<Output = ()>>, at_once: usize) {
     stream::iter(calls).buffer_unordered(at_once).for_each(|()| async {}).await;
 }
@@ -62,7 +63,8 @@ async fn run_all(calls: impl Iterator<Item = impl Future<Output = ()>>, at_once:
 async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
     const COUNT: usize = 3_000 * SCALE;
     const TTL: Duration = Duration::from_secs(60);
-    // After an election on a busy machine all leases would have their full time again.
+    // Avoid elections on a busy machine, because a new leader would reset all leases to their full
+    // TTL.
     let cluster = Cluster::start_tuned(3, |config| {
         let election_min = Duration::from_secs(5);
         let election_max = Duration::from_secs(6);
@@ -160,7 +162,7 @@ async fn a_new_follower_gets_a_million_names_while_clients_write() {
     let before = written.load(Ordering::Relaxed);
     let peer = cluster.newcomer(4).await;
     change_members(&cluster, leader, addition(4, &peer)).await.unwrap().unwrap();
-    // Refused until the new node has nearly all entries.
+    // The promotion is rejected until the new node has nearly all entries.
     while !matches!(
         change_members(&cluster, leader, MembershipChange::Promote { node: 4 }).await,
         Ok(Ok(_))
@@ -201,8 +203,8 @@ async fn pause_of_writes(cluster: &Cluster, through: NodeId, to: NodeId) -> Dura
     writing.await.unwrap()
 }
 
-/// The first request over a connection that had died with the node's last run was once lost, and
-/// the cluster had no leader until the next election.
+/// After a node restarted, the first request over its dead connection used to be lost, and the
+/// cluster had no leader until the next election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: hands the lead over 20 times"]
 async fn leadership_moves_to_a_restarted_node_as_fast_as_to_any_other() {

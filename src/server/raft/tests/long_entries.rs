@@ -30,7 +30,7 @@ fn long_entry(term: u64, index: u64, len: usize) -> LogEntry {
 const LONG: usize = 1_100_000;
 
 #[tokio::test]
-async fn long_entries_among_short_ones_outlive_a_kill_a_truncation_and_a_purge() {
+async fn long_entries_among_short_ones_survive_a_kill_a_truncation_and_a_purge() {
     let data = directory();
     let mut store = open(data.path()).unwrap().0;
     let all_of = |term| {
@@ -43,7 +43,7 @@ async fn long_entries_among_short_ones_outlive_a_kill_a_truncation_and_a_purge()
     assert_eq!(all(&mut again.0).await, all_of(1).collect::<Vec<_>>());
     close(again);
 
-    // After a long entry, before one, and then with other entries in their place.
+    // Truncate after a long entry and before one, and then append other entries in their place.
     store.truncate_after(Some(LogId::new_term_index(1, 27))).await.unwrap();
     store.truncate_after(Some(LogId::new_term_index(1, 23))).await.unwrap();
     store.blocking_append([long_entry(2, 24, 200_000), entry(2, 25)]).await.unwrap();
@@ -86,7 +86,7 @@ async fn a_purge_of_more_pieces_than_are_deleted_at_once_leaves_no_part_of_an_en
 }
 
 #[tokio::test]
-async fn a_long_entry_is_read_from_disk_after_the_mirror_has_evicted_it() {
+async fn a_long_entry_is_read_from_disk_after_the_cache_has_evicted_it() {
     let data = directory();
     let (mut store, _closed) = LogStore::open(
         &test_world(),
@@ -110,8 +110,8 @@ async fn a_long_entry_is_read_from_disk_after_the_mirror_has_evicted_it() {
     }
 }
 
-/// A long entry whose write was interrupted is there completely or not at all, and all entries
-/// acknowledged before it are there.
+/// After an interrupted write, a long entry is either complete or absent, and all earlier
+/// acknowledged entries survive.
 #[tokio::test]
 async fn a_partly_written_long_entry_is_discarded() {
     tear("journal", 300_000).await;
@@ -129,7 +129,8 @@ async fn tear(file: &str, len: usize) {
         let (second, after) = as_killed(data.path());
         let old = fs::read(before.join(file)).unwrap();
         let whole = fs::read(after.join(file)).unwrap();
-        // After a pause the journal begins again. Then more than one file has changed.
+        // After a pause, the WAL begins a new generation. Retry then, because more than one file
+        // has changed.
         if file != "journal" || old[..8] == whole[..8] {
             break ((first, second), before, old, whole);
         }
@@ -168,7 +169,7 @@ async fn tear(file: &str, len: usize) {
     assert!(torn > 0 && complete > 0, "{torn} torn, {complete} complete");
 }
 
-/// sled may return too little without an error: every missing piece is noticed.
+/// sled may lose data without an error, so every missing piece must be detected.
 #[tokio::test]
 async fn any_missing_piece_is_reported_as_damage() {
     let data = directory();
@@ -223,7 +224,7 @@ async fn leftover_pieces_of_a_purged_entry_are_not_damage() {
 }
 
 #[tokio::test]
-async fn a_start_keeps_no_more_of_the_journal_in_memory_than_the_cache_allows() {
+async fn recovery_keeps_no_more_of_the_wal_in_memory_than_the_cache_allows() {
     let data = directory();
     let mut store = open(data.path()).unwrap().0;
     let expected = Vec::from_iter((0..8).map(|index| long_entry(1, index, 30_000)));

@@ -30,8 +30,7 @@ async fn client(links: Links, peer: &Links, purpose: Purpose) -> PeerClient {
     }
 }
 
-/// Answers each request on the next connection of this purpose, up to `count`, and then closes the
-/// connection.
+/// Responds to up to `count` requests on the next connection, and then closes the connection.
 async fn answer(
     accepted: &mut tokio::sync::mpsc::Receiver<Link>,
     count: usize,
@@ -101,7 +100,7 @@ async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
 }
 
 #[tokio::test]
-async fn the_commits_of_a_steady_writer_travel_with_the_next_entry_and_the_last_one_alone() {
+async fn commit_indexes_piggyback_on_the_next_entry_and_the_last_is_sent_alone() {
     const WRITES: u64 = 200;
     let id = |index| LogId::new_term_index(1, index);
     let request = move |committed, entries| AppendEntriesRequest {
@@ -134,7 +133,7 @@ async fn the_commits_of_a_steady_writer_travel_with_the_next_entry_and_the_last_
             let request = message::decode_request(link.reader.recv().await.unwrap()).unwrap();
             let RaftRequest::Append(append) = request else { panic!("not an append") };
             committed = append.leader_commit.unwrap().index();
-            // Otherwise openraft would take this answer for one to a later request.
+            // Otherwise openraft would mistake this for the response to a later request.
             let number = 2 * committed as usize + append.entries.len();
             assert_eq!(
                 number,

@@ -26,7 +26,7 @@ use crate::raft::log::durable::Fdatasync;
 use crate::raft::log::store::{LogLimits, LogStore};
 use crate::raft::network::NetworkFactory;
 use crate::raft::node::end_node_when_raft_fails;
-use crate::raft::propose::note;
+use crate::raft::propose::propose_internal;
 use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
 use crate::raft::state_machine::{Raft, StateMachine};
 use crate::raft::step::Step;
@@ -93,11 +93,11 @@ where
     Raft::new(1, Arc::new(config), network, store, machine).await.unwrap()
 }
 
-/// Protocol C4: an expiry is appended under the leadership whose timer ran out, or not at all.
-/// openraft compares the leadership when it appends, so that a node that leads again, or was asleep
-/// meanwhile, cannot confuse the two.
+/// Protocol C4: an expiry is appended in the term in which its timer fired, or not at all. openraft
+/// checks the term when it appends, so a node that was paused or re-elected cannot append a stale
+/// expiry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_note_of_an_earlier_leadership_is_not_appended_under_a_later_one() {
+async fn an_internal_step_of_an_earlier_term_is_not_appended_in_a_later_term() {
     let data = temporary();
     let (raft, mut log) = node(&data).await;
     raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await.unwrap();
@@ -113,19 +113,19 @@ async fn a_note_of_an_earlier_leadership_is_not_appended_under_a_later_one() {
     };
     let expiry = Step::Expire { leases: vec![7] };
     let first = lead_after(0).await;
-    note(&raft, first, &expiry).await.unwrap();
+    propose_internal(&raft, first, &expiry).await.unwrap();
     // Another node leads in between.
     let last = log.get_log_state().await.unwrap().last_log_id;
     let vote = Vote::new_committed(first + 1, 2);
     let request =
         AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: None };
     assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
-    assert_eq!(note(&raft, first, &expiry).await, Err(NOT_LEADER));
+    assert_eq!(propose_internal(&raft, first, &expiry).await, Err(NOT_LEADER));
     let second = lead_after(first).await;
-    note(&raft, second, &expiry).await.unwrap();
+    propose_internal(&raft, second, &expiry).await.unwrap();
     let before = log.get_log_state().await.unwrap().last_log_id;
     for other in [first, second + 1] {
-        assert_eq!(note(&raft, other, &expiry).await, Err(NOT_LEADER));
+        assert_eq!(propose_internal(&raft, other, &expiry).await, Err(NOT_LEADER));
     }
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, before);
     raft.shutdown().await.unwrap();
@@ -166,8 +166,8 @@ async fn a_command_redirected_to_the_leader_has_not_been_appended() {
     raft.shutdown().await.unwrap();
 }
 
-/// A peer that votes for everybody and answers heartbeats, but takes entries only once it is
-/// allowed to.
+/// A peer that grants every vote and responds to heartbeats, but accepts entries only once the test
+/// allows it.
 #[derive(Clone)]
 struct GatedPeer {
     takes_entries: watch::Receiver<bool>,
@@ -227,9 +227,9 @@ impl RaftNetworkV2<TypeConfig> for GatedPeer {
     }
 }
 
-/// A new leader does not know how much of its log the former one had committed, until an entry of
-/// its own term is committed (Raft, section 8; rqlite once answered earlier). Heartbeats do not
-/// tell it, so a read has to wait for more than the known commit index.
+/// A new leader does not know how much of its log is committed until an entry of its own term is
+/// committed (Raft paper, section 8; rqlite once responded earlier). Heartbeats do not tell it, so
+/// a read has to wait for more than the known commit index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
     let data = temporary();
@@ -326,10 +326,10 @@ impl RaftLogStorage<TypeConfig> for Panicking {
     }
 }
 
-/// A panic ends openraft's task without a trace in its metrics. The node must exit too, because
-/// nobody restarts a node that still answers.
+/// A panic stops openraft's task without a trace in its metrics. The node must exit too, because
+/// nobody restarts a node that still responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_in_openrafts_task_ends_the_node() {
+async fn a_panic_in_openrafts_task_stops_the_node() {
     let data = temporary();
     let log = log(&data);
     let raft = node_with(network().await, Panicking(log.clone()), log, &data).await;

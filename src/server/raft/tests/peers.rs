@@ -1,4 +1,4 @@
-//! Messages from a broken or hostile peer are refused, and leave nothing behind (protocol T2).
+//! Messages from a faulty or hostile peer are rejected without any lasting effect (protocol T2).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +53,7 @@ fn members(ids: &[NodeId]) -> StoredMembership {
 }
 
 #[test]
-fn impossible_messages_are_refused_and_valid_ones_are_accepted() {
+fn impossible_messages_are_rejected_and_valid_ones_are_accepted() {
     let own = LogProgress { term: 7, committed: Some(id(6, 20)) };
     let check = |request: RaftRequest| check_request(&request, 2, own).is_ok();
     let leads = Vote::new_committed(7, 2);
@@ -115,7 +115,7 @@ fn a_membership_with_an_empty_set_of_voters_or_a_voter_without_an_address_is_not
 }
 
 #[test]
-fn an_answer_with_an_absurd_term_is_refused() {
+fn a_response_with_an_absurd_term_is_rejected() {
     let sent = Vote::new(7, 1);
     let later = Vote::new(9, 2);
     let absurd = Vote::new(u64::MAX, 2);
@@ -132,7 +132,8 @@ fn an_answer_with_an_absurd_term_is_refused() {
     }
 }
 
-/// The answer is not refused: an honest peer may have the vote from a liar, and needs that term.
+/// The response is not rejected, because an honest peer may have got the vote from a hostile one,
+/// and the leader has to catch up with that term.
 #[test]
 fn a_vote_for_the_asking_node_in_a_later_term_only_raises_the_term() {
     let sent = Vote::new_committed(7, 1);
@@ -153,7 +154,7 @@ fn a_vote_for_the_asking_node_in_a_later_term_only_raises_the_term() {
     }
 }
 
-/// Sends these frames to a node, and returns its answer.
+/// Sends these frames to a node, and returns its response.
 async fn say(
     links: &Links,
     to: NodeId,
@@ -232,8 +233,8 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     }
 }
 
-/// Keep-alives of many callers go to the leader in one request. With very many records that request
-/// once exceeded a frame, and all calls through this node failed.
+/// Keep-alives of many clients go to the leader in one RPC. With very many records, that RPC once
+/// exceeded a frame, and all requests through this node failed.
 #[tokio::test]
 async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_requests() {
     let one = links(1).await;

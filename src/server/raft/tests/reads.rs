@@ -1,5 +1,5 @@
-//! Read rounds: many reads share one round, and are linearizable only if the right round answers
-//! each.
+//! Read rounds. Many reads share one round, and are linearizable only if each is served by a round
+//! that began after it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,8 +35,8 @@ async fn join(rounds: &Rounds<u64>) -> Result<u64, FailureReason> {
     rounds.call(()).await.expect("there is room")
 }
 
-/// etcd once answered a retried read with an index from before the retry: writes acknowledged in
-/// between were missing.
+/// etcd once served a retried read with an index from before the retry, and missed writes that were
+/// acknowledged in between.
 #[tokio::test]
 async fn a_read_that_is_tried_again_begins_a_new_round() {
     let (rounds, begun, written, let_end) = gated_rounds();
@@ -54,7 +54,7 @@ async fn a_read_does_not_join_a_round_that_began_before_it() {
     let (rounds, mut begun, written, let_end) = gated_rounds();
     let (first, later) = tokio::join!(join(&rounds), async {
         begun.wait_for(|rounds| *rounds == 1).await.unwrap();
-        // Acknowledged while the first round is under way.
+        // This write is acknowledged while the first round is in progress.
         written.store(7, Ordering::SeqCst);
         let (later, ()) = tokio::join!(join(&rounds), async {
             tokio::task::yield_now().await;

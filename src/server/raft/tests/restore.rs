@@ -61,7 +61,7 @@ fn a_backup_with_names_that_are_now_invalid_is_still_read() {
 /// A backup's checksum shows that it is complete, not that it is consistent. Such a file once gave
 /// a cluster whose fencing tokens went backwards, or one that crashed at each start.
 #[test]
-fn a_backup_whose_parts_do_not_fit_together_is_refused() {
+fn an_inconsistent_backup_is_rejected() {
     let mut table = Table::default();
     let name = "n".parse().unwrap();
     let group = "g".parse().unwrap();

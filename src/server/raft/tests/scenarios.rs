@@ -1,4 +1,4 @@
-//! A node that lags must not answer from its own state.
+//! A lagging node must not respond from its own state.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ fn unregister(name: &str) -> Action {
     Action::Unregister { name: name.parse().unwrap(), token: None }
 }
 
-/// Collects the refusals of a node that receives everything late (protocol C2).
-async fn refusals_of_a_lagging_node_are_as_new_as_the_call(flaws: &[Flaw]) -> Result<(), String> {
+/// Checks the rejections of a node that receives everything late (protocol C2).
+async fn rejections_of_a_lagging_node_are_linearizable(flaws: &[Flaw]) -> Result<(), String> {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let late = leader % 3 + 1;
@@ -54,11 +54,11 @@ async fn refusals_of_a_lagging_node_are_as_new_as_the_call(flaws: &[Flaw]) -> Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_node_does_not_refuse_commands_from_its_stale_state() {
-    refusals_of_a_lagging_node_are_as_new_as_the_call(&[]).await.unwrap();
+async fn a_lagging_node_does_not_reject_commands_based_on_its_stale_state() {
+    rejections_of_a_lagging_node_are_linearizable(&[]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_node_that_reads_locally_is_found_out() {
-    refusals_of_a_lagging_node_are_as_new_as_the_call(&[Flaw::LocalReads]).await.unwrap_err();
+async fn a_lagging_node_that_reads_locally_is_detected() {
+    rejections_of_a_lagging_node_are_linearizable(&[Flaw::LocalReads]).await.unwrap_err();
 }

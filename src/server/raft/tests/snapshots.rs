@@ -1,4 +1,5 @@
-//! Snapshots arrive in pieces, and count only when complete, wherever they are interrupted.
+//! Snapshots arrive in pieces, and take effect only when complete, regardless of where a transfer
+//! is interrupted.
 
 use std::path::Path;
 use std::sync::mpsc::channel;
@@ -300,7 +301,8 @@ async fn a_committed_name_that_is_now_invalid_is_still_applied() {
     );
 }
 
-/// Other nodes may be able to apply the entry. A snapshot without it must not pass for theirs.
+/// Other nodes may be able to apply the entry, so this node's snapshot must not claim to include
+/// it.
 #[tokio::test]
 async fn t6_the_state_ends_before_an_entry_that_cannot_be_applied() {
     let data = directory();
@@ -326,11 +328,11 @@ async fn t6_the_state_ends_before_an_entry_that_cannot_be_applied() {
 
 /// openraft asks for the current snapshot between two entries that it applies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_current_snapshot_is_named_while_the_next_one_waits_for_the_disk() {
+async fn the_current_snapshot_can_be_queried_while_the_next_one_waits_for_the_disk() {
     let data = directory();
     let (arrived, arrivals) = channel();
     let (go, gate) = channel();
-    // The first sync belongs to the opening.
+    // Opening the store takes the first sync.
     go.send(()).unwrap();
     let store = SnapshotStore::open(
         &test_world(),
@@ -391,7 +393,7 @@ async fn old_snapshots_and_entries_are_deleted_while_another_database_is_read() 
     is_deleted.recv_timeout(SOON).expect("the snapshot waits for the reader").unwrap();
     log.purge(LogId::new_term_index(1, 3_000)).await.unwrap();
     let written = async {
-        // Only the journal has the entries at first. The vote goes to sled.
+        // At first the entries are only in the WAL. Saving a vote forces a write to sled.
         log.save_vote(&Vote::new(2, 1)).await.unwrap();
         log.blocking_append(entries(1, 4_000..4_010)).await.unwrap();
     };

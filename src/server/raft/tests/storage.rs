@@ -80,7 +80,8 @@ pub fn as_killed(path: &Path) -> (TempDir, PathBuf) {
         let before = written();
         let to = copy.path().join("copy");
         copy_all(path, &to);
-        // A purge may be under way, and a kill never leaves a mix of two points in time.
+        // Retry if a purge changed the files meanwhile, because a kill never mixes two points in
+        // time.
         if written() == before {
             return (copy, to);
         }
@@ -137,7 +138,7 @@ impl Barrier for Counting {
 
 /// Checks that every acknowledged append, vote and truncation has at least one `fdatasync` before
 /// its acknowledgement.
-async fn every_acknowledgement_is_paid_for(
+async fn every_acknowledgement_follows_a_sync(
     barrier: impl Barrier,
     syncs: Arc<AtomicU64>,
 ) -> Result<(), String> {
@@ -163,7 +164,7 @@ async fn every_acknowledgement_is_paid_for(
 #[tokio::test]
 async fn nothing_is_acknowledged_before_it_is_synced() {
     let syncs = Arc::new(AtomicU64::new(0));
-    every_acknowledgement_is_paid_for(Counting(syncs.clone()), syncs).await.unwrap();
+    every_acknowledgement_follows_a_sync(Counting(syncs.clone()), syncs).await.unwrap();
 }
 
 /// A barrier that does nothing, so that only sled's own flush is left.
@@ -176,8 +177,8 @@ impl Barrier for LostFsync {
 }
 
 #[tokio::test]
-async fn a_store_that_never_syncs_is_found_out() {
-    let verdict = every_acknowledgement_is_paid_for(LostFsync, Arc::default()).await;
+async fn a_store_that_never_syncs_is_detected() {
+    let verdict = every_acknowledgement_follows_a_sync(LostFsync, Arc::default()).await;
     assert_eq!(verdict, Err("an append was acknowledged without fdatasync".into()));
 }
 
@@ -202,7 +203,7 @@ async fn appends_wait_for_the_sync_that_began_after_them_and_are_confirmed_in_or
     let (go, gate) = channel();
     go.send(()).unwrap();
     go.send(()).unwrap();
-    // Two syncs belong to the opening.
+    // Opening the log takes two syncs.
     let mut store = open_with(data.path(), false, Gate { arrived, go: gate }).unwrap();
     arrivals.recv().unwrap();
     arrivals.recv().unwrap();
@@ -212,8 +213,7 @@ async fn appends_wait_for_the_sync_that_began_after_them_and_are_confirmed_in_or
         store.0.append([entry(1, index)], IOFlushed::signal(flushed)).await.unwrap();
         acknowledged.push(when);
         if index == 0 {
-            // The first sync is under way before the other appends come, and must not acknowledge
-            // them.
+            // The first sync starts before the other appends arrive, and must not acknowledge them.
             arrivals.recv().unwrap();
         }
     }
@@ -293,7 +293,7 @@ async fn a_kill_keeps_everything_acknowledged() {
 }
 
 #[tokio::test]
-async fn truncation_and_purge_outlive_a_kill() {
+async fn truncation_and_purge_survive_a_kill() {
     let data = directory();
     let mut store = open(data.path()).unwrap().0;
     for batch in 0..20 {
@@ -327,7 +327,7 @@ async fn a_purge_beyond_the_end_makes_room_for_what_follows_a_snapshot() {
 }
 
 #[tokio::test]
-async fn a_log_longer_than_its_mirror_is_read_whole() {
+async fn a_log_larger_than_its_cache_is_read_completely() {
     let data = directory();
     let mirror_bytes_max = 64 * 1024;
     let (mut store, _closed) = LogStore::open(
@@ -352,7 +352,7 @@ async fn a_log_longer_than_its_mirror_is_read_whole() {
 }
 
 #[tokio::test]
-async fn an_idle_log_notes_how_far_it_is_committed() {
+async fn an_idle_log_persists_its_commit_index() {
     let data = directory();
     let mut store = open(data.path()).unwrap().0;
     store.blocking_append(entries(1, 0..10)).await.unwrap();
@@ -364,8 +364,8 @@ async fn an_idle_log_notes_how_far_it_is_committed() {
     assert_eq!(again.recovery(), None);
 }
 
-/// Entries without their beginning would be applied, or sent to a peer, as if nothing had been
-/// before them.
+/// If a read silently skipped purged entries, the rest would be applied or replicated as if there
+/// were no gap.
 #[tokio::test]
 async fn a_read_that_begins_before_the_log_has_no_hole_in_it() {
     let data = directory();
@@ -422,7 +422,8 @@ async fn leftovers_of_a_kill_during_opening_are_removed() {
     let store = open(data.path()).unwrap();
     store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
     close(store);
-    // sled itself cannot open this: it takes the file for its newest index.
+    // sled alone could not open this directory, because it would mistake the file for its newest
+    // index.
     fs::write(data.path().join("snap.00000000FFFFFFFF.generating"), b"cut short").unwrap();
     let mut again = open_with(data.path(), true, Fdatasync).unwrap().0;
     assert_eq!(all(&mut again).await, entries(1, 0..10));
@@ -492,7 +493,7 @@ fn chunk(range: std::ops::Range<u64>) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_and_a_hole_are_refused_with_one_line() {
+async fn a_flipped_bit_and_a_hole_are_rejected_with_a_one_line_error() {
     let data = directory();
     let store = open(data.path()).unwrap();
     store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
@@ -511,15 +512,15 @@ async fn a_flipped_bit_and_a_hole_are_refused_with_one_line() {
 }
 
 #[tokio::test]
-async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
+async fn a_torn_database_is_rejected_and_left_unchanged() {
     const SEGMENT_LEN: usize = 1 << 20;
     let data = directory();
     let store = open(data.path()).unwrap();
     for batch in 0..40 {
         store.0.clone().blocking_append(entries(1, batch * 200..batch * 200 + 200)).await.unwrap();
     }
-    // The journal can hold half of this log, and would repair the damage. A truncation begins a new
-    // journal, and the next entry overwrites the old one.
+    // The WAL can hold half of this log, and would repair the damage. A truncation begins a new
+    // generation, and the next entry overwrites the old one.
     store.0.clone().truncate_after(Some(LogId::new_term_index(1, 7_998))).await.unwrap();
     store.0.clone().blocking_append([entry(1, 7_999)]).await.unwrap();
     close(store);
@@ -570,7 +571,7 @@ async fn a_torn_database_is_refused_with_one_line_and_left_as_it_is() {
 }
 
 #[test]
-fn a_directory_of_another_node_cluster_or_version_is_refused_with_advice() {
+fn a_directory_of_another_node_cluster_or_version_is_rejected_with_advice() {
     let data = directory();
     let owner = DataOwner { cluster: "blue".into(), node: 1 };
     assert!(!owner.check(&SystemDisk, data.path()).unwrap());
@@ -587,13 +588,13 @@ fn a_directory_of_another_node_cluster_or_version_is_refused_with_advice() {
     fs::write(&file, text).unwrap();
     let other = line(owner);
     assert!(
-        other.contains(&format!("is of format 0, this program reads format {DATA_FORMAT}")),
+        other.contains(&format!("has format 0, but this program reads format {DATA_FORMAT}")),
         "{other}"
     );
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
+fn a_directory_in_use_is_rejected() {
     let data = directory();
     let _open = open(data.path()).unwrap();
     let line = open(data.path()).map(|_| ()).unwrap_err().to_string();

@@ -34,8 +34,8 @@ fn event(revision: u64, name: &str) -> ChangeSet {
     ChangeSet { revision: Revision::Cp(revision), changes }
 }
 
-/// Revisions 1.. with a history of `kept`, and the leader status, which stops the node when it is
-/// dropped.
+/// Returns a watch source that keeps the last `kept` of these revisions, and the leader status.
+/// Dropping the status simulates a stopped node.
 fn node(revisions: u64, kept: usize) -> (WatchSource, watch::Sender<LeaderStatus>) {
     let feed = Feed::new(1, kept);
     let (leader_status, seen) =
@@ -160,7 +160,7 @@ async fn m4_a_watcher_that_is_seconds_behind_gets_a_resync_and_then_the_new_chan
 }
 
 #[tokio::test]
-async fn a_position_that_is_gone_is_refused_or_reported() {
+async fn a_compacted_position_is_rejected_or_reported() {
     let (watches, _leader_status) = node(100, 50);
     assert_eq!(
         watches.after(49, tens()).err(),

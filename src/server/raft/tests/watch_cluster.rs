@@ -9,8 +9,8 @@ use crate::registry::Registry;
 use crate::tests::clusters::raft::{Cluster, command_call};
 use crate::tests::clusters::raft_watches::{begin, next, number, revision};
 
-/// Each lease ends in one revision with all of its entries. A reader that is cut off after each
-/// message, and resumes elsewhere, sees every end once and completely.
+/// Each lease is deleted with all its entries in one revision. A watcher that is disconnected after
+/// each message, and resumes on another node, sees every deletion once and completely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_never_resumes_in_the_middle_of_a_leases_end() {
     const LEASES: usize = 10;

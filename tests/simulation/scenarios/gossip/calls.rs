@@ -1,4 +1,4 @@
-//! Calls that involve several nodes: batches, write quorums, and what a read waits for.
+//! Requests that involve several nodes: batches, write quorums, and reads that wait.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ async fn batch(
 fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
-        // This belongs to another run than the batch, and the count has to include that run too.
+        // This entry comes from a different incarnation than the batch. The acknowledgement count
+        // must cover that incarnation too.
         granted(cluster.register(2, "held", "h").await);
         cluster
             .wait("node 1 sees it", |cluster| async { cluster.owner(1, "held").await.is_some() })
@@ -58,7 +59,7 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
         assert!(matches!(first, Outcome::Granted { .. }), "{first:?}");
         assert!(
             matches!(taken, Outcome::Refused(Refusal::NameTaken { .. })),
-            "one that is refused stops none: {taken:?}"
+            "a rejected command does not stop the batch: {taken:?}"
         );
         assert!(matches!(second, Outcome::Granted { .. }), "{second:?}");
         assert_eq!(*absent, Outcome::Refused(Refusal::NotFound));
@@ -66,7 +67,7 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
         assert!(matches!(last, Outcome::Granted { .. }), "{last:?}");
         assert!(matches!(held, Outcome::Held { .. }), "{held:?}");
         assert_eq!(reply.provenance.acks, Some((3, 3)));
-        // A reply with three acks means that three nodes have it.
+        // Three acknowledgements mean that three nodes have the whole batch.
         assert!(cluster.all_say("y", Some("z")).await && cluster.all_say("x", None).await);
 
         let refused = batch(&cluster, 1, vec![unregister("nobody", None)], 3).await;
@@ -85,7 +86,9 @@ fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
         cluster.cut(&[1, 2]);
-        cluster.wait("node 3 is given up", |cluster| async { cluster.all_down(1, &[3]) }).await;
+        cluster
+            .wait("node 3 is marked as down", |cluster| async { cluster.all_down(1, &[3]) })
+            .await;
         let reply = cluster.execute(1, register("x", "o"), 3).await;
         assert!(matches!(reply.value, Outcome::Granted { .. }), "{reply:?}");
         assert_eq!(reply.provenance.acks, Some((2, 3)));
@@ -96,7 +99,7 @@ fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
 }
 
 #[test]
-fn a9_a_grant_of_another_home_is_ended_and_changed_without_forwarding() {
+fn a9_a_grant_from_another_node_is_updated_and_deleted_without_forwarding() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         let theirs = granted(cluster.register(1, "x", "o").await);
@@ -104,7 +107,7 @@ fn a9_a_grant_of_another_home_is_ended_and_changed_without_forwarding() {
             .wait("node 2 sees it", |cluster| async { cluster.owner(2, "x").await.is_some() })
             .await;
         cluster.cut(&[1]);
-        // Nothing is forwarded: the other node does not even answer.
+        // This succeeds without forwarding, because the other node is unreachable.
         let changed = cluster.execute(
             2,
             Action::Register {
@@ -154,7 +157,7 @@ fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
         assert_eq!(
             reached.value,
             Answer::Refused(Refusal::NotFound),
-            "what it has reached, it has"
+            "the node can serve the revision that it reported"
         );
         cluster.heal();
         let come =
@@ -164,7 +167,7 @@ fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
 }
 
 #[test]
-fn a11_a_read_can_ask_for_a_watchs_position_at_its_own_process_alone() {
+fn a11_a_read_accepts_a_watch_position_only_at_the_process_that_issued_it() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         let watch = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: true };
@@ -201,7 +204,8 @@ fn every_query(lease: &LeaseId) -> Vec<(&'static str, Query)> {
     })
 }
 
-/// Writes at node 1, and checks that a read of all nodes at node 2 has it at once, and its end too.
+/// Writes and deletes at node 1, and checks that a read from all nodes at node 2 sees each change
+/// immediately.
 async fn reads_of_all_nodes_have_the_last_write(cluster: &Cluster) {
     let lease = text("l");
     let finds = async |query: &Query| {
@@ -219,7 +223,8 @@ async fn reads_of_all_nodes_have_the_last_write(cluster: &Cluster) {
         let begin = vec![create_lease(&lease, 600_000), name, join("m", Some(&lease))];
         let end = vec![Action::RevokeLease { lease: lease.clone(), by: None }];
         for (actions, is_there) in [(begin, true), (end, false)] {
-            // Only one push is in flight at a time, so the answer to the read overtakes the second.
+            // Only one push is in flight at a time, so the read's response overtakes the second
+            // push.
             cluster.execute(1, register("first", "o"), 1).await;
             batch(cluster, 1, [vec![unregister("first", None)], actions].concat(), 1).await;
             assert_eq!(finds(&query).await, is_there, "{kind}");
@@ -237,7 +242,7 @@ fn a8_a_quorum_read_of_any_kind_has_the_last_write() {
     });
 }
 
-/// The first question is lost, since node 2 has yet to notice the cut.
+/// The first read request is lost, because node 2 has not noticed the partition yet.
 #[test]
 fn a8_a_quorum_read_finds_its_way_across_a_bridge() {
     simulated(async |_, test| {

@@ -1,4 +1,4 @@
-//! Nodes of `ap` in the test's own process, whose registries are called directly.
+//! `ap` nodes that run in the test's own process, and whose registries are called directly.
 
 mod calls;
 mod nodes;

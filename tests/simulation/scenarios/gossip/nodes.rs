@@ -1,4 +1,4 @@
-//! Whole nodes of `ap`: partitions, restarts, and reads from several nodes.
+//! Complete `ap` nodes: partitions, restarts, and reads from several nodes.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -73,7 +73,7 @@ fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
         }
         granted(cluster.register(1, "only-left", "l").await);
         granted(cluster.register(2, "only-right", "r").await);
-        let noticed = cluster.wait("the sides give each other up", |cluster| async {
+        let noticed = cluster.wait("the sides mark each other as down", |cluster| async {
             cluster.all_down(1, &[2, 3]) && cluster.all_down(2, &[1]) && cluster.all_down(3, &[1])
         });
         let noticed = noticed.await;
@@ -91,8 +91,8 @@ fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
                 && cluster.nodes.values().all(|node| node.gossip.status().conflicts == 20)
         });
         let healed = healed.await;
-        println!("given up after {noticed:?}, agreed {healed:?} after the heal");
-        // Each was registered on the left first.
+        println!("marked as down after {noticed:?}, agreed {healed:?} after the heal");
+        // Each name was registered on the left side first.
         for at in 0..20 {
             assert!(cluster.all_say(&format!("contested-{at}"), Some("left")).await);
         }
@@ -177,7 +177,7 @@ fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
 fn a_node_that_stops_replicates_its_writes_first() {
     simulated(async |_, test| {
         let mut cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
-        // A node owes its peers nothing until all have met.
+        // A node does not have to flush its writes to peers that it has not met, so wait for them.
         cluster
             .wait("all have met", |cluster| async {
                 cluster.execute(1, register("first", "words"), 3).await.provenance.acks
@@ -188,7 +188,7 @@ fn a_node_that_stops_replicates_its_writes_first() {
         cluster.nodes[&1].gossip.stop().await;
         let gone = cluster.nodes.remove(&1).unwrap();
         cluster
-            .wait("it is given up", |cluster| async {
+            .wait("the node is marked as down", |cluster| async {
                 cluster.all_down(2, &[1]) && cluster.all_down(3, &[1])
             })
             .await;
@@ -198,7 +198,7 @@ fn a_node_that_stops_replicates_its_writes_first() {
 }
 
 #[test]
-fn a_restarted_node_takes_the_state_back_before_it_serves() {
+fn a_restarted_node_fetches_the_state_before_it_serves() {
     simulated(async |_, test| {
         let mut cluster = Cluster::start_in(world_of(&test), 3, GossipFlaws::default()).await;
         for at in 0..50 {
@@ -223,7 +223,7 @@ fn a_restarted_node_takes_the_state_back_before_it_serves() {
 }
 
 #[test]
-fn the_time_in_which_the_machine_was_suspended_counts() {
+fn time_spent_suspended_counts_towards_lease_expiry() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 1, GossipFlaws::default()).await;
         cluster
@@ -267,14 +267,14 @@ fn the_id_of_a_long_lease_is_freed_in_slices() {
 }
 
 #[test]
-fn leases_end_and_writes_go_on_while_the_disk_hangs_under_the_clock_mark() {
+fn leases_expire_and_writes_continue_while_writing_the_clock_mark_hangs() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 1, GossipFlaws::default()).await;
         let mark = || test.world().disk.read(&cluster.directory.path().join("1/ap/clock")).unwrap();
         let before = mark();
         let began = Instant::now();
         test.machine().change_disk(|disk| disk.hangs = true);
-        // The mark is due, and has not been passed.
+        // The clock mark is due to be rewritten, but the clock has not passed it yet.
         cluster.clock.ahead_ms.store(40_000, Ordering::Relaxed);
         cluster
             .execute(1, Action::CreateLease { lease: None, ttl_ms: 1_000, credential: None }, 1)
@@ -284,7 +284,7 @@ fn leases_end_and_writes_go_on_while_the_disk_hangs_under_the_clock_mark() {
                 cluster.nodes[&1].gossip.status().leases == 0
             })
             .await;
-        // Now it has been passed.
+        // Now the clock has passed the mark.
         cluster.clock.ahead_ms.store(100_000, Ordering::Relaxed);
         granted(cluster.register(1, "name", "o").await);
         assert!(
@@ -299,7 +299,7 @@ fn leases_end_and_writes_go_on_while_the_disk_hangs_under_the_clock_mark() {
 }
 
 #[test]
-fn planted_flaws_show_after_a_partition_of_whole_nodes() {
+fn injected_bugs_are_visible_after_a_partition_of_complete_nodes() {
     simulated(async |_, test| {
         let flaws = GossipFlaws { transfer_without_version: true, ..GossipFlaws::default() };
         let forgetful = Cluster::start_in(world_of(&test), 3, flaws).await;

@@ -1,4 +1,4 @@
-//! Watches of whole nodes (protocol A10): starting, resuming, certainty, overflow.
+//! Watches on complete nodes (protocol A10): starting, resuming, unsure events and overflow.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ async fn watch(cluster: &Cluster, node: u64, from: WatchFrom) -> Result<Reader, 
 
 async fn next(reader: &mut Reader) -> WatchMessage {
     let next = tokio::time::timeout(Duration::from_secs(20), reader.next());
-    next.await.expect("a message arrives").expect("the watch goes on")
+    next.await.expect("a message arrives").expect("the watch stays open")
 }
 
 /// Reads up to the registration of this name. Returns the changes, and the last position.
@@ -94,7 +94,7 @@ fn a_watch_sends_the_current_state_and_then_the_changes() {
             }
         };
         assert!(synced.is_some());
-        assert_eq!(names.len(), 1_199, "what is not wanted is not sent");
+        assert_eq!(names.len(), 1_199, "only matching entries are sent");
         // Later changes are sent in order, and nothing else.
         granted(cluster.register(1, "another", "o").await);
         cluster.execute(1, unregister("jobs/0007", None), 1).await;
@@ -104,7 +104,7 @@ fn a_watch_sends_the_current_state_and_then_the_changes() {
     });
 }
 
-/// Runs commands of every kind, and returns their changes in words, one list for each event.
+/// Runs commands of every kind, and returns descriptions of their changes, one list per event.
 async fn events_of_commands(registry: &dyn Registry) -> Vec<Vec<String>> {
     let request = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: false };
     let mut reader = registry.watch(request, soon()).await.unwrap();
@@ -165,7 +165,7 @@ fn a10_the_same_commands_make_the_same_events_in_both_modes() {
     });
 }
 
-/// Returns the names that a watcher gets when it resumes at its process, after it has missed five.
+/// Returns the names that a watcher receives when it misses five, and resumes at the same process.
 async fn resumed(test: &Process, flaws: &[Flaw], from: fn(Position) -> WatchFrom) -> Vec<String> {
     let cluster = Cluster::start_in(world_of(test), 2, GossipFlaws::default()).await;
     let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
@@ -194,13 +194,13 @@ fn a10_a_watch_resumes_at_its_process_with_exactly_what_it_has_missed() {
 }
 
 #[test]
-fn a_watch_that_drops_on_resume_is_found_out() {
+fn a_watch_that_drops_events_on_resume_is_detected() {
     simulated(async |_, test| {
         assert_eq!(resumed(&test, &[Flaw::DropOnResume], WatchFrom::Resume).await, ["last"]);
     });
 }
 
-/// Checks that `after=` is refused, and that a resumed watch begins with `resync` and then goes on.
+/// Checks that `after=` is rejected, and that a resumed watch sends `resync` and then continues.
 async fn cannot_resume(cluster: &Cluster, node: u64, from: &Position, name: &str) {
     let refused = watch(cluster, node, WatchFrom::After(from.clone())).await;
     assert!(matches!(refused, Err(WatchFailure::Compacted { .. })), "{name}");
@@ -248,7 +248,7 @@ fn a10_a_position_of_another_process_or_beyond_the_history_gets_a_resync() {
 }
 
 #[test]
-fn a10_a_watch_continues_a_list_by_the_revision_of_its_answer() {
+fn a10_a_watch_continues_from_the_revision_of_a_list_response() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         let list = async || {
@@ -257,7 +257,7 @@ fn a10_a_watch_continues_a_list_by_the_revision_of_its_answer() {
             let Answer::Entries { entries, next: None } = reply.value else { panic!("{reply:?}") };
             (View::from_iter(entries), WatchFrom::After(reply.revision.into()))
         };
-        // The node has made no events before its first watch, and must not pass over what it lacks.
+        // A node records no events before its first watch, and must not silently skip that gap.
         let (_, unwatched) = list().await;
         cluster.execute(2, register("old", "o"), 2).await;
         assert!(matches!(watch(&cluster, 1, unwatched).await, Err(WatchFailure::Compacted { .. })));
@@ -313,7 +313,7 @@ fn a10_a_candidate_waits_for_a_name_by_the_revision_of_its_holder() {
     });
 }
 
-/// Reads until a member leaves. Returns the last that was said about the node's certainty by then.
+/// Reads until a member leaves, and returns the last `Sure` or `Unsure` event before that.
 async fn certainty_at_leave(reader: &mut Reader) -> Option<WatchEvent> {
     let mut certainty = None;
     loop {
@@ -331,11 +331,11 @@ async fn certainty_at_leave(reader: &mut Reader) -> Option<WatchEvent> {
 
 async fn until_sure(reader: &mut Reader) {
     let sure = async { while next(reader).await.event != WatchEvent::Sure {} };
-    tokio::time::timeout(Duration::from_secs(30), sure).await.expect("it is told");
+    tokio::time::timeout(Duration::from_secs(30), sure).await.expect("the watcher is notified");
 }
 
 #[test]
-fn a15_a_watcher_gets_unsure_before_an_end_that_a_cut_has_caused_however_late_it_reads() {
+fn a15_even_a_slow_watcher_gets_unsure_before_a_removal_caused_by_a_partition() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         let mut quick = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
@@ -413,7 +413,7 @@ fn a_stopped_node_ends_its_watches() {
         let cluster = Cluster::start_in(world_of(&test), 2, GossipFlaws::default()).await;
         let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
         position(&mut reader).await;
-        // Another position comes though nothing changes.
+        // The watch sends another position even though nothing has changed.
         position(&mut reader).await;
         cluster.nodes[&1].gossip.stop().await;
         let rest = async { while reader.next().await.is_some() {} };

@@ -1,4 +1,4 @@
-//! Batches of `cp`: each is one log entry, so either all of its commands are applied or none.
+//! `cp` batches. Each batch is one log entry, so either all its commands are applied or none are.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::clusters::register;
 use crate::scenarios::simulated;
 
 #[test]
-fn a_batch_is_carried_out_in_order_and_a_refusal_stops_nothing() {
+fn a_batch_is_applied_in_order_and_continues_after_a_rejection() {
     simulated(async |_, test| {
         let cluster = start(&test, 1).await;
         cluster.leader().await;
@@ -44,8 +44,8 @@ fn a_batch_is_carried_out_in_order_and_a_refusal_stops_nothing() {
     });
 }
 
-/// Two callers once shared an entry and its last revision. The first one watched from that revision
-/// on, and never heard of the second one's change.
+/// Regression test: two requests that shared a log entry both got its last revision. The first
+/// client watched from that revision, and missed the second client's change.
 #[test]
 fn callers_that_share_a_log_entry_have_outcomes_and_revisions_of_their_own() {
     simulated(async |_, test| {
@@ -55,7 +55,7 @@ fn callers_that_share_a_log_entry_have_outcomes_and_revisions_of_their_own() {
             let node = &cluster.nodes[&through];
             let before = node.log_extent().last.unwrap();
             let calls = (0..100).map(|at| {
-                // Every second command is refused, or causes a refusal.
+                // Commands compete in pairs for one name, so one of each pair is rejected.
                 let action = register(&format!("n{through}-{}", at / 2), &format!("owner-{at}"));
                 let call = command_call(20_000);
                 async move { node.registry.execute(action, &call).await.unwrap() }
@@ -84,12 +84,12 @@ fn callers_that_share_a_log_entry_have_outcomes_and_revisions_of_their_own() {
     });
 }
 
-/// Leaders die during batches. Each batch is found as a whole or not at all, and an acknowledged
-/// one as a whole.
+/// Leaders crash during batches. Every batch must be atomic, and every acknowledged batch must
+/// survive.
 #[test]
 fn a_batch_is_applied_as_a_whole_or_not_at_all_when_leaders_change() {
     simulated(async |simulation, test| {
-        // Slow links keep the number of batches small, and each one under way for long.
+        // Slow links limit the number of batches, and keep each one in flight for longer.
         simulation.set_latency(20);
         const LEN: usize = 40;
         let mut cluster = start(&test, 3).await;
@@ -103,7 +103,7 @@ fn a_batch_is_applied_as_a_whole_or_not_at_all_when_leaders_change() {
                 let until = Instant::now() + Duration::from_millis(900);
                 while Instant::now() < until {
                     let prefix = format!("r{round}b{}-", sent.len());
-                    // Several pieces each.
+                    // Each batch is large enough to be split into several pieces.
                     let actions =
                         (0..LEN).map(|at| with_meta(&format!("{prefix}{at}"), 4_000)).collect();
                     let result = registry.batch(actions, &command_call(1_500)).await;

@@ -1,4 +1,4 @@
-//! Writes and reads of `cp` through any node, in a majority and in a minority.
+//! `cp` writes and reads through any node, in a majority and in a minority.
 
 use std::time::Duration;
 
@@ -58,9 +58,8 @@ fn the_cluster_survives_its_leader_which_returns_as_a_follower() {
     });
 }
 
-/// Returns whether a minority may give this answer: a refusal or an unknown result, but never an
-/// outcome.
-fn says_no(outcome: &Result<Outcome, CommandFailure>) -> bool {
+/// Returns whether a minority may return this result: not applied or unknown, but never applied.
+fn is_minority_failure(outcome: &Result<Outcome, CommandFailure>) -> bool {
     match outcome {
         Ok(_) => false,
         Err(CommandFailure::NotApplied(reason)) => {
@@ -70,13 +69,13 @@ fn says_no(outcome: &Result<Outcome, CommandFailure>) -> bool {
     }
 }
 
-async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
+async fn assert_minority_rejects_writes(test: &Process, with_leader: bool) {
     let cluster = start(test, 3).await;
     let leader = cluster.leader().await;
     assert!(is_granted(&cluster.register(leader, "old", "a").await));
     let alone = if with_leader { leader } else { leader % 3 + 1 };
     let majority = (1..=3).filter(|id| *id != alone).collect::<Vec<_>>();
-    // So the node has applied the write.
+    // This read ensures that the node has applied the write.
     assert_eq!(
         cluster.whereis(alone, "old", Consistency::Linearizable).await,
         Ok(Some("a".into()))
@@ -91,7 +90,7 @@ async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
             .execute(register(&name, "m"), &command_call(1_000))
             .await
             .map(|r| r.value);
-        assert!(says_no(&outcome), "{outcome:?}");
+        assert!(is_minority_failure(&outcome), "{outcome:?}");
         assert!(began.elapsed() < Duration::from_millis(1_010), "took {:?}", began.elapsed());
         if let Err(CommandFailure::NotApplied(_)) = outcome {
             not_applied.push(name);
@@ -105,7 +104,7 @@ async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
             "{read:?}"
         );
     }
-    // By now the node knows, and says so at once.
+    // By now the node knows that it has no quorum, and fails immediately.
     let began = Instant::now();
     let log_before = cluster.nodes[&alone].log_extent().last;
     let outcome = cluster.register(alone, "late", "m").await;
@@ -130,7 +129,7 @@ async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
         registry.ready(Instant::now() + Duration::from_secs(2)).await,
         Err(FailureReason::NoQuorum)
     );
-    // None of the three calls has waited for an answer that cannot come, which would take an
+    // None of the three requests waited for the unreachable peers, which would have taken an
     // election timeout each.
     assert!(began.elapsed() < timing().election_max, "took {:?}", began.elapsed());
 
@@ -139,7 +138,7 @@ async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
     assert!(is_granted(&cluster.register(majority[1], "newer", "b").await));
 
     cluster.cut(&[]);
-    // The node refuses until it hears the others again.
+    // The node rejects requests until it hears from its peers again.
     let healed = Instant::now();
     loop {
         match cluster.whereis(alone, "newer", Consistency::Linearizable).await {
@@ -152,26 +151,26 @@ async fn a_cut_off_minority_refuses(test: &Process, with_leader: bool) {
     tokio::time::sleep(Duration::from_millis(500)).await;
     for name in not_applied {
         let found = cluster.whereis(alone, &name, Consistency::Linearizable).await;
-        assert_eq!(found, Ok(None), "{name} was refused as not applied");
+        assert_eq!(found, Ok(None), "{name} was reported as not applied");
     }
 }
 
 #[test]
-fn a_minority_with_the_old_leader_refuses_writes_and_never_applies_them() {
+fn a_minority_with_the_old_leader_rejects_writes_and_never_applies_them() {
     simulated(async |_, test| {
-        a_cut_off_minority_refuses(&test, true).await;
+        assert_minority_rejects_writes(&test, true).await;
     });
 }
 
 #[test]
-fn a_minority_without_a_leader_refuses_writes_and_never_applies_them() {
+fn a_minority_without_a_leader_rejects_writes_and_never_applies_them() {
     simulated(async |_, test| {
-        a_cut_off_minority_refuses(&test, false).await;
+        assert_minority_rejects_writes(&test, false).await;
     });
 }
 
 #[test]
-fn a_call_that_may_not_be_forwarded_names_the_leader() {
+fn a_request_that_may_not_be_forwarded_returns_the_leader() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
@@ -241,10 +240,10 @@ fn a_restarted_node_does_not_show_an_older_state_than_before() {
     });
 }
 
-/// A leader with this flaw acknowledges writes in a minority, and loses them when the links are
-/// restored.
+/// A leader with this injected bug acknowledges writes in a minority, and loses them when the
+/// partition heals.
 #[test]
-fn the_planted_early_acknowledgement_loses_what_it_acknowledged() {
+fn the_injected_early_acknowledgement_loses_acknowledged_writes() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
@@ -271,7 +270,7 @@ fn the_planted_early_acknowledgement_loses_what_it_acknowledged() {
 }
 
 #[test]
-fn the_planted_local_read_shows_an_old_state() {
+fn the_injected_local_read_returns_stale_data() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         let leader = cluster.leader().await;

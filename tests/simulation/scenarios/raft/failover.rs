@@ -28,7 +28,7 @@ fn a_leader_whose_process_has_ended_is_replaced_before_any_election_timeout() {
         for count in [3, 5] {
             let mut cluster = start_tuned(&test, count, long_timeouts).await;
             let mut left = (1..=count).collect::<Vec<_>>();
-            // As long as the remaining nodes are a majority.
+            // Keep stopping leaders while the remaining nodes form a majority.
             while left.len() as u64 * 2 > count + 1 {
                 let leader = cluster.leader_among(&left).await;
                 cluster.register(leader, &format!("n{leader}"), "a").await.unwrap();
@@ -55,8 +55,8 @@ impl Barrier for StalledDisk {
     }
 }
 
-/// Node 2 is the first candidate. Node 3's turn comes after 750 ms, while it writes its vote for
-/// node 2.
+/// Node 2 campaigns first. Node 3's turn comes after 750 ms, while it is still persisting its vote
+/// for node 2.
 #[test]
 fn a_voter_that_is_still_writing_its_vote_does_not_run_against_its_candidate() {
     simulated(async |_, test| {
@@ -71,7 +71,7 @@ fn a_voter_that_is_still_writing_its_vote_does_not_run_against_its_candidate() {
         });
         let mut cluster = cluster.await;
         assert_eq!(cluster.leader().await, 1);
-        // The first entries have to be on all disks before these stall.
+        // The first entries must reach all disks before the disks stall.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let term = cluster.nodes[&1].status().term;
         LEADER_STOPPED.get_or_init(Instant::now);
@@ -83,7 +83,7 @@ fn a_voter_that_is_still_writing_its_vote_does_not_run_against_its_candidate() {
 }
 
 #[test]
-fn a_leader_that_was_restarted_at_once_is_replaced_before_any_election_timeout() {
+fn a_leader_that_restarts_immediately_is_replaced_before_any_election_timeout() {
     simulated(async |_, test| {
         let mut cluster = start_tuned(&test, 3, long_timeouts).await;
         let leader = cluster.leader().await;
@@ -95,8 +95,9 @@ fn a_leader_that_was_restarted_at_once_is_replaced_before_any_election_timeout()
     });
 }
 
-/// Without TLS a peer can impersonate the leader, name a port where nobody listens, and hang up. If
-/// one follower believes this, the others refuse it. Only a deceived majority elects a new leader.
+/// Without TLS, a peer can impersonate the leader, advertise a closed port, and disconnect. If only
+/// one follower is deceived, the others reject its campaign. Only a deceived majority elects a new
+/// leader.
 #[test]
 fn one_follower_that_suspects_the_leader_cannot_depose_it() {
     simulated(async |_, test| {
@@ -139,9 +140,9 @@ fn one_follower_that_suspects_the_leader_cannot_depose_it() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_is_replaced_sooner_than_one_that_is_busy() {
+fn a_partitioned_leader_is_replaced_sooner_than_a_busy_one() {
     simulated(async |_, test| {
-        // A busy leader has both timeouts, one after the other: twelve seconds at least.
+        // Replacing a busy leader takes both timeouts in sequence, which is at least 12 s.
         let cluster = start_tuned(&test, 3, |config| {
             let election_min = Duration::from_secs(4);
             let election_max = Duration::from_secs(8);

@@ -1,4 +1,4 @@
-//! Leases of `cp` on three nodes (protocol C4 and C5).
+//! `cp` leases on three nodes (protocol C4 and C5).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,8 +31,8 @@ fn register(name: &str, owner: &str, lease: &str, condition: Condition) -> Actio
     Action::Register { name, owner, meta, lease: Some(id(lease)), condition }
 }
 
-/// Repeats a keep-alive until it has an answer.
-async fn surely_keep(cluster: &Cluster, node: NodeId, lease: &str) -> KeepAliveResult {
+/// Retries a keep-alive until it gets a definite result.
+async fn retry_keep_alive(cluster: &Cluster, node: NodeId, lease: &str) -> KeepAliveResult {
     let began = Instant::now();
     loop {
         match keep(cluster, node, lease).await {
@@ -65,7 +65,7 @@ async fn when_free(cluster: &Cluster, node: NodeId, name: &str) -> Instant {
 }
 
 #[test]
-fn a_lease_is_kept_alive_through_any_node_and_its_entries_end_when_keep_alives_stop() {
+fn a_lease_is_kept_alive_through_any_node_and_expires_when_keep_alives_stop() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         cluster.leader().await;
@@ -83,12 +83,12 @@ fn a_lease_is_kept_alive_through_any_node_and_its_entries_end_when_keep_alives_s
         for node in [1, 2, 3, 1] {
             tokio::time::sleep(Duration::from_millis(1_200)).await;
             sent = Instant::now();
-            assert!(surely_keep(&cluster, node, &lease).await.is_ok(), "ended early");
+            assert!(retry_keep_alive(&cluster, node, &lease).await.is_ok(), "ended early");
         }
         let held = when_free(&cluster, 3, "x").await - sent;
         assert!((1_500..2_000).contains(&held.as_millis()), "ended after {held:?}");
-        assert_eq!(surely_keep(&cluster, 2, &lease).await, Err(Refusal::LeaseExpired));
-        assert_eq!(surely_keep(&cluster, 2, "never").await, Err(Refusal::LeaseUnknown));
+        assert_eq!(retry_keep_alive(&cluster, 2, &lease).await, Err(Refusal::LeaseExpired));
+        assert_eq!(retry_keep_alive(&cluster, 2, "never").await, Err(Refusal::LeaseUnknown));
         assert_eq!(status(&cluster, 1, &lease).await, Err(Refusal::LeaseExpired));
     });
 }
@@ -131,7 +131,7 @@ fn keeping_many_leases_alive_writes_nothing_to_the_log() {
 }
 
 #[test]
-fn a_new_leader_restarts_every_ttl_and_ends_abandoned_leases() {
+fn a_new_leader_restarts_every_ttl_and_expires_abandoned_leases() {
     simulated(async |_, test| {
         let mut cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
@@ -147,7 +147,7 @@ fn a_new_leader_restarts_every_ttl_and_ends_abandoned_leases() {
                 began.elapsed() < Duration::from_millis(TTL_MS + 2_000),
                 "a dead lease lives on"
             );
-            let kept = surely_keep(&cluster, other, "k").await;
+            let kept = retry_keep_alive(&cluster, other, "k").await;
             assert!(kept.is_ok(), "ended early: {kept:?}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -157,7 +157,7 @@ fn a_new_leader_restarts_every_ttl_and_ends_abandoned_leases() {
     });
 }
 
-/// Every lease has its full time again, so the next leader needs no notes.
+/// A new leader restarts every lease's TTL, so remaining times do not have to be persisted.
 #[test]
 fn a_new_leader_writes_nothing_about_leases_to_the_log() {
     simulated(async |_, test| {
@@ -173,15 +173,15 @@ fn a_new_leader_writes_nothing_about_leases_to_the_log() {
         let log =
             || (cluster.nodes[&leader].status().term, cluster.nodes[&leader].log_extent().last);
         let before = log();
-        assert!(surely_keep(&cluster, leader, "kept").await.is_ok());
-        // Long enough for a leader that would write its timers down once a second.
+        assert!(retry_keep_alive(&cluster, leader, "kept").await.is_ok());
+        // This is long enough to catch a leader that checkpoints its timers once a second.
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         assert_eq!(log(), before);
     });
 }
 
 #[test]
-fn the_entries_of_a_lease_are_shown_with_its_time_and_end_with_its_revocation() {
+fn a_lease_reports_its_entries_and_remaining_time_and_revoking_it_deletes_the_entries() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         cluster.leader().await;
@@ -196,7 +196,7 @@ fn the_entries_of_a_lease_are_shown_with_its_time_and_end_with_its_revocation() 
         assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(EndTime::Now));
         assert_eq!(holder(&cluster, 1, "x").await, None);
         assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(EndTime::Before));
-        assert_eq!(surely_keep(&cluster, 1, "l").await, Err(Refusal::LeaseExpired));
+        assert_eq!(retry_keep_alive(&cluster, 1, "l").await, Err(Refusal::LeaseExpired));
     });
 }
 
@@ -229,14 +229,14 @@ fn a_holder_finds_a_takeover_at_any_node_and_nobody_else_renews_its_lease() {
     });
 }
 
-/// Only a leader may propose an expiry, and no other node can have it proposed (protocol C4).
+/// Only the leader may propose an expiry, and other nodes cannot forward one to it (protocol C4).
 #[test]
-fn an_expiry_that_another_node_passes_on_is_refused_and_the_lease_lives() {
+fn a_forwarded_expiry_is_rejected_and_the_lease_survives() {
     simulated(async |_, test| {
         let mut cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
         execute(&cluster, leader, create("l", 60_000)).await;
-        // A stopped node whose address and id somebody else uses now.
+        // Stop a node, and impersonate it with its address and id.
         let deposed = leader % 3 + 1;
         cluster.stop(deposed).await;
         let links = cluster.stranger(deposed).await;
@@ -250,7 +250,7 @@ fn an_expiry_that_another_node_passes_on_is_refused_and_the_lease_lives() {
             let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, until).await;
             assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{step:?}: {reply:?}");
         }
-        assert!(surely_keep(&cluster, leader, "l").await.is_ok());
+        assert!(retry_keep_alive(&cluster, leader, "l").await.is_ok());
     });
 }
 
@@ -285,7 +285,7 @@ fn nothing_is_bound_to_the_lease_of_another_credential() {
     });
 }
 
-/// Returns how a leader that has just been cut off answers a keep-alive.
+/// Returns a leader's response to a keep-alive just after the leader was partitioned.
 async fn cut_off(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, CommandFailure> {
     let flawed = |config: &mut RaftConfig| {
         config.flaws = [Flaw::KeepAliveWithoutRound].into_iter().collect()
@@ -298,7 +298,7 @@ async fn cut_off(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, Com
     cluster.cut(&[leader]);
     let registry = cluster.nodes[&leader].registry.clone();
     let asked = KeepAlive { leases: vec![id("l")], ..KeepAlive::default() };
-    // At once: later the leader knows that it is alone.
+    // Send it immediately, before the leader notices that it is isolated.
     registry
         .keep_alive(asked, &command_call(2_000))
         .await
@@ -306,7 +306,7 @@ async fn cut_off(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, Com
 }
 
 #[test]
-fn a_leader_that_is_cut_off_keeps_no_lease_alive() {
+fn a_partitioned_leader_does_not_acknowledge_keep_alives() {
     simulated(async |_, test| match cut_off(&test, false).await {
         Err(
             CommandFailure::NotApplied(FailureReason::NoLeader | FailureReason::NoQuorum)
@@ -317,14 +317,14 @@ fn a_leader_that_is_cut_off_keeps_no_lease_alive() {
 }
 
 #[test]
-fn the_planted_keep_alive_without_a_round_is_answered_by_a_leader_that_is_cut_off() {
+fn the_injected_keep_alive_without_a_round_succeeds_at_a_partitioned_leader() {
     simulated(async |_, test| {
         assert!(matches!(cut_off(&test, true).await, Ok(Ok(_))));
     });
 }
 
 #[test]
-fn the_planted_early_expiry_ends_a_lease_early() {
+fn the_injected_early_expiry_expires_a_lease_before_its_ttl() {
     simulated(async |_, test| {
         let cluster = start(&test, 1).await;
         cluster.leader().await;

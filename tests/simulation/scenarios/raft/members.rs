@@ -25,9 +25,9 @@ fn removed_nodes(cluster: &Cluster, at: NodeId) -> BTreeSet<NodeId> {
 }
 
 /// Waits until the condition holds.
-async fn until(what: &str, is_so: impl Fn() -> bool) {
+async fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
-    while !is_so() {
+    while !condition() {
         assert!(Instant::now() < deadline, "{what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -85,7 +85,7 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
             change(&cluster, leader, MembershipChange::Promote { node: 4 }).await,
             member(Role::Voter, false)
         );
-        // The new node is like any other: it answers, and knows who leads.
+        // The new node serves requests and knows the leader, like any other node.
         assert_eq!(
             cluster.whereis(4, "before", Consistency::Linearizable).await,
             Ok(Some("a".into()))
@@ -103,7 +103,7 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
         let gone = Ok(Err(ChangeRefusal::Removed { node: follower }));
         assert_eq!(change(&cluster, 4, MembershipChange::Promote { node: follower }).await, gone);
 
-        // A node that has only a snapshot, and not the log before it, knows as well.
+        // A node that restarts from a snapshot, without the earlier log, also knows of the removal.
         let rest =
             [1, 2, 3, 4].into_iter().filter(|node| *node != follower).collect::<Vec<NodeId>>();
         for node in &rest {
@@ -155,14 +155,14 @@ fn a_follower_does_not_forward_the_removal_of_another_node() {
 }
 
 #[test]
-fn a_change_that_would_lose_the_majority_is_refused_but_a_dead_node_can_be_removed() {
+fn a_change_that_would_lose_the_majority_is_rejected_but_a_dead_node_can_be_removed() {
     simulated(async |_, test| {
         let mut cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
         let dead = leader % 3 + 1;
         let live = (leader + 1) % 3 + 1;
         cluster.stop(dead).await;
-        // The node is given up after two election timeouts.
+        // The node is considered unreachable after two election timeouts.
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         let outcome = change_members(&cluster, live, MembershipChange::Remove { node: live }).await;
         assert_eq!(outcome, Ok(Err(ChangeRefusal::QuorumAtRisk { voters: 2, in_reach: 1 })));
@@ -286,8 +286,8 @@ fn the_next_leader_finishes_an_interrupted_change() {
             });
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             cluster.cut(&[leader]);
-            // Not requested from or through the removed node: if the change was made before the
-            // cut, that node is never notified.
+            // Avoid the removed node. If the change committed before the partition, that node is
+            // never notified.
             let next = others[0];
             let beside = others[1];
             until("those that stay have another leader", || {
@@ -296,14 +296,14 @@ fn the_next_leader_finishes_an_interrupted_change() {
             })
             .await;
             // The change was either completed or never begun.
-            until("no two majorities are asked any more", || {
+            until("joint consensus has ended", || {
                 let roster = cluster.nodes[&next].roster().borrow().clone();
                 !roster.is_joint()
             })
             .await;
-            // The node that was cut off does not claim what it cannot know.
+            // If the partitioned node reported success, the change must have been applied.
             if let Ok(Ok(Ok(MembershipOutcome::Removed { .. }))) = asked.await {
-                until("what was acknowledged is so", || {
+                until("the acknowledged change is applied", || {
                     removed_nodes(&cluster, next) == [victim].into()
                 })
                 .await;

@@ -1,4 +1,4 @@
-//! Nodes of `cp` in the test's own process, whose registries are called directly.
+//! `cp` nodes that run in the test's own process, and whose registries are called directly.
 
 mod batch;
 mod cluster;

@@ -1,5 +1,5 @@
-//! Scenarios that break a replicated table if it answers from one node's local state, or claims
-//! more about a failed command than it knows.
+//! Scenarios that expose a node that serves reads from its local state, or that reports a definite
+//! outcome for a command whose outcome it cannot know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ async fn all_names(node: &RaftNode) -> BTreeSet<String> {
     }
 }
 
-/// Names that were sent, each with its token or the reason why there is none.
+/// The names that were written, each with its fencing token or its failure.
 type WriteResults = Vec<(String, Result<u64, CommandFailure>)>;
 
 async fn write_for_a_while(
@@ -74,12 +74,12 @@ async fn write_for_a_while(
     results
 }
 
-/// Leaders are cut off again and again during writes through every node. Acknowledged names are
-/// there once; names called "not applied" are not there, and do not appear later (protocol C1, C3).
+/// Leaders are repeatedly partitioned during writes through every node. Each acknowledged name must
+/// exist once. A name reported as "not applied" must never appear (protocol C1, C3).
 #[test]
-fn reported_outcomes_are_true_while_leaders_are_cut_off() {
+fn reported_outcomes_are_true_while_leaders_are_partitioned() {
     simulated(async |simulation, test| {
-        // Slow links keep the number of writes small, and each one under way for long.
+        // Slow links limit the number of writes, and keep each one in flight for longer.
         simulation.set_latency(20);
         let cluster = start(&test, 3).await;
         cluster.leader().await;
@@ -118,7 +118,7 @@ fn reported_outcomes_are_true_while_leaders_are_cut_off() {
                 }
                 Err(CommandFailure::NotApplied(_)) => {
                     counts[1] += 1;
-                    assert!(!found.contains(name), "{name} was called not applied");
+                    assert!(!found.contains(name), "{name} was reported as not applied");
                 }
                 Err(CommandFailure::Unknown(FailureReason::Timeout | FailureReason::NoLeader)) => {
                     counts[2] += 1
@@ -127,17 +127,20 @@ fn reported_outcomes_are_true_while_leaders_are_cut_off() {
                 Err(CommandFailure::Unknown(reason)) => panic!("{name}: {reason:?}"),
             }
         }
-        assert!(counts[0] > 0 && counts[1] + counts[2] > 0, "nothing was shown: {counts:?}");
+        assert!(
+            counts[0] > 0 && counts[1] + counts[2] > 0,
+            "too few kinds of outcome occurred: {counts:?}"
+        );
         // Nothing appears later, either.
         tokio::time::sleep(timing().election_max).await;
         assert_eq!(all_names(&cluster.nodes[&2]).await, found);
     });
 }
 
-/// A leader that is cut off, and has not noticed, answers no read that is older than a newer
-/// leader's writes (protocol C8).
+/// A partitioned leader that has not noticed the partition must not serve a read that misses a
+/// newer leader's writes (protocol C8).
 #[test]
-fn a_cut_off_leaders_read_is_never_older_than_a_write_acknowledged_elsewhere() {
+fn a_read_at_a_partitioned_leader_never_misses_a_write_acknowledged_elsewhere() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         let old = cluster.leader().await;
@@ -259,8 +262,8 @@ fn a_list_and_the_watch_from_its_first_pages_revision_make_the_state() {
     });
 }
 
-/// Such a write once ended the former leader: openraft wanted to apply an entry that the snapshot
-/// had replaced (openraft #2247).
+/// Regression test: such a write crashed the former leader, because openraft tried to apply an
+/// entry that the snapshot had replaced (openraft #2247).
 #[test]
 fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
     simulated(async |_, test| {
@@ -281,7 +284,7 @@ fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
         });
         let leader = cluster.leader_among(&others).await;
         let last = extent(former).last;
-        assert!(last > before, "nothing is under way");
+        assert!(last > before, "no write is in flight");
         for at in 0..300 {
             cluster.register(leader, &format!("n{at}"), "a").await.unwrap();
         }
@@ -294,7 +297,7 @@ fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
         cluster.cut(&[]);
         let outcome = writing.await.unwrap();
         assert!(matches!(outcome, Err(CommandFailure::Unknown(_))), "{outcome:?}");
-        // The write ends when the snapshot is accepted, and the log is purged once it is installed.
+        // The write returns when the snapshot is accepted, but the purge follows its installation.
         while extent(former).purged <= last {
             assert!(
                 began.elapsed() < Duration::from_secs(40),

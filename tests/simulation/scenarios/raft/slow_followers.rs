@@ -1,4 +1,4 @@
-//! Clients that are quicker than the cutting of the log, or than the disks of followers.
+//! Clients that write faster than log compaction or the followers' disks can keep up.
 
 use std::cell::Cell;
 use std::io;
@@ -34,14 +34,14 @@ impl Barrier for SlowDisk {
     }
 }
 
-/// The log was once cut only at the tick of a timer, and a disk of 100 MB was full before that.
+/// Regression test: the log was compacted only on a timer, and filled a 100 MB disk between ticks.
 #[test]
 fn the_log_stays_short_however_quickly_it_is_written() {
     simulated(async |_, test| {
         let cluster = start_tuned(&test, 3, |config| config.log_bytes_max = 2 * 1024 * 1024).await;
         let leader = &cluster.nodes[&cluster.leader().await];
         for _ in 0..40 {
-            // 700 kB, of which the limit allows three.
+            // Each batch has 700 kB, and the limit allows three batches.
             let names = (0..44).map(|at| with_meta(&format!("n{at}"), 16_000)).collect();
             leader.registry.batch(names, &command_call(20_000)).await.unwrap();
             for extent in cluster.nodes.values().map(|node| node.log_extent()) {
@@ -51,8 +51,8 @@ fn the_log_stays_short_however_quickly_it_is_written() {
     });
 }
 
-/// openraft purges nothing that it is still sending. The leader's log once grew for as long as the
-/// follower was slow.
+/// Regression test: openraft does not purge entries that it is still sending, so the leader's log
+/// grew for as long as a follower was slow.
 #[test]
 fn a_follower_that_is_slower_than_the_clients_gets_a_snapshot_in_place_of_the_log() {
     simulated(async |_, test| {
@@ -84,7 +84,7 @@ fn a_follower_that_is_slower_than_the_clients_gets_a_snapshot_in_place_of_the_lo
                 leader.take_snapshot(Instant::now() + TIMEOUT).await.unwrap();
             }
         }
-        assert!(test.machine().has_logged("takes the log more slowly than it grows"));
+        assert!(test.machine().has_logged("cannot keep up with the log"));
         let began = Instant::now();
         while cluster.whereis(SLOW, "n1", Consistency::Linearizable).await != Ok(Some("a".into())) {
             assert!(began.elapsed() < TIMEOUT, "the follower never catches up");
@@ -124,14 +124,15 @@ fn a_deposed_leader_resumes_its_postponed_purge() {
     });
 }
 
-/// After twice the election timeout a read once asked for a newer index, again and again.
+/// Regression test: after twice the election timeout, a read requested a newer read index, so a
+/// lagging follower never completed it.
 #[test]
-fn a_follower_that_is_always_behind_answers_reads_while_others_write() {
+fn a_follower_that_is_always_behind_serves_reads_while_others_write() {
     simulated(async |_, test| {
         const SLOW: NodeId = 3;
         let cluster = start_tuned(&test, 3, |config| {
             if config.node == SLOW {
-                // Once for each entry, since two of them are too long for one message.
+                // The delay applies to each entry, because two entries do not fit in one message.
                 config.barrier = || Box::new(SlowDisk(400));
             }
         });

@@ -1,4 +1,4 @@
-//! Votes and disks. Random faults hardly ever crash a voter in the moment that would show this.
+//! Durability of votes. Random faults rarely crash a voter at the right moment to test this.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::{Cluster, POLL_PERIOD};
 use crate::scenarios::simulated;
 
-/// After a crash the node would not know its vote, and could give a rival another one.
+/// After a crash, the node would forget an unsynced vote, and could vote again in the same term.
 #[test]
 fn a_vote_that_is_not_on_disk_elects_nobody() {
     simulated(async |simulation, test| {
         let cluster = Cluster::new(&simulation, &test, 3, |_| {});
         cluster.start_all().await.unwrap();
-        // Until the founding is on all disks.
+        // Wait until the bootstrap entries are on all disks.
         sleep(Duration::from_secs(5)).await;
         let former = cluster.leader().unwrap();
         let voter = &cluster.nodes[&(former % 3 + 1)].machine;

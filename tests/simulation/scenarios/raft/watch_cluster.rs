@@ -1,4 +1,4 @@
-//! Watches of `cp`: begun with a changing state, too slow, or cut off.
+//! `cp` watches that start during writes, fall behind, or are partitioned.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,9 +20,9 @@ use crate::machines::Process;
 use crate::scenarios::simulated;
 
 /// Returns the next message that is not about progress.
-async fn next_news(watch: &mut Box<dyn WatchStream>) -> WatchEvent {
+async fn next_non_progress(watch: &mut Box<dyn WatchStream>) -> WatchEvent {
     loop {
-        match next(watch).await.expect("the node goes on").event {
+        match next(watch).await.expect("the node keeps running").event {
             WatchEvent::Progress { .. } => {}
             received => return received,
         }
@@ -73,7 +73,7 @@ fn the_initial_state_and_later_changes_are_consistent_under_writes() {
         let last = revision(&cluster.nodes[&1]).await;
         assert!(last > synced);
         for due in synced + 1..=last {
-            let received = next_news(&mut watch).await;
+            let received = next_non_progress(&mut watch).await;
             let WatchEvent::Change(event) = received else { panic!("{received:?}") };
             assert_eq!(number(&event.revision), due);
             fold(&mut state, &event);
@@ -106,7 +106,7 @@ fn short_history(config: &mut RaftConfig) {
 }
 
 #[test]
-fn a_slow_reader_is_cut_off_while_writers_go_on() {
+fn a_slow_reader_is_disconnected_while_writers_continue() {
     simulated(async |_, test| {
         let cluster = start_tuned(&test, 1, short_history).await;
         cluster.leader().await;
@@ -115,7 +115,7 @@ fn a_slow_reader_is_cut_off_while_writers_go_on() {
             let outcome = cluster.register(1, &format!("n{at}"), "a").await;
             assert!(matches!(outcome, Ok(Outcome::Granted { .. })), "{outcome:?}");
         }
-        assert_eq!(next_news(&mut slow).await, WatchEvent::Overflow);
+        assert_eq!(next_non_progress(&mut slow).await, WatchEvent::Overflow);
         assert_eq!(next(&mut slow).await, None);
     });
 }
@@ -135,7 +135,7 @@ fn retained_compacted_and_future_positions_are_distinguished() {
             Some(WatchFailure::Compacted { oldest: Revision::Cp(50) })
         );
         let mut kept = after(50).await.unwrap();
-        let received = next_news(&mut kept).await;
+        let received = next_non_progress(&mut kept).await;
         assert!(
             matches!(&received, WatchEvent::Change(event) if event.revision == Revision::Cp(51)),
             "{received:?}"
@@ -147,7 +147,7 @@ fn retained_compacted_and_future_positions_are_distinguished() {
             (WatchEvent::Resync, 100)
         );
 
-        // The cluster has never been there, so the revision is another cluster's.
+        // The cluster has never reached this revision, so it must come from another cluster.
         assert_eq!(
             after(101).await.err(),
             Some(WatchFailure::Compacted { oldest: Revision::Cp(50) })
@@ -156,7 +156,7 @@ fn retained_compacted_and_future_positions_are_distinguished() {
 }
 
 #[test]
-fn c10_a_node_that_lags_does_not_take_a_position_for_another_clusters() {
+fn c10_a_lagging_node_does_not_attribute_a_newer_position_to_another_cluster() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
@@ -185,7 +185,7 @@ fn c10_a_node_that_lags_does_not_take_a_position_for_another_clusters() {
 }
 
 #[test]
-fn a_cut_off_nodes_watch_does_not_look_healthy_and_goes_on_after_the_heal() {
+fn a_watch_at_a_partitioned_node_reports_a_stall_and_resumes_when_it_heals() {
     simulated(async |_, test| {
         let cluster =
             start_tuned(&test, 3, |config| config.watch_progress = Duration::from_millis(300))
@@ -256,7 +256,7 @@ fn a_node_that_installs_a_snapshot_notifies_its_readers() {
             match message.event {
                 WatchEvent::Stalled | WatchEvent::Progress { .. } => {}
                 WatchEvent::Resync => break number(&message.position.unwrap().revision),
-                // Already on its way when the link was cut.
+                // This change was already in flight when the partition began.
                 WatchEvent::Change(event) if number(&event.revision) == due => due += 1,
                 other => panic!("{other:?}"),
             }
@@ -265,13 +265,13 @@ fn a_node_that_installs_a_snapshot_notifies_its_readers() {
         assert!(position >= due && position <= last);
         cluster.register(through, "after", "a").await.unwrap();
         for due in position + 1..=last + 1 {
-            let received = next_news(&mut watch).await;
+            let received = next_non_progress(&mut watch).await;
             assert!(
                 matches!(&received, WatchEvent::Change(event) if number(&event.revision) == due),
                 "{received:?} where {due} was due"
             );
         }
-        // Changes before a state that was received as a snapshot are not in the history.
+        // The history does not include changes from before an installed snapshot.
         let gone =
             begin(&cluster.nodes[&cut], WatchFrom::After(Revision::Cp(1).into()), false).await;
         assert!(
@@ -318,7 +318,7 @@ async fn write(
     cluster.nodes[&through].registry.execute(action, &command_call(6_000)).await
 }
 
-/// A reader moves from node to node as the nodes that serve it die in the middle of their messages.
+/// A reader fails over from node to node, while each node crashes in the middle of its stream.
 async fn a_reader_follows_through_leader_deaths(
     test: &Process,
     flaws: Vec<Flaw>,
@@ -333,7 +333,7 @@ async fn a_reader_follows_through_leader_deaths(
         for dead in [None, Some(leader)] {
             if let Some(dead) = dead {
                 for _ in 0..15 {
-                    let message = next(&mut watch).await.expect("the node goes on");
+                    let message = next(&mut watch).await.expect("the node keeps running");
                     reader.take(message);
                 }
                 cluster.stop(dead).await;
@@ -353,7 +353,7 @@ async fn a_reader_follows_through_leader_deaths(
     }
     let last = revision(&cluster.nodes[&1]).await;
     for node in cluster.nodes.values() {
-        // A few events at each node.
+        // Read a few events at each node.
         let until = (reader.position + 20).min(last);
         reader.read_until(node, until).await;
     }
@@ -374,7 +374,7 @@ fn every_revision_is_sent_once_and_in_order_although_leaders_and_the_readers_nod
 }
 
 #[test]
-fn the_planted_drop_on_resume_is_found_out() {
+fn the_injected_drop_on_resume_is_detected() {
     simulated(async |_, test| {
         let why = a_reader_follows_through_leader_deaths(&test, vec![Flaw::DropOnResume])
             .await

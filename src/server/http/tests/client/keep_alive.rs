@@ -46,7 +46,7 @@ fn entry(owner: &str) -> Entry {
     }
 }
 
-/// Returns the answer for a lease that holds nothing.
+/// Returns the response for a lease that holds nothing.
 fn kept() -> KeepAliveReply {
     KeepAliveReply { expires_in_ms: TTL.as_millis() as u64, ..KeepAliveReply::default() }
 }
@@ -112,7 +112,7 @@ async fn a_lease_without_keep_alives_is_lost_and_stays_lost() {
 }
 
 #[tokio::test]
-async fn a_lease_that_the_registry_has_ended_is_lost_at_once() {
+async fn a_lease_that_the_registry_has_ended_is_lost_immediately() {
     let registry = Scripted::new(Mode::Cp);
     let server = server(&registry).await;
     for refusal in [Refusal::LeaseExpired, Refusal::LeaseUnknown, Refusal::LeaseForeign] {
@@ -244,7 +244,7 @@ async fn a_closed_lease_is_revoked() {
 }
 
 #[tokio::test]
-async fn many_leases_are_kept_alive_in_one_call() {
+async fn many_leases_are_kept_alive_in_one_request() {
     let registry = Scripted::new(Mode::Cp);
     let server = server(&registry).await;
     let client = Client::builder().endpoints([server.url()]).build().unwrap();

@@ -20,8 +20,8 @@ use crate::service::Backends;
 
 const LIVES: &[u8] = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 
-/// Starts a server that lives, and gives every call this answer. Returns its address and the number
-/// of calls.
+/// Starts a server that passes `/livez`, and sends this response to all other requests. Returns its
+/// address and a request counter.
 async fn answering(answer: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();

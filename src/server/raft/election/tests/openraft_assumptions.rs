@@ -67,7 +67,7 @@ async fn a_transfer_from_the_leader_to_itself_only_allows_a_pre_vote() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_no_voter_ignores_a_campaign() {
+async fn a_node_that_is_not_a_voter_ignores_a_campaign() {
     let mut node = TestNode::follower(4).await;
     campaign(&node.raft, 4, node.log.stored_vote().unwrap()).await.unwrap();
     assert_eq!(node.sent_within(SHORT_TIME).await, []);

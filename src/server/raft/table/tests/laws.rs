@@ -92,7 +92,7 @@ fn changes(outcome: &Outcome, before: &Table, command: &Command) -> bool {
             true
         }
         Outcome::Ended(EndTime::Before) | Outcome::LeaseHeld { .. } | Outcome::Refused(_) => false,
-        // Held: only if it was not just so already.
+        // `Held` is a change only if the entry differs from before.
         Outcome::Held { entry } => {
             let earlier = match &command.action {
                 Action::Register { name, .. } => before.name(name),
@@ -111,7 +111,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_revision_counts_changes_but_not_refusals(commands in commands()) {
+    fn the_revision_counts_changes_but_not_rejections(commands in commands()) {
         let mut table = Table::default();
         for command in &commands {
             let before = table.clone();
@@ -125,7 +125,7 @@ proptest! {
     }
 
     #[test]
-    fn tokens_only_rise_and_are_never_given_twice(commands in commands()) {
+    fn fencing_tokens_increase_and_are_never_reused(commands in commands()) {
         let mut table = Table::default();
         let mut last = 0;
         for command in &commands {
@@ -167,7 +167,7 @@ proptest! {
     }
 
     #[test]
-    fn a_safe_retry_finds_the_first_one_done(commands in commands(), last in action()) {
+    fn an_idempotent_retry_changes_nothing(commands in commands(), last in action()) {
         let mut table = Table::default();
         for command in &commands {
             table.apply(command, &mut Events::default());
@@ -359,7 +359,7 @@ fn join(member: usize, lease: &str) -> Action {
 }
 
 #[test]
-fn a_lease_with_very_many_entries_ends_in_several_revisions_at_once() {
+fn one_step_can_release_a_large_lease_in_several_revisions() {
     let mut table = Table::default();
     done(&mut table, create("l"));
     for member in 0..2 * RELEASES_PER_EVENT_MAX + 1 {
@@ -374,7 +374,7 @@ fn a_lease_with_very_many_entries_ends_in_several_revisions_at_once() {
     assert_eq!(entries(&table), []);
 }
 
-/// Protocol C5: no step takes long, and yet nobody sees a half-ended lease.
+/// Protocol C5: each step is short, but clients never see a partially deleted lease.
 #[test]
 fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     let mut table = Table::default();
@@ -398,7 +398,7 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     let groups = |table: &Table| table.query(&Query::Groups { page: Page::default() });
     assert_eq!(groups(&table), Answer::Groups { groups: Vec::new(), next: None });
 
-    // Its client comes back under the same id: what it registers now is another grant.
+    // The client recreates the lease with the same id. What it registers now is a new grant.
     done(&mut table, create("l"));
     let (outcome, events) = done(&mut table, join(9, "l"));
     assert!(matches!(outcome, Outcome::Granted { .. }), "{outcome:?}");

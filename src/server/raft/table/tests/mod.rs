@@ -20,7 +20,7 @@ fn a_name_has_one_owner() {
 }
 
 #[test]
-fn a_token_ends_only_its_own_grant() {
+fn a_fencing_token_releases_only_its_own_grant() {
     run("unregister.txt");
 }
 
@@ -77,7 +77,7 @@ fn a_lease_is_created_once_and_ends_once() {
 }
 
 #[test]
-fn all_entries_of_a_lease_end_in_one_revision() {
+fn all_entries_of_a_lease_are_deleted_in_one_revision() {
     run("lease_ends.txt");
 }
 
