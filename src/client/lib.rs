@@ -12,14 +12,14 @@
 //!
 //! // Waits until this process holds the name.
 //! let held = Election::new(&client, "scheduler", "alice")?.campaign().await?;
-//! println!("I lead, with token {}", held.token());
-//! println!("I no longer lead: {:?}", held.lost().await);
+//! println!("elected, with fencing token {}", held.token());
+//! println!("leadership lost: {:?}", held.lost().await);
 //! # Ok(()) }
 //! ```
 //!
 //! | to | use |
 //! |---|---|
-//! | register, look up, join and list | [`Client`], which finds a server that can answer |
+//! | register, look up, join and list | [`Client`], which finds an available server |
 //! | run something once in a cluster | [`Election`] |
 //! | run at most N things at a time, in order | [`Semaphore`] |
 //! | divide work among a pool of workers | [`Shards`] |
@@ -29,12 +29,12 @@
 //! | see or change the cluster itself | a [`Call`] |
 //! | ask one server exactly once, as a test does | [`Caller`] |
 //!
-//! Every call ends by its deadline. An [`Error`] says whether the call was refused, was certainly
-//! not applied, or may have been applied. The client needs a tokio runtime.
+//! Every request finishes by its deadline. An [`Error`] says whether the request was rejected, was
+//! certainly not applied, or may have been applied. The client needs a tokio runtime.
 
 #![warn(missing_debug_implementations, unnameable_types, clippy::return_self_not_must_use)]
 
-// What users call.
+// The public interface.
 mod backup;
 mod client;
 mod election;
@@ -51,9 +51,8 @@ mod recipes;
 mod survey;
 mod watch;
 
-// What the client does by itself: what a lease is believed to hold, how it ends at all servers,
-// which server is next, how a lease is kept, which server is sure, how a stream continues at
-// another server, how long a lease can be relied on, and what a watcher has seen.
+// Background machinery: the entries of a lease, revocation on all servers, failover, keep-alives,
+// the search for a sure server, stream failover, lease validity, and a watch's copy of the state.
 mod bindings;
 mod ending;
 mod failover;
@@ -63,7 +62,7 @@ mod stream;
 mod validity;
 mod view;
 
-// One call to one server.
+// One request to one server.
 mod access;
 mod addresses;
 mod call;
@@ -73,7 +72,7 @@ mod request;
 mod response;
 mod world;
 
-// The types that the methods of this crate take and return. The bodies of administrative calls are
+// The types that the methods of this crate take and return. The bodies of admin requests are
 // in `quorate-api`.
 pub use quorate_api::{
     Action, Answer, Change, ChangeSet, Code, Condition, ConflictRecord, Consistency, EndReason,
@@ -114,7 +113,12 @@ pub mod internals {
     pub use crate::world::{ByteStream, ClientWorld};
 }
 
-/// The page about this client, whose program is compiled with the tests.
+/// Compiles the examples in `docs/rust-client.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/rust-client.md")]
 struct RustClientPage;
+
+/// Compiles the example in the README.
+#[cfg(doctest)]
+#[doc = include_str!("README.md")]
+struct ReadmeExample;

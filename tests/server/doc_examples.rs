@@ -1,12 +1,15 @@
-//! The commands that README.md and docs/ print, run in order, each page on a fresh cluster.
+//! Runs the commands in README.md and docs/ in order, with a fresh cluster for each page.
 //!
 //! In a `console` block a command follows `$ ` and its output is below. In an `sh` block the output
 //! is in the lines that begin with `# `. A block of another language is a whole program, and what
 //! it prints follows `# prints: `. In the output, `…` stands for anything.
 //!
-//! A comment before a block is for this test alone. `not run: WHY`. `stays open`: a stream, whose
-//! output is compared at the end of the page. `starts`: a server, which prints its output before
-//! the next command runs. `takes a moment`: the commands are repeated until they print this.
+//! An HTML comment before a block controls how this test runs it:
+//!
+//! - `not run: WHY`: the block is skipped.
+//! - `stays open`: the command is a stream, whose output is compared at the end of the page.
+//! - `starts`: the command is a server, which must print its output before the next command runs.
+//! - `takes a moment`: the commands are retried until their output matches.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -21,22 +24,22 @@ use super::dev::{Dev, free_ports};
 use super::nodes::{QUORATE, free_port, http};
 
 const SOON: Duration = Duration::from_secs(15);
-/// Enough for a stream that prints nothing until something happens.
+/// How long to let a stream connect if it prints nothing before its first event.
 const STREAM_OPENS: Duration = Duration::from_secs(1);
 /// Follows the output of each command, before its exit code.
 const MARK: char = '\u{1}';
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-/// The languages of whole programs, what each needs, and what runs a program from standard input.
-/// `{clients}` is the directory of that name.
+/// For each supported language: its name, the required interpreter, and the command that runs a
+/// program from standard input. `{clients}` is replaced by the path of `clients/`.
 const LANGUAGES: [(&str, &str, &str); 1] = [(
     "python",
     "python3",
     "env PYTHONPATH={clients}/python PYTHONDONTWRITEBYTECODE=1 python3 -u -",
 )];
-/// The first ports for clients and for nodes on the pages.
+/// The first client port and the first peer port that the docs use.
 const PRINTED_PORTS: [u16; 2] = [7401, 7501];
 /// The pages whose examples register names without a lease.
-const TOURS: [&str; 3] = ["README.md", "docs/cli.md", "docs/http-api.md"];
+const TOURS: [&str; 3] = ["docs/tutorial.md", "docs/cli.md", "docs/http-api.md"];
 
 /// Commands that belong together, and the comment before them.
 struct Block {
@@ -45,7 +48,7 @@ struct Block {
     commands: Vec<DocCommand>,
 }
 
-/// A command and the output that the page shows; none if it shows none.
+/// A command and its documented output, which is empty if the page shows none.
 struct DocCommand {
     command: String,
     output: String,
@@ -109,7 +112,7 @@ fn commands(lines: &[&str], is_console: bool) -> Vec<DocCommand> {
     commands
 }
 
-/// Returns the command that runs a program, unless its language is not here.
+/// Returns the command that runs a program, if its language is supported and installed.
 fn program(language: &str, lines: &[&str]) -> Option<DocCommand> {
     let (_, needed, run) = LANGUAGES.into_iter().find(|(known, ..)| *known == language)?;
     if lacks(needed) {
@@ -121,7 +124,7 @@ fn program(language: &str, lines: &[&str]) -> Option<DocCommand> {
     Some(DocCommand { command: format!("{run} <<'END'\n{}\nEND", lines.join("\n")), output })
 }
 
-/// A command that goes on printing while others run. It ends with the test.
+/// A background command, which is killed when the test ends.
 struct Stream {
     line: usize,
     printed: DocCommand,
@@ -167,7 +170,7 @@ impl Run {
         of_servers.chain([8500, 8600].into_iter().zip(self.agent_ports))
     }
 
-    /// Returns a shell for commands as printed.
+    /// Returns a shell that runs documented commands against this test's ports.
     fn shell(&self, script: &str) -> Command {
         let script = self.ports().fold(script.to_owned(), |script, (printed, used)| {
             script.replace(&format!(":{printed}"), &format!(":{used}"))
@@ -282,7 +285,7 @@ impl Run {
         let begun = Instant::now();
         loop {
             let output = fs::read_to_string(&stream.output).unwrap();
-            // A node's log and its output have no order between them. More may follow.
+            // Log lines and standard output interleave unpredictably, and more output may follow.
             let is_shown =
                 |line: &&str| !line.contains(" INFO ") || stream.printed.output.contains(" INFO ");
             let output = output
@@ -324,8 +327,8 @@ fn is_as_printed(printed: &str, real: &str) -> bool {
             .all(|(printed, real)| fits(&plain(printed), &plain(real)))
 }
 
-/// Returns the line without what differs from run to run: times, the width of columns, and
-/// `already` after a repeated command.
+/// Normalises the parts of a line that vary between runs: timestamps, column widths, and `already`
+/// after a retried command.
 fn plain(line: &str) -> String {
     let line = line.replace(" already", "").split_whitespace().collect::<Vec<_>>().join(" ");
     let words = line.split_inclusive([' ', '"']);
@@ -340,7 +343,7 @@ fn fits(printed: &str, text: &str) -> bool {
     rest.char_indices().map(|(at, _)| at).chain([rest.len()]).any(|at| fits(after, &rest[at..]))
 }
 
-/// Returns true, and says so, if this machine lacks a program.
+/// Returns true, and reports the test as skipped, if a program is not installed.
 pub fn lacks(program: &str) -> bool {
     let is_missing = Command::new(program).arg("--help").output().is_err();
     if is_missing {
@@ -354,7 +357,7 @@ fn on_fresh_cluster(page: &str, least: usize) {
     if !lacks("curl") && !lacks("jq") {
         let dir = temporary();
         let cluster = Dev::start(&dir, free_ports(), &[]);
-        cluster.says("Ctrl-C ends the cluster");
+        cluster.says("Ctrl-C stops the cluster");
         Run::new(cluster.port).page(page, least);
         if TOURS.contains(&page) {
             assert_blocks_no_other_page(page, cluster.port);
@@ -367,7 +370,7 @@ fn on_fresh_cluster(page: &str, least: usize) {
 fn assert_blocks_no_other_page(page: &str, port: u16) {
     let mut left = Vec::new();
     for path in ["/v1/cp/names?consistency=stale", "/v1/ap/names"] {
-        // No page stops the third server, or cuts it off.
+        // No page stops or isolates the third server.
         let list = http(port + 2, "GET", path, "").unwrap().json();
         let permanent =
             list["names"].as_array().unwrap().iter().filter(|entry| entry["lease"].is_null());
@@ -390,11 +393,17 @@ fn assert_blocks_no_other_page(page: &str, port: u16) {
 
 #[test]
 fn the_readme_works_as_printed() {
-    on_fresh_cluster("README.md", 9);
+    on_fresh_cluster("README.md", 1);
 }
 
-/// The commands take minutes and need root, so each stops at its last check before the run: its
-/// `--out` is in use. `tests/referee/other_systems.rs` and `teaching.rs` run the systems.
+#[test]
+fn the_tutorial_works_as_printed() {
+    on_fresh_cluster("docs/tutorial.md", 11);
+}
+
+/// The commands take minutes and need root, so this test passes a non-empty `--out`, which fails
+/// the last check before the run. `tests/referee/other_systems.rs` and `teaching.rs` run the
+/// systems.
 #[test]
 fn the_commands_for_the_claims_of_the_talk_name_flags_and_systems_that_exist() {
     let used = temporary();
@@ -411,11 +420,8 @@ fn the_commands_for_the_claims_of_the_talk_name_flags_and_systems_that_exist() {
             .unwrap();
         String::from_utf8_lossy(&done.stderr).contains("already exists and is not empty")
     };
-    let readme =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();
-    let cells =
-        readme.lines().filter(|line| line.starts_with('|')).flat_map(|line| line.split('`'));
-    let commands = cells.filter(|cell| cell.contains(" compare --")).collect::<Vec<_>>();
+    let page = fs::read_to_string(root().join("docs/talk.md")).unwrap();
+    let commands = page.lines().filter(|line| line.contains(" compare --")).collect::<Vec<_>>();
     assert_eq!(commands.len(), 5, "{commands:?}");
     for command in commands {
         assert!(is_accepted(command), "{command}");

@@ -1,4 +1,4 @@
-//! The README's daemon and the recipe for "once a night", as printed, on several machines.
+//! The tutorial's daemon and the recipe for "once a night", as printed, on several machines.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -22,7 +22,7 @@ fn install(file: &Path, script: &str) {
     fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Runs a script on one machine. Programs in the directory come first.
+/// Runs a script on one simulated machine, with `dir` first on its path.
 pub fn machine(dir: &Path, port: u16, name: &str, script: &str) -> Job {
     let programs = Path::new(QUORATE).parent().unwrap().display();
     let mut command = Command::new("sh");
@@ -33,11 +33,11 @@ pub fn machine(dir: &Path, port: u16, name: &str, script: &str) -> Job {
 }
 
 #[test]
-fn the_daemon_of_the_readme_runs_once_and_its_machine_is_a_candidate_again_after_a_cut() {
+fn the_tutorials_daemon_runs_on_one_machine_which_campaigns_again_after_a_partition() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
-    // The shorter ttl only saves time.
-    let script = block("README.md", "quorate lock").replace(" -- ", " --ttl 3s -- ");
+    // The shorter TTL only speeds up the test.
+    let script = block("docs/tutorial.md", "quorate lock").replace(" -- ", " --ttl 3s -- ");
     let daemon = "echo $MACHINE >> starts; until rm crash; do sleep 0.05; done; exit 1";
     install(&dir.path().join("mailer"), daemon);
     let starts = || fs::read_to_string(dir.path().join("starts")).unwrap_or_default();
@@ -73,7 +73,7 @@ fn the_nightly_job_succeeds_once_each_night() {
         (failures, fs::read_to_string(dir.path().join("runs")).unwrap())
     };
     assert_eq!(night("2030-01-01", 3), (0, "ok\n".to_owned()));
-    // A machine whose clock is behind starts when all others have ended.
+    // A machine whose clock is behind starts after all others have finished.
     assert_eq!(night("2030-01-01", 1), (0, "ok\n".to_owned()));
     fs::write(dir.path().join("failure"), "").unwrap();
     assert_eq!(night("2030-01-02", 3), (1, "ok\nfailed\nok\n".to_owned()));
