@@ -1,8 +1,8 @@
-# What both gates share. They source it from the repository's root.
+# Shared by .ci/run and .ci/long, which source this file from the root of the repository.
 
 target=${CARGO_TARGET_DIR:-target}
-# The program that `cargo test` builds, with the planted flaws. With other features, most
-# dependencies would be compiled a second time.
+# The binary that `cargo test` builds, which supports injected bugs. Building one with other
+# features would compile most dependencies a second time.
 quorate=$target/debug/quorate
 
 # The output of all tests so far.
@@ -11,8 +11,8 @@ trap 'rm -f "$log"' EXIT
 
 step() { printf '\n== %s (%s s so far)\n' "$*" "$SECONDS"; }
 
-# Installs those of these Debian packages that are missing. Without apt-get or root it only says so:
-# a test that lacks a program is then skipped.
+# Installs any of the given Debian packages that are missing. Without apt-get or root, it only lists
+# them, and the tests that need them are skipped.
 need() {
     local package missing=() policy=/usr/sbin/policy-rc.d made= status=0
     for package in "$@"; do
@@ -21,7 +21,7 @@ need() {
     done
     [ ${#missing[@]} != 0 ] || return 0
     if ! command -v apt-get >/dev/null || [ "$(id -u)" != 0 ]; then
-        echo "Installing takes apt-get and root. Tests may need: ${missing[*]}"
+        echo "Installing packages requires apt-get and root. Tests may need: ${missing[*]}"
         return 0
     fi
     echo "installing ${missing[*]}"
@@ -34,7 +34,7 @@ need() {
     return "$status"
 }
 
-# Runs a command that runs tests, and keeps its output for `summary`.
+# Runs a test command, and saves its output for `summary`.
 tests() {
     echo "\$ $*"
     "$@" 2>&1 </dev/null | tee -a "$log"

@@ -1,14 +1,14 @@
 defmodule Quorate.MixProject do
   use Mix.Project
 
-  # OTP has JSON since version 27. Before, this needs jiffy: from the system if it is there (Debian:
-  # erlang-jiffy), else from Hex.
+  # OTP 27 and later include JSON. Earlier versions need jiffy, which comes from the system if it is
+  # installed (Debian: erlang-jiffy), and otherwise from Hex.
   @json Enum.find([:json, :jiffy], &(:code.which(&1) != :non_existing))
 
   def project do
     [
       app: :quorate,
-      version: "0.2.0",
+      version: "0.3.0",
       elixir: "~> 1.14",
       elixirc_paths: if(Mix.env() == :test, do: ["lib", "test/support"], else: ["lib"]),
       description: "Names, groups and singletons for BEAM processes, kept by a Quorate cluster",

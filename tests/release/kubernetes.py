@@ -1,4 +1,4 @@
-"""A real Kubernetes of one machine, for a process that has its own network, mounts and process ids.
+"""A real single-node Kubernetes. It must run in separate network, mount and PID namespaces.
 
 It pulls no image. Its volumes are directories, and it has no kube-proxy.
 """
@@ -13,7 +13,7 @@ from support import run, until
 
 ADDRESS = "10.200.0.1"
 PAUSE_IMAGE = "quorate-test-pause:1"
-# The kubelet insists on these values, and would set them for the whole machine.
+# The kubelet requires these values, and would otherwise set them for the whole machine.
 KERNEL_SETTINGS = {
     "vm/overcommit_memory": 1,
     "vm/panic_on_oom": 0,
@@ -32,10 +32,10 @@ class Kubernetes:
         self._isolate()
         self._start_control_plane()
         self._start_machine(images)
-        until("pods can be made", lambda: kubectl("get", "serviceaccount", "default"))
+        until("pods can be created", lambda: kubectl("get", "serviceaccount", "default"))
 
     def add_volumes(self, count):
-        """Offers empty volumes, each for one claim."""
+        """Creates empty persistent volumes, each of which can satisfy one claim."""
         volumes = []
         for number in range(count):
             (path := self.dir / f"volume-{number}").mkdir()
@@ -51,7 +51,7 @@ class Kubernetes:
             process.kill()
             process.wait()
         run("umount", "--lazy", "/var/lib")
-        # These go only if they are empty, so another Kubernetes keeps them.
+        # rmdir removes only empty cgroups, so this does not affect another Kubernetes installation.
         run("rmdir", *Path("/sys/fs/cgroup").glob("*/k8s.io"), "/sys/fs/cgroup/k8s.io", check=False)
 
     def _write(self, name, content):
@@ -131,7 +131,7 @@ class Kubernetes:
             [plugins."io.containerd.grpc.v1.cri"]
             sandbox_image = "{PAUSE_IMAGE}"
             cni = {{ bin_dir = "/usr/lib/cni", conf_dir = "{network.parent}" }}
-            # Not every machine lets a test use these.
+            # These features are not available to tests on every machine.
             disable_apparmor = true
             disable_hugetlb_controller = true
             restrict_oom_score_adj = true
@@ -146,10 +146,11 @@ class Kubernetes:
             "clusterDomain": "cluster.local",
             "clusterDNS": [ADDRESS],
             "resolvConf": "",
-            # The API server calls without a certificate, and nobody else is in this network.
+            # The API server has no client certificate. This is safe, because the network is
+            # private.
             "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
             "authorization": {"mode": "AlwaysAllow"},
-            # The machine is not the kubelet's: it manages no cgroups, swap or free space.
+            # The machine is shared, so the kubelet must not manage cgroups, swap or disk space.
             "cgroupsPerQOS": False,
             "enforceNodeAllocatable": [],
             "failCgroupV1": False,

@@ -1,4 +1,4 @@
-"""What the tests of a release share: its files, commands, and a load with leases in both modes."""
+"""Helpers for the release tests: artifacts, commands, and a workload with leases in both modes."""
 
 import itertools
 import os
@@ -22,10 +22,10 @@ PROGRAM = release_file("quorate-*-linux-x86_64")
 
 
 def run(*command, check=True, **options):
-    """Runs a command to its end, and returns all that it has printed."""
+    """Runs a command to completion, and returns its combined stdout and stderr."""
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     done = subprocess.run([str(part) for part in command], **output, **options)
-    assert not check or done.returncode == 0, f"{command} ended with {done.returncode}: {done.stdout}"
+    assert not check or done.returncode == 0, f"{command} exited with {done.returncode}: {done.stdout}"
     return done.stdout
 
 
@@ -45,13 +45,13 @@ def until(what, condition, seconds=90):
         except (AssertionError, OSError, quorate.Error) as error:
             last = error
         time.sleep(0.3)
-    raise AssertionError(f"waited in vain until {what}: {last}")
+    raise AssertionError(f"timed out waiting until {what}: {last}")
 
 
 class Load:
-    """Holds a name by a lease in each mode, and registers further names without one.
+    """Holds a leased name in each mode, and keeps registering other names without a lease.
 
-    `endpoints` has the servers of each mode. `access` goes to the clients.
+    `endpoints` maps each mode to its servers. `access` is passed to the clients.
     """
 
     def __init__(self, endpoints, ttl, **access):
@@ -80,7 +80,7 @@ class Load:
     def wait_for_writes(self):
         for mode, names in self.acknowledged.items():
             wanted = len(names) + 10
-            until(f"{mode} takes writes", lambda: len(names) >= wanted)
+            until(f"{mode} accepts writes", lambda: len(names) >= wanted)
 
     def check_written(self, mode):
         """Fails unless the registry has every name that it has acknowledged so far."""
@@ -91,12 +91,12 @@ class Load:
             return wanted - {entry.name for entry in client.names()}
 
         if mode == "cp":
-            assert until("cp answers", lambda: [lacking()]) == [set()]
+            assert until("cp responds", lambda: [lacking()]) == [set()]
         else:
             until("ap has all names", lambda: not lacking(), seconds=10)
 
     def check_held(self, mode):
-        """Fails unless the holder still has its name, and by the same grant."""
+        """Fails unless the holder still owns its name, with the same fencing token."""
         assert self.leases[mode].lost is None, self.leases[mode].lost
         entry = until(f"{mode} shows the holder", lambda: self.clients[mode].whereis("held"))
         assert entry.token == self.held[mode].token, (entry, self.held[mode])
@@ -112,4 +112,4 @@ class Load:
         for writer in self._writers:
             writer.join()
         counts = {mode: len(names) for mode, names in self.acknowledged.items()}
-        print(f"acknowledged: {counts}; calls that failed: {len(self.failures)}", flush=True)
+        print(f"acknowledged: {counts}; failed requests: {len(self.failures)}", flush=True)

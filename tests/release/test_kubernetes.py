@@ -1,4 +1,4 @@
-"""The life of a cluster on Kubernetes, under load, with the commands of docs/kubernetes.md."""
+"""Tests the lifecycle of a cluster on Kubernetes, under load, with the commands of docs/kubernetes.md."""
 
 import json
 import os
@@ -17,7 +17,7 @@ PODS = ("--selector", "app.kubernetes.io/name=quorate")
 IN_POD = ("exec", "--stdin", "statefulset/quorate", "--", "/quorate")
 
 
-class Life(unittest.TestCase):
+class Lifecycle(unittest.TestCase):
     def setUp(self):
         self.began = time.monotonic()
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
@@ -45,7 +45,7 @@ class Life(unittest.TestCase):
         return kubectl(*IN_POD, "cluster", *command, "--credential-file", "/dev/stdin", input=self.token)
 
     def wait_for_voters(self, count):
-        """Waits until so many pods are ready and vote, and returns their ids by name."""
+        """Waits until `count` pods are ready and are voters. Returns their node ids by name."""
 
         def voters():
             kubectl("rollout", "status", "statefulset/quorate", "--timeout", "5s")
@@ -59,10 +59,10 @@ class Life(unittest.TestCase):
         kubectl("delete", "persistentvolumeclaims", *(f"data-{pod}" for pod in pods), "--wait=false")
         kubectl("delete", "pods", *pods)
 
-    def test_life(self):
+    def test_lifecycle(self):
         try:
             self.check_placement()
-            self.live()
+            self.check_lifecycle()
         except Exception:
             print(kubectl("get", "pods,persistentvolumeclaims", check=False))
             print(kubectl("logs", *PODS, "--prefix", "--tail", 15, check=False))
@@ -108,7 +108,7 @@ class Life(unittest.TestCase):
         self.assertEqual(set(sources), set(ports.values()))
         self.assertEqual(sources[ports["peer"]], [{"podSelector": policy["podSelector"]}])
 
-    def live(self):
+    def check_lifecycle(self):
         self.step("apply, with the patch for one machine")
         file = self.manifests / "kustomization.yaml"
         file.write_text(re.sub(r"^#(?=patches|  )", "", file.read_text(), flags=re.MULTILINE))
@@ -148,7 +148,7 @@ class Life(unittest.TestCase):
         (backup := self.dir / "table.backup").write_bytes(subprocess.check_output(command, input=self.token.encode()))
         run(PROGRAM, "backup", "--verify", backup)
 
-        self.step("all pods are deleted at once")
+        self.step("all pods are deleted at the same time")
         kubectl("delete", "pods", *PODS)
         self.wait_for_voters(3)
         load.wait_for_writes()
@@ -158,11 +158,11 @@ class Life(unittest.TestCase):
         self.step("two volumes of three are lost")
         self.lose_volumes("quorate-1", "quorate-2")
         for pod in ("quorate-1", "quorate-2"):
-            until(f"{pod} names the way back", lambda: "quorate restore" in kubectl("logs", pod))
+            until(f"{pod} logs how to recover", lambda: "quorate restore" in kubectl("logs", pod))
         time.sleep(15)
         self.assertNotIn("1/1", kubectl("get", "pods", *PODS))
 
-        self.step("the way back")
+        self.step("recovery from the surviving volume")
         kubectl("scale", "statefulset/quorate", "--replicas", 0)
         kubectl("wait", "--for", "delete", "pods", *PODS, "--timeout", "60s")
         job = (self.manifests / "restore.yaml").read_text().replace("quorate-1", "quorate-3")
@@ -178,7 +178,7 @@ class Life(unittest.TestCase):
         kubectl("delete", "statefulset/quorate")
         kubectl("delete", "persistentvolumeclaims", "--all")
         self.apply(QUORATE_CLUSTER_ID=cluster, QUORATE_DATA="/data/1")
-        until("the first pod names the way back", lambda: "quorate restore" in kubectl("logs", "quorate-1"))
+        until("the first pod logs how to recover", lambda: "quorate restore" in kubectl("logs", "quorate-1"))
         (recipe,) = documented_commands("kubernetes.md", "Restoring a backup")
         restored = re.search(r"of the new cluster (\w+)", run("bash", "-euc", recipe, cwd=self.dir))[1]
         self.apply(QUORATE_CLUSTER_ID=restored, QUORATE_DATA="/data/2")

@@ -1,4 +1,4 @@
-"""Each file of a release is installed and started. test_systemd.py has the Debian package."""
+"""Installs and starts each release artifact. test_systemd.py covers the Debian package."""
 
 import subprocess
 import sys
@@ -21,16 +21,21 @@ class Packages(unittest.TestCase):
         checked = run("sha256sum", "--check", "SHA256SUMS", cwd=PROGRAM.parent)
         self.assertEqual(checked.count(": OK"), 4)
 
-    def test_the_program_serves_the_wheel(self):
+    def test_the_wheel_works_with_the_program(self):
         self.assertRegex(run(PROGRAM, "--version"), r"^quorate [\d.]+ \(protocol version")
         self.start(PROGRAM, "serve", "--data", self.dir / "data")
         run(PROGRAM, "health", "--ready", "--wait", 20)
         run(sys.executable, "-m", "venv", self.dir / "venv")
-        # Isolated: the client of the source tree must not stand in for the wheel.
+        # Isolated mode prevents Python from importing the client in the source tree instead of the
+        # wheel.
         python = [self.dir / "venv/bin/python", "-I"]
         run(*python, "-m", "pip", "install", "--no-index", release_file("*.whl"))
         script = "import quorate; print(quorate.Client('http://localhost:7401').register('a', 'b').owner)"
         self.assertEqual(run(*python, "-c", script), "b\n")
+
+    def test_the_program_runs_a_comparison_without_the_source(self):
+        run(PROGRAM, "compare", "--seconds-per-system", 12, "--seed", 1, "--out", "run", cwd=self.dir)
+        self.assertIn("<html", (self.dir / "run/index.html").read_text())
 
     def test_the_image_serves_without_root_and_resolves_names(self):
         image = run("docker", "load", "--input", release_file("*-image.tar")).split()[-1]

@@ -1,4 +1,4 @@
-"""The Debian package on three containers with a real systemd, by the commands of docs/install.md.
+"""Tests the Debian package in three containers with a real systemd, following docs/install.md.
 
 The tests share one cluster, and each of them leaves it healthy.
 """
@@ -62,7 +62,7 @@ class Machine:
 
     @contextlib.contextmanager
     def settings(self, *lines, file=SERVER_SETTINGS):
-        """Adds lines to an environment file for a while."""
+        """Temporarily adds lines to an environment file."""
         before = self.shell(f"stat --format %s {file}").strip()
         self.shell(f"printf '%s\\n' {' '.join(lines)} >> {file}")
         try:
@@ -96,7 +96,8 @@ class Package(unittest.TestCase):
             machine.shell(install)
         cls.db1.shell(authority)
         cls.db1.shell(copy + settings + start)
-        # The operator is slower than the timeout of the first start.
+        # Simulate an operator who starts the other servers only after the first one's start
+        # timeout.
         until("the first start is complete", lambda: cls.db1.show("SubState") == "running")
         for machine in (cls.db2, cls.db3):
             machine.shell(copy + settings + start)
@@ -178,7 +179,7 @@ class Package(unittest.TestCase):
             self.assertEqual(self.db3.shell("ls /var/lib/quorate"), "")
         self.db3.shell("systemctl stop quorate; mv /srv/moved/quorate/* /var/lib/quorate; systemctl start quorate")
 
-    def test_a_server_replaces_its_former_self_in_a_new_directory(self):
+    def test_a_server_replaces_its_old_node_from_a_new_directory(self):
         with self.db3.settings("QUORATE_DATA=/srv/new/quorate", "QUORATE_REPLACE=true"):
             self.db3.shell("systemctl stop quorate; rm -r /var/lib/quorate/*; systemctl start quorate")
             self.db3.health()
@@ -204,13 +205,13 @@ class Package(unittest.TestCase):
         response = self.db1.shell(f"exec 3<>/dev/tcp/127.0.0.1/8500; printf '{request}' >&3; cat <&3", check=False)
         self.assertIn("10.0.0.9", response, self.db1.log("quorate-agent"))
 
-        def call_agent(call, body=""):
-            head = rf"{call} HTTP/1.0\r\nX-Consul-Token: %s\r\nContent-Length: {len(body)}\r\n\r\n"
+        def send_to_agent(request_line, body=""):
+            head = rf"{request_line} HTTP/1.0\r\nX-Consul-Token: %s\r\nContent-Length: {len(body)}\r\n\r\n"
             return self.db1.shell(f"exec 3<>/dev/tcp/127.0.0.1/8500; printf '{head}{body}' $(cat admin.token) >&3; cat <&3")
 
-        self.assertIn("200 OK", call_agent("PUT /v1/agent/service/register", '{"Name":"db","Address":"10.0.0.8","Port":1}'))
+        self.assertIn("200 OK", send_to_agent("PUT /v1/agent/service/register", '{"Name":"db","Address":"10.0.0.8","Port":1}'))
         self.db1.shell("systemctl stop quorate-agent; systemctl start quorate-agent")
-        self.assertIn("10.0.0.8", call_agent("GET /v1/agent/services"))
+        self.assertIn("10.0.0.8", send_to_agent("GET /v1/agent/services"))
 
         status = self.db1.shell(f"grep -E '^(Uid|Gid|Groups):' /proc/{self.db1.show('MainPID', 'quorate-agent')}/status")
         self.assertFalse(set(status.split()) & {"0", *self.db1.shell("id -u quorate; id -g quorate").split()})

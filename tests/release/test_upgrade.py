@@ -1,8 +1,4 @@
-"""A cluster under load goes from the release to the next version, back, up again, and raises its version.
-
-Only the test build can read a log entry or an `ap` message of the next version. So the release fails here
-if it is sent one.
-"""
+"""A cluster under load is upgraded node by node, rolled back, upgraded again, and raises its version."""
 
 import json
 import os
@@ -14,8 +10,9 @@ from pathlib import Path
 
 from support import PROGRAM, Load, run, until
 
-OLD = [PROGRAM, "serve"]
-NEW = [os.environ["QUORATE_NEXT"], "serve", "--next-version"]
+PREVIOUS = [os.environ["QUORATE_PREVIOUS"], "serve"]
+CURRENT = [PROGRAM, "serve"]
+NEXT = [os.environ["QUORATE_NEXT"], "serve", "--next-version"]
 NODES = (1, 2, 3)
 URLS = {node: f"http://127.0.0.1:740{node}" for node in NODES}
 
@@ -65,13 +62,13 @@ class Upgrade(unittest.TestCase):
         """Restarts a node that then needs a snapshot, and the state of `ap`, from the other release."""
         self.stop(node)
         other = URLS[node % 3 + 1]
-        # More than the log of `cp` and the history of `ap` keep.
+        # Write more than the `cp` log and the `ap` history retain.
         for mode, batches in (("cp", 130), ("ap", 15)):
             for batch in range(batches):
                 meta = {"fill": f"{batch:015000}"}
                 commands = [{"register": {"name": f"long/{at}", "owner": "o", "meta": meta}} for at in range(50)]
                 body = json.dumps({"commands": commands}).encode()
-                until("a batch is taken", lambda: urllib.request.urlopen(f"{other}/v1/{mode}/batch", body).read())
+                until("a batch is accepted", lambda: urllib.request.urlopen(f"{other}/v1/{mode}/batch", body).read())
         covered = min(self.status(peer)["cp"]["snapshot"] for peer in self.processes)
         self.start(node, program)
         self.wait_ready(node)
@@ -79,33 +76,50 @@ class Upgrade(unittest.TestCase):
         until("ap agrees", lambda: self.status(node)["ap"]["names"] >= 50 + len(load.acknowledged["ap"]))
         load.check()
 
-    def test_up_back_up_and_no_way_back(self):
+    def upgrade_roll_back_and_upgrade(self, old, new, old_version):
+        """Returns the load, which keeps running."""
         for node in NODES:
-            self.start(node, OLD)
+            self.start(node, old)
         for node in NODES:
             self.wait_ready(node)
         urls = ",".join(URLS.values())
         load = Load({"cp": urls, "ap": urls}, ttl=10)
-        for program in (NEW, OLD):
+        # The next test uses the same ports, so no lease of this one may survive.
+        for lease in load.leases.values():
+            self.addCleanup(lease.close)
+        self.addCleanup(load.stop)
+        for program in (new, old):
             self.restart_far_behind(1, program, load)
-            refusal = self.cluster("upgrade", check=False)
-            self.assertIn("speaks nothing above version 2", refusal)
+            # The leader may run either release, and the releases word this rejection differently.
+            self.assertRegex(self.cluster("upgrade", check=False), rf"node_unfit.* version {old_version}")
             self.restart(2, program, load)
             self.restart(3, program, load)
         for node in NODES:
-            self.restart(node, NEW, load)
-        self.assertIn("a message of the next version", self.logs())
-        self.assertNotIn("a step of the next version", self.logs())
+            self.restart(node, new, load)
         self.assertIn("run quorate cluster upgrade", self.cluster())
+        return load
 
-        self.assertEqual(self.cluster("upgrade"), "the cluster has version 3 now\n")
+    def raise_version(self, old, new, version, load):
+        """Raises the cluster version, after which the old program must not start."""
+        self.assertRegex(self.cluster("upgrade"), rf"\Athe cluster .*version {version}")
         load.check()
-        self.assertIn("a step of the next version", self.logs())
         self.stop(3)
-        refusal = run(*OLD, *self.flags(3), check=False, timeout=10)
-        self.assertRegex(refusal, r"\Aquorate: .* has version 3, .* start a newer release\n\Z")
-        self.start(3, NEW)
+        error = run(*old, *self.flags(3), check=False, timeout=10)
+        self.assertRegex(error, rf"\Aquorate: .* version {version}, .* start a newer release\n\Z")
+        self.start(3, new)
         self.wait_ready(3)
         load.check()
-        load.stop()
-        self.assertNotRegex(self.logs(), "not well formed|cannot be applied|cannot be read")
+        self.assertNotRegex(self.logs(), "not well formed|malformed|cannot be applied|cannot be read")
+
+    def test_from_the_previous_release(self):
+        self.assertNotEqual(run(PREVIOUS[0], "--version"), run(PROGRAM, "--version"))
+        load = self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, old_version=1)
+        self.raise_version(PREVIOUS, CURRENT, 2, load)
+
+    def test_to_the_next_protocol_version(self):
+        """Only the test build can decode the next version, so the release fails if it is sent any of it."""
+        load = self.upgrade_roll_back_and_upgrade(CURRENT, NEXT, old_version=2)
+        self.assertIn("a message of the next version", self.logs())
+        self.assertNotIn("a step of the next version", self.logs())
+        self.raise_version(CURRENT, NEXT, 3, load)
+        self.assertIn("a step of the next version", self.logs())
