@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_server::{AUDIT, LogFormat, STDERR};
+use quorate_server::{AUDIT, AUDIT_WRITES, LogFormat, STDERR};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, error, info, warn};
-use tracing_subscriber::filter::FilterExt;
+use tracing_subscriber::filter::{FilterExt, Targets};
 use tracing_subscriber::layer::{Context, Filter, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -37,11 +37,9 @@ const STATE_CHANGES: &str = "quorate_server::node::monitor";
 
 /// Starts logging. Without `RUST_LOG` a node logs events, and other commands log warnings.
 pub fn start(node: Option<LogFormat>) {
-    let wanted =
-        |usual| EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
     let lines = fmt::layer().with_writer(|| &STDERR).with_ansi(false);
     let Some(format) = node else {
-        return tracing_subscriber::registry().with(lines.with_filter(wanted(WARNINGS))).init();
+        return tracing_subscriber::registry().with(lines.with_filter(filter(WARNINGS))).init();
     };
     let lines = match format {
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
@@ -49,9 +47,20 @@ pub fn start(node: Option<LogFormat>) {
     };
     let (repeats, held) = Repeats::new();
     tracing_subscriber::registry()
-        .with(lines.with_filter(wanted(EVENTS).and(repeats.clone())))
+        .with(lines.with_filter(filter(EVENTS).and(repeats.clone())))
         .init();
     thread::spawn(move || repeats.summarise(&held));
+}
+
+/// Returns the filter in `RUST_LOG`, or else `default`. Ordinary writes are audited only if the
+/// filter enables the level `debug` for the audit log.
+fn filter(default: &str) -> EnvFilter {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
+    let targets = filter.to_string().parse::<Targets>().unwrap_or_default();
+    if targets.would_enable(AUDIT_WRITES, &Level::DEBUG) {
+        return filter;
+    }
+    filter.add_directive(format!("{AUDIT_WRITES}=off").parse().expect("the directive is valid"))
 }
 
 /// The key of a repeated line: its text and its peer. The other fields differ each time.
@@ -166,7 +175,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Filter<S> for Repeats {
         let level = *event.metadata().level();
         let target = event.metadata().target();
         // Debug lines are never suppressed, because debugging needs all of them.
-        if level > Level::INFO || [SUMMARY, STATE_CHANGES, AUDIT].contains(&target) {
+        if level > Level::INFO || [SUMMARY, STATE_CHANGES, AUDIT, AUDIT_WRITES].contains(&target) {
             return true;
         }
         let mut cause = Cause::default();

@@ -69,7 +69,7 @@ pub use crate::node::restore::{
 };
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupError, BackupHead};
-pub use crate::service::{AUDIT, Rights, create_credential};
+pub use crate::service::{AUDIT, AUDIT_WRITES, Rights, create_credential};
 pub use crate::world::World;
 
 pub mod identity {

@@ -33,6 +33,24 @@ class Packages(unittest.TestCase):
         script = "import quorate; print(quorate.Client('http://localhost:7401').register('a', 'b').owner)"
         self.assertEqual(run(*python, "-c", script), "b\n")
 
+    def test_every_write_is_audited_only_on_request(self):
+        """Only an optimised program can show this, because it lacks the log level `debug`."""
+        for level, expected in (("info", 0), ("debug", 3)):
+            server = subprocess.Popen(
+                [PROGRAM, "serve", "--data", self.dir / level],
+                env={"RUST_LOG": f"info,openraft=off,audit={level}"},
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
+                text=True,
+            )
+            self.addCleanup(server.kill)
+            run(PROGRAM, "health", "--ready", "--wait", 20)
+            for number in range(3):
+                run(PROGRAM, "register", f"audited-{number}", "--owner", "me")
+            server.terminate()
+            _, log = server.communicate()
+            self.assertEqual(log.count("cp name audited-"), expected, log)
+
     def test_the_program_runs_a_comparison_without_the_source(self):
         run(PROGRAM, "compare", "--seconds-per-system", 12, "--seed", 1, "--out", "run", cwd=self.dir)
         self.assertIn("<html", (self.dir / "run/index.html").read_text())

@@ -19,6 +19,9 @@ use crate::registry::CommandFailure;
 
 /// The log target of all lines of the audit log.
 pub const AUDIT: &str = "audit";
+/// The log target of ordinary writes, which a subscriber should normally disable. They cannot use
+/// the level `debug`, because optimised builds of the program compile that level out.
+pub const AUDIT_WRITES: &str = "audit::writes";
 
 /// The minimum interval between two summaries of rejected requests.
 const SUMMARY_PERIOD: Duration = Duration::from_secs(60);
@@ -31,7 +34,7 @@ pub struct AuditedCall<'a> {
     caller: &'a Principal,
     call: &'static str,
     target: String,
-    /// False for an ordinary write, which is logged at the level `debug`.
+    /// False for an ordinary write, which is logged under [`AUDIT_WRITES`].
     is_notable: bool,
     result: String,
 }
@@ -93,7 +96,7 @@ impl<'a> AuditedCall<'a> {
             // Others can revoke only their own leases.
             Action::RevokeLease { .. } => ("revoke", caller.is_admin()),
         };
-        if !is_notable && !tracing::enabled!(target: AUDIT, Level::DEBUG) {
+        if !is_notable && !tracing::enabled!(target: AUDIT_WRITES, Level::INFO) {
             return None;
         }
         let target = match action {
@@ -152,7 +155,7 @@ impl Drop for AuditedCall<'_> {
         if self.is_notable {
             tracing::info!(target: AUDIT, credential, address, on, result, "{call}");
         } else {
-            tracing::debug!(target: AUDIT, credential, address, on, result, "{call}");
+            tracing::info!(target: AUDIT_WRITES, credential, address, on, result, "{call}");
         }
     }
 }
