@@ -1,5 +1,10 @@
 //! The `quorate` command.
 
+// Unlike the standard macros, these do not panic when the reader of a pipe has exited, as `head`
+// does. A command therefore finishes its work, and keeps its exit code.
+#[macro_use(eprintln, println)]
+extern crate anstream;
+
 mod allocator;
 mod cli;
 

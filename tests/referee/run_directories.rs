@@ -14,6 +14,23 @@ fn printed(done: &Output) -> String {
 }
 
 #[test]
+fn a_command_does_not_panic_when_its_output_is_closed() {
+    let dir = temporary();
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let history = "{:process 0 :type :invoke :f :write :value 1}\n\
+                   {:process 0 :type :ok :f :write :value 1}\n";
+    std::fs::write(dir.path().join("history.edn"), history).unwrap();
+    let done = Command::new(env!("CARGO_BIN_EXE_quorate"))
+        .args(["check", "--model", "cas-register", "history.edn"])
+        .current_dir(&dir)
+        .stdout(writer)
+        .output()
+        .unwrap();
+    assert!(done.status.success(), "{}", printed(&done));
+}
+
+#[test]
 #[ignore = "long: two comparisons"]
 fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
     let dir = temporary();
