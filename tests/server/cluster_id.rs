@@ -72,6 +72,8 @@ async fn every_response_names_the_cluster_and_a_request_for_another_cluster_is_n
     assert!(
         rejected.header("access-control-expose-headers").unwrap().contains("Quorate-Cluster-Id")
     );
+    let accepted = register(id).await;
+    assert!(accepted.header("access-control-expose-headers").unwrap().contains("Quorate-Sure"));
     let headers = [("Origin", ORIGIN), ("Access-Control-Request-Method", "PUT")];
     let preflight = raw::send(address, "OPTIONS", "/v1/ap/names/a", &headers, b"").await;
     assert!(

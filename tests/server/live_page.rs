@@ -468,6 +468,7 @@ async fn through_one_published_port_the_page_tells_unreachable_servers_from_dead
     };
     wait_for_text(&browser, "status", "3 servers, and all of them are alive").await;
     wait_for_text(&browser, "hint", "Your browser cannot reach servers 2 and 3").await;
+    browser.wait_until("byId('hint').checkVisibility()").await;
     assert!(!text(&browser, "warnings").await.contains("does not respond"));
     nodes.kill(2);
     wait_for_text(&browser, "status", "1 of 3 servers cannot be reached").await;
