@@ -110,6 +110,7 @@ impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> PieceReader<P, I> {
     /// Returns the rest of the current piece, or else the next piece. An empty slice means the end.
     fn rest(&mut self) -> &[u8] {
         while self.current.as_ref().is_none_or(|piece| self.at >= piece.as_ref().len()) {
+            self.current = None;
             self.at = 0;
             match self.pieces.next() {
                 Some(Ok(piece)) => self.current = Some(piece),
@@ -238,6 +239,16 @@ mod tests {
         assert!(
             decode(other.chunks(5).map(Ok)).unwrap_err().to_string().contains("another version")
         );
+    }
+
+    #[test]
+    fn the_last_piece_is_not_read_again_after_the_end() {
+        let pieces = [Ok(b"x")].into_iter();
+        let mut reader =
+            PieceReader { pieces, failed: None, current: None, at: 0, gathered: Vec::new() };
+        assert_eq!(reader.byte(), Ok(b'x'));
+        assert!(reader.byte().is_err());
+        assert!(reader.byte().is_err());
     }
 
     #[test]
