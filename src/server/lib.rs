@@ -51,6 +51,8 @@ mod world;
 
 #[cfg(test)]
 mod tests;
+#[cfg(all(test, not(feature = "flaws")))]
+compile_error!("these tests inject bugs: run `cargo test -p quorate-server --features flaws`");
 
 // The simulation shares `tests/clusters/` with the unit tests, so those files name this crate.
 #[cfg(test)]

@@ -137,7 +137,7 @@ fn cited(line: &str) -> impl Iterator<Item = &str> {
         .map(|rest| rest.split(|c: char| !c.is_ascii_alphanumeric()).next().unwrap_or_default())
         .filter(|word| {
             let (letter, number) = word.split_at(word.len().min(1));
-            matches!(letter, "A" | "C" | "G" | "H" | "S" | "T")
+            matches!(letter, "A" | "C" | "G" | "H" | "M" | "S" | "T" | "V")
                 && !number.is_empty()
                 && number.bytes().all(|byte| byte.is_ascii_digit())
         })

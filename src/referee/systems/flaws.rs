@@ -9,23 +9,12 @@ use super::teaching::flaws::FORGETS_FREE;
 use crate::run::system::System;
 
 /// Our systems with an injected bug: name, mode, and the value of `serve --flaw`.
-pub(super) const FLAWED: [(&str, Mode, &str); 16] = [
+pub(super) const FLAWED: [(&str, Mode, &str); 5] = [
     ("cp-local-reads", Mode::Cp, "local-reads"),
-    ("cp-ack-early", Mode::Cp, "ack-early"),
     ("ap-never-resolves", Mode::Ap, "never-resolve"),
     ("cp-loses-fsyncs", Mode::Cp, "lost-fsync"),
     ("cp-range-syncs", Mode::Cp, "range-syncs"),
-    ("cp-expires-early", Mode::Cp, "early-expiry"),
-    ("cp-expires-late", Mode::Cp, "late-expiry"),
-    ("cp-wall-clock-leases", Mode::Cp, "wall-clock-leases"),
     ("cp-no-fencing", Mode::Cp, "no-fencing"),
-    ("cp-duplicate-member", Mode::Cp, "duplicate-member"),
-    ("cp-drops-on-resume", Mode::Cp, "drop-on-resume"),
-    ("ap-forgets-context", Mode::Ap, "forget-context"),
-    ("ap-remote-wins", Mode::Ap, "remote-wins"),
-    ("ap-forgets-records", Mode::Ap, "forget-records"),
-    ("ap-mute-losers", Mode::Ap, "mute-losers"),
-    ("ap-drops-on-resume", Mode::Ap, "drop-on-resume"),
 ];
 
 /// Returns the system with this name, if it is one with an injected bug.
