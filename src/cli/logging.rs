@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use quorate_server::{AUDIT, AUDIT_WRITES, LogFormat, STDERR};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, error, info, warn};
-use tracing_subscriber::filter::{FilterExt, Targets};
+use tracing_subscriber::filter::FilterExt;
 use tracing_subscriber::layer::{Context, Filter, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -52,15 +52,16 @@ pub fn start(node: Option<LogFormat>) {
     thread::spawn(move || repeats.summarise(&held));
 }
 
-/// Returns the filter in `RUST_LOG`, or else `default`. Ordinary writes are audited only if the
-/// filter enables the level `debug` for the audit log.
+/// Returns the filter in `RUST_LOG`, or else `default`. The directive `audit=debug` enables the
+/// audit of ordinary writes, which have a target of their own instead of that level.
 fn filter(default: &str) -> EnvFilter {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
-    let targets = filter.to_string().parse::<Targets>().unwrap_or_default();
-    if targets.would_enable(AUDIT_WRITES, &Level::DEBUG) {
-        return filter;
-    }
-    filter.add_directive(format!("{AUDIT_WRITES}=off").parse().expect("the directive is valid"))
+    let translate = |directives: &str| {
+        let full_audit = format!("{AUDIT}=info,{AUDIT_WRITES}=info");
+        format!("{AUDIT_WRITES}=off,{}", directives.replace("audit=debug", &full_audit))
+    };
+    let configured = std::env::var(VARIABLE).unwrap_or_else(|_| default.to_owned());
+    EnvFilter::try_new(translate(&configured))
+        .unwrap_or_else(|_| EnvFilter::new(translate(default)))
 }
 
 /// The key of a repeated line: its text and its peer. The other fields differ each time.

@@ -50,6 +50,7 @@ class Packages(unittest.TestCase):
             server.terminate()
             _, log = server.communicate()
             self.assertEqual(log.count("cp name audited-"), expected, log)
+            self.assertNotIn("disabled statically", log)
 
     def test_the_program_runs_a_comparison_without_the_source(self):
         run(PROGRAM, "compare", "--seconds-per-system", 12, "--seed", 1, "--out", "run", cwd=self.dir)
