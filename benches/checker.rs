@@ -134,7 +134,9 @@ fn benches(criterion: &mut Criterion) {
         b.iter(|| judge_names(black_box(&calls)))
     });
     let calls = many_names(1, 100_000, 10, 0);
-    group.bench_function("100,000 operations, one name", |b| b.iter(|| judge_names(black_box(&calls))));
+    group.bench_function("100,000 operations, one name", |b| {
+        b.iter(|| judge_names(black_box(&calls)))
+    });
     let calls = stale_name(calls);
     group.bench_function("100,000 operations, one name, a stale read", |b| {
         b.iter(|| judge_names(black_box(&calls)))
@@ -191,7 +193,10 @@ fn compare_with_porcupine(_: &mut Criterion) {
             export::registers(&many_names(100, 100_000, 10, 1)).into_values().collect(),
         ),
         ("10,000 operations, one register of 5 values", vec![a_tenth.clone()]),
-        ("10,000 operations, one register of 5 values, a stale read", vec![stale_register(a_tenth)]),
+        (
+            "10,000 operations, one register of 5 values, a stale read",
+            vec![stale_register(a_tenth)],
+        ),
         ("100,000 operations, one register of 5 values", vec![one_register]),
     ];
     for (what, histories) in cases {

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use quorate_api::{Action, Condition, LeaseId, Meta, Name, NodeId, Outcome, Page, Query};
-use quorate_gossip::{Core, CoreConfig, Effect, Effects, Envelope, HybridClock, Now, Run};
+use quorate_gossip::{Core, CoreConfig, Effect, Effects, Envelope, HybridClock, Incarnation, Now};
 
 /// The same allocator as the program.
 #[global_allocator]
@@ -40,7 +40,7 @@ fn core(node: NodeId, now: Now) -> Core {
         kept_operations: 200_000,
         kept_bytes: 64 << 20,
         seed: 1,
-        ..CoreConfig::new(Run { node, bits: node }, vec![3 - node])
+        ..CoreConfig::new(Incarnation { node, bits: node }, vec![3 - node])
     };
     let mut core = Core::new(config, HybridClock::default(), now);
     core.start_events();

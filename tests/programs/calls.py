@@ -27,7 +27,7 @@ from string import Template
 
 from harness import dig, http, until
 
-Call = namedtuple("Call", "number verb rest variable status difference")
+Step = namedtuple("Step", "number verb rest variable status difference")
 
 # The node name of both the real Consul and the agent.
 NODE = "reference"
@@ -43,7 +43,7 @@ LINE = re.compile(r"(\w+) *(.*?) *(?:> (\w+)|! (\w+) (.+))?")
 def script():
     lines = Path(__file__).with_name("calls.txt").read_text().splitlines()
     numbered = [(number, line) for number, line in enumerate(lines, 1) if line[:1] not in "#"]
-    return [Call(number, *LINE.fullmatch(line).groups()) for number, line in numbered]
+    return [Step(number, *LINE.fullmatch(line).groups()) for number, line in numbered]
 
 
 def missing_fields(expected, got, path=""):
@@ -97,21 +97,21 @@ class Player:
         self.last_path = ""
         self.last_json = None
 
-    def play(self, call):
+    def play(self, step):
         """Returns the fields of the response, keyed by their paths."""
-        rest = Template(call.rest).substitute(self._variables)
+        rest = Template(step.rest).substitute(self._variables)
         self.last_json = None
-        match call.verb:
+        match step.verb:
             case "REGISTER":
-                return self._fields(call, *self._http("PUT", "agent/service/register", rest))
+                return self._fields(step, *self._http("PUT", "agent/service/register", rest))
             case "AWAIT":
-                return self._fields(call, *self._await(call, *rest.split(" ", 1)))
+                return self._fields(step, *self._await(step, *rest.split(" ", 1)))
             case "START":
                 self._started = self._background.submit(self._http, "GET", rest)
                 time.sleep(ARRIVAL)
                 return {}
             case "FINISH":
-                return self._fields(call, *self._started.result())
+                return self._fields(step, *self._started.result())
             case "JOIN" | "LEAVE":
                 self._change_catalog(*rest.split(" ", 2))
                 return {}
@@ -119,21 +119,21 @@ class Player:
                 status, records = dig(self._box, self.system.dns_port, *rest.split())
                 return {"status": status, **_flatten("records", sorted(records))}
             case _:
-                return self._fields(call, *self._http(call.verb, *rest.split(" ", 1)))
+                return self._fields(step, *self._http(step.verb, *rest.split(" ", 1)))
 
     def _http(self, method, path, body=""):
         text, times = re.fullmatch(r"(.*?)(?:\*(\d+))?", body).groups()
         body = text.encode().decode("unicode_escape").encode("latin-1") * int(times or 1)
         began = time.monotonic()
-        answer = http(f"{self.system.url}/v1/{path}", method, body or None)
-        return path, answer, time.monotonic() - began
+        response = http(f"{self.system.url}/v1/{path}", method, body or None)
+        return path, response, time.monotonic() - began
 
-    def _await(self, call, path, pattern):
+    def _await(self, step, path, pattern):
         def matching():
             _, response, _ = result = self._http("GET", path)
             return re.search(pattern, response.body.decode()) and result
 
-        return until(f"line {call.number} at {type(self.system).__name__}", matching)
+        return until(f"line {step.number} at {type(self.system).__name__}", matching)
 
     def _change_catalog(self, group, member, meta=None):
         def listed():
@@ -146,31 +146,31 @@ class Player:
             self.join(group, member, json.loads(meta))
         until(f"{group} changes", lambda: listed() != before, period=0.02)
 
-    def _fields(self, call, path, answer, seconds):
+    def _fields(self, step, path, response, seconds):
         self.last_path = path
-        index = answer.headers["X-Consul-Index"]
-        if call.variable and path.startswith("session/create"):
-            assert answer.status == 200, f"line {call.number}: {answer}"
-            self._variables[call.variable] = answer.json()["ID"]
-            self._sessions[answer.json()["ID"]] = call.variable
-        elif call.variable:
-            self._variables[call.variable] = index
-        fields = {"status": answer.status}
+        index = response.headers["X-Consul-Index"]
+        if step.variable and path.startswith("session/create"):
+            assert response.status == 200, f"line {step.number}: {response}"
+            self._variables[step.variable] = response.json()["ID"]
+            self._sessions[response.json()["ID"]] = step.variable
+        elif step.variable:
+            self._variables[step.variable] = index
+        fields = {"status": response.status}
         if wait := re.search(r"wait=([\d.]+)(m?s)", path):
             fields["has waited"] = seconds >= float(wait[1]) / (1000 if wait[2] == "ms" else 1)
-        if answer.status in (200, 404):
+        if response.status in (200, 404):
             fields["has an index"] = int(index or 0) > 0
-        if answer.status == 301:
-            return {**fields, "Location": answer.headers["Location"]}
+        if response.status == 301:
+            return {**fields, "Location": response.headers["Location"]}
         # The status of these responses is the health of a service.
-        if answer.status != 200 and not path.startswith("agent/health/"):
+        if response.status != 200 and not path.startswith("agent/health/"):
             # Patroni depends on this error text. Other error texts are not compared.
-            return {**fields, "invalid session": answer.body.startswith(b"invalid session")}
-        fields |= {header: answer.headers[header] for header in HEADERS}
-        fields["has a last contact"] = "X-Consul-LastContact" in answer.headers
-        if "json" not in answer.headers.get("Content-Type", ""):
-            return {**fields, "body": answer.body}
-        body = json.loads(answer.body)
+            return {**fields, "invalid session": response.body.startswith(b"invalid session")}
+        fields |= {header: response.headers[header] for header in HEADERS}
+        fields["has a last contact"] = "X-Consul-LastContact" in response.headers
+        if "json" not in response.headers.get("Content-Type", ""):
+            return {**fields, "body": response.body}
+        body = json.loads(response.body)
         if path.startswith("kv/") and "keys" not in path and isinstance(body, list):
             if "recurse" not in path:
                 fields["index is ModifyIndex"] = index == str(body[0]["ModifyIndex"])
@@ -211,8 +211,8 @@ class ConsulPlayer(Player):
         self._put("deregister", {"Node": _host_and_port(member)[0], "ServiceID": member})
 
     def _put(self, path, body):
-        answer = http(f"{self.system.url}/v1/catalog/{path}", "PUT", body)
-        assert answer.status == 200, answer
+        response = http(f"{self.system.url}/v1/catalog/{path}", "PUT", body)
+        assert response.status == 200, response
 
 
 class AgentPlayer(Player):
@@ -228,8 +228,8 @@ class AgentPlayer(Player):
 
     def _member(self, method, group, member, body):
         member = member.replace("[", "%5B").replace("]", "%5D")
-        answer = http(f"{self._registry}/groups/{group}/members/{member}", method, body)
-        assert answer.status < 300, answer
+        response = http(f"{self._registry}/groups/{group}/members/{member}", method, body)
+        assert response.status < 300, response
 
 
 def _host_and_port(member):

@@ -8,7 +8,7 @@ Everything belongs to a `Sandbox`, which cleans it up:
         agent = Agent(box, "cp", network.urls)
         service = Service(box, "cp", cluster.urls, "web")
         until("the service is listed", lambda: http(f"{agent.url}/v1/health/service/web").json())
-        network.cut()
+        network.partition()
 """
 
 import contextlib
@@ -34,7 +34,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 # The default timeout in seconds. It is deliberately generous, and is not a performance requirement.
-SOON = 60.0
+TIMEOUT = 60.0
 # Errors of a request to a program that has not started yet, or has just exited.
 UNREACHABLE = (OSError, HTTPException)
 
@@ -56,7 +56,7 @@ def program(name):
     return found
 
 
-def until(what, condition, timeout=SOON, period=0.1):
+def until(what, condition, timeout=TIMEOUT, period=0.1):
     """Returns the first true value of `condition`. An unreachable program counts as false."""
     deadline = time.monotonic() + timeout
     while True:
@@ -80,7 +80,7 @@ def throughout(seconds, check, period=0.25):
     check()
 
 
-class Answer(namedtuple("Answer", "status headers body")):
+class Response(namedtuple("Response", "status headers body")):
     """An HTTP response, with its body as bytes."""
 
     def json(self):
@@ -102,22 +102,22 @@ def http(url, method="GET", body=None, headers=None, timeout=30):
         body = json.dumps(body).encode()
     request = urllib.request.Request(url, body, headers or {}, method=method)
     try:
-        answer = _OPENER.open(request, timeout=timeout)
-    except urllib.error.HTTPError as refusal:
-        answer = refusal
-    with answer:
-        return Answer(answer.status, answer.headers, answer.read())
+        response = _OPENER.open(request, timeout=timeout)
+    except urllib.error.HTTPError as error:
+        response = error
+    with response:
+        return Response(response.status, response.headers, response.read())
 
 
 def dig(box, port, name, kind, *options):
-    """Returns the status of a DNS answer, such as NOERROR, and the data of its records."""
+    """Returns the status of a DNS response, such as NOERROR, and the data of its records."""
     flags = ["+noall", "+comments", "+answer", *options]
     lines = box.run("dig", "@127.0.0.1", "-p", port, name, kind, *flags).stdout
     records = [line.split(None, 4)[4] for line in lines.splitlines() if line[:1] not in ";"]
     return re.search(r"status: (\w+)", lines)[1], records
 
 
-def printed(language, containing, replacements=None, page="docs/agent.md"):
+def doc_block(language, containing, replacements=None, page="docs/agent.md"):
     """Returns the one fenced block of a page that has this language and contains this text.
 
     `replacements` maps documented text, such as a port, to the test's value. Each key must occur.
@@ -135,7 +135,7 @@ def printed(language, containing, replacements=None, page="docs/agent.md"):
     return re.sub(pattern, lambda match: replacements[match[0]], found[0])
 
 
-def play_console(box, block, env=None):
+def run_console_block(box, block, env=None):
     """Runs the commands of a `console` block. Returns the block with their actual output."""
     lines = [line for line in block.splitlines() if line.startswith("$ ")]
     return "".join(f"{line}\n{box.run(*shlex.split(line[2:]), env=env).stdout}" for line in lines)
@@ -170,7 +170,7 @@ class Process:
     def stop(self):
         """Sends SIGTERM, and returns the exit code."""
         self.signal(signal.SIGTERM)
-        return self.popen.wait(SOON)
+        return self.popen.wait(TIMEOUT)
 
     def kill(self):
         """Kills the program's whole process group."""
@@ -220,7 +220,7 @@ class Sandbox(contextlib.ExitStack):
         """Runs a program to completion, and returns its `CompletedProcess` with text output."""
         options = {"cwd": self.dir, "env": {**os.environ, **(env or {})}, **options}
         command = [program(name), *map(str, arguments)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=SOON, **options)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, **options)
         assert not check or done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
         return done
 
@@ -294,17 +294,17 @@ class Cluster:
         for node in self.processes:
             until(f"node {node} is sure", lambda: self.status(node)["ap"]["sure"])
 
-    def cut(self, *side):
+    def partition(self, *side):
         """Drops all traffic between these nodes and the others. Clients still reach every node."""
         dropped = {"incoming": {"drop": True}, "outgoing": {"drop": True}}
         for node in self.processes:
             far = [other for other in self.ids if (other in side) != (node in side)]
             body = {"peers": {str(other): dropped for other in far}}
-            answer = http(f"{self.url(node)}/v1/faults", "PUT", body)
-            assert answer.status < 300, answer
+            response = http(f"{self.url(node)}/v1/faults", "PUT", body)
+            assert response.status < 300, response
 
     def heal(self):
-        self.cut()
+        self.partition()
 
 
 class Network:
@@ -312,8 +312,8 @@ class Network:
 
     def __init__(self, box, urls):
         self._box = box
-        self._passes = threading.Event()
-        self._passes.set()
+        self._forwarding = threading.Event()
+        self._forwarding.set()
         self._refuses = False
         self._sockets = set()
         self.urls = []
@@ -330,21 +330,21 @@ class Network:
         _background(self._accept, listener, target)
         return listener.getsockname()[1]
 
-    def cut(self):
+    def partition(self):
         """Silently blocks all traffic, like a network that drops packets."""
-        self._passes.clear()
+        self._forwarding.clear()
 
     def refuse(self):
         """Closes all current and future connections, as if the servers had stopped."""
         self._refuses = True
         for connection in list(self._sockets):
             _shut_down(connection)
-        self._passes.set()
+        self._forwarding.set()
 
     def heal(self):
         """Resumes forwarding. Blocked data is delivered, as TCP retransmission would deliver it."""
         self._refuses = False
-        self._passes.set()
+        self._forwarding.set()
 
     def _accept(self, listener, target):
         with contextlib.suppress(OSError):
@@ -355,19 +355,19 @@ class Network:
         with client, contextlib.suppress(OSError), socket.create_connection(target) as server:
             self._sockets.update((client, server))
             if not self._refuses:
-                answers = _background(self._pass_on, server, client)
-                self._pass_on(client, server)
-                answers.join()
+                responses = _background(self._relay, server, client)
+                self._relay(client, server)
+                responses.join()
             self._sockets.difference_update((client, server))
 
-    def _pass_on(self, source, target):
+    def _relay(self, source, target):
         with contextlib.suppress(OSError):
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(65536):
-                self._passes.wait()
+                self._forwarding.wait()
                 target.sendall(data)
         # A partition also delays the closing of a connection.
-        self._passes.wait()
+        self._forwarding.wait()
         _shut_down(target)
 
 
@@ -439,9 +439,9 @@ class Service:
         self.process.stop()
 
     @staticmethod
-    def address_in(answer):
+    def address_in(response):
         """Returns the address of the service that responded, or the status of a failed request."""
-        return answer.body.decode()[2:-1] if answer.status == 200 else answer.status
+        return response.body.decode()[2:-1] if response.status == 200 else response.status
 
 
 class _AddressHandler(BaseHTTPRequestHandler):

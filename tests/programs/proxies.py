@@ -3,22 +3,22 @@
 import json
 
 from extras import conda_package
-from harness import printed
+from harness import doc_block
 
 
 def haproxy(box, agent):
     port = box.port()
-    config = printed("haproxy", "server-template", {8600: agent.dns_port, 8080: port})
+    config = doc_block("haproxy", "server-template", {8600: agent.dns_port, 8080: port})
     box.start("haproxy", "-db", "-f", box.write(f"haproxy-{port}.cfg", config))
     return f"http://127.0.0.1:{port}"
 
 
 def traefik(box, agent, watch=True):
     port = box.port()
-    retry = box.write(f"retry-{port}.yaml", printed("yaml", "attempts:"))
+    retry = box.write(f"retry-{port}.yaml", doc_block("yaml", "attempts:"))
     changes = {8500: agent.port, 8080: port, "/etc/traefik/retry.yaml": retry}
     changes["watch: true"] = f"watch: {json.dumps(watch)}"
-    config = printed("yaml", "consulCatalog", changes)
+    config = doc_block("yaml", "consulCatalog", changes)
     box.start("traefik", "--configFile", box.write(f"traefik-{port}.yaml", config))
     return f"http://127.0.0.1:{port}"
 
@@ -38,7 +38,7 @@ def _nginx(box, program, containing, changes):
     port = box.port()
     kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
     directives = "".join(f"{kind}_temp_path temp-{port};\n" for kind in kinds)
-    directives += printed("nginx", containing, {8080: port, **changes})
+    directives += doc_block("nginx", containing, {8080: port, **changes})
     # The default group of conda-forge's build does not exist in Debian.
     config = f"user nobody nogroup; daemon off; pid {port}.pid; error_log stderr; events {{}}\n"
     config += f"http {{ access_log off;\n{directives}}}"

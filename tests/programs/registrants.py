@@ -7,7 +7,7 @@ import json
 import secrets
 import socket
 
-from harness import Network, http, printed, program, until
+from harness import Network, doc_block, http, program, until
 
 PAGE = "docs/compatibility.md"
 # Seconds for one of these programs to start on a busy machine.
@@ -29,7 +29,7 @@ class Nomad:
         options = {"fingerprint.denylist": clouds, "driver.allowlist": "raw_exec"}
         client = {"options": options, "cpu_total_compute": 2000}
         local = {"ports": ports, "client": client, "disable_update_check": True}
-        documented = printed("hcl", "consul {", {8500: agent.port}, PAGE)
+        documented = doc_block("hcl", "consul {", {8500: agent.port}, PAGE)
         flags = ["-dev", "-log-level=info", "-data-dir", box.dir / "nomad"]
         flags += ["-config", box.write("nomad.json", json.dumps(local))]
         flags += ["-config", box.write("nomad.hcl", documented)]
@@ -44,7 +44,7 @@ class Nomad:
     def deploy(self):
         """Runs the documented job, and waits until Nomad has seen its check pass."""
         changes = {'"http" {}': f'"http" {{ static = {self.job_port} }}'}
-        job = self._box.write("web.hcl", printed("hcl", 'job "web"', changes, PAGE))
+        job = self._box.write("web.hcl", doc_block("hcl", 'job "web"', changes, PAGE))
         self.command("job", "run", "-detach", job)
 
         def has_succeeded():
@@ -77,7 +77,7 @@ class Broker:
         home = box.dir / host
         home.mkdir()
         box.write(home / ".erlang.cookie", self._COOKIE).chmod(0o400)
-        config = printed("ini", "cluster_formation", {8500: agent.port, "10.0.0.5": host}, PAGE)
+        config = doc_block("ini", "cluster_formation", {8500: agent.port, "10.0.0.5": host}, PAGE)
         config += f"listeners.tcp.default = {host}:{box.port()}\n"
         plugins = "[rabbitmq_peer_discovery_consul]."
         self._env = {
@@ -124,7 +124,7 @@ class Vault:
             "cluster_addr": f"https://{peer}",
             "disable_mlock": True,
         }
-        documented = printed("hcl", "service_registration", {8500: agent.port}, PAGE)
+        documented = doc_block("hcl", "service_registration", {8500: agent.port}, PAGE)
         flags = ["-config", box.write("vault.hcl", documented)]
         flags += ["-config", box.write("vault.json", json.dumps(local))]
         self.process = box.start("vault", "server", *flags)

@@ -19,9 +19,9 @@ from harness import (
     Network,
     ProgramTest,
     Service,
-    play_console,
-    printed,
+    doc_block,
     program,
+    run_console_block,
     throughout,
     until,
 )
@@ -44,8 +44,8 @@ class Clients(ProgramTest):
         return lambda: json.loads(path.read_text())
 
     def test_the_commands_work_as_documented(self):
-        block = printed("console", "$ consul kv")
-        self.assertEqual(play_console(self.box, block, self.env), block)
+        block = doc_block("console", "$ consul kv")
+        self.assertEqual(run_console_block(self.box, block, self.env), block)
 
     def test_consul_kv_compares_exports_and_imports(self):
         self.consul("kv", "put", "-flags=42", "app/a", "one")
@@ -89,7 +89,7 @@ class Clients(ProgramTest):
         until("empty lists again", lambda: [len(last()) for last in lists] == [0, 0, 0, 0])
 
     def test_py_consul_works_as_documented(self):
-        source = printed("python", "import consul", {8500: self.agent.port})
+        source = doc_block("python", "import consul", {8500: self.agent.port})
         output = self.box.run(sys.executable, "-c", source).stdout
         self.assertEqual(output.splitlines(), re.findall("# prints: (.*)", source))
 
@@ -168,20 +168,20 @@ class Locks(ProgramTest):
 
     def test_a_holder_whose_only_server_is_isolated_stops_before_the_next_starts(self):
         self.compete([self.cluster.url(self.leader)], self.others)
-        self.cluster.cut(self.leader)
+        self.cluster.partition(self.leader)
         self.assert_b_takes_over()
         self.cluster.heal()
         throughout(5, self.assert_no_overlap)
 
     def test_a_partition_between_servers_causes_no_overlap_if_agents_know_all_servers(self):
         self.compete(self.cluster.urls, self.cluster.urls)
-        self.cluster.cut(self.leader)
+        self.cluster.partition(self.leader)
         self.assert_the_lock_survives_or_passes_on()
 
     def test_a_holder_partitioned_from_all_servers_stops_before_the_next_starts(self):
         network = Network(self.box, self.cluster.urls)
         self.compete(network.urls, self.cluster.urls)
-        network.cut()
+        network.partition()
         self.assert_b_takes_over()
         network.heal()
         throughout(5, self.assert_no_overlap)
@@ -194,7 +194,7 @@ class Locks(ProgramTest):
         network.heal()
 
     def test_an_outage_of_16_seconds(self):
-        self.outage(Network.cut, 16)
+        self.outage(Network.partition, 16)
         self.assert_the_lock_survives_or_passes_on()
 
     def test_a_holder_that_has_given_up_renewing_stops_before_the_next_starts(self):
@@ -245,7 +245,7 @@ class ComparedWithConsul(ProgramTest):
     def test_the_docs_name_exactly_the_differences_that_the_script_allows(self):
         page = (ROOT / "docs/coming-from-consul.md").read_text()
         section = page.split("## Differences in responses")[1].split("\n## ")[0]
-        allowed = {call.difference for call in calls.script()} | {name for name, *_ in FIELDS}
+        allowed = {step.difference for step in calls.script()} | {name for name, *_ in FIELDS}
         self.assertEqual(set(re.findall(r"^\| \*\*(.+?)\*\*", section, re.M)), allowed - {None})
 
     def test_a_missing_field_or_another_type_is_detected(self):
@@ -270,8 +270,8 @@ class ComparedWithConsul(ProgramTest):
         ours = calls.AgentPlayer(self.box, agent, f"{cluster.urls[0]}/v1/{mode}")
         theirs = calls.ConsulPlayer(self.box, Consul(self.box, ["-node", calls.NODE]))
         wrong, unused = [], set(FIELDS)
-        for call in calls.script():
-            expected, got = theirs.play(call), ours.play(call)
+        for step in calls.script():
+            expected, got = theirs.play(step), ours.play(step)
             fields = {*expected, *got}
             different = {key for key in fields if expected.get(key, ...) != got.get(key, ...)}
             for rule in FIELDS:
@@ -279,18 +279,18 @@ class ComparedWithConsul(ProgramTest):
                     allowed = {key for key in different if re.search(rule[2], key)}
                     different -= allowed
                     unused -= {rule} if allowed else set()
-            where = f"calls.txt:{call.number} {call.verb} {call.rest}"
+            where = f"calls.txt:{step.number} {step.verb} {step.rest}"
             # A body of `null` means "not found", which calls.txt has to mark as a difference.
-            is_absent = call.difference and ours.last_json is None
+            is_absent = step.difference and ours.last_json is None
             if expected.get("status") == got.get("status") and not is_absent:
                 if missing := calls.missing_fields(theirs.last_json, ours.last_json):
                     wrong.append(f"{where}: missing, or of another type: {missing}")
-            if call.difference is None and different:
+            if step.difference is None and different:
                 shown = ["status"] if "status" in different else sorted(different)[:8]
                 pairs = {key: (expected.get(key, ...), got.get(key, ...)) for key in shown}
                 wrong.append(f"{where}: {pairs}"[:900])
-            elif call.difference and (not different or str(got["status"]) != call.status):
-                wrong.append(f"{where}: {got['status']}, which is not {call.difference!r}")
+            elif step.difference and (not different or str(got["status"]) != step.status):
+                wrong.append(f"{where}: {got['status']}, which is not {step.difference!r}")
         wrong += [f"this difference never occurs: {rule}" for rule in unused]
         if wrong:
             self.fail("\n".join(["Consul and the agent differ:", *wrong]))

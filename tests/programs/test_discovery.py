@@ -10,9 +10,9 @@ from harness import (
     ProgramTest,
     Service,
     dig,
+    doc_block,
     http,
-    play_console,
-    printed,
+    run_console_block,
     throughout,
     until,
 )
@@ -29,8 +29,8 @@ class Balancer:
     def reached(self):
         """Returns the addresses of the services that respond, and the statuses of failed requests."""
         # Both use round robin, and may restart the rotation once when their list changes.
-        answers = [http(self._url, headers={"Host": "web.example.com"}) for _ in range(10)]
-        return {Service.address_in(answer) for answer in answers}
+        responses = [http(self._url, headers={"Host": "web.example.com"}) for _ in range(10)]
+        return {Service.address_in(response) for response in responses}
 
 
 class Discovery:
@@ -93,13 +93,13 @@ class Discovery:
 
     def test_prometheus_scrapes_the_members_with_their_metadata(self):
         address = f"127.0.0.1:{self.box.port()}"
-        config = printed("yaml", "consul_sd_configs", {8500: self.agent.port})
+        config = doc_block("yaml", "consul_sd_configs", {8500: self.agent.port})
         path = self.box.write("prometheus.yaml", config)
         self.box.start("prometheus", "--config.file", path, "--web.listen-address", address)
 
         def scraped():
-            answer = http(f"http://{address}/api/v1/targets").json()
-            targets = answer["data"]["activeTargets"] if answer else []
+            response = http(f"http://{address}/api/v1/targets").json()
+            targets = response["data"]["activeTargets"] if response else []
             labels = [target["labels"] for target in targets if target["health"] == "up"]
             return {each["instance"] for each in labels if each.get("rack") == "b2"}
 
@@ -107,7 +107,7 @@ class Discovery:
 
     def test_dnsmasq_forwards_to_the_agent(self):
         port = self.box.port()
-        config = printed("ini", "server=/quorate/", {53: port, 8600: self.agent.dns_port})
+        config = doc_block("ini", "server=/quorate/", {53: port, 8600: self.agent.dns_port})
         path = self.box.write("dnsmasq.conf", config)
         dnsmasq = self.box.start("dnsmasq", "--no-daemon", f"--conf-file={path}")
         until("dnsmasq listens", lambda: "started" in dnsmasq.output())
@@ -123,12 +123,12 @@ class Discovery:
         while self.services:
             self.services.pop().leave()
         changes = {8000: self.box.port(), "--mode ap": f"--mode {self.mode}"}
-        command = printed("sh", "quorate run", changes).replace("\\\n", "")
+        command = doc_block("sh", "quorate run", changes).replace("\\\n", "")
         self.box.start(*shlex.split(command), env={"QUORATE_ENDPOINTS": self.cluster.urls[0]})
         alone = ("NOERROR", ["10.0.0.5"])
         until("the program has joined", lambda: self.dig("blue.web.service.quorate", "A") == alone)
-        block = printed("console", "$ dig", {8600: self.agent.dns_port, 8000: changes[8000]})
-        self.assertEqual(play_console(self.box, block), block)
+        block = doc_block("console", "$ dig", {8600: self.agent.dns_port, 8000: changes[8000]})
+        self.assertEqual(run_console_block(self.box, block), block)
 
     def test_dig_gets_a_large_group_by_tcp_and_the_owner_of_a_name(self):
         registry = f"{self.cluster.urls[0]}/v1/{self.mode}"

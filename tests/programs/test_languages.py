@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 from extras import conda_package
-from harness import SOON, Agent, Cluster, Consul, ProgramTest, http, printed, throughout, until
+from harness import TIMEOUT, Agent, Cluster, Consul, ProgramTest, doc_block, http, throughout, until
 
 PAGE = "docs/other-languages.md"
 
@@ -23,11 +23,11 @@ def build(box, file, source, env):
     directory = Path(tempfile.mkdtemp(dir=box.dir))
     (directory / file).write_text(source)
 
-    *steps, command = map(shlex.split, printed("sh", file, page=PAGE).splitlines())
+    *steps, command = map(shlex.split, doc_block("sh", file, page=PAGE).splitlines())
     for step in steps:
         compiler = box.start("env", *step, env=env, cwd=directory)
         # Go's first build compiles the standard library.
-        assert compiler.popen.wait(10 * SOON) == 0, compiler.output()
+        assert compiler.popen.wait(10 * TIMEOUT) == 0, compiler.output()
     return lambda: box.start("env", *command, env=env, cwd=directory)
 
 
@@ -37,7 +37,7 @@ class Examples:
     def start(self, language, file, env):
         """Starts an instance of an example. Returns its process and its address."""
         port = self.box.port()
-        source = printed(language, "register", {8500: self.agent.port, 8000: port}, PAGE)
+        source = doc_block(language, "register", {8500: self.agent.port, 8000: port}, PAGE)
         return build(self.box, file, source, env)(), f"127.0.0.1:{port}"
 
     def registered(self):
@@ -67,7 +67,7 @@ class Examples:
         until("the first instance has deregistered", lambda: self.registered() == {second_address})
         throughout(1, lambda: self.assertEqual(http(f"http://{first_address}/health").status, 200))
         # A JVM reports the signal even after its shutdown hooks have run.
-        self.assertEqual(first.popen.wait(SOON), 128 + signal.SIGTERM if language == "java" else 0)
+        self.assertEqual(first.popen.wait(TIMEOUT), 128 + signal.SIGTERM if language == "java" else 0)
         self.assertEqual(first.output(), "")
 
     def test_go(self):
@@ -96,7 +96,7 @@ class Elections(ProgramTest):
     def check(self, language, file, env=None):
         url = Cluster(self.box).url(1)
         name = f"{url}/v1/cp/names/scheduler"
-        source = printed(language, "names/scheduler", {"http://127.0.0.1:7401": url}, PAGE)
+        source = doc_block(language, "names/scheduler", {"http://127.0.0.1:7401": url}, PAGE)
         start = build(self.box, file, source, env)
 
         def tokens(process):
@@ -113,9 +113,9 @@ class Elections(ProgramTest):
         self.assertEqual(tokens(second), [])
 
         http(name, "DELETE")
-        self.assertEqual(first.popen.wait(SOON), 1)
+        self.assertEqual(first.popen.wait(TIMEOUT), 1)
         self.assertIn("token_stale", first.output())
-        self.assertEqual(second.popen.wait(SOON), 0)
+        self.assertEqual(second.popen.wait(TIMEOUT), 0)
         self.assertEqual(len(tokens(second)), 10)
         self.assertGreater(min(tokens(second)), max(tokens(first)))
         self.assertEqual(http(f"{url}/v1/cp/leases").json()["leases"], [])

@@ -9,7 +9,7 @@ import sys
 import time
 from xml.etree import ElementTree
 
-from harness import ROOT, ProgramTest, printed, throughout, until
+from harness import ROOT, ProgramTest, doc_block, throughout, until
 
 sys.path.insert(0, str(ROOT / "examples/patroni"))
 from sites import CONFIG, SLOW, Sites, Span, Write, overlaps, spans
@@ -33,8 +33,8 @@ class PatroniTest(ProgramTest):
         self.assert_never_two_primaries(sites)
         last_of_a = sites.writers[sites.a].committed()[-1]
         first_of_b = sites.writers[sites.b].committed()[0]
-        self.assertLess(last_of_a.answered, first_of_b.sent)
-        print(f"(no primary for {first_of_b.sent - last_of_a.answered:.1f} s) ", end="", file=sys.stderr)
+        self.assertLess(last_of_a.completed, first_of_b.sent)
+        print(f"(no primary for {first_of_b.sent - last_of_a.completed:.1f} s) ", end="", file=sys.stderr)
 
 
 class SwitchoverAndFailover(PatroniTest):
@@ -46,8 +46,8 @@ class SwitchoverAndFailover(PatroniTest):
             return self.box.run("patronictl", "--config-file", a.config, *arguments).stdout
 
         until("patronictl lists b", lambda: "streaming" in patronictl("list"), period=1)
-        said = patronictl("switchover", "--leader", "a", "--candidate", "b", "--force")
-        self.assertIn('Successfully switched over to "b"', said)
+        output = patronictl("switchover", "--leader", "a", "--candidate", "b", "--force")
+        self.assertIn('Successfully switched over to "b"', output)
         sites.until_commits(b)
         sites.until_follows(a, b)
         before_crash = "SELECT count(*) FROM orders WHERE site = 'a'"
@@ -69,14 +69,14 @@ class SwitchoverAndFailover(PatroniTest):
 class NeverTwoPrimariesOnCp(PatroniTest):
     def test_during_a_partition_between_servers_with_the_default_timings(self):
         sites = Sites(self.box, "cp", DEFAULT_TIMINGS)
-        sites.cut()
+        sites.partition()
         self.assert_b_takes_over_alone(sites)
 
     def test_during_a_partition_between_an_agent_and_all_servers(self):
         sites = Sites(self.box, "cp")
-        sites.cut_agent()
+        sites.partition_agent()
         # Otherwise site b would query site a, and wait for as long as a claims to be the primary.
-        sites.a.network.cut()
+        sites.a.network.partition()
         self.assert_b_takes_over_alone(sites)
 
     def test_a_killed_raft_leader_causes_no_failover(self):
@@ -90,8 +90,8 @@ class NeverTwoPrimariesOnCp(PatroniTest):
 
 class Demonstration(ProgramTest):
     def output_of(self, command, *flags):
-        path, *printed_flags = command.split()
-        demo = self.box.start(str(ROOT / path), *printed_flags, *flags)
+        path, *documented_flags = command.split()
+        demo = self.box.start(str(ROOT / path), *documented_flags, *flags)
         self.addCleanup(demo.stop)
         length, grew_at = 0, time.monotonic()
 
@@ -107,7 +107,7 @@ class Demonstration(ProgramTest):
         return demo.output()
 
     def test_it_runs_as_documented_and_detects_split_brain_in_ap(self):
-        command = printed("sh", "runs for three minutes").split("#")[0]
+        command = doc_block("sh", "runs for three minutes").split("#")[0]
         output = self.output_of(command, "--picture", "run.svg")
         verdicts = re.findall(r"^(?:cp|ap): .*", output, re.M)
         print(*verdicts, "", sep="; ", end="", file=sys.stderr)
@@ -117,13 +117,13 @@ class Demonstration(ProgramTest):
         self.assertEqual([verdict for verdict in verdicts if verdict not in drawn], [])
 
     def test_synchronous_replication_loses_no_row_on_cp(self):
-        command = printed("sh", "examples/patroni/run --mode cp --synchronous").split("#")[0]
+        command = doc_block("sh", "examples/patroni/run --mode cp --synchronous").split("#")[0]
         output = self.output_of(command)
         self.assertIn("cp: never two primaries, 0 of ", output)
         self.assertIn("b was primary from", output)
 
     def test_it_uses_the_documented_configuration(self):
-        self.assertIn(printed("yaml", "scope: shop"), CONFIG.read_text())
+        self.assertIn(doc_block("yaml", "scope: shop"), CONFIG.read_text())
 
     def test_only_commits_at_the_same_time_count_as_two_primaries(self):
         def commits(pattern):

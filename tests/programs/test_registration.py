@@ -17,9 +17,9 @@ from harness import (
     Cluster,
     ProgramTest,
     dig,
+    doc_block,
     http,
-    play_console,
-    printed,
+    run_console_block,
     throughout,
     until,
 )
@@ -145,7 +145,7 @@ class Registration:
         self.until_resolves("vault")
 
     def test_the_name_of_the_primary_follows_a_patroni_failover(self):
-        consul = yaml.safe_load(printed("yaml", "register_service"))["consul"]
+        consul = yaml.safe_load(doc_block("yaml", "register_service"))["consul"]
         password = secrets.token_hex(16)
         a = Database(self.box, "a", self.agents[0], password, {}, consul)
         b = Database(self.box, "b", self.agents[1], password, {}, consul)
@@ -169,11 +169,11 @@ class Registration:
         return self.box.run("consul", *arguments, env=env).stdout
 
     def test_consul_services_and_maint_work_as_documented(self):
-        lines = printed("console", "$ consul services", page=PAGE).splitlines(keepends=True)
+        lines = doc_block("console", "$ consul services", page=PAGE).splitlines(keepends=True)
         steps = [command + output for command, output in zip(lines[::2], lines[1::2])]
         env = {"CONSUL_HTTP_ADDR": self.agents[0].address}
         for step, listed in zip(steps, [["10.0.0.5:25"], []] * 2, strict=True):
-            self.assertEqual(play_console(self.box, step, env), step)
+            self.assertEqual(run_console_block(self.box, step, env), step)
             self.until_resolves("mail", *listed)
 
     def test_the_maintenance_of_a_machine_survives_a_restart_of_its_agent(self):

@@ -12,7 +12,7 @@ import socket
 import unittest
 from pathlib import Path
 
-from harness import Cluster, ProgramTest, Sandbox, dig, http, printed, program, throughout, until
+from harness import Cluster, ProgramTest, Sandbox, dig, doc_block, http, program, throughout, until
 
 CLONE_NEWNET = 0x40000000
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -76,9 +76,9 @@ class Machine(ProgramTest):
         command = [program("quorate"), "agent", "--endpoints", self.cluster.url(1), "--dns", dns]
         env = {"QUORATE_REGISTRATIONS": str(self.box.dir / "registrations.json")}
         self.agent = self.box.start(*self.with_files(*command, *flags), env=env)
-        until(probe, lambda: self.ask_agent(probe).status == 200)
+        until(probe, lambda: self.query_agent(probe).status == 200)
 
-    def ask_agent(self, path):
+    def query_agent(self, path):
         assert self.agent.is_running(), self.agent.output()
         return http(f"http://127.0.0.1:8500/{path}")
 
@@ -88,7 +88,7 @@ class Machine(ProgramTest):
             self.assertLess(http(url, method).status, 300)
 
         def is_listed():
-            return f"{host}:8000".encode() in self.ask_agent(f"v1/health/service/{group}").body
+            return f"{host}:8000".encode() in self.query_agent(f"v1/health/service/{group}").body
 
         until("the agent has the change", lambda: is_listed() == (method == "PUT"))
 
@@ -216,7 +216,7 @@ class Resolving:
         self.use_name_servers(*self.name_servers, search="service.quorate corp.example")
         self.join("web", "10.0.0.1")
         self.cluster.kill()
-        until("the outage", lambda: b"copy_current 0" in self.ask_agent("metrics").body)
+        until("the outage", lambda: b"copy_current 0" in self.query_agent("metrics").body)
         self.assert_resolves("web", "10.0.0.1")
         self.assert_resolves("wiki", "10.9.0.9")
 
@@ -241,7 +241,7 @@ class Directly(Resolving, Machine):
     def test_haproxy_and_nginx_reach_all_of_a_large_group_with_a_host_name(self):
         self.join("web", "localhost", *LARGE)
         changes = {8600: 53, "web 20": "web 70"}
-        haproxy = self.box.write("haproxy.cfg", printed("haproxy", "server-template", changes))
+        haproxy = self.box.write("haproxy.cfg", doc_block("haproxy", "server-template", changes))
         nginx = """daemon off; master_process off; pid nginx.pid; events {}
             http {
               access_log off;
@@ -270,7 +270,7 @@ class BehindDnsmasq(Resolving, Machine):
 
     def setUp(self):
         super().setUp()
-        self.start_dnsmasq(printed("ini", "server=/quorate/") + f"server={UPSTREAM}\n")
+        self.start_dnsmasq(doc_block("ini", "server=/quorate/") + f"server={UPSTREAM}\n")
 
     def test_an_alias_of_the_service_itself_keeps_no_member_that_has_left(self):
         with open(self.box.dir / "hosts", "a") as hosts:
@@ -343,5 +343,5 @@ class Listening(Machine):
         self.assert_serves(addresses, ["127.0.0.1", "::1"], self.IPV4)
 
     def test_a_redirect_from_port_53(self):
-        self.shell(printed("sh", "iptables"))
+        self.shell(doc_block("sh", "iptables"))
         self.assert_serves("127.0.0.1:8600", ["127.0.0.1"], [])

@@ -91,7 +91,7 @@ class Upgrade(unittest.TestCase):
         for program in (new, old):
             self.restart_far_behind(1, program, load)
             # The leader may run either release, and the releases word this rejection differently.
-            self.assertRegex(self.cluster("upgrade", check=False), rf"node_unfit.* version {old_version}")
+            self.assertRegex(self.cluster("upgrade", check=False), rf"node_unfit.* (above version|version above) {old_version}")
             self.restart(2, program, load)
             self.restart(3, program, load)
         for node in NODES:

@@ -47,7 +47,10 @@ fn ci_runs_every_test() {
         .into_iter()
         .filter(|source| !source.file.ends_with("tidy/gate.rs"))
         .collect::<Vec<_>>();
-    let found = others.iter().flat_map(|source| ignored_for_other_reasons(&source.text)).collect::<Vec<_>>();
+    let found = others
+        .iter()
+        .flat_map(|source| ignored_for_other_reasons(&source.text))
+        .collect::<Vec<_>>();
     assert_eq!(found, Vec::<String>::new());
     assert!(others.iter().any(|source| !ignored(&source.text).is_empty()));
     let invalid = "#[test]\n#[ignore = \"flaky\"]\nfn both_modes_survive() {\n";

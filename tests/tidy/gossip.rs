@@ -2,7 +2,7 @@
 //! the protocol.
 
 use super::layers::{IO, code, dependencies};
-use super::{Violation, Source, assert_none, read, sources};
+use super::{Source, Violation, assert_none, read, sources};
 
 fn violations(source: &Source) -> Vec<Violation> {
     let mut forbidden = [IO, &["std::io", "std::thread", "std::env", "async fn"]].concat();

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::{Violation, Source, assert_none, read, root};
+use super::{Source, Violation, assert_none, read, root};
 
 /// The files that users read or run. `src` is included because of the hints in error messages.
 const PLACES: &[&str] = &[

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::{Violation, Source, assert_none, product_sources, read};
+use super::{Source, Violation, assert_none, product_sources, read};
 
 /// Each layer, with the layers of the same crate that it may import.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -101,7 +101,11 @@ const FLAT: &[&str] = &["gossip", "client", "cli", "main", "patches", "process"]
 /// A path prefix below `src`, the words that are forbidden in those files, and the reason.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
     ("api/", IO, "it has no I/O"),
-    ("server/raft/table/", IO, "replicas would diverge if their state depended on anything but the log"),
+    (
+        "server/raft/table/",
+        IO,
+        "replicas would diverge if their state depended on anything but the log",
+    ),
     (
         "server/raft/election/machine.rs",
         &["async", "::now", ".elapsed()", "World"],
@@ -193,7 +197,9 @@ fn violations(source: &Source) -> Vec<Violation> {
     let layer_named =
         |name: &str| LAYERS.iter().find(|(known, _)| *known == format!("{directory}/{name}"));
     let Some((_, allowed)) = layer_named(layer) else {
-        return vec![source.violation(0, format!("{layer} is not a layer: see docs/architecture.md"))];
+        return vec![
+            source.violation(0, format!("{layer} is not a layer: see docs/architecture.md")),
+        ];
     };
     let file = source.file.strip_prefix("src").unwrap().to_str().unwrap();
     let mut found = Vec::new();
@@ -324,7 +330,7 @@ fn deliberate_violations_are_detected() {
         ("server/http/names.rs", "use crate::{raft, net};"),
         ("server/http/names.rs", "#[cfg(feature = \"referee\")]"),
         ("server/http/names.rs", "use crate::registry::Registry;"),
-        ("server/service/calls.rs", "use crate::http::HttpState;"),
+        ("server/service/requests.rs", "use crate::http::HttpState;"),
         ("server/net/links.rs", "use crate::cluster::Cluster;"),
         ("server/raft/state_machine.rs", "let at = UnixMillis(self.clock.wall_ms());"),
         ("server/attic/x.rs", ""),

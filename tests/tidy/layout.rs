@@ -2,7 +2,7 @@
 //! and one binding for each `let`.
 
 use super::install::text_files;
-use super::{Violation, Source, assert_none, read, root};
+use super::{Source, Violation, assert_none, read, root};
 
 const COLUMNS_MAX: usize = 100;
 

@@ -79,9 +79,9 @@ pub fn product_sources(dir: &str) -> Vec<Source> {
 
 /// Fails with one line for each violation.
 pub fn assert_none(violations: Vec<Violation>) {
-    let lines = violations
-        .iter()
-        .map(|violation| format!("{}:{}: {}", violation.file.display(), violation.line, violation.what));
+    let lines = violations.iter().map(|violation| {
+        format!("{}:{}: {}", violation.file.display(), violation.line, violation.what)
+    });
     let lines = lines.collect::<Vec<_>>();
     assert!(lines.is_empty(), "\n{}", lines.join("\n"));
 }

@@ -5,18 +5,24 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::layout::code_only;
-use super::{Violation, Source, assert_none, product_sources, read, root, sources};
+use super::{Source, Violation, assert_none, product_sources, read, root, sources};
 
 const FILE_LINES_MAX: usize = 700;
 /// Non-standard words that are banned from identifiers, each with the term to use instead. The
 /// glossary is in docs/architecture.md.
 const BANNED_WORDS: &[(&str, &str)] = &[
+    ("acquit", "pass"),
     ("adoption", "handover"),
     ("aim", "target"),
     ("belief", "lease validity"),
+    ("convict", "detect"),
+    ("convicted", "detected"),
     ("course", "fault plan"),
     ("door", "admission"),
     ("expelled", "removed"),
+    ("founded", "bootstrapped"),
+    ("founder", "initial member"),
+    ("founders", "initial members"),
     ("harm", "fault action"),
     ("hearing", "heartbeats"),
     ("keeper", "lease holder, or a more specific term"),
@@ -24,6 +30,7 @@ const BANNED_WORDS: &[(&str, &str)] = &[
     ("lens", "visibility"),
     ("letter", "message"),
     ("luggage", "body bytes"),
+    ("mend", "fix"),
     ("misused", "usage error"),
     ("moment", "instant"),
     ("nursery", "child spawner"),
@@ -31,12 +38,17 @@ const BANNED_WORDS: &[(&str, &str)] = &[
     ("papers", "TLS files"),
     ("parcel", "message"),
     ("patience", "timeout"),
+    ("planted", "injected"),
     ("pulse", "leader status"),
+    ("refuse", "reject"),
+    ("rival", "competitor"),
+    ("rivals", "competitors"),
     ("scene", "run context"),
     ("seat", "permit"),
     ("settle", "resolve conflicts"),
     ("situation", "active faults"),
     ("story", "timeline"),
+    ("stranger", "outsider"),
     ("strangers", "rejected"),
     ("tidings", "notices"),
     ("told", "event, or reply"),

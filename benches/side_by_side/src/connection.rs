@@ -130,7 +130,11 @@ pub async fn watch(node: SocketAddr, name: &str) -> anyhow::Result<TcpStream> {
     stream.write_all(request.as_bytes()).await?;
     let mut status = [0; 12];
     stream.read_exact(&mut status).await?;
-    ensure!(status == *b"HTTP/1.1 200", "cannot open the watch: {}", String::from_utf8_lossy(&status));
+    ensure!(
+        status == *b"HTTP/1.1 200",
+        "cannot open the watch: {}",
+        String::from_utf8_lossy(&status)
+    );
     Ok(stream)
 }
 

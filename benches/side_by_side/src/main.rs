@@ -142,7 +142,7 @@ fn check_builds(quorate: &Path) -> anyhow::Result<()> {
     // flag, but a test build gives another reason.
     let output = Command::new(quorate).args(["serve", "--flaw=unknown"]).output();
     let output = output.with_context(|| format!("cannot run {}", quorate.display()))?;
-    let is_for_users = String::from_utf8_lossy(&output.stderr).contains("this build has no");
+    let is_for_users = String::from_utf8_lossy(&output.stderr).contains("unexpected argument");
     ensure!(is_for_users, "--write needs a program without the test feature `flaws`: {HINT}");
     Ok(())
 }
