@@ -114,7 +114,7 @@ async fn writes_by(record: &Record, me: &str, after: usize) -> Result<Token, Fai
 }
 
 /// Partitions a server from all its peers, or heals that partition.
-async fn cut_off(node: &Caller, cut: bool) -> Result<(), Failure> {
+async fn isolate(node: &Caller, cut: bool) -> Result<(), Failure> {
     let mut faults = Faults::default();
     let cluster = node.call(Call::cluster(), &CallOptions::with_timeout(TIMEOUT)).await?;
     for peer in cluster.nodes.iter().filter(|peer| cut && peer.id != cluster.node) {
@@ -138,7 +138,7 @@ pub async fn play(endpoints: &[String]) -> Result<Arc<Record>, Failure> {
     let bob = tokio::spawn(worker(client(&endpoints[1..])?, "bob", record.clone()));
 
     println!("-- alice's server is partitioned from the others");
-    cut_off(&node, true).await?;
+    isolate(&node, true).await?;
     let before = record.resource.lock().unwrap().written.len();
     writes_by(&record, "bob", before).await?;
     // A late write of the first worker arrives.
@@ -149,7 +149,7 @@ pub async fn play(endpoints: &[String]) -> Result<Arc<Record>, Failure> {
     );
 
     println!("-- the partition is healed");
-    cut_off(&node, false).await?;
+    isolate(&node, false).await?;
     // The second worker keeps the job.
     let before = record.resource.lock().unwrap().written.len();
     writes_by(&record, "bob", before + 20).await?;

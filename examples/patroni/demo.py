@@ -16,7 +16,7 @@ from harness import ROOT, Sandbox
 from sites import Sites, Span, postgres_programs, spans
 
 SECONDS_BEFORE_CUT = 5
-CUT_SECONDS = 45
+PARTITION_SECONDS = 45
 SILENT_SECONDS_MAX = 10
 
 
@@ -43,7 +43,7 @@ class Progress:
     """Prints each step, and which database commits rows: on each change, or else every ten seconds."""
 
     def __init__(self, box):
-        self.sites = self.cut_at = None
+        self.sites = self.partitioned_at = None
         self._said_at = time.monotonic()
         self._stops = threading.Event()
         self._thread = threading.Thread(target=self._report, daemon=True)
@@ -52,7 +52,7 @@ class Progress:
 
     def say(self, line):
         self._said_at = time.monotonic()
-        when = f"{self._said_at - self.cut_at:3.0f} s" if self.cut_at else ""
+        when = f"{self._said_at - self.partitioned_at:3.0f} s" if self.partitioned_at else ""
         print(f"  {when:5}  {line}\n", end="", flush=True)
 
     def stop(self):
@@ -83,12 +83,12 @@ def run(box, mode, settings):
     sites = progress.sites = Sites(box, mode, settings, progress.say)
     time.sleep(SECONDS_BEFORE_CUT)
 
-    cut_at = progress.cut_at = time.monotonic()
-    sites.cut()
+    partitioned_at = progress.partitioned_at = time.monotonic()
+    sites.partition()
     progress.say("PARTITIONED: a and server 1 are on one side, b and servers 2 and 3 on the other")
-    time.sleep(CUT_SECONDS)
+    time.sleep(PARTITION_SECONDS)
     sites.heal()
-    healed = time.monotonic() - cut_at
+    healed = time.monotonic() - partitioned_at
     progress.say("HEALED: waiting until one database follows the other")
     primary = sites.until_one_primary()
     sites.until_commits(primary)
@@ -96,17 +96,17 @@ def run(box, mode, settings):
     progress.say(f"{primary.name} is primary, and the other follows it")
     lost = sites.lost(primary)
 
-    def from_cut(times):
-        return [Span(start - cut_at, end - cut_at) for start, end in times]
+    def since_partition(times):
+        return [Span(start - partitioned_at, end - partitioned_at) for start, end in times]
 
     writers = sites.writers.items()
     return Outcome(
         mode=mode,
         healed=healed,
-        ended=time.monotonic() - cut_at,
-        primary={each.name: from_cut(spans(writer.writes)) for each, writer in writers},
-        two_primaries=from_cut(sites.two_primaries()),
-        lost={each.name: from_cut(spans(writer.writes, lost[each].__contains__)) for each, writer in writers},
+        ended=time.monotonic() - partitioned_at,
+        primary={each.name: since_partition(spans(writer.writes)) for each, writer in writers},
+        two_primaries=since_partition(sites.two_primaries()),
+        lost={each.name: since_partition(spans(writer.writes, lost[each].__contains__)) for each, writer in writers},
         lost_rows=sum(map(len, lost.values())),
         committed_rows=sum(len(writer.committed()) for _, writer in writers),
     )
@@ -151,7 +151,7 @@ def main():
             except AssertionError as error:
                 sys.exit(f"{box.logs()}\n\nThe run failed: {error}. The end of each log is above.")
 
-    print(f"\nThe partition began at 0 s and lasted {CUT_SECONDS} s.", *map(summary, outcomes), sep="\n")
+    print(f"\nThe partition began at 0 s and lasted {PARTITION_SECONDS} s.", *map(summary, outcomes), sep="\n")
     if not flags.synchronous:
         print("Replication was asynchronous, so even cp loses the rows that database a commits after the")
         print("partition begins and before it steps down. To keep those rows, run with --synchronous.")

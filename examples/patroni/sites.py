@@ -32,7 +32,7 @@ WRITE_PERIOD = 0.1
 SLOW = 180
 
 # One INSERT. The times are those of `time.monotonic`.
-Write = namedtuple("Write", "number sent answered is_committed")
+Write = namedtuple("Write", "number sent completed is_committed")
 Span = namedtuple("Span", "start end")
 
 
@@ -168,7 +168,7 @@ class Writer:
     def is_committing(self):
         """Returns true if the last write was committed, and the next does not hang."""
         last = self.writes[-1] if self.writes else None
-        return bool(last and last.is_committed and time.monotonic() - last.answered < 2)
+        return bool(last and last.is_committed and time.monotonic() - last.completed < 2)
 
     def committed(self):
         return [write for write in self.writes if write.is_committed]
@@ -177,7 +177,7 @@ class Writer:
 def spans(writes, counts=lambda write: write.is_committed):
     """Returns the time from the first to the last response in each unbroken series of matching writes."""
     runs = (list(run) for is_counted, run in groupby(writes, counts) if is_counted)
-    return [Span(run[0].answered, run[-1].answered) for run in runs]
+    return [Span(run[0].completed, run[-1].completed) for run in runs]
 
 
 def overlaps(these, those):
@@ -220,16 +220,16 @@ class Sites:
             box.callback(writer.stop)
         self.until_commits(self.a)
 
-    def cut(self):
+    def partition(self):
         """Drops everything between the two sites."""
-        self.cluster.cut(1)
+        self.cluster.partition(1)
         for network in self._networks:
-            network.cut()
+            network.partition()
 
-    def cut_agent(self):
+    def partition_agent(self):
         """Drops everything between the agent of `a` and all servers, and nothing else."""
-        self._a_to_first.cut()
-        self._a_to_others.cut()
+        self._a_to_first.partition()
+        self._a_to_others.partition()
 
     def heal(self):
         self.cluster.heal()

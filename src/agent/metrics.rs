@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     pub dns_answers: Family<[(&'static str, &'static str); 1], Counter>,
-    pub consul_answers: Family<[(&'static str, u16); 1], Counter>,
+    pub consul_responses: Family<[(&'static str, u16); 1], Counter>,
     pub blocking_queries: Gauge,
     pub is_complete: Gauge,
     pub is_current: Gauge,
@@ -35,7 +35,7 @@ impl Metrics {
         registry.register(
             "consul_answers",
             "Responses on the Consul port, by status",
-            metrics.consul_answers.clone(),
+            metrics.consul_responses.clone(),
         );
         let gauges = [
             ("blocking_queries", "Blocking queries that are waiting", &metrics.blocking_queries),

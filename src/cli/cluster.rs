@@ -141,9 +141,9 @@ fn is_confirmed(node: &str) -> io::Result<bool> {
         return Ok(true);
     }
     eprint!("Remove node {node} permanently? Its data directory can never be used again. [y/N] ");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+    let mut response = String::new();
+    io::stdin().read_line(&mut response)?;
+    Ok(matches!(response.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
 fn change<T: ChangeResult>(
@@ -360,7 +360,7 @@ fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Ex
     };
     let (code, detail) = match error {
         Error::NotApplied(causes) => match causes.first() {
-            Cause::Rejected { code, detail } if is_refusal(*code) => (*code, detail),
+            Cause::Rejected { code, detail } if is_rejection(*code) => (*code, detail),
             _ => return connect::report(error),
         },
         _ => return connect::report(error),
@@ -379,7 +379,7 @@ fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Ex
 
 /// Returns whether the code means that the cluster rejected the change itself, as opposed to one
 /// server failing to handle the request.
-fn is_refusal(code: Code) -> bool {
+fn is_rejection(code: Code) -> bool {
     matches!(
         code,
         Code::NodeUnknown

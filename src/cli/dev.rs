@@ -27,7 +27,7 @@ const START_MAX: Duration = Duration::from_secs(15);
 /// How long to wait for the nodes to exit.
 const STOP_MAX: Duration = Duration::from_secs(6);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// The offset from a node's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
 const NODES_MAX: u16 = 15;
@@ -232,7 +232,10 @@ impl LocalNode {
         let Ok(caller) = Caller::new(&self.url) else { return false };
         let deadline = Instant::now() + START_MAX;
         while Instant::now() < deadline {
-            if caller.call(Call::ready(None), &CallOptions::with_timeout(ANSWER_MAX)).await.is_ok()
+            if caller
+                .call(Call::ready(None), &CallOptions::with_timeout(RESPONSE_TIME_MAX))
+                .await
+                .is_ok()
             {
                 return true;
             }

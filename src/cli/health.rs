@@ -15,7 +15,7 @@ use super::connect::{self, UsageError};
 use super::control::{HTTP_PORT, first_port};
 use super::systemd::Readiness;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
@@ -114,8 +114,8 @@ impl HealthArgs {
             (true, Some(mode)) => format!("/readyz?timeout_ms=1500&mode={mode}"),
         };
         let at = reachable(self.http);
-        let (status, body) = match caller.get(&path, ANSWER_TIMEOUT).await {
-            Ok(answer) => answer,
+        let (status, body) = match caller.get(&path, RESPONSE_TIMEOUT).await {
+            Ok(response) => response,
             // The node rejected the certificate during the TLS handshake, so it is alive.
             Err(Cause::Lost(_)) if self.tls_client_ca.is_some() && !self.ready => {
                 return Ok(format!(
@@ -148,7 +148,7 @@ pub(super) async fn agent_readiness(http: Option<SocketAddr>) -> Readiness {
     let Some(Ok(caller)) = http.map(|at| Caller::new(&format!("http://{}", reachable(at)))) else {
         return Readiness::Unknown("the agent has no HTTP port");
     };
-    match caller.status("/readyz", ANSWER_TIMEOUT).await {
+    match caller.status("/readyz", RESPONSE_TIMEOUT).await {
         Ok(200) => Readiness::Ready,
         _ => Readiness::NotReady(
             "the agent has not read the catalog from a server; its log says why".to_owned(),

@@ -16,10 +16,10 @@ use super::Exit;
 use super::control::{HTTP_PORT, NodeAction, NodeBody, PORT_BELOW, PORT_VARIABLE};
 use super::supervise::ProcessState;
 
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(2);
 /// `quorate dev` opens its control port immediately, but responds only after its nodes have
 /// started.
-const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
+const FIRST_RESPONSE_TIME_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Subcommand)]
 pub enum LocalCommand {
@@ -120,7 +120,7 @@ async fn leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
     let mut leaders = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
         let status = Caller::new(&node.url)?
-            .call(Call::cluster(), &CallOptions::with_timeout(ANSWER_MAX))
+            .call(Call::cluster(), &CallOptions::with_timeout(RESPONSE_TIME_MAX))
             .await;
         if let Some(status) = status.ok().filter(|status| status.leader == Some(status.node)) {
             leaders.insert(status.term, node.node);
@@ -179,12 +179,12 @@ async fn act(args: &NodeArgs, action: NodeAction) -> anyhow::Result<String> {
         ids.extend(list.ids(&nodes).await?);
     }
     for id in &ids {
-        let answer = args
+        let response = args
             .cluster
             .control()?
-            .post(&format!("/nodes/{id}/{}", action.as_str()), &(), ANSWER_MAX)
+            .post(&format!("/nodes/{id}/{}", action.as_str()), &(), RESPONSE_TIME_MAX)
             .await;
-        let (status, body) = answer.with_context(|| args.cluster.unreachable())?;
+        let (status, body) = response.with_context(|| args.cluster.unreachable())?;
         ensure!(status == 200, "{}", String::from_utf8_lossy(&body));
     }
     Ok(ids.into_iter().map(|id| action.describe_result(id)).collect::<Vec<_>>().join("\n"))
@@ -209,15 +209,15 @@ impl LocalCluster {
 
     async fn nodes(&self) -> anyhow::Result<Vec<NodeBody>> {
         let control = self.control()?;
-        let mut asking = pin!(control.get("/nodes", FIRST_ANSWER_MAX));
-        let answer = match tokio::time::timeout(ANSWER_MAX, &mut asking).await {
-            Ok(answer) => answer,
+        let mut asking = pin!(control.get("/nodes", FIRST_RESPONSE_TIME_MAX));
+        let response = match tokio::time::timeout(RESPONSE_TIME_MAX, &mut asking).await {
+            Ok(response) => response,
             Err(_) => {
                 eprintln!("quorate: waiting for the local cluster at {} to start", self.url());
                 asking.await
             }
         };
-        let (_, body) = answer.with_context(|| self.unreachable())?;
+        let (_, body) = response.with_context(|| self.unreachable())?;
         serde_json::from_slice(&body).with_context(|| self.unreachable())
     }
 }
@@ -250,7 +250,7 @@ fn listed(nodes: &BTreeSet<u16>) -> String {
 /// link drop traffic, so that the partition survives a restart of either end.
 async fn set_links(
     nodes: &[NodeBody],
-    cut_off_from: impl Fn(u16) -> BTreeSet<u16>,
+    isolate_from: impl Fn(u16) -> BTreeSet<u16>,
 ) -> anyhow::Result<()> {
     if let Some(NodeBody { node, .. }) =
         nodes.iter().find(|node| node.condition == ProcessState::Paused)
@@ -261,12 +261,12 @@ async fn set_links(
     let dropped = LinkFault { drop: true, ..LinkFault::default() };
     let mut reached = 0;
     for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
-        let peers = cut_off_from(node.node).into_iter();
+        let peers = isolate_from(node.node).into_iter();
         let cut = |peer| (NodeId::from(peer), PeerFaults { outgoing: dropped, incoming: dropped });
         let faults =
             Faults { peers: peers.map(cut).collect::<BTreeMap<_, _>>(), ..Faults::default() };
         let set = Caller::new(&node.url)?
-            .call(Call::set_faults(&faults), &CallOptions::with_timeout(ANSWER_MAX))
+            .call(Call::set_faults(&faults), &CallOptions::with_timeout(RESPONSE_TIME_MAX))
             .await;
         set.with_context(|| format!("node {} did not accept the change", node.node))?;
         reached += 1;

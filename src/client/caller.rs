@@ -88,15 +88,15 @@ impl Caller {
         options: &CallOptions,
     ) -> Result<T, E> {
         match call.target {
-            Target::AnyNode => self.call_here(call, options).await,
+            Target::AnyNode => self.request_here(call, options).await,
             Target::Leader { removes } => self
-                .call_leader(call, removes, options.timeout)
+                .request_at_leader(call, removes, options.timeout)
                 .await
                 .map_err(E::from_command_error),
         }
     }
 
-    async fn call_here<T, E: CallError>(
+    async fn request_here<T, E: CallError>(
         &self,
         call: &Call<'_, T, E>,
         options: &CallOptions,
@@ -113,7 +113,7 @@ impl Caller {
     /// membership changes, so if this server is a follower, the client contacts the leader
     /// directly. If the client cannot reach the leader, it transfers leadership to this server and
     /// tries again.
-    async fn call_leader<T, E: CallError>(
+    async fn request_at_leader<T, E: CallError>(
         &self,
         call: &Call<'_, T, E>,
         removes: Option<NodeId>,
@@ -121,24 +121,24 @@ impl Caller {
     ) -> Result<T, CommandError> {
         let deadline = Instant::now() + timeout;
         let left = || CallOptions::with_timeout(deadline.saturating_duration_since(Instant::now()));
-        let refused = match self.call_here(call, &left()).await.map_err(E::into_command_error) {
+        let rejected = match self.request_here(call, &left()).await.map_err(E::into_command_error) {
             Err(
                 error @ CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { .. })),
             ) => error,
             result => return result,
         };
         let here =
-            self.call_here(&Call::cluster(), &left()).await.map_err(CommandError::NotApplied)?;
+            self.request_here(&Call::cluster(), &left()).await.map_err(CommandError::NotApplied)?;
         if let Some(leader) = self.leader(&here, left().timeout / 2).await {
-            return leader.call_here(call, &left()).await.map_err(E::into_command_error);
+            return leader.request_here(call, &left()).await.map_err(E::into_command_error);
         }
         // A leader cannot remove itself.
         if removes == Some(here.node)
-            || self.call_here(&Call::transfer_leader(Some(here.node)), &left()).await.is_err()
+            || self.request_here(&Call::transfer_leader(Some(here.node)), &left()).await.is_err()
         {
-            return Err(refused);
+            return Err(rejected);
         }
-        self.call_here(call, &left()).await.map_err(E::into_command_error)
+        self.request_here(call, &left()).await.map_err(E::into_command_error)
     }
 
     /// Returns a client of the leader, with the same credential and certificates, if the leader is
@@ -149,8 +149,10 @@ impl Caller {
             Self { endpoint: self.endpoint.at(leader.http.as_deref()?)?, idle: Mutex::default() };
         // From the client's network, the address may lead to a different node or even a different
         // cluster.
-        let there =
-            caller.call_here(&Call::cluster(), &CallOptions::with_timeout(timeout)).await.ok()?;
+        let there = caller
+            .request_here(&Call::cluster(), &CallOptions::with_timeout(timeout))
+            .await
+            .ok()?;
         ((there.cluster, there.node) == (here.cluster.clone(), leader.id)).then_some(caller)
     }
 
@@ -313,7 +315,7 @@ impl Caller {
     }
 
     /// Returns whether an idle connection has received a response within the last few seconds.
-    pub(super) fn has_answered_lately(&self) -> bool {
+    pub(super) fn has_responded_recently(&self) -> bool {
         self.idle
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

@@ -297,7 +297,7 @@ impl Client {
     pub async fn query(&self, query: &Query) -> Result<Reply<Answer>, Error> {
         let deadline = Instant::now() + self.options.timeout;
         let (reply, server) = self.call_at(Call::query(self.mode, query)).await?;
-        if Standing::of(&reply.provenance) < Standing::Sure && self.servers.may_delay_call() {
+        if Standing::of(&reply.provenance) < Standing::Sure && self.servers.may_delay_request() {
             let timeout =
                 BRIEF_SEARCH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
             let options = CallOptions { timeout, ..self.options.clone() };

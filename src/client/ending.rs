@@ -99,12 +99,12 @@ async fn revoke_once(
     let action = Action::RevokeLease { lease: lease.clone(), by: None };
     let results =
         join_all(servers.iter().map(|at| execute_at(client, *at, &action, deadline))).await;
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut unknown = Vec::new();
     let mut not_applied = Vec::new();
     for (at, result) in servers.into_iter().zip(results) {
         match result {
-            Ok(reply) => answers.push(ended(reply)),
+            Ok(reply) => responses.push(ended(reply)),
             Err(CommandError::Unknown(cause)) => {
                 unknown.push((client.servers().describe(at), cause))
             }
@@ -113,7 +113,7 @@ async fn revoke_once(
             }
         }
     }
-    match answers.into_iter().max_by_key(|answer| (answer.is_ok(), *answer == Ok(EndTime::Now))) {
+    match responses.into_iter().max_by_key(|answer| (answer.is_ok(), *answer == Ok(EndTime::Now))) {
         Some(answer) => answer,
         None if unknown.is_empty() => Err(Error::NotApplied(Causes::of_all(not_applied))),
         None => Err(Error::Unknown(Causes::of_all([unknown, not_applied].concat()))),

@@ -180,7 +180,7 @@ impl Servers {
 
     /// Returns whether a request may wait for a search for a sure server. This is rate-limited,
     /// because other servers may hang.
-    pub fn may_delay_call(&self) -> bool {
+    pub fn may_delay_request(&self) -> bool {
         let mut last_delay = self.last_delay.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = last_delay.is_none_or(|last| last.elapsed() >= SEARCH_PAUSE);
         if is_due {
@@ -260,7 +260,7 @@ impl Attempts<'_> {
         // outcome unknown.
         if self.resend == Resend::IfNotApplied
             && self.servers.count() > 1
-            && !caller.has_answered_lately()
+            && !caller.has_responded_recently()
         {
             caller.get("/livez", self.share()).await?;
         }
@@ -496,8 +496,8 @@ mod tests {
     async fn each_server_has_its_own_cause_and_the_most_important_comes_first() {
         let servers = servers(3);
         let mut attempts = servers.attempts(LONG, Resend::Always, true);
-        let refused = || Cause::Unreachable(IoError::other("refused"));
-        let causes = [refused(), Cause::Server(FailureReason::NoQuorum), refused()];
+        let rejected = || Cause::Unreachable(IoError::other("refused"));
+        let causes = [rejected(), Cause::Server(FailureReason::NoQuorum), rejected()];
         let mut result = None;
         for cause in causes {
             assert_eq!(result, None);
@@ -511,8 +511,8 @@ mod tests {
             .collect::<Vec<_>>();
         let expected = [
             ("http://127.0.0.1:2", Cause::Server(FailureReason::NoQuorum)),
-            ("http://127.0.0.1:1", refused()),
-            ("http://127.0.0.1:3", refused()),
+            ("http://127.0.0.1:1", rejected()),
+            ("http://127.0.0.1:3", rejected()),
         ];
         assert_eq!(by_server, expected);
     }
@@ -581,7 +581,7 @@ mod tests {
             [&url, &url].map(|url| Caller::new(url).unwrap()).into(),
             EventHandler::default(),
         );
-        let answer = async {
+        let response = async {
             let (mut socket, _) = listener.accept().await.unwrap();
             assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
             socket
@@ -590,7 +590,7 @@ mod tests {
                 .unwrap();
         };
         let attempts = several.attempts(all, Resend::IfNotApplied, false);
-        let attempt = tokio::join!(attempts.next(), answer).0.unwrap();
+        let attempt = tokio::join!(attempts.next(), response).0.unwrap();
         assert!(attempt.timeout > half && attempt.connect_timeout <= half);
         several.move_on(
             several.last_good(),

@@ -20,7 +20,7 @@ use super::validity::LeaseLoss;
 
 impl Client {
     /// Creates a lease that keeps itself alive, for entries that should expire when this process
-    /// exits. In `ap`, the lease is replaced whenever it is lost.
+    /// exits. In `ap`, the client replaces the lease if it expires or is revoked (see [`Lease`]).
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         match self.mode() {
             Mode::Cp => self.single_lease(ttl).await,
@@ -28,15 +28,16 @@ impl Client {
         }
     }
 
-    /// Creates a lease for memberships, which is replaced in both modes whenever it is lost. Do not
-    /// hold a `cp` name under it, because its owner would never learn that it has to stop.
+    /// Creates a lease for group memberships. In both modes, the client replaces it if it expires
+    /// or is revoked. Do not hold a `cp` name under it, because the owner would never learn that it
+    /// has to stop.
     pub async fn membership_lease(&self, ttl: Duration) -> Result<Lease, Error> {
         Lease::start(self, ttl, Recovery::BindAgain).await
     }
 
     /// Resumes the [membership lease](Client::membership_lease) of a process that has stopped. Its
-    /// entries remain, but the client only restores those that are joined again through the
-    /// returned lease.
+    /// entries remain. Join them again through the returned lease, or the client will not restore
+    /// them if they are deleted later.
     ///
     /// # Errors
     ///
@@ -50,8 +51,9 @@ impl Client {
     }
 
     /// Creates a lease that keeps itself alive, and is not replaced in either mode. Its id never
-    /// changes, and its names are never registered again. In `ap` it is also lost when a sure
-    /// server lacks it and no other server has it.
+    /// changes, and its names are never registered again. It is lost when keep-alives fail for too
+    /// long (see [`Lease`]). In `ap`, it is also lost when a sure server does not know it and no
+    /// other responding server does.
     pub async fn single_lease(&self, ttl: Duration) -> Result<Lease, Error> {
         Lease::start(self, ttl, Recovery::Never).await
     }
@@ -66,15 +68,16 @@ impl Client {
 /// most a tenth slower than the server's. [`Lease::is_held`] is accurate immediately, even after
 /// the machine was suspended. Check it before each step that requires exclusive ownership.
 ///
-/// **In `ap`**, the lease is never lost. The client moves from an unsure server to a sure one, and
-/// from a server that cannot reach a majority to one that can. If the lease is revoked, expires or
-/// is unknown to the server, the client creates a new lease and binds all entries to it. The
-/// entries get new fencing tokens.
+/// **In `ap`**, and for [`Client::membership_lease`], the lease is replaced instead of being lost.
+/// If it is revoked, expires or is unknown to the server, the client creates a new lease and binds
+/// all entries to it, with new fencing tokens. An `ap` client also fails over from a server that
+/// cannot reach a majority to one that can, and from an unsure server (one that may be missing
+/// entries) to a sure one.
 ///
-/// An entry can be deleted while its lease is alive, which the next keep-alive detects. A name is
-/// then [lost](Lease::next_loss). A member rejoins, unless another process has since joined as the
-/// same member and is still in the group. Therefore, delete an entry with [`Lease::release`], not
-/// with [`Client::leave`].
+/// If an entry is deleted while its lease is alive, the next keep-alive detects that. A name is
+/// then [lost](Lease::next_loss). A member rejoins automatically, unless another process has since
+/// joined as the same member and is still in the group. Rejoining would undo [`Client::leave`], so
+/// use [`Lease::release`] to delete an entry.
 #[derive(Debug)]
 #[must_use = "a dropped lease is no longer kept alive"]
 pub struct Lease {
@@ -105,8 +108,8 @@ impl Lease {
         Self { task: tokio::spawn(renewer.clone().run()), renewer, revokes_on_drop: false }
     }
 
-    /// Returns the current id. It changes when the lease is replaced, and only entries that were
-    /// bound through this value move to the new lease.
+    /// Returns the current id, which changes when the lease is replaced. Only entries that were
+    /// created with this `Lease`'s methods move to the new lease.
     pub fn id(&self) -> LeaseId {
         self.renewer.id()
     }
@@ -147,8 +150,8 @@ impl Lease {
 
     /// Registers a name until this lease ends, or the name is [lost](Lease::next_loss).
     ///
-    /// All tasks that register one name with the same lease and owner succeed. To exclude other
-    /// tasks of this process, use an [`Election`](crate::Election).
+    /// This is idempotent, so it does not exclude other tasks that use the same lease and owner.
+    /// For that, use an [`Election`](crate::Election).
     pub async fn register(
         &self,
         name: impl IntoIdent<Name>,
@@ -183,8 +186,8 @@ impl Lease {
             return renewer.end(holder, *token).await;
         };
         let end_here = async {
-            // In `cp`, a twin inherits this member's fencing token, so a deletion would remove the
-            // twin.
+            // In `cp`, another process that joins as the same member inherits the fencing token, so
+            // a deletion would remove that process.
             if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) {
                 return Ok(EndTime::Before);
             }

@@ -119,7 +119,7 @@ impl LeaseRenewer {
         // A partitioned server would grant names that are already taken, and other clients would
         // not see its grants.
         if let Some((unsure, standing)) = new.unsure_server
-            && client.servers().may_delay_call()
+            && client.servers().may_delay_request()
             && let Some(better) = search::find_better(
                 client.servers(),
                 unsure,

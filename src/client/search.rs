@@ -72,11 +72,11 @@ pub(super) async fn ask_others(
     options: &CallOptions,
     is_wanted: impl Fn(&Reply<Answer>) -> bool,
 ) -> Option<(Reply<Answer>, Position)> {
-    let mut answers = FuturesUnordered::new();
+    let mut responses = FuturesUnordered::new();
     for at in servers.all().into_iter().filter(|at| *at != except) {
-        answers.push(async move { Some((ask_one(servers, at, query, options).await?, at)) });
+        responses.push(async move { Some((ask_one(servers, at, query, options).await?, at)) });
     }
-    while let Some(answer) = answers.next().await {
+    while let Some(answer) = responses.next().await {
         if answer.as_ref().is_some_and(|(reply, _)| is_wanted(reply)) {
             return answer;
         }

@@ -205,7 +205,7 @@ impl CommandHandler<'_> {
         let grant = self.leases.replica.map.grants.get(own_grant).expect("the caller holds it");
         entry.token = Token::Ap(grant.token());
         entry.lease = grant.lease.clone();
-        entry.node = own_grant.run.node;
+        entry.node = own_grant.incarnation.node;
         entry.since = grant.since;
         Executed { outcome: Outcome::Held { entry }, operation: Some(operation) }
     }
@@ -299,8 +299,9 @@ impl CommandHandler<'_> {
 
     /// Returns whether a peer may have made a grant with this id that has not arrived here.
     fn may_arrive(&self, id: OpId) -> bool {
-        let Some(peer) = self.leases.contacts.peers.get(&id.run.node) else { return false };
-        let is_known = peer.run == Some(id.run) || self.leases.replica.map.version.get(id.run) > 0;
+        let Some(peer) = self.leases.contacts.peers.get(&id.incarnation.node) else { return false };
+        let is_known = peer.incarnation == Some(id.incarnation)
+            || self.leases.replica.map.version.get(id.incarnation) > 0;
         id.number > 0 && (is_known || peer.liveness != Liveness::Alive)
     }
 

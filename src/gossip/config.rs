@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_api::NodeId;
 
 use crate::crdt::rank::RankPolicy;
-use crate::crdt::version_vector::Run;
+use crate::crdt::version_vector::Incarnation;
 use crate::message::BATCH_BYTES_MAX;
 
 const KEPT_BYTES_DEFAULT: usize = 32 << 20;
@@ -14,7 +14,7 @@ const KEPT_BYTES_DEFAULT: usize = 32 << 20;
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
     /// This process's incarnation.
-    pub run: Run,
+    pub incarnation: Incarnation,
     /// The other members of the cluster.
     pub peers: Vec<NodeId>,
     /// Nodes that were permanently removed from the cluster.
@@ -42,9 +42,9 @@ pub struct CoreConfig {
 
 impl CoreConfig {
     /// Returns the default settings for a member of a cluster.
-    pub fn new(run: Run, peers: Vec<NodeId>) -> Self {
+    pub fn new(incarnation: Incarnation, peers: Vec<NodeId>) -> Self {
         Self {
-            run,
+            incarnation,
             peers,
             removed: BTreeSet::new(),
             is_joining: false,
@@ -53,7 +53,7 @@ impl CoreConfig {
             kept_operations: usize::MAX,
             kept_bytes: KEPT_BYTES_DEFAULT,
             page_bytes: BATCH_BYTES_MAX,
-            seed: run.bits,
+            seed: incarnation.bits,
             #[cfg(any(test, feature = "flaws"))]
             flaws: Default::default(),
         }

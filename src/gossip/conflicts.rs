@@ -10,7 +10,7 @@ use crate::clock::Now;
 use crate::contacts::{Liveness, PeerContacts};
 use crate::crdt::losses::LossRecords;
 use crate::crdt::operation::{Defeat, Grant, Operation, RemoveReason};
-use crate::crdt::version_vector::{OpId, Run};
+use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::replica::Replica;
 
 /// How long a record is kept after it was acknowledged.
@@ -173,8 +173,8 @@ impl ConflictResolver<'_> {
     /// is. If the home is down, the nodes with a timer for the loser's lease are, or else the
     /// reachable node with the lowest id.
     fn is_mine_to_withdraw(&self, loser: &Grant) -> bool {
-        let home = loser.id.run.node;
-        let me = self.replica.run;
+        let home = loser.id.incarnation.node;
+        let me = self.replica.incarnation;
         if self.contacts.liveness(home) != Liveness::Down {
             return home == me.node;
         }
@@ -184,11 +184,11 @@ impl ConflictResolver<'_> {
     }
 
     /// Returns the processes that are alive and have a timer for the grant's lease.
-    fn timer_owners(&self, grant: &Grant) -> Vec<Run> {
+    fn timer_owners(&self, grant: &Grant) -> Vec<Incarnation> {
         let timers = grant.lease.iter().flat_map(|lease| self.replica.map.timers.of(lease));
         timers
-            .map(|timer| timer.id.run)
-            .filter(|run| self.contacts.liveness_of(*run) == Liveness::Alive)
+            .map(|timer| timer.id.incarnation)
+            .filter(|incarnation| self.contacts.liveness_of(*incarnation) == Liveness::Alive)
             .collect()
     }
 }

@@ -10,16 +10,16 @@ use rand::{RngExt, SeedableRng};
 use crate::certainty::Certainty;
 use crate::clock::Now;
 use crate::crdt::map::ReplicatedMap;
-use crate::crdt::version_vector::{Fingerprint, Run, VersionVector};
+use crate::crdt::version_vector::{Fingerprint, Incarnation, VersionVector};
 use crate::effects::{Effect, Effects};
 use crate::heartbeats::{DOWN_AFTER_MS, HeartbeatTable, PING_PERIOD_MS};
 use crate::message::{Heartbeat, Message, Ping, Relay, SideId};
 
 /// The initial response timeout. It doubles after each timeout, to allow for slow networks.
-const ANSWER_TIMEOUT_MS: u64 = 500;
-const ANSWER_TIMEOUT_MS_MAX: u64 = 4_000;
+const RESPONSE_TIMEOUT_MS: u64 = 500;
+const RESPONSE_TIMEOUT_MS_MAX: u64 = 4_000;
 /// Maximum number of incarnations accumulated in one peer's version vector.
-const APPLIED_RUNS_MAX: usize = 100_000;
+const APPLIED_INCARNATIONS_MAX: usize = 100_000;
 /// Maximum number of nodes that are asked in parallel to relay a message.
 const RELAYS_MAX: usize = 3;
 
@@ -40,10 +40,10 @@ pub struct Peer {
     /// False once the peer was removed from the cluster.
     pub is_member: bool,
     /// The peer's incarnation that responded most recently, and its liveness.
-    pub run: Option<Run>,
+    pub incarnation: Option<Incarnation>,
     pub liveness: Liveness,
     /// The send time of the last ping that the peer responded to directly.
-    pub answered_ms: Option<u64>,
+    pub responded_ms: Option<u64>,
     /// True if the peer was sure in its last pong.
     says_sure: bool,
     /// When contact was lost or, if there has never been any, when this process learnt of the peer.
@@ -78,7 +78,7 @@ pub struct PeerReport {
 /// A node's knowledge of its peers: which of them are alive, and what they have applied.
 pub struct PeerContacts {
     /// This process.
-    me: Run,
+    me: Incarnation,
     pub(crate) peers: BTreeMap<NodeId, Peer>,
     /// Nodes that were permanently removed from the cluster.
     pub(crate) removed: BTreeSet<NodeId>,
@@ -94,14 +94,14 @@ impl Peer {
         Self { is_member: true, down_since_ms: now.ms, ..Self::default() }
     }
 
-    fn answers_directly(&self, now: Now) -> bool {
-        self.answered_ms.is_some_and(|answered_ms| now.ms < answered_ms + DOWN_AFTER_MS)
+    fn responds_directly(&self, now: Now) -> bool {
+        self.responded_ms.is_some_and(|responded_ms| now.ms < responded_ms + DOWN_AFTER_MS)
     }
 }
 
 impl PeerContacts {
     pub(crate) fn new(
-        me: Run,
+        me: Incarnation,
         members: &[NodeId],
         removed: BTreeSet<NodeId>,
         seed: u64,
@@ -129,18 +129,23 @@ impl PeerContacts {
     }
 
     /// Returns the liveness of one specific incarnation.
-    pub(crate) fn liveness_of(&self, run: Run) -> Liveness {
-        if self.last_run(run.node) == Some(run) { self.liveness(run.node) } else { Liveness::Down }
+    pub(crate) fn liveness_of(&self, incarnation: Incarnation) -> Liveness {
+        if self.last_incarnation(incarnation.node) == Some(incarnation) {
+            self.liveness(incarnation.node)
+        } else {
+            Liveness::Down
+        }
     }
 
-    fn last_run(&self, node: NodeId) -> Option<Run> {
-        if node == self.me.node { Some(self.me) } else { self.peers.get(&node)?.run }
+    fn last_incarnation(&self, node: NodeId) -> Option<Incarnation> {
+        if node == self.me.node { Some(self.me) } else { self.peers.get(&node)?.incarnation }
     }
 
     /// Returns whether an incarnation is permanently gone, because its node was removed or has
     /// restarted.
-    pub(crate) fn has_ended(&self, run: Run) -> bool {
-        self.removed.contains(&run.node) || self.last_run(run.node).is_some_and(|last| last != run)
+    pub(crate) fn has_ended(&self, incarnation: Incarnation) -> bool {
+        self.removed.contains(&incarnation.node)
+            || self.last_incarnation(incarnation.node).is_some_and(|last| last != incarnation)
     }
 
     pub(crate) fn members(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
@@ -153,8 +158,8 @@ impl PeerContacts {
     }
 
     /// Returns the send time of the last ping that a peer responded to directly.
-    pub fn answered_ms(&self, node: NodeId) -> Option<u64> {
-        self.peers.get(&node)?.answered_ms
+    pub fn responded_ms(&self, node: NodeId) -> Option<u64> {
+        self.peers.get(&node)?.responded_ms
     }
 
     /// Returns how many of the other members are in this state.
@@ -202,8 +207,8 @@ impl PeerContacts {
     pub(crate) fn update_liveness(&mut self, now: Now) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (node, peer) in &mut self.peers {
-            let answering = self.heartbeats.answering(*node, now).filter(|_| peer.is_member);
-            if answering == peer.run.filter(|_| peer.liveness != Liveness::Down) {
+            let responding = self.heartbeats.responding(*node, now).filter(|_| peer.is_member);
+            if responding == peer.incarnation.filter(|_| peer.liveness != Liveness::Down) {
                 continue;
             }
             match peer.liveness {
@@ -213,15 +218,18 @@ impl PeerContacts {
                 Liveness::CatchingUp => self.heartbeats.await_all(),
                 Liveness::Down => {}
             }
-            if answering.is_some() && std::mem::replace(&mut peer.run, answering) != answering {
+            if responding.is_some()
+                && std::mem::replace(&mut peer.incarnation, responding) != responding
+            {
                 // A new process begins without state.
                 peer.applied = VersionVector::default();
             }
-            peer.liveness = if answering.is_some() { Liveness::CatchingUp } else { Liveness::Down };
+            peer.liveness =
+                if responding.is_some() { Liveness::CatchingUp } else { Liveness::Down };
             peer.returned_ms = now.ms;
             peer.push_due_ms = None;
             peer.unanswered = 0;
-            self.side_epoch = self.side_epoch.wrapping_add(answering.is_some().into());
+            self.side_epoch = self.side_epoch.wrapping_add(responding.is_some().into());
             changed.push(*node);
         }
         if !changed.is_empty() {
@@ -238,7 +246,7 @@ impl PeerContacts {
     /// Returns whether a peer reports that it is sure, or `None` if it does not respond to this
     /// node directly.
     pub fn is_peer_sure(&self, node: NodeId, now: Now) -> Option<bool> {
-        self.peers.get(&node).filter(|peer| peer.answers_directly(now)).map(|peer| peer.says_sure)
+        self.peers.get(&node).filter(|peer| peer.responds_directly(now)).map(|peer| peer.says_sure)
     }
 
     /// Records a message from a peer. If the peer was down, this starts a new side epoch, because
@@ -298,7 +306,7 @@ impl PeerContacts {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.applied.merge(version);
             // Incarnations that only this peer has ever mentioned must not accumulate.
-            if peer.applied.len() > APPLIED_RUNS_MAX {
+            if peer.applied.len() > APPLIED_INCARNATIONS_MAX {
                 peer.applied = version.clone();
             }
             effects.push(Effect::Confirmed);
@@ -350,19 +358,19 @@ impl PeerContacts {
     }
 
     /// Returns the timeout for the peer's next response.
-    pub(crate) fn answer_timeout_ms(&self, node: NodeId) -> u64 {
+    pub(crate) fn response_timeout_ms(&self, node: NodeId) -> u64 {
         let unanswered = self.peers.get(&node).map_or(0, |peer| peer.unanswered);
-        (ANSWER_TIMEOUT_MS << unanswered.min(3)).min(ANSWER_TIMEOUT_MS_MAX)
+        (RESPONSE_TIMEOUT_MS << unanswered.min(3)).min(RESPONSE_TIMEOUT_MS_MAX)
     }
 
-    pub(crate) fn has_answered(&mut self, node: NodeId) {
+    pub(crate) fn has_responded(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.unanswered = 0;
         }
     }
 
     /// Records that a response timed out. The peer may be reachable only through other nodes.
-    pub(crate) fn has_not_answered(&mut self, node: NodeId) {
+    pub(crate) fn has_not_responded(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.unanswered += 1;
             peer.via = None;
@@ -384,29 +392,37 @@ impl PeerContacts {
         Effect::Send {
             to,
             relay: None,
-            message: Message::Ping(Ping { run: self.me.bits, sent_ms: now.ms }),
+            message: Message::Ping(Ping { incarnation: self.me.bits, sent_ms: now.ms }),
         }
     }
 
     /// Responds to a ping with heartbeats for this process, and for all others that respond to it
     /// or have lease timers.
     pub(crate) fn pong(&self, to: NodeId, ping: Ping, map: &ReplicatedMap, now: Now) -> Effect {
-        let others = self.heartbeats.runs().filter_map(|run| {
-            let age_ms = self.heartbeats.silence_ms(run, now)?;
-            let peer = self.peers.get(&run.node).filter(|peer| peer.run == Some(run));
-            let is_direct = peer.is_some_and(|peer| peer.answers_directly(now));
-            let last = self.heartbeats.last(run);
-            (is_direct || map.timers.has_run(run)).then_some(Heartbeat {
-                run,
+        let others = self.heartbeats.incarnations().filter_map(|incarnation| {
+            let age_ms = self.heartbeats.silence_ms(incarnation, now)?;
+            let peer = self
+                .peers
+                .get(&incarnation.node)
+                .filter(|peer| peer.incarnation == Some(incarnation));
+            let is_direct = peer.is_some_and(|peer| peer.responds_directly(now));
+            let last = self.heartbeats.last(incarnation);
+            (is_direct || map.timers.has_incarnation(incarnation)).then_some(Heartbeat {
+                incarnation,
                 age_ms,
                 is_direct,
                 last,
             })
         });
-        let own =
-            Heartbeat { run: self.me, age_ms: 0, is_direct: true, last: map.version.get(self.me) };
-        let heartbeats =
-            std::iter::once(own).chain(others.filter(|other| other.run != self.me)).collect();
+        let own = Heartbeat {
+            incarnation: self.me,
+            age_ms: 0,
+            is_direct: true,
+            last: map.version.get(self.me),
+        };
+        let heartbeats = std::iter::once(own)
+            .chain(others.filter(|other| other.incarnation != self.me))
+            .collect();
         let is_sure = self.certainty.is_sure(now);
         Effect::Send { to, relay: None, message: Message::Pong { ping, is_sure, heartbeats } }
     }
@@ -421,22 +437,22 @@ impl PeerContacts {
         now: Now,
     ) {
         // A ping from this node's previous incarnation was timed by a different clock.
-        if ping.run != self.me.bits || ping.sent_ms > now.ms {
+        if ping.incarnation != self.me.bits || ping.sent_ms > now.ms {
             return;
         }
         self.heartbeats.add(from, ping.sent_ms, heartbeats, now);
         for node in heartbeats
             .iter()
             .filter(|heartbeat| heartbeat.is_direct)
-            .map(|heartbeat| heartbeat.run.node)
+            .map(|heartbeat| heartbeat.incarnation.node)
         {
             match self.peers.get_mut(&node) {
                 Some(peer) if node == from => {
-                    peer.answered_ms = peer.answered_ms.max(Some(ping.sent_ms));
+                    peer.responded_ms = peer.responded_ms.max(Some(ping.sent_ms));
                     peer.via = None;
                     peer.says_sure = is_sure;
                 }
-                Some(peer) if !peer.answers_directly(now) => peer.via = Some(from),
+                Some(peer) if !peer.responds_directly(now) => peer.via = Some(from),
                 Some(_) | None => {}
             }
         }

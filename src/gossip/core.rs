@@ -18,7 +18,7 @@ use crate::contacts::{Liveness, Peer, PeerContacts, PeerReport};
 use crate::crdt::lease_timers::VIEW_LEN_MAX;
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::queries;
-use crate::crdt::version_vector::{OpId, Run, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 use crate::crdt::visibility::Visibility;
 use crate::effects::{Effect, Effects, Executed};
 use crate::garbage::GarbageCollector;
@@ -77,9 +77,9 @@ struct Startup {
 impl Core {
     /// Creates a node with an empty registry.
     pub fn new(config: CoreConfig, clock: HybridClock, now: Now) -> Self {
-        let CoreConfig { run, peers, removed, is_joining, policy, seed, .. } = config;
+        let CoreConfig { incarnation, peers, removed, is_joining, policy, seed, .. } = config;
         let visibility = Visibility::new(policy);
-        flaw!(let visibility = config.flaws.damage_visibility(visibility, run.node));
+        flaw!(let visibility = config.flaws.damage_visibility(visibility, incarnation.node));
         let startup = Startup {
             began_ms: (!is_joining).then_some(now.ms),
             progress_ms: 0,
@@ -89,8 +89,8 @@ impl Core {
         Self {
             #[cfg(any(test, feature = "flaws"))]
             flaws: crate::flaws::FlawInjector::new(config.flaws),
-            replica: Replica::new(run, visibility, log, clock),
-            contacts: PeerContacts::new(run, &peers, removed, seed, now),
+            replica: Replica::new(incarnation, visibility, log, clock),
+            contacts: PeerContacts::new(incarnation, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
             leases: OwnDeadlines::default(),
             garbage: GarbageCollector::default(),
@@ -169,9 +169,10 @@ impl Core {
         self.replica.map.grants.recount_some();
         let timers = &mut self.replica.map.timers;
         let heartbeats = &mut self.contacts.heartbeats;
-        heartbeats.forget(|run| timers.has_run(run), now);
-        timers.forget_idle(|run| {
-            run == self.replica.run || heartbeats.silence_ms(run, now).is_some()
+        heartbeats.forget(|incarnation| timers.has_incarnation(incarnation), now);
+        timers.forget_idle(|incarnation| {
+            incarnation == self.replica.incarnation
+                || heartbeats.silence_ms(incarnation, now).is_some()
         });
         self.sync(now).tick(effects);
         if let Some((from, progress)) = self.sync(now).merge_some(effects) {
@@ -245,7 +246,7 @@ impl Core {
 
     /// Pulls from the node named in a lease's id, which knows whether the lease was ever created.
     pub fn look_for(&mut self, lease: &LeaseId, now: Now, effects: &mut Effects) {
-        let node = OpId::parse(lease.as_str()).map(|id| id.run.node);
+        let node = OpId::parse(lease.as_str()).map(|id| id.incarnation.node);
         if let Some(node) = node.filter(|node| self.contacts.peers_in_reach().contains(node)) {
             let mut sync = self.sync(now);
             sync.want(node);
@@ -302,7 +303,7 @@ impl Core {
         let state = |peer: &Peer| match peer.liveness {
             Liveness::Alive => PeerState::Alive,
             Liveness::CatchingUp => PeerState::CatchingUp,
-            Liveness::Down if peer.run.is_some() => PeerState::Down,
+            Liveness::Down if peer.incarnation.is_some() => PeerState::Down,
             Liveness::Down => PeerState::Unknown,
         };
         self.contacts.members().map(|(node, peer)| (node, state(peer))).collect()
@@ -318,7 +319,7 @@ impl Core {
             leases: map.grants.visibility.live_count() as u64,
             sure: self.contacts.certainty.is_sure(now),
             digest: format!("{:032x}", totals.digest),
-            run: format!("{:x}", self.replica.run.bits),
+            run: format!("{:x}", self.replica.incarnation.bits),
             conflicts: map.records.count() as u64,
         }
     }
@@ -328,8 +329,8 @@ impl Core {
         self.startup.is_over
     }
 
-    pub fn run(&self) -> Run {
-        self.replica.run
+    pub fn incarnation(&self) -> Incarnation {
+        self.replica.incarnation
     }
 
     pub fn map(&self) -> &ReplicatedMap {
@@ -362,7 +363,8 @@ impl Core {
 
     /// Returns whether the peer has yet to confirm some of this process's operations.
     pub fn is_behind(&self, node: NodeId) -> bool {
-        let applied = self.contacts.peers.get(&node).map(|peer| peer.applied.get(self.replica.run));
+        let applied =
+            self.contacts.peers.get(&node).map(|peer| peer.applied.get(self.replica.incarnation));
         applied.is_some_and(|applied| applied < self.replica.own_number())
     }
 }
@@ -387,7 +389,7 @@ impl Core {
 
     /// Returns the position of a watcher that has received all events.
     pub fn position(&self) -> EventPosition {
-        EventPosition { run: self.run(), next: self.replica.events.next() }
+        EventPosition { incarnation: self.incarnation(), next: self.replica.events.next() }
     }
 
     /// Returns whether this node has been continuously sure since it produced this event.
@@ -413,7 +415,7 @@ impl Core {
         let Envelope { relay, message } = envelope;
         match relay {
             None => self.handle(peer, None, message, now, effects),
-            Some(Relay { from, to }) if to == self.run().node => {
+            Some(Relay { from, to }) if to == self.incarnation().node => {
                 self.handle(from, Some(peer), message, now, effects)
             }
             // Relay only one hop, and only the peer's own messages, so that it cannot impersonate
@@ -478,8 +480,8 @@ impl Core {
                 tracing::debug!(peer = from, "received a message of the next version")
             }
             Message::Compare { hash } => self.sync(now).on_compare(from, hash, effects),
-            Message::Vector { version, answer } => {
-                self.sync(now).on_vector(from, version, answer, effects)
+            Message::Vector { version, wants_reply } => {
+                self.sync(now).on_vector(from, version, wants_reply, effects)
             }
             Message::Pull { id, version, part } => {
                 self.sync(now).on_pull(from, id, version, part, effects)
@@ -499,7 +501,7 @@ impl Core {
     fn is_plausible(&mut self, from: NodeId, message: &Message) -> bool {
         // Keep nothing about unknown nodes, or made-up ids would pile up.
         let Some(peer) = self.contacts.peers.get_mut(&from) else { return false };
-        let is_possible = is_possible(message, self.replica.run, self.replica.own_number());
+        let is_possible = is_possible(message, self.replica.incarnation, self.replica.own_number());
         if !is_possible && !std::mem::replace(&mut peer.has_sent_invalid, true) {
             tracing::warn!(
                 peer = from,
@@ -527,11 +529,13 @@ impl Core {
         }
         // The response may come from the peer's next incarnation, which this node has not heard of
         // yet, and which lacks the operations of the previous one.
-        let is_ahead = |run| self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
+        let is_ahead = |incarnation| {
+            self.contacts.heartbeats.is_ahead_of(incarnation, &self.replica.map.version)
+        };
         if let (PullProgress::CaughtUp { is_sure }, Some(peer)) =
             (progress, self.contacts.peers.get_mut(&from))
             && peer.liveness == Liveness::CatchingUp
-            && !peer.run.is_some_and(is_ahead)
+            && !peer.incarnation.is_some_and(is_ahead)
         {
             peer.liveness = Liveness::Alive;
             if is_sure {
@@ -581,7 +585,7 @@ impl Core {
         effects: &mut Effects,
     ) {
         self.contacts.removed.extend(removed);
-        let me = self.run().node;
+        let me = self.incarnation().node;
         for node in members.iter().filter(|node| **node != me) {
             self.contacts.peers.entry(*node).or_insert_with(|| Peer::new(now));
         }

@@ -59,7 +59,7 @@ pub enum LeaseFlaw {
     /// A grant whose home is down wins no conflict, and keep-alives do not report that.
     DoubtsAbsentHome,
     /// A peer that is heard only through a third node is mistaken for its previous incarnation.
-    KeepsFormerRun,
+    KeepsFormerIncarnation,
 }
 
 /// The injected bugs of one process, with their state.
@@ -110,12 +110,16 @@ impl FlawInjector {
                 _ => {}
             });
         }
-        if let (Message::Pong { heartbeats, .. }, Some(LeaseFlaw::KeepsFormerRun)) =
+        if let (Message::Pong { heartbeats, .. }, Some(LeaseFlaw::KeepsFormerIncarnation)) =
             (message, self.flaws.leases)
         {
             for heartbeat in heartbeats.iter_mut().filter(|heartbeat| heartbeat.is_direct).skip(1) {
-                let former = sync.contacts.peers.get(&heartbeat.run.node).and_then(|peer| peer.run);
-                heartbeat.run = former.unwrap_or(heartbeat.run);
+                let former = sync
+                    .contacts
+                    .peers
+                    .get(&heartbeat.incarnation.node)
+                    .and_then(|peer| peer.incarnation);
+                heartbeat.incarnation = former.unwrap_or(heartbeat.incarnation);
             }
         }
         via.is_none() || self.flaws.leases != Some(LeaseFlaw::GoesStraight)
@@ -145,8 +149,8 @@ impl FlawInjector {
         let Some(flaw) = self.flaws.leases else { return };
         let absent = map
             .timers
-            .runs()
-            .filter(|run| contacts.liveness_of(*run) != Liveness::Alive)
+            .incarnations()
+            .filter(|incarnation| contacts.liveness_of(*incarnation) != Liveness::Alive)
             .collect::<Vec<_>>()
             .into_iter();
         match flaw {
@@ -157,7 +161,7 @@ impl FlawInjector {
                 replica.remove_all(&grants, &RemoveReason::LeaseEnded, now);
             }
             LeaseFlaw::HidesWithContact => {
-                absent.for_each(|run| _ = map.hide_timers(run, u64::MAX))
+                absent.for_each(|incarnation| _ = map.hide_timers(incarnation, u64::MAX))
             }
             LeaseFlaw::CountsOnContact => {
                 let returning = contacts
@@ -170,7 +174,7 @@ impl FlawInjector {
             LeaseFlaw::DoubtsAbsentHome => {
                 map.grants.take_contested(usize::MAX);
                 let shown = |slot: &GrantSlot| {
-                    slot.shown(&map.grants.visibility).map(|held| held.grant.id.run.node)
+                    slot.shown(&map.grants.visibility).map(|held| held.grant.id.incarnation.node)
                 };
                 let is_present = |home| contacts.liveness(home) != Liveness::Down;
                 let decidable = map
@@ -180,7 +184,9 @@ impl FlawInjector {
                     .filter(|(_, slot)| shown(slot).is_some_and(is_present));
                 names.names = decidable.map(|(name, _)| name.clone()).collect();
             }
-            LeaseFlaw::ExpiryEndsAll | LeaseFlaw::GoesStraight | LeaseFlaw::KeepsFormerRun => {}
+            LeaseFlaw::ExpiryEndsAll
+            | LeaseFlaw::GoesStraight
+            | LeaseFlaw::KeepsFormerIncarnation => {}
         }
     }
 

@@ -11,7 +11,7 @@ use quorate_api::{LeaseId, NodeId};
 use crate::clock::Now;
 use crate::contacts::{Liveness, PeerContacts};
 use crate::crdt::operation::{Operation, RemoveReason};
-use crate::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, VersionVector};
+use crate::crdt::version_vector::{CLOSED_INCARNATIONS_MAX, OpId, VersionVector};
 use crate::effects::{Effect, Effects};
 use crate::message::SideId;
 use crate::replica::{REMOVE_LEN_MAX, Replica};
@@ -20,12 +20,12 @@ use crate::replica::{REMOVE_LEN_MAX, Replica};
 const PERIOD_MS: u64 = 500;
 /// Maximum number of leases examined for one round.
 const LEASES_MAX: usize = 10_000;
-/// Maximum number of entries examined in one step. Entries with other homes cannot block the scan
-/// for long, because their homes remove them.
+/// Maximum number of entries examined in one step. Entries that other nodes must remove count too,
+/// but they soon disappear, so they cannot block the scan for long.
 const SCAN_LEN_MAX: usize = 20_000;
 /// The time allowed for the last messages of a stopped incarnation to arrive.
 const CLOSE_AFTER_MS: u64 = 10_000;
-/// Minimum number of newly closed incarnations for which a new list is published.
+/// The list of closed incarnations is republished when it has grown by at least this many.
 const CLOSE_LEN_MIN: usize = 8;
 
 #[derive(Debug, Default)]
@@ -35,18 +35,18 @@ pub struct GarbageCollector {
     leases: Option<(Round, Vec<LeaseId>)>,
     /// The next round begins after this lease.
     last_lease: Option<LeaseId>,
-    runs: Option<ClosingRuns>,
-    /// Set while a member is down: the sides that the reachable nodes report, and this process's
-    /// last operation number when they all agreed. Later operations have not left this side of the
-    /// partition.
+    incarnations: Option<ClosingIncarnations>,
+    /// Set while a member is down and all reachable nodes agree on who is reachable. Holds their
+    /// reports, and this incarnation's last operation number when they first agreed. No later
+    /// operation can have reached the members that are down.
     side: Option<(Vec<SideId>, u64)>,
 }
 
 #[derive(Debug)]
-struct ClosingRuns {
+struct ClosingIncarnations {
     round: Round,
     ended: VersionVector,
-    /// The operations of these incarnations that this node is waiting for.
+    /// Operations of the `ended` incarnations that this node is still waiting for.
     awaited: BTreeSet<OpId>,
 }
 
@@ -106,17 +106,22 @@ impl GarbageCollector {
         if self.leases.is_none() && !lacks_reports {
             self.find_leases(replica, contacts, now);
         }
-        self.close_runs(replica, contacts, now);
-        let is_closing = self.runs.as_ref().is_some_and(|runs| runs.round.from_ms <= now.ms);
+        self.close_incarnations(replica, contacts, now);
+        let is_closing = self
+            .incarnations
+            .as_ref()
+            .is_some_and(|incarnations| incarnations.round.from_ms <= now.ms);
         if lacks_reports || self.leases.is_some() || is_closing {
             contacts.ask_applied(None, effects);
         }
     }
 
-    /// Starts a round for the next batch of leases that have no timer, that no unreachable member
-    /// can know of, and that have entries for this node to remove.
+    /// Starts a round for the next batch of collectable leases. A lease is collectable if it has no
+    /// timer, no unreachable member can know of it, and this node must remove some of its entries.
     fn find_leases(&mut self, replica: &Replica, contacts: &PeerContacts, now: Now) {
-        let is_after = |origin: OpId, last: u64| origin.run == replica.run && origin.number > last;
+        let is_after = |origin: OpId, last: u64| {
+            origin.incarnation == replica.incarnation && origin.number > last
+        };
         let start = self.last_lease.take().map_or(Unbounded, Excluded);
         let next = replica
             .map
@@ -166,48 +171,54 @@ impl GarbageCollector {
 
     /// Closes past incarnations once every member has the same operations from them, which means
     /// that no more can arrive.
-    fn close_runs(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
+    fn close_incarnations(&mut self, replica: &mut Replica, contacts: &PeerContacts, now: Now) {
         if !contacts.are_all_alive() {
-            self.runs = None;
+            self.incarnations = None;
             return;
         }
         let ended = replica
             .map
             .version
             .iter()
-            .filter(|(run, _)| contacts.has_ended(*run))
+            .filter(|(incarnation, _)| contacts.has_ended(*incarnation))
             .collect::<VersionVector>();
         let listed = replica.map.closed.last_in(&replica.map.version).map_or(0, VersionVector::len);
         let needs_list = contacts.is_lowest_in_reach()
-            && (listed + CLOSE_LEN_MIN..=CLOSED_RUNS_MAX).contains(&ended.len());
-        if let Some(ClosingRuns { awaited, .. }) = self
-            .runs
-            .take_if(|runs| runs.ended == ended && runs.round.is_complete(replica, contacts, now))
+            && (listed + CLOSE_LEN_MIN..=CLOSED_INCARNATIONS_MAX).contains(&ended.len());
+        if let Some(ClosingIncarnations { awaited, .. }) =
+            self.incarnations.take_if(|incarnations| {
+                incarnations.ended == ended
+                    && incarnations.round.is_complete(replica, contacts, now)
+            })
         {
             awaited
                 .into_iter()
-                .filter(|id| contacts.has_ended(id.run))
+                .filter(|id| contacts.has_ended(id.incarnation))
                 .for_each(|id| replica.stop_waiting(id));
             if needs_list {
                 let stamp = replica.next_stamp(now);
-                replica.commit(Operation::CloseRuns { stamp, runs: ended.into() });
+                replica.commit(Operation::CloseRuns { stamp, incarnations: ended.into() });
             }
-        } else if self.runs.as_ref().is_none_or(|runs| runs.ended != ended) {
-            let awaited =
-                replica.awaited().filter(|id| contacts.has_ended(id.run)).collect::<BTreeSet<_>>();
+        } else if self.incarnations.as_ref().is_none_or(|incarnations| incarnations.ended != ended)
+        {
+            let awaited = replica
+                .awaited()
+                .filter(|id| contacts.has_ended(id.incarnation))
+                .collect::<BTreeSet<_>>();
             let has_work = needs_list || !awaited.is_empty();
             let round = Round::new(replica, now.ms + CLOSE_AFTER_MS);
-            self.runs = has_work.then_some(ClosingRuns { round, ended, awaited });
+            self.incarnations = has_work.then_some(ClosingIncarnations { round, ended, awaited });
         }
     }
 }
 
-/// Returns whether this node is responsible for removing a grant whose lease has ended. Normally
-/// the grant's home is, or the node with the lowest id if the home was removed. While a member is
-/// down, only the node that created a lease knows that its entries can be removed.
+/// Returns whether this node must remove a grant whose lease has ended. Normally that is the job of
+/// the grant's home (the node that created it), or of the lowest node id if the home was removed.
+/// While a member is down, each node collects only leases that it created, and removes all of their
+/// grants.
 fn removes(grant: OpId, replica: &Replica, contacts: &PeerContacts) -> bool {
-    let home = grant.run.node;
-    home == replica.run.node
+    let home = grant.incarnation.node;
+    home == replica.incarnation.node
         || contacts.count(Liveness::Down) > 0
         || (contacts.liveness(home) == Liveness::Down && contacts.is_lowest_in_reach())
 }

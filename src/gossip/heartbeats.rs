@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use quorate_api::NodeId;
 
 use crate::clock::Now;
-use crate::crdt::version_vector::{Run, VersionVector};
+use crate::crdt::version_vector::{Incarnation, VersionVector};
 use crate::message::Heartbeat;
 
 /// How often each member is pinged.
@@ -43,20 +43,25 @@ struct Heard {
 
 #[derive(Debug, Default)]
 pub struct HeartbeatTable {
-    heard: BTreeMap<Run, Heard>,
+    heard: BTreeMap<Incarnation, Heard>,
 }
 
 impl HeartbeatTable {
     /// Records the heartbeats from a peer's response to a ping that was sent at `sent_ms`.
     pub fn add(&mut self, from: NodeId, sent_ms: u64, heartbeats: &[Heartbeat], now: Now) {
-        for (at, Heartbeat { run, age_ms, is_direct, last }) in heartbeats.iter().enumerate() {
-            let is_sender = at == 0 && run.node == from;
-            if self.heard.len() >= HEARD_MAX && !self.heard.contains_key(run) && !is_sender {
+        for (at, Heartbeat { incarnation, age_ms, is_direct, last }) in
+            heartbeats.iter().enumerate()
+        {
+            let is_sender = at == 0 && incarnation.node == from;
+            if self.heard.len() >= HEARD_MAX && !self.heard.contains_key(incarnation) && !is_sender
+            {
                 continue;
             }
             let at_ms = (sent_ms as i64).saturating_sub_unsigned(*age_ms);
-            let heard =
-                self.heard.entry(*run).or_insert(Heard { at_ms: i64::MIN, ..Heard::default() });
+            let heard = self
+                .heard
+                .entry(*incarnation)
+                .or_insert(Heard { at_ms: i64::MIN, ..Heard::default() });
             let was_silent = now.ms.saturating_sub_signed(heard.at_ms) >= SILENCE_EXTRA_MS;
             // Use the most recent number rather than the highest, so that a wrong one is not
             // awaited forever.
@@ -71,13 +76,13 @@ impl HeartbeatTable {
     }
 
     /// Returns how long a process has been silent, or `None` if no peer has mentioned it.
-    pub fn silence_ms(&self, run: Run, now: Now) -> Option<u64> {
-        self.heard.get(&run).map(|heard| now.ms.saturating_sub_signed(heard.at_ms))
+    pub fn silence_ms(&self, incarnation: Incarnation, now: Now) -> Option<u64> {
+        self.heard.get(&incarnation).map(|heard| now.ms.saturating_sub_signed(heard.at_ms))
     }
 
     /// Returns the number of the last operation that a process is known to have made.
-    pub fn last(&self, run: Run) -> u64 {
-        self.heard.get(&run).map_or(0, |heard| heard.last)
+    pub fn last(&self, incarnation: Incarnation) -> u64 {
+        self.heard.get(&incarnation).map_or(0, |heard| heard.last)
     }
 
     /// Awaits all operations that any process is known to have made so far.
@@ -88,25 +93,28 @@ impl HeartbeatTable {
     /// Returns whether a version vector lacks awaited operations of a process: those that it made
     /// while it was silent, or before [`await_all`](Self::await_all). Heartbeats travel faster and
     /// further than operations.
-    pub fn is_ahead_of(&self, run: Run, version: &VersionVector) -> bool {
-        self.heard.get(&run).is_some_and(|heard| version.get(run) < heard.awaited)
+    pub fn is_ahead_of(&self, incarnation: Incarnation, version: &VersionVector) -> bool {
+        self.heard.get(&incarnation).is_some_and(|heard| version.get(incarnation) < heard.awaited)
     }
 
     /// Returns the node's incarnation that currently responds to this node or to one of its peers.
-    pub fn answering(&self, node: NodeId, now: Now) -> Option<Run> {
-        let runs = self.heard.range(Run { node, bits: 0 }..=Run { node, bits: u64::MAX });
-        let (at_ms, run) =
-            runs.filter_map(|(run, heard)| Some((heard.in_reach_ms?, *run))).max()?;
-        (now.ms.saturating_sub_signed(at_ms) < DOWN_AFTER_MS).then_some(run)
+    pub fn responding(&self, node: NodeId, now: Now) -> Option<Incarnation> {
+        let incarnations =
+            self.heard.range(Incarnation { node, bits: 0 }..=Incarnation { node, bits: u64::MAX });
+        let (at_ms, incarnation) = incarnations
+            .filter_map(|(incarnation, heard)| Some((heard.in_reach_ms?, *incarnation)))
+            .max()?;
+        (now.ms.saturating_sub_signed(at_ms) < DOWN_AFTER_MS).then_some(incarnation)
     }
 
-    pub fn runs(&self) -> impl Iterator<Item = Run> {
+    pub fn incarnations(&self) -> impl Iterator<Item = Incarnation> {
         self.heard.keys().copied()
     }
 
     /// Forgets the processes that this node does not need and that no peer mentions any more.
-    pub fn forget(&mut self, is_needed: impl Fn(Run) -> bool, now: Now) {
-        self.heard
-            .retain(|run, heard| now.ms < heard.mentioned_ms + DOWN_AFTER_MS || is_needed(*run));
+    pub fn forget(&mut self, is_needed: impl Fn(Incarnation) -> bool, now: Now) {
+        self.heard.retain(|incarnation, heard| {
+            now.ms < heard.mentioned_ms + DOWN_AFTER_MS || is_needed(*incarnation)
+        });
     }
 }

@@ -18,7 +18,7 @@ use crate::contacts::{Liveness, PeerContacts};
 use crate::crdt::entries::{self, ShownEntry};
 use crate::crdt::lease_timers::{LeaseState, LeaseTimer};
 use crate::crdt::operation::{Operation, RemoveReason, TimerEnd};
-use crate::crdt::version_vector::{OpId, Run};
+use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::effects::Executed;
 use crate::heartbeats::SILENCE_EXTRA_MS;
 use crate::replica::{REMOVE_LEN_MAX, Replica};
@@ -134,15 +134,15 @@ impl LeaseView<'_> {
             .timers
             .of(lease)
             .iter()
-            .filter(|timer| timer.id.run == self.replica.run);
+            .filter(|timer| timer.id.incarnation == self.replica.incarnation);
         own.find_map(|timer| Some((timer.id, *self.own.deadlines_ms.get(&timer.id.number)?)))
     }
 
     /// Returns how much TTL another process's timers have used up while that process was silent.
-    fn used_ms(&self, run: Run, now: Now) -> u64 {
+    fn used_ms(&self, incarnation: Incarnation, now: Now) -> u64 {
         self.contacts
             .heartbeats
-            .silence_ms(run, now)
+            .silence_ms(incarnation, now)
             .unwrap_or(u64::MAX)
             .saturating_sub(SILENCE_EXTRA_MS)
     }
@@ -194,7 +194,7 @@ impl LeaseView<'_> {
         }
         let timers = self.replica.map.timers.of(lease).iter();
         timers
-            .map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.run, now)))
+            .map(|timer| timer.ttl_ms.saturating_sub(self.used_ms(timer.id.incarnation, now)))
             .max()
             .unwrap_or(0)
     }
@@ -334,7 +334,7 @@ impl LeaseHandler<'_> {
     /// Ends a batch of this node's expired timers. Returns whether there may be more.
     pub fn expire(&mut self) -> bool {
         let timers = &self.replica.map.timers;
-        let id = |number| OpId { run: self.replica.run, number };
+        let id = |number| OpId { incarnation: self.replica.incarnation, number };
         let expired = self.own.take_expired(|number| timers.get(id(number)).is_some(), self.now);
         self.end_timers(expired.into_iter().map(id).collect());
         self.own.is_due(self.now)
@@ -343,35 +343,36 @@ impl LeaseHandler<'_> {
     /// Hides the timers whose process has been silent for too long, and reactivates those whose
     /// process has been heard again (protocol A1). Returns whether there may be more.
     pub fn follow_heartbeats(&mut self, is_serving: bool) -> bool {
-        let runs = self
+        let incarnations = self
             .replica
             .map
             .timers
-            .runs()
-            .chain(self.contacts.heartbeats.runs())
+            .incarnations()
+            .chain(self.contacts.heartbeats.incarnations())
             .collect::<BTreeSet<_>>();
         let is_catching_up = self.contacts.is_catching_up();
         let mut has_more = false;
-        for run in runs {
+        for incarnation in incarnations {
             let timers = &self.replica.map.timers;
-            let is_ahead = self.contacts.heartbeats.is_ahead_of(run, &self.replica.map.version);
+            let is_ahead =
+                self.contacts.heartbeats.is_ahead_of(incarnation, &self.replica.map.version);
             let stays_hidden = match (is_serving, is_ahead) {
                 // A new process starts with all timers hidden, and must not begin serving with only
                 // some of the live leases.
                 (false, _) => 0,
                 // The timers that are yet to arrive may have ended long ago.
-                (true, true) if !timers.has_run(run) => u64::MAX,
+                (true, true) if !timers.has_incarnation(incarnation) => u64::MAX,
                 // Hidden timers stay hidden while operations that end them may be in flight.
-                _ if is_ahead || is_catching_up => timers.hidden_ttl(run),
+                _ if is_ahead || is_catching_up => timers.hidden_ttl(incarnation),
                 _ => 0,
             };
-            let hidden = match self.contacts.liveness_of(run) {
+            let hidden = match self.contacts.liveness_of(incarnation) {
                 Liveness::Alive => 0,
                 Liveness::CatchingUp | Liveness::Down => {
-                    self.view().used_ms(run, self.now).max(stays_hidden)
+                    self.view().used_ms(incarnation, self.now).max(stays_hidden)
                 }
             };
-            has_more |= !self.replica.map.hide_timers(run, hidden);
+            has_more |= !self.replica.map.hide_timers(incarnation, hidden);
         }
         has_more
     }
@@ -384,14 +385,16 @@ impl LeaseHandler<'_> {
             return false;
         }
         let timers = &self.replica.map.timers;
-        let me = self.replica.run;
-        let is_removed = |run: &Run| {
-            self.contacts.removed.contains(&run.node) && self.contacts.is_lowest_in_reach()
+        let me = self.replica.incarnation;
+        let is_removed = |incarnation: &Incarnation| {
+            self.contacts.removed.contains(&incarnation.node) && self.contacts.is_lowest_in_reach()
         };
-        let runs =
-            timers.runs().filter(|run| *run != me && (run.node == me.node || is_removed(run)));
-        let hidden =
-            runs.flat_map(|run| timers.of_run(run).take_while(|timer| !timers.is_active(timer)));
+        let incarnations = timers.incarnations().filter(|incarnation| {
+            *incarnation != me && (incarnation.node == me.node || is_removed(incarnation))
+        });
+        let hidden = incarnations.flat_map(|incarnation| {
+            timers.of_incarnation(incarnation).take_while(|timer| !timers.is_active(timer))
+        });
         let hidden = hidden.map(|timer| timer.id).take(END_LEN_MAX).collect::<Vec<_>>();
         let has_more = hidden.len() == END_LEN_MAX;
         self.end_timers(hidden);
@@ -492,7 +495,8 @@ impl LeaseHandler<'_> {
 
     /// Removes more entries of a lease that this process revoked. Returns false if none is left.
     pub fn continue_revoking(&mut self) -> bool {
-        let own = self.replica.map.grants.revoked.iter().find(|(_, by)| **by == self.replica.run);
+        let own =
+            self.replica.map.grants.revoked.iter().find(|(_, by)| **by == self.replica.incarnation);
         own.map(|(lease, _)| lease.clone()).map(|lease| self.revoke_some(&lease)).is_some()
     }
 }

@@ -44,7 +44,7 @@ pub use crate::clock::{HybridClock, Now};
 pub use crate::config::CoreConfig;
 pub use crate::core::Core;
 pub use crate::crdt::rank::RankPolicy;
-pub use crate::crdt::version_vector::{OpId, Run, VersionVector};
+pub use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 pub use crate::effects::{Effect, Effects, Executed};
 
 // For the transport between nodes.

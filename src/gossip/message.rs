@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::crdt::operation::Operation;
 use crate::crdt::state::{MapDelta, StateKey};
-use crate::crdt::version_vector::{OpId, Run, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
 /// Maximum size in bytes of the operations in one message, or of one page of a state transfer.
 pub const BATCH_BYTES_MAX: usize = 128 << 10;
@@ -62,11 +62,11 @@ pub enum Message {
     Compare {
         hash: u64,
     },
-    /// The sender's version vector. If `answer` is set and the receiver has operations that the
-    /// sender lacks, the receiver responds with its own vector.
+    /// The sender's version vector. If `wants_reply` is set and the receiver has operations that
+    /// the sender lacks, the receiver responds with its own vector.
     Vector {
         version: VersionVector,
-        answer: bool,
+        wants_reply: bool,
     },
     /// Requests everything that this version vector does not cover. `id` matches the response to
     /// the request.
@@ -101,14 +101,14 @@ pub struct SideId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ping {
     /// The random bits that identify the incarnation.
-    pub run: u64,
+    pub incarnation: u64,
     pub sent_ms: u64,
 }
 
 /// How long ago a process was last known to be alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
-    pub run: Run,
+    pub incarnation: Incarnation,
     pub age_ms: u64,
     /// True if the process responds directly to the sender's pings, so that the sender can relay to
     /// it.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_api::memory::{AGELESS_BYTES, HistoryAge};
 
 use crate::crdt::operation::Operation;
-use crate::crdt::version_vector::{OpId, Run, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
 /// The approximate memory of an operation in bytes, excluding its strings.
 const OPERATION_BYTES: usize = 300;
@@ -19,9 +19,9 @@ const EARLY_BYTES_MAX: usize = 16 << 20;
 /// oldest operations overall are dropped first.
 #[derive(Clone, Debug, Default)]
 pub struct OperationLog {
-    runs: BTreeMap<Run, RunLog>,
+    incarnations: BTreeMap<Incarnation, IncarnationLog>,
     /// The order in which the operations arrived.
-    order: VecDeque<Run>,
+    order: VecDeque<Incarnation>,
     /// How many operations were dropped so far.
     dropped: u64,
     age: HistoryAge,
@@ -31,7 +31,7 @@ pub struct OperationLog {
 }
 
 #[derive(Clone, Debug, Default)]
-struct RunLog {
+struct IncarnationLog {
     first: u64,
     /// Operations below this number are from before a state transfer, and only wait to be dropped.
     valid_from: u64,
@@ -43,7 +43,7 @@ fn bytes(operation: &Operation) -> usize {
     OPERATION_BYTES + operation.weight()
 }
 
-impl RunLog {
+impl IncarnationLog {
     /// Returns the operations after `covered` and up to `last`, or `None` if some have been
     /// dropped.
     fn range(&self, covered: u64, last: u64) -> Option<impl Iterator<Item = &Operation>> {
@@ -67,7 +67,7 @@ impl OperationLog {
     /// Appends an operation that was just applied.
     pub fn push(&mut self, operation: Operation) {
         let id = operation.id();
-        let log = self.runs.entry(id.run).or_default();
+        let log = self.incarnations.entry(id.incarnation).or_default();
         // A state transfer leaves a gap. Dropping all earlier operations now would take too long,
         // so only mark them as invalid.
         if log.first + log.operations.len() as u64 != id.number {
@@ -76,7 +76,7 @@ impl OperationLog {
         }
         self.bytes += bytes(&operation);
         log.operations.push_back(Box::new(operation));
-        self.order.push_back(id.run);
+        self.order.push_back(id.incarnation);
         self.drop_while(|log| log.order.len() > log.len_max || log.bytes > log.bytes_max);
     }
 
@@ -88,22 +88,23 @@ impl OperationLog {
 
     fn drop_while(&mut self, has_too_many: impl Fn(&Self) -> bool) {
         while has_too_many(self)
-            && let Some(run) = self.order.pop_front()
-            && let Some(log) = self.runs.get_mut(&run)
+            && let Some(incarnation) = self.order.pop_front()
+            && let Some(log) = self.incarnations.get_mut(&incarnation)
             && let Some(oldest) = log.operations.pop_front()
         {
             self.bytes -= bytes(&oldest);
             self.dropped += 1;
             log.first += 1;
             if log.operations.is_empty() {
-                self.runs.remove(&run);
+                self.incarnations.remove(&incarnation);
             }
         }
     }
 
     /// Returns an operation, if it is kept.
     pub fn get(&self, id: OpId) -> Option<&Operation> {
-        let log = self.runs.get(&id.run).filter(|log| id.number >= log.valid_from)?;
+        let log =
+            self.incarnations.get(&id.incarnation).filter(|log| id.number >= log.valid_from)?;
         log.operations
             .get(usize::try_from(id.number.checked_sub(log.first)?).ok()?)
             .map(Box::as_ref)
@@ -121,12 +122,12 @@ impl OperationLog {
         let mut missing = Vec::new();
         let mut bytes = 0;
         let mut all = true;
-        for (run, last) in have.iter() {
-            let covered = lacking.get(run);
+        for (incarnation, last) in have.iter() {
+            let covered = lacking.get(incarnation);
             if covered >= last {
                 continue;
             }
-            for operation in self.runs.get(&run)?.range(covered, last)? {
+            for operation in self.incarnations.get(&incarnation)?.range(covered, last)? {
                 bytes += operation.cost();
                 if bytes > bytes_max && !missing.is_empty() {
                     all = false;
@@ -189,7 +190,10 @@ mod tests {
     #[test]
     fn the_log_is_bounded_by_bytes_and_forgets_old_incarnations() {
         let mut log = OperationLog::new(200_000, 64 << 20);
-        let id = |number| OpId { run: Run { node: 1, bits: u64::from(number > 1_000) }, number };
+        let id = |number| OpId {
+            incarnation: Incarnation { node: 1, bits: u64::from(number > 1_000) },
+            number,
+        };
         let meta =
             format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<quorate_api::Meta>().unwrap();
         for number in 1..=6_000 {
@@ -203,6 +207,6 @@ mod tests {
                 && log.get(id(6_000)).is_some()
         );
         assert!(log.bytes <= log.bytes_max);
-        assert_eq!(log.runs.len(), 1);
+        assert_eq!(log.incarnations.len(), 1);
     }
 }

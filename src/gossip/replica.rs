@@ -5,7 +5,7 @@ use crate::clock::{HybridClock, Now};
 use crate::crdt::map::{ApplyResult, ReplicatedMap};
 use crate::crdt::operation::{Operation, RemoveReason};
 use crate::crdt::state::MapDelta;
-use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 use crate::crdt::visibility::Visibility;
 use crate::events::EventQueue;
 use crate::operation_log::{EarlyOperations, OperationLog};
@@ -25,7 +25,7 @@ pub const REMOVE_LEN_MAX: usize = 500;
 ///   node has applied.
 pub struct Replica {
     /// This process's incarnation.
-    pub run: Run,
+    pub incarnation: Incarnation,
     pub map: ReplicatedMap,
     pub log: OperationLog,
     pub clock: HybridClock,
@@ -34,11 +34,16 @@ pub struct Replica {
 }
 
 impl Replica {
-    pub fn new(run: Run, visibility: Visibility, log: OperationLog, clock: HybridClock) -> Self {
+    pub fn new(
+        incarnation: Incarnation,
+        visibility: Visibility,
+        log: OperationLog,
+        clock: HybridClock,
+    ) -> Self {
         let mut map = ReplicatedMap::new(visibility);
-        map.hide_timers(run, 0);
+        map.hide_timers(incarnation, 0);
         Self {
-            run,
+            incarnation,
             map,
             log,
             clock,
@@ -55,7 +60,12 @@ impl Replica {
             return;
         }
         self.map.assert_invariants();
-        for next in self.map.version.iter().map(|(run, last)| OpId { run, number: last + 1 }) {
+        for next in self
+            .map
+            .version
+            .iter()
+            .map(|(incarnation, last)| OpId { incarnation, number: last + 1 })
+        {
             assert!(
                 !self.early.contains(next),
                 "an early operation is applied once it is the next"
@@ -66,13 +76,13 @@ impl Replica {
 
     /// Returns the number of the last operation that this process made.
     pub fn own_number(&self) -> u64 {
-        self.map.version.get(self.run)
+        self.map.version.get(self.incarnation)
     }
 
     /// Returns the stamp of this process's next operation.
     pub fn next_stamp(&mut self, now: Now) -> Stamp {
         loop {
-            let id = OpId { run: self.run, number: self.own_number() + 1 };
+            let id = OpId { incarnation: self.incarnation, number: self.own_number() + 1 };
             let stamp = Stamp { hlc: self.clock.stamp(now), id };
             if !self.map.is_mentioned(id) {
                 return stamp;
@@ -121,15 +131,15 @@ impl Replica {
             let stamp = operation.stamp();
             if self.apply(operation) == ApplyResult::Now {
                 self.clock.observe(stamp.hlc, now);
-                self.apply_early(stamp.id.run, now);
+                self.apply_early(stamp.id.incarnation, now);
             }
         }
     }
 
     /// Applies an incarnation's buffered operations whose predecessors have now arrived.
-    fn apply_early(&mut self, run: Run, now: Now) {
+    fn apply_early(&mut self, incarnation: Incarnation, now: Now) {
         while let Some(operation) =
-            self.early.take(OpId { run, number: self.map.version.get(run) + 1 })
+            self.early.take(OpId { incarnation, number: self.map.version.get(incarnation) + 1 })
         {
             self.clock.observe(operation.stamp().hlc, now);
             assert_eq!(self.apply(operation), ApplyResult::Now, "the operation is next in order");
@@ -173,8 +183,8 @@ impl Replica {
     /// first page.
     pub fn finish_merge(&mut self, version: &VersionVector, now: Now) {
         self.map.finish_merge(version);
-        for (run, _) in version.iter() {
-            self.apply_early(run, now);
+        for (incarnation, _) in version.iter() {
+            self.apply_early(incarnation, now);
         }
     }
 }

@@ -13,7 +13,7 @@ use quorate_api::{Mode, Revision, Token};
 
 use crate::crdt::entries;
 use crate::crdt::map::ReplicatedMap;
-use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 
 /// Maximum length of the version vector in a revision. Some proxies reject longer headers.
 const TEXT_LEN_MAX: usize = 8 * 1024;
@@ -23,7 +23,7 @@ const TEXT_LEN_USUAL: usize = 128;
 /// The position just before one event of one incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EventPosition {
-    pub run: Run,
+    pub incarnation: Incarnation,
     pub next: u64,
 }
 
@@ -35,7 +35,7 @@ impl EventPosition {
     }
 
     fn as_id(self) -> OpId {
-        OpId { run: self.run, number: self.next }
+        OpId { incarnation: self.incarnation, number: self.next }
     }
 }
 
@@ -52,14 +52,14 @@ impl RevisionParts {
         let (applied, position) = text.split_once('~').unwrap_or((text, text));
         let applied = match Token::parse(Mode::Ap, applied) {
             Ok(Token::Ap(token)) => {
-                Some(VersionVector::from_iter([(OpId::of(&token).run, token.number)]))
+                Some(VersionVector::from_iter([(OpId::of(&token).incarnation, token.number)]))
             }
             _ => VersionVector::parse(applied),
         };
         Self {
             applied,
             position: OpId::parse(position)
-                .map(|id| EventPosition { run: id.run, next: id.number }),
+                .map(|id| EventPosition { incarnation: id.incarnation, next: id.number }),
         }
     }
 }
@@ -70,7 +70,10 @@ pub fn of_answer(map: &ReplicatedMap, position: EventPosition) -> Revision {
     let applied = match map.revision() {
         Revision::Ap(text) if text.len() > TEXT_LEN_MAX => entries::revision(Stamp {
             hlc: 0,
-            id: OpId { run: position.run, number: map.version.get(position.run) },
+            id: OpId {
+                incarnation: position.incarnation,
+                number: map.version.get(position.incarnation),
+            },
         }),
         short => short,
     };
@@ -89,14 +92,14 @@ pub fn of_answer(map: &ReplicatedMap, position: EventPosition) -> Revision {
 mod tests {
     use super::*;
 
-    const RUN: Run = Run { node: 3, bits: 0xabc };
-    const POSITION: EventPosition = EventPosition { run: RUN, next: 9 };
+    const INCARNATION: Incarnation = Incarnation { node: 3, bits: 0xabc };
+    const POSITION: EventPosition = EventPosition { incarnation: INCARNATION, next: 9 };
 
-    fn map(runs: u64) -> ReplicatedMap {
+    fn map(incarnations: u64) -> ReplicatedMap {
         let mut map = ReplicatedMap::default();
-        let others =
-            (0..runs).map(|at| (Run { node: at % 5 + 1, bits: u64::MAX - at }, 1_000_000 + at));
-        map.version = others.chain([(RUN, 7)]).collect();
+        let others = (0..incarnations)
+            .map(|at| (Incarnation { node: at % 5 + 1, bits: u64::MAX - at }, 1_000_000 + at));
+        map.version = others.chain([(INCARNATION, 7)]).collect();
         map
     }
 

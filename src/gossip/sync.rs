@@ -134,16 +134,16 @@ impl SyncHandler<'_> {
     /// Sends a peer this process's next operations. Only one push is in flight at a time;
     /// operations that arrive meanwhile are sent together after the peer's response.
     pub fn push_to(&mut self, node: NodeId, effects: &mut Effects) {
-        let run = self.replica.run;
+        let incarnation = self.replica.incarnation;
         let last = self.replica.own_number();
-        let due_ms = self.now.ms + self.contacts.answer_timeout_ms(node);
+        let due_ms = self.now.ms + self.contacts.response_timeout_ms(node);
         let Some(peer) = self.contacts.peers.get_mut(&node) else { return };
         if peer.pushed >= last || peer.push_due_ms.is_some() || peer.liveness == Liveness::Down {
             return;
         }
-        let lacking = VersionVector::from_iter([(run, peer.pushed)]);
+        let lacking = VersionVector::from_iter([(incarnation, peer.pushed)]);
         let missing = self.replica.log.missing(
-            &VersionVector::from_iter([(run, last)]),
+            &VersionVector::from_iter([(incarnation, last)]),
             &lacking,
             BATCH_BYTES_MAX,
         );
@@ -158,10 +158,10 @@ impl SyncHandler<'_> {
 
     /// Continues after the last confirmed operation, or lets the peer pull a long backlog.
     pub fn resume_pushes(&mut self, node: NodeId, effects: &mut Effects) {
-        let run = self.replica.run;
+        let incarnation = self.replica.incarnation;
         let last = self.replica.own_number();
         if let Some(peer) = self.contacts.peers.get_mut(&node) {
-            let confirmed = peer.applied.get(run);
+            let confirmed = peer.applied.get(incarnation);
             peer.pushed =
                 if last.saturating_sub(confirmed) > RESUME_MAX { last } else { confirmed };
             peer.push_due_ms = None;
@@ -175,13 +175,15 @@ impl SyncHandler<'_> {
         let late =
             self.contacts.peers.iter().filter(|(_, peer)| is_late(peer)).map(|(node, _)| *node);
         for node in late.collect::<Vec<_>>() {
-            self.contacts.has_not_answered(node);
+            self.contacts.has_not_responded(node);
             self.resume_pushes(node, effects);
         }
     }
 
     pub fn on_push(&mut self, from: NodeId, operations: Vec<Operation>, effects: &mut Effects) {
-        let Some(pushed @ OpId { run, .. }) = operations.last().map(Operation::id) else { return };
+        let Some(pushed @ OpId { incarnation, .. }) = operations.last().map(Operation::id) else {
+            return;
+        };
         // When a partition heals, a push can arrive before the pong. Its grants must not win
         // conflicts before this node has caught up (protocol A5), and the pull will deliver them
         // anyway.
@@ -198,20 +200,20 @@ impl SyncHandler<'_> {
             self.want(from);
             self.start_pull(effects);
         }
-        let last = OpId { run, number: self.replica.map.version.get(run) };
+        let last = OpId { incarnation, number: self.replica.map.version.get(incarnation) };
         effects.push(self.contacts.post(from, Message::Confirmed { last }));
     }
 
     pub fn on_confirmed(&mut self, from: NodeId, last: OpId, effects: &mut Effects) {
-        if last.run != self.replica.run {
+        if last.incarnation != self.replica.incarnation {
             return;
         }
         if let Some(peer) = self.contacts.peers.get_mut(&from) {
-            peer.applied.raise(last.run, last.number);
+            peer.applied.raise(last.incarnation, last.number);
             peer.push_due_ms = None;
             effects.push(Effect::Confirmed);
         }
-        self.contacts.has_answered(from);
+        self.contacts.has_responded(from);
         self.push_to(from, effects);
     }
 }
@@ -223,7 +225,7 @@ impl SyncHandler<'_> {
         if hash == version.hash() {
             self.contacts.set_applied(from, &version, effects);
         } else {
-            effects.push(self.contacts.post(from, Message::Vector { version, answer: true }));
+            effects.push(self.contacts.post(from, Message::Vector { version, wants_reply: true }));
         }
     }
 
@@ -231,14 +233,15 @@ impl SyncHandler<'_> {
         &mut self,
         from: NodeId,
         theirs: VersionVector,
-        answer: bool,
+        wants_reply: bool,
         effects: &mut Effects,
     ) {
         self.contacts.set_applied(from, &theirs, effects);
         let ours = &self.replica.map.version;
-        if answer && !theirs.covers_all(ours) {
+        if wants_reply && !theirs.covers_all(ours) {
             effects.push(
-                self.contacts.post(from, Message::Vector { version: ours.clone(), answer: false }),
+                self.contacts
+                    .post(from, Message::Vector { version: ours.clone(), wants_reply: false }),
             );
         }
         if !ours.covers_all(&theirs) {
@@ -251,7 +254,7 @@ impl SyncHandler<'_> {
         if let Some(mut pull) =
             self.exchange.pull.take_if(|pull| self.now.ms >= pull.due_ms && !pull.is_merging())
         {
-            self.contacts.has_not_answered(pull.from);
+            self.contacts.has_not_responded(pull.from);
             pull.tries += 1;
             // Pages that have already arrived need not be sent again.
             if pull.tries < if pull.state.is_some() { STATE_TRIES_MAX } else { TRIES_MAX } {
@@ -322,7 +325,7 @@ impl SyncHandler<'_> {
     fn ask_for(&mut self, mut pull: Pull, part: PullPart, effects: &mut Effects) {
         // A few lost pages must not slow down all the rest.
         if pull.announced.is_some() && pull.tries == 0 {
-            self.contacts.has_answered(pull.from);
+            self.contacts.has_responded(pull.from);
         }
         pull.id = self.next_pull_id();
         pull.part = part;
@@ -331,7 +334,7 @@ impl SyncHandler<'_> {
     }
 
     fn ask(&mut self, mut pull: Pull, effects: &mut Effects) {
-        pull.due_ms = self.now.ms + self.contacts.answer_timeout_ms(pull.from);
+        pull.due_ms = self.now.ms + self.contacts.response_timeout_ms(pull.from);
         let version = self.replica.map.version.clone();
         let message = Message::Pull { id: pull.id, version, part: pull.part.clone() };
         self.contacts.post_by_any_route(pull.from, message, effects);
@@ -349,15 +352,19 @@ impl SyncHandler<'_> {
     /// Returns an id that no other pull of any process has.
     fn next_pull_id(&mut self) -> u64 {
         self.exchange.pulls += 1;
-        self.replica.run.bits.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.exchange.pulls)
+        self.replica
+            .incarnation
+            .bits
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            .wrapping_add(self.exchange.pulls)
     }
 
     /// Takes the pull that a response belongs to. Abandons the pull if the peer's version vector
     /// has gone backwards since its last page: the peer has restarted, and the operations that it
     /// lost would otherwise count as applied here.
     fn take_pull(&mut self, from: NodeId, id: u64, theirs: &VersionVector) -> Option<Pull> {
-        let is_answered = |pull: &Pull| pull.from == from && pull.id == id;
-        let pull = self.exchange.pull.take_if(|pull| is_answered(pull) && !pull.is_merging())?;
+        let has_response = |pull: &Pull| pull.from == from && pull.id == id;
+        let pull = self.exchange.pull.take_if(|pull| has_response(pull) && !pull.is_merging())?;
         let last = pull.state.as_ref().and_then(|state| state.pages.back());
         last.is_none_or(|page| theirs.covers_all(&page.version)).then_some(pull)
     }
@@ -430,7 +437,7 @@ impl SyncHandler<'_> {
             // These operations are newer than the pages, so they are applied after the merge.
             Some(state) => {
                 for id in operations.iter().map(Operation::id) {
-                    state.covered.raise(id.run, id.number);
+                    state.covered.raise(id.incarnation, id.number);
                 }
                 state.operations.extend(operations);
                 let next_page =
@@ -521,7 +528,7 @@ impl SyncHandler<'_> {
 
     fn end_pull(&mut self) -> PullProgress {
         let Some(pull) = self.exchange.pull.take() else { return PullProgress::Stale };
-        self.contacts.has_answered(pull.from);
+        self.contacts.has_responded(pull.from);
         let is_covered =
             pull.announced.is_some_and(|announced| self.replica.map.version.covers_all(&announced));
         let is_new = self

@@ -6,7 +6,7 @@ use quorate_api::TTL_MS_MAX;
 use crate::crdt::lease_timers::LeaseTimer;
 use crate::crdt::operation::Operation;
 use crate::crdt::state::MapDelta;
-use crate::crdt::version_vector::{CLOSED_RUNS_MAX, OpId, Run, VersionVector};
+use crate::crdt::version_vector::{CLOSED_INCARNATIONS_MAX, Incarnation, OpId, VersionVector};
 use crate::message::{Message, OperationsPage, PullPart};
 
 /// No incarnation creates this many operations. The limit keeps the next number from overflowing.
@@ -16,7 +16,7 @@ const OPERATION_BYTES_MAX: usize = 16 << 20;
 
 /// Returns whether a correct peer could have sent this message to the incarnation `me`, which has
 /// created `last` operations. No peer can know of a later one.
-pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
+pub fn is_possible(message: &Message, me: Incarnation, last: u64) -> bool {
     let vector = |version: &VersionVector| is_possible_vector(version, me, last);
     let all = |operations: &[Operation]| {
         operations.iter().all(|operation| is_possible_operation(operation, me, last))
@@ -43,19 +43,21 @@ pub fn is_possible(message: &Message, me: Run, last: u64) -> bool {
     }
 }
 
-fn is_possible_id(id: OpId, me: Run, last: u64) -> bool {
-    id.number <= if id.run == me { last } else { NUMBER_MAX }
+fn is_possible_id(id: OpId, me: Incarnation, last: u64) -> bool {
+    id.number <= if id.incarnation == me { last } else { NUMBER_MAX }
 }
 
-fn is_possible_vector(version: &VersionVector, me: Run, last: u64) -> bool {
-    version.iter().all(|(run, number)| is_possible_id(OpId { run, number }, me, last))
+fn is_possible_vector(version: &VersionVector, me: Incarnation, last: u64) -> bool {
+    version
+        .iter()
+        .all(|(incarnation, number)| is_possible_id(OpId { incarnation, number }, me, last))
 }
 
-fn is_possible_operation(operation: &Operation, me: Run, last: u64) -> bool {
+fn is_possible_operation(operation: &Operation, me: Incarnation, last: u64) -> bool {
     is_possible_id(operation.id(), me, last)
         && operation.weight() <= OPERATION_BYTES_MAX
         && operation.timers().iter().all(|timer| is_possible_timer(timer))
-        && !matches!(operation, Operation::CloseRuns { runs, .. } if runs.len() > CLOSED_RUNS_MAX)
+        && !matches!(operation, Operation::CloseRuns { incarnations, .. } if incarnations.len() > CLOSED_INCARNATIONS_MAX)
 }
 
 fn is_possible_timer(timer: &LeaseTimer) -> bool {
@@ -64,13 +66,16 @@ fn is_possible_timer(timer: &LeaseTimer) -> bool {
 
 /// Returns whether a state's version vector covers its grants and timers, and none of its `early_*`
 /// items.
-fn is_consistent(delta: &MapDelta, me: Run, last: u64) -> bool {
+fn is_consistent(delta: &MapDelta, me: Incarnation, last: u64) -> bool {
     let MapDelta { version, fresh, timers, early_timers, .. } = delta;
     is_possible_vector(version, me, last)
         && fresh.iter().all(|(grant, _)| version.covers(grant.id))
         && timers.iter().all(|timer| version.covers(timer.id) && is_possible_timer(timer))
         && early_timers.iter().all(|timer| !version.covers(timer.id) && is_possible_timer(timer))
-        && delta.closed.iter().all(|(_, runs)| runs.len() <= CLOSED_RUNS_MAX)
+        && delta
+            .closed
+            .iter()
+            .all(|(_, incarnations)| incarnations.len() <= CLOSED_INCARNATIONS_MAX)
         && delta.early_removes.iter().all(|id| !version.covers(*id))
         && delta.early_unseen.iter().all(|unseen| !version.covers(unseen.id))
 }

@@ -118,10 +118,10 @@ pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckedHistory,
 /// Explains a violation in Quorate's own history as the page of a comparison does.
 fn in_words(text: &str, violation: &Counterexample) -> Option<String> {
     let events = own::events(text).ok()?;
-    let answer = events.get(violation.at as usize)?;
+    let response = events.get(violation.at as usize)?;
     let calls = ops::pair(&events, ServerNaming::Numbered, false);
     let is_culprit = |call: &&ClientOp| {
-        Process::Client(call.process) == answer.process && call.ended == Some(answer.time)
+        Process::Client(call.process) == response.process && call.ended == Some(response.time)
     };
     Some(linearizable::reason(calls.iter().find(is_culprit)?, &violation.states_before))
 }
@@ -129,9 +129,9 @@ fn in_words(text: &str, violation: &Counterexample) -> Option<String> {
 /// Reads a file as text. Bytes that are not UTF-8 are replaced: a log may quote anything.
 fn read_text(file: &Path) -> Result<String, CheckError> {
     let unreadable = |error| CheckError::Unreadable { file: file.to_owned(), error };
-    let refused = |advice: &str| Err(unreadable(io::Error::other(advice)));
+    let rejected = |advice: &str| Err(unreadable(io::Error::other(advice)));
     if file.is_dir() {
-        return refused("this is a directory. Pass the history.edn or history.ndjson in it");
+        return rejected("this is a directory. Pass the history.edn or history.ndjson in it");
     }
     let mut bytes = Vec::new();
     File::open(file)
@@ -141,16 +141,16 @@ fn read_text(file: &Path) -> Result<String, CheckError> {
         [0x1f, 0x8b, ..]
         | [b'P', b'K', 3, 4, ..]
         | [0x28, 0xb5, 0x2f, 0xfd, ..]
-        | [0xfd, b'7', b'z', ..] => refused("this file is compressed. Unpack it first"),
+        | [0xfd, b'7', b'z', ..] => rejected("this file is compressed. Unpack it first"),
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-            refused("this is UTF-16. Convert it with `iconv -f UTF-16 -t UTF-8`")
+            rejected("this is UTF-16. Convert it with `iconv -f UTF-16 -t UTF-8`")
         }
-        _ if is_binary(&bytes) => refused(
+        _ if is_binary(&bytes) => rejected(
             "this is not text. Instead of Jepsen's test.fressian or test.jepsen, pass the \
              history.edn in the same directory",
         ),
         _ if bytes.len() as u64 > FILE_BYTES_MAX => {
-            refused("this file is larger than 512 MiB. Check the history of each key separately")
+            rejected("this file is larger than 512 MiB. Check the history of each key separately")
         }
         _ => {
             Ok(String::from_utf8_lossy(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes))

@@ -170,7 +170,7 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
     facts.extend(recorded.warnings.into_iter().map(|warning| Fact::new(WARNING, warning)));
     FinishedRun {
         header: recorded.header,
-        promises: entrant.system.promises(),
+        guarantees: entrant.system.guarantees(),
         abilities: entrant.system.abilities(),
         decides: entrant.decides,
         events: recorded.events,

@@ -69,7 +69,7 @@ pub use crate::check::{
 pub use crate::compare::{CompareError, Comparison, Entrant, compare};
 pub use crate::formats::{History, read_history};
 pub use crate::machine::{is_in_memory, machine_facts};
-pub use crate::promises::{JudgedPromise, Verdict, Violation};
+pub use crate::promises::{JudgedGuarantee, Verdict, Violation};
 pub use crate::report::{Findings, JudgedRuns, analyse, judge, terminal_table, write_report};
 pub use crate::run::faults::actions::{ActionName, NodeEffect};
 pub use crate::run::faults::active::BrokenLinks;
@@ -85,8 +85,8 @@ pub use crate::run::history::{
 pub use crate::run::registers::{CasResult, ReadResult, RegisterKey};
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::system::{
-    Abilities, Completion, CorruptionOutcome, Pace, Promises, Reach, Running, StartFailure, System,
-    SystemClient, WARNING, Watcher,
+    Abilities, Completion, CorruptionOutcome, Guarantees, Pace, Reach, Running, StartFailure,
+    System, SystemClient, WARNING, Watcher,
 };
 pub use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 pub use crate::run::workload::context::Settings;
@@ -100,7 +100,7 @@ pub use crate::systems::{
 /// For this project's tests and benchmarks. Anything here may change in any release.
 #[doc(hidden)]
 pub mod internals {
-    pub use crate::run::history::ANSWER_DROPPED;
+    pub use crate::run::history::RESPONSE_DROPPED;
     pub use crate::run::system::{LOCKED, MAELSTROM_NAMES, MODEL, interruption_fact};
     pub use crate::run::workload::recorder::Recorder;
     pub use crate::saved::write_history;
@@ -119,9 +119,9 @@ pub mod internals {
         pub use crate::systems::network::Network;
         pub use crate::systems::process::{ChildSpawner, missing_program};
         pub use crate::systems::quorate::client::{
-            Guarantees, RegistryClient, read_conflicts, read_view,
+            ConsistencyOptions, RegistryClient, read_conflicts, read_view,
         };
-        pub use crate::systems::quorate::default_promises;
+        pub use crate::systems::quorate::default_guarantees;
         pub use crate::systems::quorate::watch::open as open_watch;
         pub use crate::systems::syscalls::{Syscall, SyscallDecision, intercept};
 

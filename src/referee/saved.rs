@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::formats::own;
 use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
 use crate::run::history::{Header, HistoryEvent, Operation};
-use crate::run::system::{Abilities, Promises};
+use crate::run::system::{Abilities, Guarantees};
 
 pub const HISTORY_FILE: &str = "history.ndjson";
 /// Maximum timestamp or TTL in a history. No run lasts this long, and the limit bounds the report,
@@ -25,7 +25,8 @@ const DAY_MS: u64 = 86_400_000;
 struct FirstLine {
     #[serde(flatten)]
     header: Header,
-    promises: Promises,
+    #[serde(rename = "promises")]
+    guarantees: Guarantees,
     abilities: Abilities,
     decides: bool,
     required: Vec<String>,
@@ -81,7 +82,7 @@ pub fn write_history(
 ) -> io::Result<()> {
     let first = FirstLine {
         header: run.header.clone(),
-        promises: run.promises,
+        guarantees: run.guarantees,
         abilities: run.abilities,
         decides: run.decides,
         required: run.required.clone(),
@@ -188,7 +189,7 @@ fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
         .map_err(|misplaced| malformed(numbers[misplaced.index], misplaced.message))?;
     let FirstLine {
         header,
-        promises,
+        guarantees,
         abilities,
         decides,
         required,
@@ -197,7 +198,7 @@ fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
         comparison,
     } = first;
     Ok((
-        FinishedRun { header, promises, abilities, decides, events, required, bounds, facts },
+        FinishedRun { header, guarantees, abilities, decides, events, required, bounds, facts },
         comparison,
     ))
 }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, interval};
 
 use crate::messages::{InboxQueue, InboxReader, Messaging};
 use crate::net::links::{Links, Purpose};
-use crate::net::rpc::{self, LateAnswer, RpcClients};
+use crate::net::rpc::{self, LateResponse, RpcClients};
 use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
 
 /// Maximum number of messages queued for one peer. Further messages are dropped.
@@ -80,8 +80,12 @@ impl MessageRouter {
         });
         let me = links.identity().node;
         // A message that was delayed by a partition must not be delivered long afterwards.
-        let peers =
-            RpcClients::new(links, Purpose::Messages, QUEUE_LEN_MAX, LateAnswer::ClosesConnection);
+        let peers = RpcClients::new(
+            links,
+            Purpose::Messages,
+            QUEUE_LEN_MAX,
+            LateResponse::ClosesConnection,
+        );
         let tasks = vec![receiving.abort_handle(), cleanup.abort_handle()];
         Self { local, me, members: Box::new(members), peers, tasks }
     }
@@ -98,10 +102,11 @@ impl MessageRouter {
             return taken_here;
         }
         let message = Bytes::from(postcard::to_allocvec(message).expect("a message is plain data"));
-        let answers = join_all(peers.iter().map(|peer| peer.ask(message.clone(), deadline))).await;
-        let taken = answers
+        let responses =
+            join_all(peers.iter().map(|peer| peer.ask(message.clone(), deadline))).await;
+        let taken = responses
             .into_iter()
-            .filter_map(|answer| postcard::from_bytes::<u64>(&answer.ok()?).ok());
+            .filter_map(|response| postcard::from_bytes::<u64>(&response.ok()?).ok());
         taken_here + taken.sum::<u64>()
     }
 

@@ -117,7 +117,7 @@ pub mod internals {
             Database, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace,
         };
         pub use crate::world::network::{
-            BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener,
+            BoundAddress, ClientListener, ClientStream, IncomingStream, ReadHalf, StreamListener,
             Transport, WriteHalf,
         };
         pub use crate::world::system_disk::SystemDisk;

@@ -18,7 +18,7 @@ use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Regi
 use test_support::temporary;
 use tokio::time::Instant;
 
-use super::links::{bind, cut_off};
+use super::links::{bind, isolate};
 use super::{register, test_world};
 
 /// A watcher that lags by more events is disconnected.
@@ -35,7 +35,7 @@ pub struct Cluster {
     /// A simulated disk uses only the path of this directory.
     pub directory: tempfile::TempDir,
     flaws: GossipFlaws,
-    runs: u64,
+    incarnations: u64,
     world: World,
     pub clock: Arc<JumpingClock>,
 }
@@ -83,7 +83,7 @@ impl Cluster {
             addrs,
             directory,
             flaws,
-            runs: nodes * 1000,
+            incarnations: nodes * 1000,
             world,
             clock,
         };
@@ -128,16 +128,16 @@ impl Cluster {
     }
 
     pub async fn restart(&mut self, node: NodeId) {
-        self.runs += 1;
+        self.incarnations += 1;
         let addr = self.addrs[&node].clone();
-        let links = bind(&self.world, node, self.runs, &addr).await;
+        let links = bind(&self.world, node, self.incarnations, &addr).await;
         self.start_node(links).await;
     }
 
     /// Starts a new incarnation of a node, which cannot reach any peer yet.
     pub async fn restart_alone(&mut self, node: NodeId) {
-        self.runs += 1;
-        let links = bind(&self.world, node, self.runs, &self.addrs[&node].clone()).await;
+        self.incarnations += 1;
+        let links = bind(&self.world, node, self.incarnations, &self.addrs[&node].clone()).await;
         let drop = InjectedFault { drop: true, ..InjectedFault::default() };
         links.faults().set(self.addrs.keys().map(|peer| ((*peer, Direction::Outgoing), drop)));
         self.start_node(links).await;
@@ -146,7 +146,7 @@ impl Cluster {
     /// Cuts every link between these nodes and all others, and restores the rest.
     pub fn cut(&self, side: &[NodeId]) {
         for (id, node) in &self.nodes {
-            cut_off(
+            isolate(
                 &node.links,
                 self.addrs.keys().filter(|peer| side.contains(peer) != side.contains(id)),
             );
@@ -155,8 +155,8 @@ impl Cluster {
 
     /// Cuts the link between two nodes. The others still reach both.
     pub fn cut_link(&self, one: NodeId, other: NodeId) {
-        cut_off(&self.nodes[&one].links, &[other]);
-        cut_off(&self.nodes[&other].links, &[one]);
+        isolate(&self.nodes[&one].links, &[other]);
+        isolate(&self.nodes[&other].links, &[one]);
     }
 
     pub fn heal(&self) {

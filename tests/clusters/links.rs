@@ -11,8 +11,9 @@ use quorate_server::internals::net::{
 use tokio::time::Instant;
 
 /// Binds the links of one incarnation of a node, and waits if the port is still in use.
-pub async fn bind(world: &World, node: NodeId, run: u64, at: &str) -> Links {
-    let identity = NodeIdentity { cluster: "test".into(), node, run, policy: "oldest".into() };
+pub async fn bind(world: &World, node: NodeId, incarnation: u64, at: &str) -> Links {
+    let identity =
+        NodeIdentity { cluster: "test".into(), node, incarnation, policy: "oldest".into() };
     let began = Instant::now();
     loop {
         let bound = Links::bind(
@@ -32,7 +33,7 @@ pub async fn bind(world: &World, node: NodeId, run: u64, at: &str) -> Links {
 }
 
 /// Drops all traffic between a node and these peers, and removes the node's other faults.
-pub fn cut_off<'a>(links: &Links, peers: impl IntoIterator<Item = &'a NodeId>) {
+pub fn isolate<'a>(links: &Links, peers: impl IntoIterator<Item = &'a NodeId>) {
     let drop = InjectedFault { drop: true, ..InjectedFault::default() };
     let both = |peer: &NodeId| {
         [Direction::Incoming, Direction::Outgoing].map(|direction| ((*peer, direction), drop))
@@ -48,7 +49,7 @@ pub async fn join_as_learner(links: &Links, seeds: &[String]) {
     let name = format!("node-{}", links.identity().node);
     links.set_own_info(NodeInfo { name, disk, peer: peer.clone(), ..NodeInfo::default() });
     let mut dials = links.accept(Purpose::Founding);
-    let answering = async {
+    let responding = async {
         let empty = to_payload(&SeedAnswer::Empty { disk, seeds: Vec::new(), objection: None });
         while let Some(mut link) = dials.recv().await {
             let _ = link.reader.recv().await;
@@ -66,7 +67,7 @@ pub async fn join_as_learner(links: &Links, seeds: &[String]) {
         }
     };
     tokio::select! {
-        () = answering => panic!("the links were closed"),
+        () = responding => panic!("the links were closed"),
         () = asking => {}
     }
 }

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use test_support::temporary;
 use tokio::time::Instant;
 
-use super::links::{bind, cut_off};
+use super::links::{bind, isolate};
 use super::{register, test_world};
 
 /// Short timeouts for fast tests, in the same ratios as the defaults.
@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     /// Returns links that claim to be this node, which is stopped.
-    pub async fn stranger(&self, id: NodeId) -> Links {
+    pub async fn outsider(&self, id: NodeId) -> Links {
         self.bind(id, &self.members[&id]).await
     }
 
@@ -121,7 +121,7 @@ impl Cluster {
     /// Cuts every link between these nodes and all others, and restores the rest.
     pub fn cut(&self, side: &[NodeId]) {
         for (id, links) in &self.links {
-            cut_off(
+            isolate(
                 links,
                 self.members.keys().filter(|peer| side.contains(peer) != side.contains(id)),
             );

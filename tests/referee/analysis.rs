@@ -11,13 +11,13 @@ use crate::history_builder::{
 };
 
 pub fn verdict(found: &Findings, id: &str) -> Verdict {
-    let promise = found.promises.iter().find(|promise| promise.id == id);
-    promise.unwrap_or_else(|| panic!("{id} is not among {:?}", found.promises)).verdict
+    let guarantee = found.guarantees.iter().find(|guarantee| guarantee.id == id);
+    guarantee.unwrap_or_else(|| panic!("{id} is not among {:?}", found.guarantees)).verdict
 }
 
 /// Returns the descriptions of a guarantee's violations.
 pub fn violations(found: &Findings, id: &str) -> Vec<String> {
-    found.promise(id).unwrap().evidence()
+    found.guarantee(id).unwrap().evidence()
 }
 
 pub fn cp(log: Log) -> Findings {
@@ -51,7 +51,7 @@ fn a_read_that_misses_an_acknowledged_name_is_not_linearizable() {
     let found = cp(history(None));
     assert_eq!(verdict(&found, "linearizable-names"), Violated);
     assert_eq!(found.verdict, Violated);
-    let violation = &found.promise("linearizable-names").unwrap().violations[0];
+    let violation = &found.guarantee("linearizable-names").unwrap().violations[0];
     assert_eq!(
         violation.to_string(),
         "x: the response was “whereis x: nobody”, but after the earlier requests the owner must \
@@ -66,12 +66,12 @@ fn an_anomaly_that_ap_allows_is_shown_but_is_not_a_failure() {
     log.ok(1, 2, Whole, 10.0, 15.0, whereis("x", None));
     all_show(&mut log, 5_000.0, &[("x", "a", "1")]);
     let found = ap(log);
-    let promise = found
-        .promises
+    let guarantee = found
+        .guarantees
         .iter()
-        .find(|promise| promise.id == "linearizable-names")
+        .find(|guarantee| guarantee.id == "linearizable-names")
         .expect("it exists");
-    assert_eq!((promise.verdict, promise.promised), (Violated, false));
+    assert_eq!((guarantee.verdict, guarantee.guaranteed), (Violated, false));
     assert_ne!(found.verdict, Violated);
 }
 
@@ -232,11 +232,11 @@ fn a_registration_that_only_some_nodes_applied_is_split() {
 
 #[test]
 fn a_name_is_locked_if_a_node_says_so_and_serves_no_read_of_it() {
-    let outcomes = |error: &str, answered: &str| {
+    let outcomes = |error: &str, responded: &str| {
         interrupted(EventKind::Fail, |log| {
             log.call(1, 3, Majority, 2_000.0, whereis("x", None), Some((2_600.0, EventKind::Fail)));
             log.set_error(error);
-            log.ok(2, 3, Majority, 2_300.0, 2_301.0, whereis(answered, None));
+            log.ok(2, 3, Majority, 2_300.0, 2_301.0, whereis(responded, None));
         })
     };
     let locked = format!("x {LOCKED}");

@@ -81,10 +81,10 @@ fn add_linearizable_name(set: &mut RunSet, name: &str) {
             Operation::Register { result: Some(RegisterResult::Granted { .. }), .. }
         ) && event.kind == EventKind::Ok
     };
-    let answer = run.events.iter().find(granted).expect("something was granted").clone();
+    let response = run.events.iter().find(granted).expect("something was granted").clone();
     let last = run.events.last().expect("something happened").clone();
     for (at, kind) in [EventKind::Invoke, EventKind::Ok].into_iter().enumerate() {
-        let mut event = HistoryEvent { kind, process: Process::Client(1_000), ..answer.clone() };
+        let mut event = HistoryEvent { kind, process: Process::Client(1_000), ..response.clone() };
         event.index = last.index + 1 + at as u64;
         event.time = last.time + 1 + at as u64;
         event.end_of = (kind == EventKind::Ok).then_some(last.index + 1);
@@ -104,10 +104,10 @@ fn a_single_key_can_be_checked() {
     written(set, dir.path());
     let report = std::fs::read_to_string(dir.path().join("report.json")).expect("it exists");
     let report: Value = serde_json::from_str(&report).expect("it is JSON");
-    let promise = &report["systems"][1]["promises"][0];
-    assert_eq!(promise["id"], "linearizable-names");
+    let guarantee = &report["systems"][1]["promises"][0];
+    assert_eq!(guarantee["id"], "linearizable-names");
     let violating =
-        promise["keys"].as_array().expect("a list").iter().find(|key| *key == "scheduler");
+        guarantee["keys"].as_array().expect("a list").iter().find(|key| *key == "scheduler");
     let violating = violating.and_then(Value::as_str).expect("both sides granted it");
     let code = |key, system| check(dir.path(), key, system).status.code();
     assert_eq!(code(violating, "ap"), Some(1));

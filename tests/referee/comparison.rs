@@ -91,11 +91,11 @@ pub fn compare_in_child(out: &Path, args: &[&str]) -> (Option<i32>, Value, Strin
 }
 
 pub fn shown(found: &Findings) -> String {
-    let line = |p: &quorate_referee::JudgedPromise| {
+    let line = |p: &quorate_referee::JudgedGuarantee| {
         format!(
             "{} promised={} {:?}: {} {:#?}",
             p.id,
-            p.promised,
+            p.guaranteed,
             p.verdict,
             p.detail,
             p.evidence()
@@ -105,15 +105,15 @@ pub fn shown(found: &Findings) -> String {
         "{} {:?}\n{}",
         found.system,
         found.doubts,
-        found.promises.iter().map(line).collect::<Vec<_>>().join("\n")
+        found.guarantees.iter().map(line).collect::<Vec<_>>().join("\n")
     )
 }
 
 pub fn verdict_on(found: &Findings, id: &str) -> Verdict {
     found
-        .promises
+        .guarantees
         .iter()
-        .find(|promise| promise.id == id)
+        .find(|guarantee| guarantee.id == id)
         .unwrap_or_else(|| panic!("no {id}"))
         .verdict
 }

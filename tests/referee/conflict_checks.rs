@@ -57,7 +57,7 @@ fn a_resolved_conflict_is_clean_and_its_duplicate_owners_end_with_it() {
         "{:?}",
         found.convergence.heals
     );
-    assert_eq!(found.promise(RECORDS).unwrap().cases, 1);
+    assert_eq!(found.guarantee(RECORDS).unwrap().cases, 1);
     assert_eq!(verdict(&found, "nothing-lost"), Holds, "a grant that lost a conflict is not lost");
     let duplicate = &found.duplicates.list[0];
     assert_eq!(duplicate.from_ms, 2_102.0);
@@ -85,7 +85,7 @@ fn a_loser_without_a_record_with_two_or_with_one_that_differs_between_nodes_is_d
 
 #[test]
 fn a_newer_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
-    for (action, is_convicted) in [(ActionName::Delay, true), (ActionName::Skew, false)] {
+    for (action, is_detected) in [(ActionName::Delay, true), (ActionName::Skew, false)] {
         let a_lost = record("r1", "x", ("a", "2.1.0.1"), ("b", "3.3.0.1"));
         let mut log = contested(&[("x", "b", "3.3.0.1")], |_| vec![a_lost.clone()]);
         let fault = FaultEvent {
@@ -104,7 +104,7 @@ fn a_newer_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
         let wrong = violations(&ap(log), RECORDS);
         assert_eq!(
             wrong.iter().any(|line| line.contains("before b asked for it")),
-            is_convicted,
+            is_detected,
             "{wrong:?}"
         );
     }
@@ -149,9 +149,9 @@ fn records_are_not_tested_if_all_nodes_were_restarted_after_the_partition() {
             quorate_referee::FaultState::Installed,
         );
         ap(log)
-            .promises
+            .guarantees
             .into_iter()
-            .find(|promise| promise.id == "one-record-per-loser")
+            .find(|guarantee| guarantee.id == "one-record-per-loser")
             .unwrap()
             .detail
     };
@@ -162,9 +162,9 @@ fn records_are_not_tested_if_all_nodes_were_restarted_after_the_partition() {
 #[test]
 fn an_unconditional_delete_may_have_removed_the_other_of_two_owners() {
     use quorate_referee::{EndResult, Operation};
-    for has_rival in [true, false] {
+    for has_competitor in [true, false] {
         let mut log = Log::default();
-        if has_rival {
+        if has_competitor {
             log.ok(0, 1, Whole, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
         }
         log.ok(1, 3, Whole, 2_001.0, 2_003.0, register("x", "b", "3.3.0.1"));
@@ -175,7 +175,7 @@ fn an_unconditional_delete_may_have_removed_the_other_of_two_owners() {
         };
         log.ok(1, 3, Whole, 2_010.0, 2_012.0, end);
         all_show(&mut log, 12_000.0, &[("x", "b", "3.3.0.1")]);
-        assert_eq!(violations(&ap(log), "nothing-resurrected").is_empty(), has_rival);
+        assert_eq!(violations(&ap(log), "nothing-resurrected").is_empty(), has_competitor);
     }
 }
 
@@ -191,8 +191,8 @@ fn a_record_that_names_the_wrong_loser_or_winner_is_reported() {
         "{:?}",
         violations(&found, RECORDS)
     );
-    let stranger = record("r1", "x", ("b", "3.3.0.1"), ("z", "9.9.0.9"));
-    assert_eq!(violations(&ap(contested(A_WINS, |_| vec![stranger.clone()])), RECORDS).len(), 1);
+    let outsider = record("r1", "x", ("b", "3.3.0.1"), ("z", "9.9.0.9"));
+    assert_eq!(violations(&ap(contested(A_WINS, |_| vec![outsider.clone()])), RECORDS).len(), 1);
     let holder_lost = ap(contested(&[("x", "b", "3.3.0.1")], |_| vec![b_lost("r1")]));
     assert!(
         violations(&holder_lost, RECORDS)[0]
@@ -285,7 +285,7 @@ fn unwatched(notified: Option<&str>) -> Log {
 #[test]
 fn a_missing_or_misdirected_loss_notice_is_a_violation() {
     let found = ap(watched(Some("a")));
-    assert_eq!(verdict(&found, "losers-notified"), Holds, "{:?}", found.promises);
+    assert_eq!(verdict(&found, "losers-notified"), Holds, "{:?}", found.guarantees);
     assert_eq!(verdict(&ap(watched(None)), "losers-notified"), Violated);
     assert_eq!(
         verdict(&ap(unwatched(None)), "losers-notified"),
@@ -332,12 +332,12 @@ fn a_conflict_is_expected_in_a_partition_unless_gossip_can_route_around_it() {
         log.ok(0, 1, Majority, 200.0, 205.0, register("x", "a", "1.1.a.1"));
         (1..=5).for_each(|node| log.records(node, 7_000.0 + node as f64, &[]));
         let found = ap(log);
-        let promise = found
-            .promises
+        let guarantee = found
+            .guarantees
             .into_iter()
-            .find(|promise| promise.id == "one-record-per-loser")
+            .find(|guarantee| guarantee.id == "one-record-per-loser")
             .unwrap();
-        (promise.verdict, promise.tested)
+        (guarantee.verdict, guarantee.tested)
     };
     // In a ring, each node reaches its neighbours.
     assert_eq!(history(&[(1, 3), (2, 4), (3, 5), (4, 1), (5, 2)]), (Unknown, false));
@@ -346,10 +346,10 @@ fn a_conflict_is_expected_in_a_partition_unless_gossip_can_route_around_it() {
 
 #[test]
 fn a_digest_may_lack_a_name_briefly_only_if_an_older_competing_grant_can_have_arrived() {
-    for has_rival in [true, false] {
+    for has_competitor in [true, false] {
         let mut log = Log::default();
         log.cut(1_000.0, 5_000.0);
-        if has_rival {
+        if has_competitor {
             log.ok(0, 1, Minority, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
         }
         log.ok(1, 3, Majority, 3_000.0, 3_002.0, create_lease("b", 60_000));
@@ -364,6 +364,6 @@ fn a_digest_may_lack_a_name_briefly_only_if_an_older_competing_grant_can_have_ar
             keep_alive("b", KeepAliveResult::Alive { lost: Vec::new(), digest }),
         );
         [4_900.0, 5_400.0].into_iter().for_each(|at| log.view(3, at, &[("x", "b", "3.3.0.1")]));
-        assert_eq!(verdict(&ap(log), "digests-match") == Violated, !has_rival);
+        assert_eq!(verdict(&ap(log), "digests-match") == Violated, !has_competitor);
     }
 }

@@ -12,8 +12,10 @@ use crate::comparison::{Run, shown};
 async fn assert_detects(run: Run, id: &str) {
     let (findings, _) = run.judged().await;
     let found = &findings[0];
-    let is_violated =
-        found.promises.iter().any(|p| p.id == id && p.promised && p.verdict == Verdict::Violated);
+    let is_violated = found
+        .guarantees
+        .iter()
+        .any(|p| p.id == id && p.guaranteed && p.verdict == Verdict::Violated);
     assert!(is_violated, "{}", shown(found));
     assert_eq!(found.verdict, Verdict::Violated);
 }

@@ -151,8 +151,8 @@ fn a_power_failure_detects_syncs_of_sled_that_are_not_real() {
     ];
     let (exit, report, printed) = compare_in_child(&dir.path().join("run"), &args);
     assert_eq!(exit, Some(1), "{printed}");
-    let promises = report["systems"][0]["promises"].as_array().unwrap();
-    let serves = promises.iter().find(|promise| promise["id"] == "serves-again").unwrap();
+    let guarantees = report["systems"][0]["promises"].as_array().unwrap();
+    let serves = guarantees.iter().find(|guarantee| guarantee["id"] == "serves-again").unwrap();
     assert_eq!(serves["verdict"], "violated", "{serves}");
     assert!(serves.to_string().contains("did not start again"), "{serves}");
 }
@@ -174,7 +174,7 @@ fn acknowledged_writes_survive_a_power_failure_of_all_nodes_only_with_fsync() {
             .as_array()
             .unwrap()
             .iter()
-            .find(|promise| promise["id"] == "nothing-lost")
+            .find(|guarantee| guarantee["id"] == "nothing-lost")
             .unwrap();
         assert_eq!(lost["verdict"], verdict, "{system}: {lost}");
     };

@@ -36,7 +36,7 @@ struct Fault {
     /// The times of the fault's four events: injection started and finished, healing started and
     /// finished.
     times: Vec<u64>,
-    small_side: Vec<u64>,
+    minority: Vec<u64>,
     killed: Vec<u64>,
 }
 
@@ -83,7 +83,7 @@ impl History {
             let nodes = list(&report["nodes"]);
             let lost_peers =
                 |node: &Value| list(&value["cut"]).iter().filter(|link| link[0] == *node).count();
-            let small_side = nodes
+            let minority = nodes
                 .iter()
                 .filter(|node| lost_peers(node) * 2 >= nodes.len())
                 .map(number)
@@ -91,7 +91,7 @@ impl History {
             let killed = list(&value["nodes"]).iter().map(number).collect();
             let fault = faults.entry(number(&value["id"])).or_insert(Fault {
                 times: Vec::new(),
-                small_side,
+                minority,
                 killed,
             });
             fault.times.push(number(&event["time"]));
@@ -110,14 +110,14 @@ impl History {
             .faults
             .iter()
             .find(|fault| fault.times[0] <= call.to && call.from <= fault.times[3]);
-        let Some(Fault { times, small_side, killed }) = met else { return "no fault" };
+        let Some(Fault { times, minority, killed }) = met else { return "no fault" };
         match () {
             _ if call.was_stopped || (killed.contains(&call.node) && call.end != "answered") => {
                 "not counted"
             }
             _ if call.from < times[1] || call.to > times[2] => "fault transitions",
-            _ if small_side.is_empty() => "other faults",
-            _ if small_side.contains(&call.node) => "minority",
+            _ if minority.is_empty() => "other faults",
+            _ if minority.contains(&call.node) => "minority",
             _ => "majority",
         }
     }
@@ -297,12 +297,12 @@ impl History {
                 || self.calls.iter().filter(|call| call.value["name"] == small.value["name"]);
             let is_for_good =
                 of_name().all(|call| call.f != "unregister" && call.value["lease"].is_null());
-            let is_rival = |call: &Call| {
+            let is_competitor = |call: &Call| {
                 call.value["name"] == small.value["name"]
                     && call.value["owner"] != small.value["owner"]
             };
             assert!(
-                !(is_for_good && self.grants().any(is_rival))
+                !(is_for_good && self.grants().any(is_competitor))
                     || names.contains(text(&small.value["name"]))
             );
         }
@@ -319,10 +319,10 @@ impl History {
         if let Some(period) = title.strip_prefix("Writes acknowledged, ") {
             let writes: Vec<&Call> =
                 self.calls_of(period).into_iter().filter(|call| is_write(call)).collect();
-            let has_acked = |Fault { times, small_side, .. }: &Fault| {
+            let has_acked = |Fault { times, minority, .. }: &Fault| {
                 let inside =
                     writes.iter().filter(|call| times[1] <= call.from && call.to <= times[2]);
-                inside.map(|call| call.end == "answered").max().filter(|_| !small_side.is_empty())
+                inside.map(|call| call.end == "answered").max().filter(|_| !minority.is_empty())
             };
             let cuts: Vec<bool> = self.faults.iter().filter_map(has_acked).collect();
             let (value, note) = outcomes(writes)?;
@@ -362,14 +362,14 @@ impl History {
                     .calls
                     .iter()
                     .filter(|call| ["whereis", "members"].contains(&call.f.as_str()));
-                let answered = reads.filter(|call| call.end == "answered").count();
-                let promise = list(&self.report["promises"])
+                let responded = reads.filter(|call| call.end == "answered").count();
+                let guarantee = list(&self.report["promises"])
                     .iter()
-                    .find(|promise| promise["id"] == "fresh-reads")?;
+                    .find(|guarantee| guarantee["id"] == "fresh-reads")?;
                 let age = time(self.report["stale_reads"]["age_max_ms"].as_f64()?);
-                match number(&promise["violations"]) {
-                    0 => alone(format!("0 of {answered}")),
-                    stale => Some((format!("{stale} of {answered}"), format!("up to {age} old"))),
+                match number(&guarantee["violations"]) {
+                    0 => alone(format!("0 of {responded}")),
+                    stale => Some((format!("{stale} of {responded}"), format!("up to {age} old"))),
                 }
             }
             "Median latency, no fault" => {

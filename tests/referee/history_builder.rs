@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_referee::{
     Abilities, ActionName, Bounds, Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent,
-    FaultState, FinishedRun, Header, HistoryEvent, JoinResult, KeepAliveResult, MembersResult,
-    Operation, Process, Promises, RegisterResult, Side, View, WatcherEvent, WhereisResult,
+    FaultState, FinishedRun, Guarantees, Header, HistoryEvent, JoinResult, KeepAliveResult,
+    MembersResult, Operation, Process, RegisterResult, Side, View, WatcherEvent, WhereisResult,
 };
 
-pub const CP: Promises = Promises { converges: false, ..Promises::LINEARIZABLE };
-pub const AP: Promises =
-    Promises { available: true, converges: true, records: true, ..Promises::NONE };
+pub const CP: Guarantees = Guarantees { converges: false, ..Guarantees::LINEARIZABLE };
+pub const AP: Guarantees =
+    Guarantees { available: true, converges: true, records: true, ..Guarantees::NONE };
 
 /// Abilities of systems with only names, groups and conflicts.
 pub const PLAIN: Abilities = Abilities { names: true, conflicts: true, ..Abilities::GROUPS };
@@ -216,7 +216,7 @@ impl Log {
         events
     }
 
-    pub fn run(mut self, system: &str, promises: Promises) -> FinishedRun {
+    pub fn run(mut self, system: &str, guarantees: Guarantees) -> FinishedRun {
         let last = self.events.iter().map(|(at_us, ..)| *at_us).max().unwrap_or(0);
         self.push(last, EventKind::Info, Process::Nemesis, Operation::End, None);
         FinishedRun {
@@ -229,7 +229,7 @@ impl Log {
                 schedule: "made by hand".to_owned(),
                 concurrency: 10,
             },
-            promises,
+            guarantees,
             abilities: Abilities::ALL,
             decides: true,
             events: self.events(),

@@ -31,8 +31,8 @@ fn edn<O, R>(
 ) -> String {
     let mut text = String::new();
     for (call, returns) in events_in_order(calls) {
-        let (f, asked, answered) = describe(call);
-        let (kind, rest) = if returns { ("ok", answered) } else { ("invoke", asked) };
+        let (f, asked, responded) = describe(call);
+        let (kind, rest) = if returns { ("ok", responded) } else { ("invoke", asked) };
         writeln!(text, "{{:process {}, :type :{kind}, :f :{f}, {rest}}}", call.process).unwrap();
     }
     text
@@ -103,12 +103,12 @@ pub fn kv_edn(calls: &[Call<KvOp, KvRet>]) -> String {
 }
 
 pub fn txn_edn(calls: &[Call<Txn, ()>]) -> String {
-    let value = |txn: &Txn, answered: bool| {
+    let value = |txn: &Txn, responded: bool| {
         let parts: Vec<String> = txn
             .0
             .iter()
             .map(|part| match part {
-                TxnPart::Read(key, Some(value)) if answered => {
+                TxnPart::Read(key, Some(value)) if responded => {
                     format!("[:read {key:?} {value:?}]")
                 }
                 TxnPart::Read(key, _) => format!("[:read {key:?} nil]"),

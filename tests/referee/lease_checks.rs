@@ -116,7 +116,7 @@ fn entries_of_a_revoked_lease_are_gone_once_the_revocation_is_acknowledged() {
         log
     };
     let found = cp(history(None));
-    assert_eq!(verdict(&found, "linearizable-names"), Holds, "{:?}", found.promises);
+    assert_eq!(verdict(&found, "linearizable-names"), Holds, "{:?}", found.guarantees);
     let found = cp(history(Some(("a", "1"))));
     assert_eq!(verdict(&found, "linearizable-names"), Violated);
 }
@@ -165,9 +165,9 @@ fn silenced(is_killed: bool) -> Log {
 #[test]
 fn a_keep_alive_must_not_revive_a_lease_whose_server_has_been_silent_for_too_long() {
     for is_killed in [true, false] {
-        let history = |at: f64, answer: Operation| {
+        let history = |at: f64, response: Operation| {
             let mut log = silenced(is_killed);
-            log.ok(0, 3, Whole, at, at + 5.0, answer);
+            log.ok(0, 3, Whole, at, at + 5.0, response);
             verdict(&ap(log), "no-lease-revives")
         };
         assert_eq!(history(2_900.0, alive("a")), Unknown, "the timer may still count");
@@ -197,7 +197,7 @@ fn a_client_is_certain_only_while_its_lease_is_known_to_be_alive() {
     let mut log = followed(1_600.0);
     // The owner cannot be certain from 1,500 ms on. At 2,000 ms it learns that the lease lives.
     log.ok(0, 1, Whole, 1_990.0, 2_000.0, alive("a"));
-    let evidence = cp(log).promise("one-certain-owner").unwrap().evidence();
+    let evidence = cp(log).guarantee("one-certain-owner").unwrap().evidence();
     assert_eq!(
         evidence,
         ["x: a and b were both sure that they owned the name from 2.000 s to 2.990 s"]

@@ -111,10 +111,15 @@ impl LyingRun {
             .lines()
             .filter_map(|line| line.strip_prefix(&prefix))
             .collect::<BTreeSet<_>>();
-        let promises =
-            self.found.promises.iter().filter(|promise| promise.id == *id && promise.counts());
-        let named =
-            promises.flat_map(|promise| promise.keys()).filter(|key| lied.contains(key)).collect();
+        let guarantees = self
+            .found
+            .guarantees
+            .iter()
+            .filter(|guarantee| guarantee.id == *id && guarantee.counts());
+        let named = guarantees
+            .flat_map(|guarantee| guarantee.keys())
+            .filter(|key| lied.contains(key))
+            .collect();
         (lied, named)
     }
 

@@ -4,7 +4,7 @@ use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    Abilities, EndResult, EventKind, Findings, FinishedRun, Operation, Promises, analyse,
+    Abilities, EndResult, EventKind, Findings, FinishedRun, Guarantees, Operation, analyse,
 };
 
 use crate::analysis::{all_show, ap, cp, verdict, violations};
@@ -28,10 +28,10 @@ fn an_acknowledged_name_that_is_gone_at_the_end_is_lost() {
         Holds,
         "y may have been ended"
     );
-    for promises in [CP, AP] {
-        let found = analyse(&history(&[]).run("either", promises));
+    for guarantees in [CP, AP] {
+        let found = analyse(&history(&[]).run("either", guarantees));
         assert_eq!(verdict(&found, "nothing-lost"), Violated);
-        assert_eq!(Vec::from_iter(found.promise("nothing-lost").unwrap().keys()), ["x"]);
+        assert_eq!(Vec::from_iter(found.guarantee("nothing-lost").unwrap().keys()), ["x"]);
     }
 }
 
@@ -165,7 +165,7 @@ const X: &[(&str, &str, &str)] = &[("x", "a", "1.1.0.1")];
 
 /// Checks a system like Erlang's `global`, in which a node drops the names of unreachable nodes.
 fn erlang(log: Log) -> Findings {
-    let run = log.run("erlang-global", Promises { converges: true, ..Promises::NONE });
+    let run = log.run("erlang-global", Guarantees { converges: true, ..Guarantees::NONE });
     analyse(&FinishedRun { abilities: Abilities { ephemeral: true, ..Abilities::NAMES }, ..run })
 }
 
@@ -248,8 +248,8 @@ fn a_loss_is_reported_in_one_sentence_with_its_operations() {
     log.ok(0, 1, Whole, 20.0, 25.0, unregister("x", "1.1.0.1"));
     all_show(&mut log, 100.0, &[]);
     let found = ap(log);
-    let [violation] = &found.promise("nothing-lost").unwrap().violations[..] else {
-        panic!("{:?}", found.promises)
+    let [violation] = &found.guarantee("nothing-lost").unwrap().violations[..] else {
+        panic!("{:?}", found.guarantees)
     };
     let text = "server 1 responded “register x for a: granted, token 1.1.0.1” at 0.005 s, yet \
         server 1 responded “whereis x: nobody” at 0.015 s, although nothing can have deleted the \

@@ -129,10 +129,10 @@ fn the_command_writes_one_file_per_name_that_check_can_read() {
         assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
     }
     fs::write(&history, "no history\n").unwrap();
-    let refused =
+    let rejected =
         quorate(&["export", history.to_str().unwrap(), "--out", dir.path().to_str().unwrap()]);
-    let printed = String::from_utf8(refused.stderr).unwrap();
-    assert_eq!((refused.status.code(), printed.lines().count()), (Some(3), 1), "{printed}");
+    let printed = String::from_utf8(rejected.stderr).unwrap();
+    assert_eq!((rejected.status.code(), printed.lines().count()), (Some(3), 1), "{printed}");
 }
 
 /// Writes each history to its own file.

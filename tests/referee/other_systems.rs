@@ -48,9 +48,9 @@ fn of<'a>(report: &'a Value, system: &str) -> &'a Value {
     report["systems"].as_array().unwrap().iter().find(|found| found["system"] == system).unwrap()
 }
 
-pub fn verdict<'a>(found: &'a Value, promise: &str) -> &'a str {
-    let promise = found["promises"].as_array().unwrap().iter().find(|p| p["id"] == promise);
-    promise.map_or("none", |promise| promise["verdict"].as_str().unwrap())
+pub fn verdict<'a>(found: &'a Value, guarantee: &str) -> &'a str {
+    let guarantee = found["promises"].as_array().unwrap().iter().find(|p| p["id"] == guarantee);
+    guarantee.map_or("none", |guarantee| guarantee["verdict"].as_str().unwrap())
 }
 
 fn fact<'a>(found: &'a Value, what: &str) -> &'a str {
@@ -66,14 +66,14 @@ fn etcd_is_linearizable_and_its_serializable_reads_are_stale() {
     let Some(report) = through_halves("etcd,etcd-stale", "16") else { return };
     let etcd = of(&report, "etcd");
     let stale = of(&report, "etcd-stale");
-    for promise in [
+    for guarantee in [
         "linearizable-names",
         "linearizable-groups",
         "linearizable-writes",
         "one-owner",
         "nothing-lost",
     ] {
-        assert_eq!(verdict(etcd, promise), "holds", "{promise}: {}", etcd["promises"]);
+        assert_eq!(verdict(etcd, guarantee), "holds", "{guarantee}: {}", etcd["promises"]);
     }
     assert_eq!(etcd["stale_reads"]["stale"], 0);
     assert_eq!(verdict(stale, "linearizable-writes"), "holds", "{}", stale["promises"]);
@@ -87,14 +87,14 @@ fn etcd_is_linearizable_and_its_serializable_reads_are_stale() {
 fn zookeepers_writes_are_linearizable() {
     let Some(report) = through_halves("zookeeper", "12") else { return };
     let found = of(&report, "zookeeper");
-    for promise in [
+    for guarantee in [
         "linearizable-writes",
         "one-owner",
         "nothing-lost",
         "nothing-resurrected",
         "minority-refuses",
     ] {
-        assert_eq!(verdict(found, promise), "holds", "{promise}: {}", found["promises"]);
+        assert_eq!(verdict(found, guarantee), "holds", "{guarantee}: {}", found["promises"]);
     }
     assert!(fact(found, "program").starts_with("ZooKeeper 3."));
 }
@@ -104,14 +104,14 @@ fn zookeepers_writes_are_linearizable() {
 fn consul_and_cp_behind_our_agent_are_linearizable_through_one_adapter() {
     let Some(report) = through_halves("consul,cp-agent", "24") else { return };
     for found in [of(&report, "consul"), of(&report, "cp-agent")] {
-        for promise in [
+        for guarantee in [
             "linearizable-names",
             "linearizable-groups",
             "one-owner",
             "nothing-lost",
             "minority-refuses",
         ] {
-            assert_eq!(verdict(found, promise), "holds", "{promise}: {}", found["promises"]);
+            assert_eq!(verdict(found, guarantee), "holds", "{guarantee}: {}", found["promises"]);
         }
         assert!(fact(found, "its adapter adds").ends_with(" ms"));
     }
@@ -145,8 +145,8 @@ fn pg_stays_apart_after_the_heal_and_loses_nothing() {
 fn one_database_is_linearizable_and_serves_whoever_reaches_it() {
     let Some(report) = through_halves("postgresql", "10") else { return };
     let single = of(&report, "postgresql");
-    for promise in ["linearizable-names", "linearizable-groups", "one-owner", "nothing-lost"] {
-        assert_eq!(verdict(single, promise), "holds", "{promise}: {}", single["promises"]);
+    for guarantee in ["linearizable-names", "linearizable-groups", "one-owner", "nothing-lost"] {
+        assert_eq!(verdict(single, guarantee), "holds", "{guarantee}: {}", single["promises"]);
     }
     assert_eq!(verdict(single, "all-answer"), "violated", "{}", single["promises"]);
 }

@@ -424,7 +424,7 @@ fn maelstroms_own_nodes_get_their_known_verdicts() {
         );
         assert_eq!(code, Some(broken.is_some().into()), "{printed}");
         assert!(
-            broken.is_none_or(|promise| verdict(&report["systems"][0], promise) == "violated"),
+            broken.is_none_or(|guarantee| verdict(&report["systems"][0], guarantee) == "violated"),
             "{printed}"
         );
     }

@@ -82,7 +82,7 @@ async fn the_verdicts_shown_are_those_of_the_report() {
     let mut set = comparison();
     // Make one system violate a guarantee, so that the verdicts differ.
     let ap = set.runs.iter_mut().find(|run| run.header.system == "ap").expect("it ran");
-    ap.promises.one_order = true;
+    ap.guarantees.one_order = true;
     let judged = judge(set);
     assert!(judged.findings.iter().any(|found| found.verdict == Verdict::Violated));
     let files = report_files(&judged);
@@ -99,22 +99,22 @@ async fn the_verdicts_shown_are_those_of_the_report() {
     expected.push(json!(["etcd", "skipped"]));
     assert_eq!(shown, Value::Array(expected));
     for system in systems {
-        for promise in system["promises"].as_array().expect("a list") {
+        for guarantee in system["promises"].as_array().expect("a list") {
             let name = system["system"].as_str().unwrap();
-            let id = promise["id"].as_str().unwrap();
+            let id = guarantee["id"].as_str().unwrap();
             let cell = format!(
                 "document.querySelector('td[data-system=\"{name}\"][data-promise=\"{id}\"]')"
             );
             assert_eq!(
                 browser.eval(&format!("{cell}.dataset.verdict")).await,
-                promise["verdict"],
+                guarantee["verdict"],
                 "{name}: {id}"
             );
             let state = match (
-                promise["promised"] == true,
-                promise["verdict"].as_str().expect("a verdict"),
+                guarantee["promised"] == true,
+                guarantee["verdict"].as_str().expect("a verdict"),
             ) {
-                _ if promise["tested"] == false => "untested".to_owned(),
+                _ if guarantee["tested"] == false => "untested".to_owned(),
                 (true, verdict) => verdict.to_owned(),
                 (false, "unknown") => "untested".to_owned(),
                 (false, verdict) => format!("unpromised-{verdict}"),
@@ -131,7 +131,7 @@ async fn an_anomaly_opens_to_the_operations_that_show_it() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
-    let title = |id: &str| judged().findings[1].promise(id).expect("it is judged").title;
+    let title = |id: &str| judged().findings[1].guarantee(id).expect("it is judged").title;
     let row = format!("#anomalies tr.case[data-kind='{}']", title("linearizable-names"));
     browser.click(&format!("{row} button")).await;
     let below = format!("document.querySelector(\"{row}\").nextElementSibling");
@@ -353,7 +353,7 @@ async fn nothing_of_a_comparison_is_clipped_on_any_screen() {
 }
 
 /// A script that returns the height of the guarantees with their heading, legend and details.
-const PROMISES_HEIGHT: &str = "\
+const GUARANTEES_HEIGHT: &str = "\
     document.getElementById('promise-screen').getBoundingClientRect().bottom - \
     document.querySelector('#d-promises > summary').getBoundingClientRect().top";
 
@@ -364,13 +364,13 @@ async fn the_guarantees_fit_on_one_screen_with_their_legend_and_evidence() {
     browser.set_viewport(1_280, 720).await;
     open_sections(&browser).await;
     browser.click("#promises td[data-system='ap'][data-promise='fresh-reads'] button").await;
-    let height = browser.eval(PROMISES_HEIGHT).await;
+    let height = browser.eval(GUARANTEES_HEIGHT).await;
     assert!(height.as_f64() <= Some(720.0), "{height}");
     let unexplained = "[...document.querySelectorAll('#promises .mark')].filter((m) => \
         !document.querySelector(`#legend [class='${m.className}']`)).length";
     assert_eq!(browser.eval(unexplained).await, json!(0));
     // The count covers the whole run, not just the sample on the page.
-    let stale = judged().findings[1].promise("fresh-reads").expect("it is judged");
+    let stale = judged().findings[1].guarantee("fresh-reads").expect("it is judged");
     let text = async |id: &str| {
         browser.eval(&format!("document.getElementById('{id}').textContent")).await.to_string()
     };
@@ -499,10 +499,10 @@ async fn a_hundred_thousand_operations_make_a_page_of_less_than_5_mb() {
     let once = judge(set.clone()).findings.iter().map(|found| found.operations).sum::<usize>();
     set.runs.iter_mut().for_each(|run| repeat(run, (100_000 / once + 1) as u64));
     let judged = judge(set);
-    let promises = judged.findings.iter().flat_map(|found| &found.promises);
-    let broken = promises
-        .filter(|promise| promise.promised)
-        .filter_map(|promise| promise.violations.first());
+    let guarantees = judged.findings.iter().flat_map(|found| &found.guarantees);
+    let broken = guarantees
+        .filter(|guarantee| guarantee.guaranteed)
+        .filter_map(|guarantee| guarantee.violations.first());
     assert_eq!(broken.map(ToString::to_string).collect::<Vec<_>>(), Vec::<String>::new());
     let calls: usize = judged.findings.iter().map(|found| found.operations).sum();
     assert!(calls >= 100_000, "{calls} calls");

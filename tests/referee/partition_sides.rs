@@ -231,7 +231,7 @@ fn required(log: Log, kinds: &[&str]) -> FinishedRun {
 #[test]
 fn a_small_run_that_tests_everything_holds() {
     let found = analyse(&required(small_clean_run(), &["halves"]));
-    assert_eq!(found.verdict, Holds, "{:#?}", found.promises);
+    assert_eq!(found.verdict, Holds, "{:#?}", found.guarantees);
 }
 
 #[test]

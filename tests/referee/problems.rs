@@ -2,7 +2,9 @@
 
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::internals::{MAELSTROM_NAMES, MODEL, interruption_fact};
-use quorate_referee::{EventKind, Fact, FinishedRun, JudgedRuns, Promises, RunSet, Verdict, judge};
+use quorate_referee::{
+    EventKind, Fact, FinishedRun, Guarantees, JudgedRuns, RunSet, Verdict, judge,
+};
 use serde_json::json;
 use test_support::browser::Browser;
 
@@ -14,12 +16,13 @@ use crate::report::{judged, terminal_words};
 fn diagnose(runs: Vec<FinishedRun>) -> JudgedRuns {
     let judged = judge(RunSet { runs, ..judged().set.clone() });
     for found in &judged.findings {
-        for promise in &found.promises {
+        for guarantee in &found.guarantees {
             let problems = found.problems.iter();
-            let covering = problems
-                .filter(|of| of.promise == promise.id || of.consequences.contains(&promise.id));
-            let is_violated = promise.promised && promise.verdict == Verdict::Violated;
-            assert_eq!(covering.count(), usize::from(is_violated), "{}", promise.id);
+            let covering = problems.filter(|of| {
+                of.guarantee == guarantee.id || of.consequences.contains(&guarantee.id)
+            });
+            let is_violated = guarantee.guaranteed && guarantee.verdict == Verdict::Violated;
+            assert_eq!(covering.count(), usize::from(is_violated), "{}", guarantee.id);
         }
     }
     judged
@@ -136,7 +139,7 @@ async fn the_counterexample_of_a_maelstrom_node_without_names_is_marked_on_the_f
         facts: vec![Fact::new(MAELSTROM_NAMES, "")],
         ..log.run("db", CP)
     }]);
-    let loss = &judged.findings[0].promise("nothing-lost").unwrap().violations[0].text;
+    let loss = &judged.findings[0].guarantee("nothing-lost").unwrap().violations[0].text;
     assert!(loss.starts_with("n3 responded ") && loss.contains("yet n0 responded "), "{loss}");
 
     let files = report_files(&judged);
@@ -167,7 +170,7 @@ async fn the_counterexample_of_a_maelstrom_node_without_names_is_marked_on_the_f
 async fn stale_reads_and_unacknowledged_or_blocked_writes_are_drawn_although_they_violate_nothing()
 {
     let lagging =
-        missed_write(Some(("bob", "1"))).run("lagging", Promises { linearizable: false, ..CP });
+        missed_write(Some(("bob", "1"))).run("lagging", Guarantees { linearizable: false, ..CP });
     let mut log = Log::default();
     log.cut(1_000.0, 3_000.0);
     log.call(1, 1, Minority, 1_100.0, register("x", "alice", ""), Some((1_200.0, EventKind::Info)));
@@ -178,7 +181,7 @@ async fn stale_reads_and_unacknowledged_or_blocked_writes_are_drawn_although_the
     }
     let files = report_files(&diagnose(vec![
         lagging,
-        log.run("quorum", Promises { available: false, ..AP }),
+        log.run("quorum", Guarantees { available: false, ..AP }),
     ]));
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     browser.set_width(1_366).await;

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use quorate_api::{NodeId, TokenDigest};
 use quorate_referee::{
     Abilities, BrokenLinks, ChangeKind, Completion, Conflict, CreateLeaseResult, EndResult,
-    JoinResult, KeepAliveResult, MembersResult, Operation, Promises, Reach, RegisterResult,
+    Guarantees, JoinResult, KeepAliveResult, MembersResult, Operation, Reach, RegisterResult,
     Running, System, SystemClient, View, WatchedChange, Watcher, WatcherEvent, WhereisResult,
 };
 use tokio::time::Instant;
@@ -39,8 +39,8 @@ impl System for Reference {
         "reference"
     }
 
-    fn promises(&self) -> Promises {
-        Promises { lease_lives: true, lease_ends: true, ..Promises::LINEARIZABLE }
+    fn guarantees(&self) -> Guarantees {
+        Guarantees { lease_lives: true, lease_ends: true, ..Guarantees::LINEARIZABLE }
     }
 
     fn abilities(&self) -> Abilities {

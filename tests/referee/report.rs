@@ -116,7 +116,7 @@ fn report_json_has_the_findings_of_each_system() {
 fn the_terminal_output_has_the_summary_and_fits_its_width() {
     // Make one system violate a guarantee, so that the output includes evidence.
     let mut set = comparison();
-    set.runs[1].promises.one_order = true;
+    set.runs[1].guarantees.one_order = true;
     let judged = judge(set);
     for width in [60, 80, 120] {
         let text = terminal_table(&judged, width);
@@ -196,12 +196,12 @@ fn a_system_that_skipped_faults_is_not_reported_as_having_had_all() {
 fn guarantees_that_were_not_tested_are_counted_beside_those_that_were_kept() {
     let mut judged = judge(RunSet { runs: comparison().runs[..1].to_vec(), ..comparison() });
     judged.findings[0]
-        .promises
-        .retain(|promise| promise.counts() && promise.verdict == Verdict::Holds);
+        .guarantees
+        .retain(|guarantee| guarantee.counts() && guarantee.verdict == Verdict::Holds);
     judged.findings[0].verdict = Verdict::Holds;
-    let all = judged.findings[0].promises.len();
+    let all = judged.findings[0].guarantees.len();
     assert!(terminal_words(&judged).contains(&format!("✓ all {all} held")));
-    judged.findings[0].promises[0].tested = false;
+    judged.findings[0].guarantees[0].tested = false;
     assert!(terminal_words(&judged).contains(&format!("✓ {} held, 1 not tested", all - 1)));
     let (page, _) = page_and_json(&judged);
     assert_eq!(

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use quorate_api::NodeId;
 use quorate_referee::{
     Abilities, ActionName, BrokenLinks, Comparison, Completion, Conflict, Entrant, EventKind,
-    FaultPlan, FaultState, Header, HistoryEvent, Operation, Process, Promises, Reach,
+    FaultPlan, FaultState, Guarantees, Header, HistoryEvent, Operation, Process, Reach,
     RegisterResult, RunRecord, RunnerError, Running, Schedule, Settings, Side, System,
     SystemClient, Verdict, View, Watcher, compare, judge, run, write_report,
 };
@@ -63,8 +63,8 @@ impl System for FakeSystem {
         "odd"
     }
 
-    fn promises(&self) -> Promises {
-        Reference.promises()
+    fn guarantees(&self) -> Guarantees {
+        Reference.guarantees()
     }
 
     fn abilities(&self) -> Abilities {
@@ -201,14 +201,14 @@ struct FakeClient {
 #[async_trait]
 impl SystemClient for FakeClient {
     async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
-        let answer = self.inner.call(operation, deadline).await;
+        let response = self.inner.call(operation, deadline).await;
         if self.has_slow_writes && !operation.is_read() {
             tokio::time::sleep_until(deadline).await;
         }
         self.writes += usize::from(!operation.is_read());
         match !operation.is_read() && self.writes.is_multiple_of(self.unknown_every) {
             true => Completion::Info("lost".to_owned()),
-            false => answer,
+            false => response,
         }
     }
 }
@@ -532,8 +532,9 @@ async fn a_comparison_of_a_system_without_bugs_passes_and_leaves_schedule_histor
     let (_keep, stop) = watch::channel(false);
     let set = compare(comparison(out.path(), "halves"), stop, &|_, _| {}).await.unwrap();
     let judged = judge(set);
-    let promises = judged.findings[0].promises.iter().filter(|promise| promise.counts());
-    let broken = promises.filter(|promise| promise.verdict != Verdict::Holds).collect::<Vec<_>>();
+    let guarantees = judged.findings[0].guarantees.iter().filter(|guarantee| guarantee.counts());
+    let broken =
+        guarantees.filter(|guarantee| guarantee.verdict != Verdict::Holds).collect::<Vec<_>>();
     assert!(broken.is_empty(), "{broken:#?}");
     assert_eq!(judged.verdict(), Some(Verdict::Holds));
 

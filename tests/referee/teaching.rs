@@ -53,7 +53,7 @@ async fn whereis(running: &dyn Running, node: u64, name: &str) -> &'static str {
 /// registration gets one message through, the second two, and so on.
 async fn interrupt_registrations(
     system: &str,
-    answers: [&str; 4],
+    responses: [&str; 4],
     on_the_other_side: [&str; 4],
     after_the_heal: [&str; 4],
 ) {
@@ -77,7 +77,7 @@ async fn interrupt_registrations(
         registered(3)
     );
     cut.unwrap();
-    assert_eq!([a, b, c, d], answers, "{system}: node 1's answers");
+    assert_eq!([a, b, c, d], responses, "{system}: node 1's answers");
     let seen = async || {
         let all = NAMES.map(|name| whereis(running, 2, name));
         let [a, b, c, d] = all;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::nodes::{Answer, Nodes, http};
+use super::nodes::{HttpResponse, Nodes, http};
 
 const CANDIDATE: &str = r#"{"owner":"worker","ttl_ms":600000}"#;
 
@@ -14,7 +14,7 @@ struct Api {
 }
 
 impl Api {
-    fn send(self, method: &str, path: &str, body: &str) -> Answer {
+    fn send(self, method: &str, path: &str, body: &str) -> HttpResponse {
         let separator = if path.contains('?') { '&' } else { '?' };
         http(
             self.port,
@@ -69,7 +69,7 @@ fn one_of_many_identical_requests_wins_and_the_others_leave_no_lease() {
             let mut responses =
                 Vec::from_iter(requests.into_iter().map(|request| request.join().unwrap()));
             responses.retain(|response| response.status != 409);
-            assert!(matches!(responses[..], [Answer { status: 201, .. }]), "{responses:?}");
+            assert!(matches!(responses[..], [HttpResponse { status: 201, .. }]), "{responses:?}");
 
             let winner = responses[0].json();
             assert_eq!(apis[0].leases(), [winner["lease"].clone()]);

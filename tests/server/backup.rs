@@ -27,16 +27,16 @@ fn take(nodes: &Nodes, at: usize, file: &Path) {
 
 /// Returns the entries, without the table's revision.
 fn names(port: u16) -> serde_json::Value {
-    let answer = http(port, "GET", "/v1/cp/names", "").unwrap();
-    assert_eq!(answer.status, 200, "{answer:?}");
-    answer.json()["names"].clone()
+    let response = http(port, "GET", "/v1/cp/names", "").unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
+    response.json()["names"].clone()
 }
 
 fn token(port: u16, name: &str, owner: &str) -> u64 {
     let body = format!("{{\"owner\":\"{owner}\"}}");
-    let answer = http(port, "PUT", &format!("/v1/cp/names/{name}"), &body).unwrap();
-    assert_eq!(answer.status, 201, "{answer:?}");
-    answer.json()["token"].as_str().unwrap().parse().unwrap()
+    let response = http(port, "PUT", &format!("/v1/cp/names/{name}"), &body).unwrap();
+    assert_eq!(response.status, 201, "{response:?}");
+    response.json()["token"].as_str().unwrap().parse().unwrap()
 }
 
 #[test]
@@ -70,13 +70,13 @@ fn a_restored_cluster_has_the_backups_content_and_fencing_tokens_never_decrease(
 
     // The two clusters reject each other on the links of both modes.
     let begun = Instant::now();
-    let refused = |port: u16, id: u64| {
+    let rejected = |port: u16, id: u64| {
         let status = http(port, "GET", "/v1/cluster", "").unwrap().json();
         let node =
             status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == id).cloned();
         node.and_then(|node| node["refused"].as_str().map(str::to_owned)).unwrap_or_default()
     };
-    while !refused(old_port, 1).contains("different clusters") {
+    while !rejected(old_port, 1).contains("different clusters") {
         assert!(begun.elapsed() < Duration::from_secs(20), "the old cluster speaks to the new one");
         sleep(Duration::from_millis(50));
     }
@@ -116,7 +116,7 @@ fn restore_rejects_a_damaged_backup_or_a_used_directory_and_leaves_no_files() {
     take(&nodes, 0, &file);
     let whole = std::fs::read(&file).unwrap();
     let data = dir.path().join("new");
-    let refused = |what: &str, bytes: &[u8], wanted: &str| {
+    let rejected = |what: &str, bytes: &[u8], wanted: &str| {
         std::fs::write(&file, bytes).unwrap();
         let done = restore(&file, &data, &[]);
         assert_eq!(done.status.code(), Some(3), "{what}: {}", stderr(&done));
@@ -129,17 +129,17 @@ fn restore_rejects_a_damaged_backup_or_a_used_directory_and_leaves_no_files() {
         let verified = quorate(&["backup", "--verify", file.to_str().unwrap()]);
         assert_eq!((verified.status.code(), stderr(&verified)), (Some(1), stderr(&done)), "{what}");
     };
-    refused("cut short", &whole[..whole.len() - 1], "is damaged (it is truncated)");
+    rejected("cut short", &whole[..whole.len() - 1], "is damaged (it is truncated)");
     let mut flipped = whole.clone();
     *flipped.last_mut().unwrap() ^= 1;
-    refused("one bit", &flipped, "is damaged (it does not match its checksum)");
-    refused("longer", &[&whole[..], b"x"].concat(), "is damaged (it has extra bytes at the end)");
-    refused(
+    rejected("one bit", &flipped, "is damaged (it does not match its checksum)");
+    rejected("longer", &[&whole[..], b"x"].concat(), "is damaged (it has extra bytes at the end)");
+    rejected(
         "something else",
         b"#!/bin/sh",
         "is not a backup: pass a file that `quorate backup` wrote",
     );
-    refused("nothing", b"", "is not a backup");
+    rejected("nothing", b"", "is not a backup");
     std::fs::write(&file, &whole).unwrap();
     // A running node's directory, or anything else that is not empty.
     for taken in [nodes.data(0), dir.path().to_owned()] {
@@ -283,7 +283,7 @@ fn a_backup_skips_an_unreachable_server_without_waiting() {
 }
 
 /// Starts a server that sends these bytes as its backup and hangs up.
-fn serving(answer: Vec<u8>) -> String {
+fn serving(response: Vec<u8>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -292,8 +292,11 @@ fn serving(answer: Vec<u8>) -> String {
             let mut request = [0; 4_096];
             let _ = stream.read(&mut request);
             let lives = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-            let _ =
-                stream.write_all(if request.starts_with(b"GET /livez") { lives } else { &answer });
+            let _ = stream.write_all(if request.starts_with(b"GET /livez") {
+                lives
+            } else {
+                &response
+            });
         }
     });
     url
@@ -317,7 +320,7 @@ fn a_truncated_backup_is_detected_and_leaves_no_file() {
     let half = &whole[..whole.len() / 2];
     let mut flipped = whole.clone();
     *flipped.last_mut().unwrap() ^= 1;
-    for (what, answer, wanted) in [
+    for (what, response, wanted) in [
         ("broken off", [head(whole.len()), half.to_vec()].concat(), "no backup: connection lost"),
         ("cut by a proxy", [head(half.len()), half.to_vec()].concat(), "it is truncated"),
         ("cut without a length", [&unsized_head[..], half].concat(), "it is truncated"),
@@ -326,7 +329,7 @@ fn a_truncated_backup_is_detected_and_leaves_no_file() {
         ("a page", [&unsized_head[..], b"<html>"].concat(), "it is not a backup"),
         ("nothing", unsized_head.clone(), "it is not a backup"),
     ] {
-        let url = serving(answer);
+        let url = serving(response);
         for file in [&file, &older] {
             let done = quorate(&["backup", file.to_str().unwrap(), "--endpoints", &url]);
             assert_eq!(done.status.code(), Some(3), "{what}: {}", stderr(&done));
@@ -364,9 +367,9 @@ fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
         };
         let commands = (0..each).map(command).collect::<Vec<_>>().join(",");
         let body = format!("{{\"commands\":[{commands}]}}");
-        let answer =
+        let response =
             http(nodes.http_port(0), "POST", "/v1/cp/batch?timeout_ms=30000", &body).unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
+        assert_eq!(response.status, 200, "{response:?}");
     }
     let resident = || {
         let status = std::fs::read_to_string(format!("/proc/{}/status", nodes.pid(0))).unwrap();

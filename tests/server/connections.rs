@@ -21,15 +21,15 @@ fn send(port: u16, request: &str) -> TcpStream {
 }
 
 fn exchange(port: u16, request: &str) -> String {
-    let mut answers = String::new();
+    let mut responses = String::new();
     send(port, request)
-        .read_to_string(&mut answers)
+        .read_to_string(&mut responses)
         .unwrap_or_else(|error| panic!("{request:.60}: {error}"));
-    answers
+    responses
 }
 
-fn statuses(answers: &str) -> Vec<&str> {
-    answers.lines().filter(|line| line.starts_with("HTTP/1.")).map(|line| &line[9..12]).collect()
+fn statuses(responses: &str) -> Vec<&str> {
+    responses.lines().filter(|line| line.starts_with("HTTP/1.")).map(|line| &line[9..12]).collect()
 }
 
 fn request(call: &str, body: &str) -> String {
@@ -103,10 +103,11 @@ fn probes_accept_any_host_name_and_other_requests_only_allowed_ones() {
     for host in ["a.registry.example", "evilsvc.cluster.local", "q.svc.cluster.local.evil.example"]
     {
         for path in ["/", "/v1/cp/names", "/v1/faults"] {
-            let answer = get(host, path);
+            let response = get(host, path);
             assert!(
-                answer.contains("unknown_host") && answer.contains(&format!("--allow-host {host}")),
-                "{answer}"
+                response.contains("unknown_host")
+                    && response.contains(&format!("--allow-host {host}")),
+                "{response}"
             );
         }
     }

@@ -167,7 +167,7 @@ fn a_page_whose_response_is_lost_is_unknown_and_is_not_sent_again() {
     apply_all(nodes.http_port(0), "cp", 1_000, (0..1_005).map(|at| register(format!("ci/{at}"))));
     let run = || command(relay.port, "cp", "unregister --prefix ci/").output().unwrap();
 
-    relay.set(RelayFault::LoseNextAnswer);
+    relay.set(RelayFault::LoseNextResponse);
     assert_says(&run(), 2, "unknown, perhaps applied");
     assert_says(&run(), 0, "deleted 5 names");
 }

@@ -184,7 +184,7 @@ impl Drop for Project {
     }
 }
 
-fn answers(program: &str, args: &[&str]) -> bool {
+fn succeeds(program: &str, args: &[&str]) -> bool {
     run(Command::new(program).args(args)).is_some_and(|output| output.status.success())
 }
 
@@ -192,7 +192,7 @@ fn answers(program: &str, args: &[&str]) -> bool {
 #[ignore = "long: builds a static program"]
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 fn the_static_program_makes_the_syncs_of_sled_real() {
-    if !answers("docker", &["version"]) {
+    if !succeeds("docker", &["version"]) {
         return skipped("deploy/release needs a Docker engine");
     }
     let program = static_program();
@@ -206,9 +206,9 @@ fn the_static_program_makes_the_syncs_of_sled_real() {
 fn five_containers_survive_a_partition_made_by_the_engine() {
     let compose = [&["docker-compose"][..], &["docker", "compose"]];
     let compose =
-        compose.into_iter().find(|way| answers(way[0], &[&way[1..], &["version"]].concat()));
+        compose.into_iter().find(|way| succeeds(way[0], &[&way[1..], &["version"]].concat()));
     let (true, true, Some(compose)) =
-        (cfg!(target_os = "linux"), answers("docker", &["version"]), compose)
+        (cfg!(target_os = "linux"), succeeds("docker", &["version"]), compose)
     else {
         return skipped("needs a Docker engine with Compose");
     };

@@ -212,8 +212,9 @@ fn a_local_cluster_is_partitioned_healed_killed_paused_and_restarted_by_command(
     {
         let control = ([127, 0, 0, 1], port - 1).into();
         let headers = [("Origin", origin)];
-        let answer = runtime.block_on(raw::send(control, "POST", "/nodes/1/resume", &headers, b""));
-        assert_eq!(answer.status, status, "{origin}");
+        let response =
+            runtime.block_on(raw::send(control, "POST", "/nodes/1/resume", &headers, b""));
+        assert_eq!(response.status, status, "{origin}");
     }
     assert_eq!(dev.end(), Some(0));
     assert_eq!(local(&["heal"], 3), "");

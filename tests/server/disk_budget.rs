@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use test_support::until;
 
 use super::mounts::{enter_own_mounts, run};
-use super::nodes::{Answer, Nodes, QUORATE, free_port, http};
+use super::nodes::{HttpResponse, Nodes, QUORATE, free_port, http};
 
 const MIB: u64 = 1 << 20;
 /// The smallest disk that the documentation supports.
@@ -51,7 +51,7 @@ impl Drop for NodesOnDisks {
     }
 }
 
-fn call(nodes: &Nodes, at: usize, method: &str, path: &str, body: &str) -> Answer {
+fn call(nodes: &Nodes, at: usize, method: &str, path: &str, body: &str) -> HttpResponse {
     http(nodes.http_port(at), method, path, body)
         .unwrap_or_else(|error| panic!("{error}:\n{}", nodes.log(at)))
 }
@@ -83,13 +83,13 @@ struct TableShape {
 
 impl TableShape {
     /// Registers or overwrites the names of one batch.
-    fn write(&self, nodes: &Nodes, round: usize, timeout_ms: u64) -> Answer {
+    fn write(&self, nodes: &Nodes, round: usize, timeout_ms: u64) -> HttpResponse {
         let meta = json!({"x": format!("{round:0len$}", len = self.meta_len)});
         let command = |name| json!({"register": {"name": name, "owner": "o", "meta": meta}});
         self.send(nodes, round % self.batches, timeout_ms, command)
     }
 
-    fn delete(&self, nodes: &Nodes, batch: usize) -> Answer {
+    fn delete(&self, nodes: &Nodes, batch: usize) -> HttpResponse {
         self.send(nodes, batch, 9_000, |name| json!({"unregister": {"name": name}}))
     }
 
@@ -99,7 +99,7 @@ impl TableShape {
         batch: usize,
         timeout_ms: u64,
         command: impl Fn(String) -> Value,
-    ) -> Answer {
+    ) -> HttpResponse {
         let commands =
             Vec::from_iter((0..self.batch_len).map(|at| command(format!("name/{batch}/{at}"))));
         let path = format!("/v1/cp/batch?timeout_ms={timeout_ms}");
@@ -149,7 +149,7 @@ pub fn assert_survives_a_full_disk(program: &Path) {
     nodes.restart(0);
     until("ap has started", || {
         http(nodes.http_port(0), "PUT", "/v1/ap/names/a", OWNER)
-            .is_ok_and(|answer| answer.status == 201)
+            .is_ok_and(|response| response.status == 201)
     });
     assert!(call(nodes, 0, "GET", "/readyz", "").body.contains("disk is full"));
     make_room(nodes, 0);

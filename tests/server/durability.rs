@@ -22,10 +22,10 @@ fn write(port: u16, writer: usize, round: usize, stop: &AtomicBool, acknowledged
         let owner = format!("owner-{round}-{writer}-{number}");
         let path = format!("/v1/cp/names/{name}?timeout_ms=1000");
         match http(port, "PUT", &path, &format!("{{\"owner\":\"{owner}\"}}")) {
-            Ok(answer) if answer.status == 201 => {
+            Ok(response) if response.status == 201 => {
                 acknowledged.lock().unwrap().insert(name, owner);
             }
-            Ok(answer) => assert!(matches!(answer.status, 503 | 504), "{answer:?}"),
+            Ok(response) => assert!(matches!(response.status, 503 | 504), "{response:?}"),
             // The node was killed during the request, so the result is unknown.
             Err(_) => std::thread::sleep(Duration::from_millis(5)),
         }
@@ -82,14 +82,14 @@ fn kill_all_repeatedly(rounds: usize) {
         let looked_at =
             all.iter().filter(|(name, _)| round + 1 == rounds || name.starts_with(&prefix));
         for (at, (name, owner)) in looked_at.enumerate() {
-            let answer =
+            let response =
                 http(nodes.http_port(at % 3), "GET", &format!("/v1/cp/names/{name}"), "").unwrap();
             assert_eq!(
-                answer.status, 200,
+                response.status, 200,
                 "{name} of round {round} was acknowledged and is lost: {}",
-                answer.body
+                response.body
             );
-            assert_eq!(answer.json()["owner"], **owner);
+            assert_eq!(response.json()["owner"], **owner);
         }
     }
     println!(
@@ -117,19 +117,19 @@ fn strace_shows_fdatasync_between_append_and_acknowledgement() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    let answers =
+    let responses =
         || std::fs::read_to_string(&trace).unwrap_or_default().matches("201 Created").count();
     let begun = Instant::now();
     let mut number = 0;
     // strace attaches to one thread at a time and does not report when it is done, so keep writing
     // until it has traced several responses.
-    while answers() < 3 && begun.elapsed() < Duration::from_secs(10) {
+    while responses() < 3 && begun.elapsed() < Duration::from_secs(10) {
         number += 1;
         let body = "{\"owner\":\"traced\"}";
-        let answer =
+        let response =
             http(nodes.http_port(0), "PUT", &format!("/v1/cp/names/traced-{number}"), body)
                 .unwrap();
-        assert_eq!(answer.status, 201);
+        assert_eq!(response.status, 201);
         std::thread::sleep(Duration::from_millis(50));
     }
     let _ = tracer.kill();
@@ -140,11 +140,11 @@ fn strace_shows_fdatasync_between_append_and_acknowledgement() {
         return;
     }
     let lines = trace.lines().collect::<Vec<_>>();
-    let answered = lines.iter().rposition(|line| line.contains("201 Created")).unwrap();
-    let before = &lines[..answered];
-    let earlier_answer =
+    let responded = lines.iter().rposition(|line| line.contains("201 Created")).unwrap();
+    let before = &lines[..responded];
+    let earlier_response =
         before.iter().rposition(|line| line.contains("201 Created")).map_or(0, |at| at + 1);
-    let this_write = &before[earlier_answer..];
+    let this_write = &before[earlier_response..];
     let appended = this_write.iter().position(|line| line.contains("traced"));
     let synced =
         this_write.iter().rposition(|line| line.contains("fdatasync") && line.ends_with("= 0"));

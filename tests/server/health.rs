@@ -114,9 +114,9 @@ fn a_draining_node_reports_not_ready_while_it_still_serves() {
         let ended = scope.spawn(|| nodes.end(0));
         let begun = Instant::now();
         loop {
-            let answer = http(port, "GET", "/readyz?mode=ap", "").unwrap();
-            if answer.status == 503 {
-                assert!(answer.body.contains("about to stop"), "{}", answer.body);
+            let response = http(port, "GET", "/readyz?mode=ap", "").unwrap();
+            if response.status == 503 {
+                assert!(response.body.contains("about to stop"), "{}", response.body);
                 break;
             }
             assert!(begun.elapsed() < Duration::from_secs(1));
@@ -179,10 +179,10 @@ fn t6_a_log_entry_that_cannot_be_applied_stops_only_cp_also_after_a_restart() {
         for (method, path) in
             [("PUT", "/v1/cp/names/after"), ("GET", "/v1/cp/names/before?consistency=stale")]
         {
-            let answer = ask(method, path);
+            let response = ask(method, path);
             assert!(
-                answer.status == 500 && answer.body.contains("cannot be applied"),
-                "{path}: {answer:?}"
+                response.status == 500 && response.body.contains("cannot be applied"),
+                "{path}: {response:?}"
             );
         }
         let status = ask("GET", "/v1/cluster").json();

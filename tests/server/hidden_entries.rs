@@ -22,7 +22,7 @@ fn with_hidden_name() -> Nodes {
     let shown = || http(second, "GET", "/v1/ap/names/x?include=hidden", "").unwrap();
     until("the name has arrived", || shown().status == 200);
     assert!(shown().json().get("hidden").is_none(), "what is shown is not hidden");
-    nodes.cut_off(0);
+    nodes.isolate(0);
     until("the name is hidden", || {
         http(second, "GET", "/v1/ap/names/x", "").unwrap().status == 404
     });
@@ -69,9 +69,9 @@ fn a_revision_that_ap_cannot_have_issued_is_malformed_and_not_waited_for() {
         for path in
             [format!("/v1/ap/names/x?min_revision={never}"), format!("/v1/ap/watch?after={never}")]
         {
-            let refused = http(port, "GET", &path, "").unwrap();
+            let rejected = http(port, "GET", &path, "").unwrap();
             assert_eq!(
-                (refused.status, refused.json()["code"].as_str()),
+                (rejected.status, rejected.json()["code"].as_str()),
                 (400, Some("malformed")),
                 "{path}"
             );

@@ -87,15 +87,15 @@ fn call(port: u16, token: &str, method: &str, path: &str, body: &str) -> Option<
     )
     .ok()?;
     // A watch does not end by itself.
-    let mut answer = Vec::new();
-    let _ = stream.take(64 * 1024).read_to_end(&mut answer);
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+    let mut response = Vec::new();
+    let _ = stream.take(64 * 1024).read_to_end(&mut response);
+    let response = String::from_utf8_lossy(&response).into_owned();
+    let (head, body) = response.split_once("\r\n\r\n")?;
     Some((head.get(9..12)?.parse().ok()?, body.to_owned()))
 }
 
 /// The hostile client, which may write the prefix `search/`.
-struct Caller {
+struct HostileClient {
     rng: StdRng,
     token: String,
     ports: Vec<u16>,
@@ -103,7 +103,7 @@ struct Caller {
     seen: Vec<String>,
 }
 
-impl Caller {
+impl HostileClient {
     /// Returns a fencing token or id in the servers' format, possibly with one character changed.
     fn token(&mut self) -> String {
         let mut token =
@@ -223,7 +223,7 @@ impl Caller {
 }
 
 /// Plays the outsider, who knows the cluster's id but has no member's node id or disk id.
-fn stranger(mut rng: StdRng, cluster: &str, ports: &[u16], until: Instant) -> u64 {
+fn outsider(mut rng: StdRng, cluster: &str, ports: &[u16], until: Instant) -> u64 {
     let mut sent = 0;
     while Instant::now() < until {
         let port = *ports.choose(&mut rng).unwrap();
@@ -238,7 +238,7 @@ fn stranger(mut rng: StdRng, cluster: &str, ports: &[u16], until: Instant) -> u6
                 let from = NodeIdentity {
                     cluster: cluster.to_owned(),
                     node,
-                    run: rng.random(),
+                    incarnation: rng.random(),
                     policy: "oldest".into(),
                 };
                 let about = NodeInfo {
@@ -337,7 +337,7 @@ fn is_fair(purpose: Purpose, payload: &[u8]) -> bool {
 }
 
 /// Records a node's messages, and responds to its Raft requests, mostly with false contents.
-async fn answer(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: StdRng) {
+async fn respond(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: StdRng) {
     while let Ok(payload) = link.reader.recv().await {
         {
             let mut heard = heard.lock().unwrap();
@@ -367,9 +367,9 @@ async fn answer(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: StdR
             }
             Err(_) => continue,
         };
-        let answer = rpc::encode_response(&response);
-        let answer = if rng.random_bool(0.2) { mutated(&answer, &mut rng) } else { answer };
-        if link.writer.send(&answer).await.is_err() {
+        let reply = rpc::encode_response(&response);
+        let reply = if rng.random_bool(0.2) { mutated(&reply, &mut rng) } else { reply };
+        if link.writer.send(&reply).await.is_err() {
             return;
         }
     }
@@ -390,7 +390,7 @@ async fn liar(links: Links, ports: Vec<u16>, seed: u64, until: Instant) -> u64 {
             while let Some(link) = accepted.recv().await {
                 number += 1;
                 let rng = StdRng::seed_from_u64(seed + 100 * at as u64 + number);
-                tokio::spawn(answer(link, purpose, heard.clone(), rng));
+                tokio::spawn(respond(link, purpose, heard.clone(), rng));
             }
         });
     }
@@ -454,7 +454,12 @@ fn unfinished_frames_of_outsiders_take_little_memory() {
         .to_owned();
     let before = memory(nodes.pid(0));
     let open = (10..50).map(|node| {
-        let from = NodeIdentity { cluster: cluster.clone(), node, run: 1, policy: "oldest".into() };
+        let from = NodeIdentity {
+            cluster: cluster.clone(),
+            node,
+            incarnation: 1,
+            policy: "oldest".into(),
+        };
         let mut stream = TcpStream::connect(("127.0.0.1", nodes.ports[0].1)).unwrap();
         let mut hello = BytesMut::new();
         encode_frame(
@@ -506,7 +511,7 @@ fn no_hostile_client_outsider_or_member_crashes_or_stalls_a_node() {
         let me = NodeIdentity {
             cluster: cluster.clone(),
             node: LIAR,
-            run: seed,
+            incarnation: seed,
             policy: "oldest".into(),
         };
         Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed))
@@ -520,7 +525,7 @@ fn no_hostile_client_outsider_or_member_crashes_or_stalls_a_node() {
     let rng = |part: u64| StdRng::seed_from_u64(seed * 1_000 + part);
     let (calls, connections, frames) = std::thread::scope(|scope| {
         let callers = (0..2).map(|part| {
-            let caller = Caller {
+            let caller = HostileClient {
                 rng: rng(part),
                 token: token.clone(),
                 ports: http.clone(),
@@ -529,10 +534,10 @@ fn no_hostile_client_outsider_or_member_crashes_or_stalls_a_node() {
             scope.spawn(move || caller.run(until))
         });
         let callers = callers.collect::<Vec<_>>();
-        let stranger = scope.spawn(|| stranger(rng(10), &cluster, &peers, until));
+        let outsider = scope.spawn(|| outsider(rng(10), &cluster, &peers, until));
         let frames = runtime.block_on(liar(member, peers.clone(), seed * 1_000 + 20, until));
         let calls = callers.into_iter().map(|caller| caller.join().unwrap()).sum::<u64>();
-        (calls, stranger.join().unwrap(), frames)
+        (calls, outsider.join().unwrap(), frames)
     });
     println!("{calls} calls, {connections} connections, {frames} frames");
     assert!(calls > 100 && connections > 100 && frames > 100, "{calls}, {connections}, {frames}");

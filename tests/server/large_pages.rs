@@ -8,9 +8,9 @@ use super::nodes::{Nodes, http};
 fn a_page_ends_after_a_mebibyte_of_metadata_and_has_a_cursor() {
     let nodes = Nodes::start(1, &[]);
     let call = |method: &str, path: &str, body: &str| {
-        let answer = http(nodes.http_port(0), method, path, body).unwrap();
-        assert!(answer.status < 300, "{path}: {answer:?}");
-        answer
+        let response = http(nodes.http_port(0), method, path, body).unwrap();
+        assert!(response.status < 300, "{path}: {response:?}");
+        response
     };
     let rest = format!("\"lease\":\"l\",\"meta\":{{\"x\":\"{}\"}}", "x".repeat(16_000));
     for mode in ["cp", "ap"] {

@@ -69,10 +69,13 @@ async fn a_name_gets_two_owners_during_a_partition_and_the_loser_is_notified() {
     browser.click("#register").await;
     wait_for_text(&browser, "status", "In ap, it has two owners: alice and bob").await;
     wait_for_text(&browser, "status", "In cp, scheduler has one owner: bob").await;
-    let refusal = text(&browser, "cp-answers").await;
-    assert!(refusal.contains(&format!("alice asked server {alone}: ")), "{refusal}");
-    assert!(refusal.contains("rejected, not applied") || refusal.contains("unknown"), "{refusal}");
-    assert!(refusal.contains("granted"), "{refusal}");
+    let rejection = text(&browser, "cp-answers").await;
+    assert!(rejection.contains(&format!("alice asked server {alone}: ")), "{rejection}");
+    assert!(
+        rejection.contains("rejected, not applied") || rejection.contains("unknown"),
+        "{rejection}"
+    );
+    assert!(rejection.contains("granted"), "{rejection}");
 
     // The red band grows while the name has two owners. Its width depends on how long the
     // partitions lasted, so the test cannot expect an exact value.
@@ -237,7 +240,7 @@ async fn a_killed_or_paused_server_shows_no_owner_even_without_a_partition() {
         let register = || {
             http(dev.port, "PUT", &format!("/v1/{mode}/names/scheduler"), r#"{"owner":"carol"}"#)
         };
-        until("carol has the name", || register().is_ok_and(|answer| answer.status < 300));
+        until("carol has the name", || register().is_ok_and(|response| response.status < 300));
     }
     wait_for_bars(&browser, 2, "carol").await;
     // The timelines have stopped, and have to start again.
@@ -366,9 +369,9 @@ async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
                 { "register": { "name": "scheduler", "owner": HOSTILE } },
             ],
         });
-        let answer =
+        let response =
             http(dev.port, "POST", &format!("/v1/{mode}/batch"), &commands.to_string()).unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
+        assert_eq!(response.status, 200, "{response:?}");
     }
     browser.set_width(360).await;
     let fits = "document.documentElement.scrollWidth <= innerWidth";

@@ -71,7 +71,7 @@ fn a_command_is_stopped_before_another_one_gets_its_name() {
     );
     let first = lock(&[nodes.http_port(0)], &["job", "--ttl", "3s"], &stubborn).spawn().unwrap();
     until("the first has begun", || has(&beats));
-    nodes.cut_off(0);
+    nodes.isolate(0);
     let rest = [nodes.http_port(1), nodes.http_port(2)];
     let second = lock(&rest, &["job", "--ttl", "3s"], &format!("date +%s%N > {}", taken.display()));
     let mut second = second;

@@ -8,6 +8,7 @@ mod as_if_alone;
 mod backup;
 #[cfg(target_os = "linux")]
 mod bad_day;
+mod bootstrap;
 mod change_check;
 mod cli;
 mod cli_streams;
@@ -18,6 +19,7 @@ mod clusters;
 mod connections;
 #[cfg(target_os = "linux")]
 mod curl_recipes;
+mod degraded_nodes;
 mod delete_prefix;
 mod deploy;
 mod dev;
@@ -33,7 +35,6 @@ mod examples;
 mod fair_shares;
 #[cfg(target_os = "linux")]
 mod firewall;
-mod founding;
 mod full_disk;
 mod health;
 #[cfg(target_os = "linux")]
@@ -41,7 +42,6 @@ mod health_endpoint;
 mod hidden_entries;
 mod holders;
 mod hostile;
-mod ill_nodes;
 mod keep_meta;
 mod large_pages;
 mod live_page;

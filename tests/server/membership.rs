@@ -35,9 +35,9 @@ fn remove(nodes: &Nodes, through: usize, id: u64) {
     until(&format!("node {id} is not removed"), || {
         // The leader may just have been killed.
         let path = format!("/v1/cluster/nodes/{id}?timeout_ms=5000");
-        let Ok(answer) = nodes.change(through, "DELETE", &path, "") else { return false };
-        assert!(matches!(answer.status, 200 | 409 | 503 | 504), "{answer:?}");
-        answer.status == 200
+        let Ok(response) = nodes.change(through, "DELETE", &path, "") else { return false };
+        assert!(matches!(response.status, 200 | 409 | 503 | 504), "{response:?}");
+        response.status == 200
     });
 }
 
@@ -194,14 +194,14 @@ fn a_stopped_or_killed_leader_is_replaced_immediately_and_each_dial_resolves_nam
             nodes.end(leader);
         }
         until("nobody leads", || {
-            let answer = http(
+            let response = http(
                 nodes.http_port(other),
                 "PUT",
                 "/v1/cp/names/after?timeout_ms=1000",
                 r#"{"owner":"a"}"#,
             )
             .unwrap();
-            matches!(answer.status, 200 | 201)
+            matches!(response.status, 200 | 201)
         });
         // An election by timeout alone would take five seconds at least.
         assert!(begun.elapsed() < Duration::from_millis(4_500), "took {:?}", begun.elapsed());

@@ -25,7 +25,7 @@ fn a_too_small_or_malformed_budget_is_rejected_with_an_example() {
     for size in ["64MiB", "512", "much"] {
         let said = stderr(&quorate(&["serve", "--memory", size]));
         assert!(
-            said.contains("expected a size from 192MiB (202MB) up, such as 512MiB"),
+            said.contains("expected a size of at least 192MiB (202MB), such as 512MiB"),
             "{size}: {said}"
         );
     }

@@ -21,9 +21,9 @@ struct Metrics(String);
 
 impl Metrics {
     fn of(nodes: &Nodes, at: usize) -> Self {
-        let answer = http(nodes.http_port(at), "GET", "/metrics", "").unwrap();
-        assert_eq!(answer.status, 200, "{}", answer.body);
-        Self(answer.body)
+        let response = http(nodes.http_port(at), "GET", "/metrics", "").unwrap();
+        assert_eq!(response.status, 200, "{}", response.body);
+        Self(response.body)
     }
 
     /// Returns the sum of all samples of this name that have all these labels.

@@ -40,14 +40,14 @@ pub fn stderr(output: &Output) -> String {
 
 /// An HTTP response.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     /// The status line and the headers.
     pub head: String,
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
     }
@@ -59,7 +59,7 @@ impl Answer {
 }
 
 /// Sends one request over a new connection. An error means that no response arrived.
-pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<Answer> {
+pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<HttpResponse> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     // Wait for the request's own timeout plus ten seconds.
     let given =
@@ -71,14 +71,14 @@ pub fn http(port: u16, method: &str, path: &str, body: &str) -> std::io::Result<
         "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
          Content-Length: {length}\r\n\r\n{body}"
     )?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or(std::io::ErrorKind::UnexpectedEof)?;
     let status = head
         .get(9..12)
         .and_then(|code| code.parse().ok())
         .ok_or(std::io::ErrorKind::InvalidData)?;
-    Ok(Answer { status, head: head.to_owned(), body: body.to_owned() })
+    Ok(HttpResponse { status, head: head.to_owned(), body: body.to_owned() })
 }
 
 /// A cluster of node processes on loopback.
@@ -96,7 +96,7 @@ pub struct Nodes {
     host: &'static str,
     /// The number of nodes that bootstrap the cluster. Later nodes join through another node,
     /// possibly with extra flags.
-    founders: usize,
+    initial_members: usize,
     joiners: Vec<(usize, Vec<String>)>,
 }
 
@@ -132,7 +132,7 @@ impl Nodes {
             environment: Vec::new(),
             http_host: "127.0.0.1",
             host,
-            founders: count,
+            initial_members: count,
             joiners: Vec::new(),
         }
     }
@@ -147,8 +147,9 @@ impl Nodes {
 
     /// Returns the `serve` command of one node.
     pub fn command(&self, at: usize) -> Command {
-        let seeds =
-            self.ports[..self.founders].iter().map(|(_, peer)| format!("{}:{peer}", self.host));
+        let seeds = self.ports[..self.initial_members]
+            .iter()
+            .map(|(_, peer)| format!("{}:{peer}", self.host));
         let (http, peer) = self.ports[at];
         let mut command = Command::new(&self.program);
         command
@@ -174,8 +175,8 @@ impl Nodes {
             // This node cannot belong to an existing cluster, so it need not wait to bootstrap.
             command.args(["--found-after-ms", "0"]);
         }
-        match at.checked_sub(self.founders).map(|at| &self.joiners[at]) {
-            None if self.founders == 1 => {
+        match at.checked_sub(self.initial_members).map(|at| &self.joiners[at]) {
+            None if self.initial_members == 1 => {
                 command.args(["--bootstrap-expect", "1", "--seeds"]).args(seeds)
             }
             None => command.args(["--seeds", &seeds.collect::<Vec<_>>().join(",")]),
@@ -196,7 +197,7 @@ impl Nodes {
 
     /// Starts a node that joins the cluster through another one.
     pub fn start_joiner(&mut self, at: usize, via: usize, flags: &[&str]) {
-        self.joiners[at - self.founders] =
+        self.joiners[at - self.initial_members] =
             (via, flags.iter().map(|flag| (*flag).to_owned()).collect());
         self.restart(at);
     }
@@ -289,14 +290,14 @@ impl Nodes {
         method: &str,
         path: &str,
         body: &str,
-    ) -> std::io::Result<Answer> {
-        let answer = http(self.http_port(through), method, path, body)?;
-        let problem = answer.json();
+    ) -> std::io::Result<HttpResponse> {
+        let response = http(self.http_port(through), method, path, body)?;
+        let problem = response.json();
         match problem["leader"].as_u64() {
             Some(leader) if problem["code"] == "not_leader" => {
                 self.change(leader as usize - 1, method, path, body)
             }
-            _ => Ok(answer),
+            _ => Ok(response),
         }
     }
 
@@ -306,7 +307,7 @@ impl Nodes {
         loop {
             let ready = |mode| {
                 http(self.http_port(at), "GET", &format!("/readyz?mode={mode}"), "")
-                    .is_ok_and(|answer| answer.status == 200)
+                    .is_ok_and(|response| response.status == 200)
             };
             if ready("cp") && ready("ap") {
                 return;
@@ -325,7 +326,7 @@ impl Nodes {
     pub fn wait_sure(&self, at: usize) {
         until(&format!("node {} is sure", at + 1), || {
             http(self.http_port(at), "GET", "/v1/cluster", "")
-                .is_ok_and(|answer| answer.json()["ap"]["sure"] == true)
+                .is_ok_and(|response| response.json()["ap"]["sure"] == true)
         });
     }
 
@@ -334,7 +335,7 @@ impl Nodes {
     }
 
     /// Isolates a node from all others. Needs `--enable-faults`.
-    pub fn cut_off(&self, at: usize) {
+    pub fn isolate(&self, at: usize) {
         self.cut_from(at, (0..self.ports.len()).filter(|peer| *peer != at));
     }
 

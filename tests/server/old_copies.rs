@@ -33,8 +33,8 @@ fn put_back(nodes: &mut Nodes, at: usize, copy: &Path) {
 }
 
 fn status(nodes: &Nodes, at: usize) -> Value {
-    let answer = http(nodes.http_port(at), "GET", "/v1/cluster", "");
-    answer.map_or(Value::Null, |answer| answer.json())
+    let response = http(nodes.http_port(at), "GET", "/v1/cluster", "");
+    response.map_or(Value::Null, |response| response.json())
 }
 
 /// Returns the leader and the two followers.
@@ -59,7 +59,7 @@ fn wait_heard(nodes: &Nodes, by: usize, of: usize) {
 fn register(nodes: &Nodes, at: usize, name: &str, owner: &str) -> u16 {
     let body = format!(r#"{{"owner":"{owner}"}}"#);
     http(nodes.http_port(at), "PUT", &format!("/v1/cp/names/{name}"), &body)
-        .map_or(0, |answer| answer.status)
+        .map_or(0, |response| response.status)
 }
 
 fn wait_registered(nodes: &Nodes, at: usize, name: &str, owner: &str) {
@@ -67,7 +67,7 @@ fn wait_registered(nodes: &Nodes, at: usize, name: &str, owner: &str) {
 }
 
 /// Waits until two nodes report and log that they reject each other.
-fn wait_refused(nodes: &Nodes, one: usize, other: usize, why: &str) {
+fn wait_rejected(nodes: &Nodes, one: usize, other: usize, why: &str) {
     for (at, peer) in [(one, other), (other, one)] {
         until(&format!("node {} says {why:?} of node {}", at + 1, peer + 1), || {
             let is_shown = status(nodes, at)["nodes"][peer]["refused"]
@@ -80,8 +80,8 @@ fn wait_refused(nodes: &Nodes, one: usize, other: usize, why: &str) {
 
 fn wait_unready(nodes: &Nodes, at: usize, why: &str) {
     until(&format!("/readyz says {why:?}"), || {
-        let answer = http(nodes.http_port(at), "GET", "/readyz?mode=cp&timeout_ms=300", "");
-        answer.is_ok_and(|answer| answer.status == 503 && answer.body.contains(why))
+        let response = http(nodes.http_port(at), "GET", "/readyz?mode=cp&timeout_ms=300", "");
+        response.is_ok_and(|response| response.status == 503 && response.body.contains(why))
     });
 }
 
@@ -113,7 +113,7 @@ fn t9_a_copy_from_before_the_last_start_elects_no_leader_and_the_advice_works() 
     crash_loop(&mut nodes, b, 10);
     nodes.restart(b);
     nodes.restart(c);
-    wait_refused(&nodes, b, c, &format!("node 2 {OLDER_COPY}"));
+    wait_rejected(&nodes, b, c, &format!("node 2 {OLDER_COPY}"));
     wait_unready(&nodes, b, OLDER_COPY);
     for at in [b, c] {
         assert_eq!(register(&nodes, at, "lock", "bob"), 503);
@@ -121,7 +121,7 @@ fn t9_a_copy_from_before_the_last_start_elects_no_leader_and_the_advice_works() 
     nodes.restart(a);
     until("alice has the name", || register(&nodes, c, "lock", "bob") == 409);
     assert!(!nodes.has_ended(b));
-    wait_refused(&nodes, b, c, "with --replace");
+    wait_rejected(&nodes, b, c, "with --replace");
 
     let endpoint = format!("http://127.0.0.1:{}", nodes.http_port(c));
     let shown = quorate(&["cluster", "--endpoints", &endpoint]);

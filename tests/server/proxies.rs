@@ -70,7 +70,7 @@ fn check_streams(dir: &Path, port: u16) {
     };
     until("a name is registered", || {
         http(port, "PUT", "/v1/cp/names/svc%2Fa", r#"{"owner":"o"}"#)
-            .is_ok_and(|answer| answer.status < 300)
+            .is_ok_and(|response| response.status < 300)
     });
     let (_lock, lock_printed) = start(&["lock", "svc/a", "--", "echo", "my turn"]);
     let (_watch, watch_printed) = start(&["watch", "--initial"]);
@@ -143,8 +143,9 @@ impl Prometheus {
     fn targets(&self) -> Vec<serde_json::Value> {
         let url = format!("http://127.0.0.1:{}/api/v1/targets", self.port);
         let asked = Command::new("curl").args(["-s", &url]).output().unwrap();
-        let answer = serde_json::from_slice::<serde_json::Value>(&asked.stdout).unwrap_or_default();
-        answer["data"]["activeTargets"].as_array().cloned().unwrap_or_default()
+        let response =
+            serde_json::from_slice::<serde_json::Value>(&asked.stdout).unwrap_or_default();
+        response["data"]["activeTargets"].as_array().cloned().unwrap_or_default()
     }
 }
 
@@ -180,7 +181,7 @@ fn prometheus_keeps_its_targets_while_its_server_is_cut_off() {
     };
     nodes.wait_sure(0);
     until("both jobs have the target", || jobs_with_target().len() == 2);
-    nodes.cut_off(0);
+    nodes.isolate(0);
     until("the control has lost the target", || {
         !jobs_with_target().contains(&"trusting".to_owned())
     });

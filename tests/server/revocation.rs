@@ -51,7 +51,13 @@ impl Guarded {
         fs::rename(new, &self.file).unwrap();
     }
 
-    async fn call(&self, by: &Credential, method: &str, path: &str, body: &str) -> raw::Answer {
+    async fn call(
+        &self,
+        by: &Credential,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> raw::HttpResponse {
         raw::send(self.addr, method, path, &[("Authorization", &by.bearer)], body.as_bytes()).await
     }
 

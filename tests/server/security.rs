@@ -89,9 +89,9 @@ async fn livez(port: u16, connector: &TlsConnector) -> io::Result<(u16, Certific
     stream
         .write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         .await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    let status = answer.get(9..12).and_then(|status| status.parse().ok());
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    let status = response.get(9..12).and_then(|status| status.parse().ok());
     Ok((status.ok_or(io::ErrorKind::UnexpectedEof)?, shown))
 }
 
@@ -138,10 +138,13 @@ async fn certificates_are_renewed_while_a_node_runs() {
     assert!(livez(node.port, &distrustful).await.is_err());
     let mut plain = TcpStream::connect(("127.0.0.1", node.port)).await.unwrap();
     plain.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
-    let mut answer = Vec::new();
-    let _ = timeout(SOON, plain.read_to_end(&mut answer)).await.unwrap();
-    let answer = String::from_utf8_lossy(&answer);
-    assert!(answer.starts_with("HTTP/1.1 400") && answer.contains("use https://"), "{answer}");
+    let mut response = Vec::new();
+    let _ = timeout(SOON, plain.read_to_end(&mut response)).await.unwrap();
+    let response = String::from_utf8_lossy(&response);
+    assert!(
+        response.starts_with("HTTP/1.1 400") && response.contains("use https://"),
+        "{response}"
+    );
 }
 
 #[tokio::test]
@@ -193,9 +196,9 @@ async fn request(
     stream
         .write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
         .await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    response
         .get(9..12)
         .and_then(|status| status.parse().ok())
         .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
@@ -433,11 +436,11 @@ fn a_protected_cluster_serves_both_modes_and_rejects_a_foreign_node() {
     loop {
         let here = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
         let there = http(nodes.http_port(2), "GET", "/v1/cluster", "")
-            .map(|answer| answer.json())
+            .map(|response| response.json())
             .unwrap_or_default();
-        let refused =
+        let rejected =
             |status: &serde_json::Value, node: usize| status["nodes"][node]["refused"].is_string();
-        if refused(&here, 2) && here["rejected"]["last"].is_string() && refused(&there, 0) {
+        if rejected(&here, 2) && here["rejected"]["last"].is_string() && rejected(&there, 0) {
             break;
         }
         assert!(begun.elapsed() < SOON, "{here}\n{there}");

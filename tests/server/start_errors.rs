@@ -9,7 +9,7 @@ use test_support::temporary;
 use super::nodes::{Nodes, QUORATE, free_port, http, listing, quorate, stderr};
 
 /// Runs `serve` with these flags until it fails, and returns its exit code and error message.
-fn refused(args: &[&str]) -> (i32, String) {
+fn rejected(args: &[&str]) -> (i32, String) {
     let ports =
         [free_port().to_string(), free_port().to_string()].map(|port| format!("127.0.0.1:{port}"));
     let mut command = Command::new(QUORATE);
@@ -42,7 +42,7 @@ fn a_port_in_use_is_reported_with_the_flag_that_changes_it() {
     let dir = temporary();
     let data = dir.path().join("data").display().to_string();
     for flag in ["--http", "--peer"] {
-        let (code, line) = refused(&[flag, &at, "--data", &data]);
+        let (code, line) = rejected(&[flag, &at, "--data", &data]);
         assert_eq!(code, 3);
         assert!(line.contains(&at) && line.contains(flag), "{line}");
     }
@@ -53,10 +53,10 @@ fn an_unusable_data_directory_is_reported() {
     let dir = temporary();
     let file = dir.path().join("file");
     fs::write(&file, "not a directory").unwrap();
-    let (code, line) = refused(&["--data", &file.join("below").display().to_string()]);
+    let (code, line) = rejected(&["--data", &file.join("below").display().to_string()]);
     assert_eq!(code, 3);
     assert!(line.contains("--data"), "{line}");
-    let (code, line) = refused(&["--data", &file.display().to_string()]);
+    let (code, line) = rejected(&["--data", &file.display().to_string()]);
     assert_eq!(code, 3);
     assert!(line.contains("file is a file, not a directory: choose another --data"), "{line}");
     assert_eq!(fs::read_to_string(&file).unwrap(), "not a directory");
@@ -82,7 +82,7 @@ fn a_directory_of_another_node_cluster_or_layout_is_rejected_and_left_unchanged(
     let (nodes, port) = used();
     let data = nodes.data(0).display().to_string();
     let before = listing(&nodes.data(0));
-    let (code, line) = refused(&["--data", &data, "--name", "other"]);
+    let (code, line) = rejected(&["--data", &data, "--name", "other"]);
     assert_eq!(code, 3);
     assert!(line.contains("belongs to node node-1"), "{line}");
     assert_eq!(listing(&nodes.data(0)), before);
@@ -92,7 +92,7 @@ fn a_directory_of_another_node_cluster_or_layout_is_rejected_and_left_unchanged(
     let format = kept.replace("\"format\": 4", "\"format\": 99");
     assert_ne!(format, kept);
     fs::write(&identity, format).unwrap();
-    let (code, line) = refused(&["--data", &data]);
+    let (code, line) = rejected(&["--data", &data]);
     assert_eq!(code, 3);
     assert!(line.contains("layout 99"), "{line}");
 
@@ -102,7 +102,7 @@ fn a_directory_of_another_node_cluster_or_layout_is_rejected_and_left_unchanged(
         .unwrap()
         .to_owned();
     fs::write(&identity, kept.replace(&cluster, "0123456789abcdef")).unwrap();
-    let (code, line) = refused(&["--data", &data]);
+    let (code, line) = rejected(&["--data", &data]);
     assert_eq!(code, 3);
     assert!(line.contains("cluster"), "{line}");
 
@@ -142,7 +142,7 @@ fn a_damaged_log_stops_the_node_with_an_error_and_nothing_is_wiped() {
     }
     assert!(found > 0);
     let data = nodes.data(0).display().to_string();
-    let (code, line) = refused(&["--data", &data]);
+    let (code, line) = rejected(&["--data", &data]);
     assert_eq!(code, 3, "{line}");
     assert_eq!(line.matches(&data).count(), 1, "the directory is named once: {line}");
     assert!(db.exists());
@@ -182,7 +182,7 @@ fn bad_flags_are_usage_errors() {
 #[test]
 fn two_nodes_do_not_share_one_directory() {
     let nodes = Nodes::start(1, &[]);
-    let (code, line) = refused(&["--data", &nodes.data(0).display().to_string()]);
+    let (code, line) = rejected(&["--data", &nodes.data(0).display().to_string()]);
     assert_eq!(code, 3);
     assert!(line.contains(&nodes.data(0).display().to_string()), "{line}");
     assert_eq!(http(nodes.http_port(0), "GET", "/livez", "").unwrap().status, 200);

@@ -11,9 +11,9 @@ fn unstarted(count: usize) -> Nodes {
 }
 
 fn is_written(nodes: &Nodes, at: usize, name: &str) -> bool {
-    let answer =
+    let response =
         http(nodes.http_port(at), "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#);
-    answer.is_ok_and(|answer| answer.status < 300)
+    response.is_ok_and(|response| response.status < 300)
 }
 
 #[test]

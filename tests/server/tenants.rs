@@ -18,7 +18,7 @@ struct Tenant {
 }
 
 impl Tenant {
-    async fn send(&self, method: &str, path: &str, body: Value) -> raw::Answer {
+    async fn send(&self, method: &str, path: &str, body: Value) -> raw::HttpResponse {
         let headers = [("Authorization", &*format!("Bearer {}", self.token))];
         let path = format!("{path}?timeout_ms=20000");
         raw::send(
@@ -38,7 +38,7 @@ impl Tenant {
     }
 
     /// Registers a name of 16 KB together with a new lease.
-    async fn acquire(&self, mode: &str, name: &str) -> raw::Answer {
+    async fn acquire(&self, mode: &str, name: &str) -> raw::HttpResponse {
         let body = json!({"owner": "o", "ttl_ms": 600_000, "meta": {"x": "x".repeat(16_300)}});
         self.send("PUT", &format!("/v1/{mode}/names/{name}"), body).await
     }

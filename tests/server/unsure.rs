@@ -42,25 +42,25 @@ async fn an_isolated_node_responds_and_reports_everywhere_that_it_is_unsure() {
     assert!(get(0, "/metrics").body.contains("\nquorate_ap_is_sure 1"));
     assert_eq!(get(0, TARGETS).header("quorate-sure"), Some("true"));
 
-    nodes.cut_off(0);
+    nodes.isolate(0);
     assert_eq!(next_event(&mut watch).await, "unsure");
-    let refused = get(0, TARGETS);
-    assert_eq!((refused.status, refused.header("retry-after")), (503, Some("1")), "{refused:?}");
+    let rejected = get(0, TARGETS);
+    assert_eq!((rejected.status, rejected.header("retry-after")), (503, Some("1")), "{rejected:?}");
     assert!(
-        refused.json()["code"] == "unsure" && refused.json()["retryable"] == true,
-        "{refused:?}"
+        rejected.json()["code"] == "unsure" && rejected.json()["retryable"] == true,
+        "{rejected:?}"
     );
     let anyway = format!("{TARGETS}?allow_unsure=true");
     for (path, status) in
         [("/v1/ap/groups/web/members", 200), ("/v1/ap/names/none", 404), (&anyway, 200)]
     {
-        let answer = get(0, path);
+        let response = get(0, path);
         assert_eq!(
-            (answer.status, answer.header("quorate-sure")),
+            (response.status, response.header("quorate-sure")),
             (status, Some("false")),
-            "{answer:?}"
+            "{response:?}"
         );
-        assert_eq!(answer.body.contains("a:80"), status == 200, "{answer:?}");
+        assert_eq!(response.body.contains("a:80"), status == 200, "{response:?}");
     }
     assert_eq!(get(0, "/readyz?mode=ap").status, 200);
     assert!(get(0, "/metrics").body.contains("\nquorate_ap_is_sure 0"));
@@ -85,7 +85,7 @@ async fn an_isolated_node_responds_and_reports_everywhere_that_it_is_unsure() {
     until("the log says so", || nodes.log(0).contains("this node is sure in ap again"));
 
     // This line repeats within a minute, but must be logged, or the log would end with "sure".
-    nodes.cut_off(0);
+    nodes.isolate(0);
     let is_logged =
         |line: &&str| line.contains("this node is unsure in ap") && !line.contains("repeated");
     until("the log says so again", || nodes.log(0).lines().filter(is_logged).count() >= 2);

@@ -45,7 +45,7 @@ fn commands_fail_over_from_an_isolated_or_dead_server_and_lose_no_entry() {
     let watches = [watch, stays, survives];
     watches.iter().for_each(|watch| watch.prints("exists  web  run:1"));
 
-    nodes.cut_off(0);
+    nodes.isolate(0);
     let majority_shows_all = |from: usize| {
         for port in &servers[from..] {
             assert_eq!(shown(*port, &paths), paths.len(), "at port {port}");
@@ -150,7 +150,7 @@ fn commands_that_stop_just_after_a_partition_leave_nothing_on_either_side() {
     until("all are shown", || servers.iter().all(|port| shown(*port, &paths) == paths.len()));
     nodes.wait_all_sure();
 
-    nodes.cut_off(0);
+    nodes.isolate(0);
     holders.iter().for_each(|holder| holder.signal(Signal::TERM));
     until("all have ended", || holders.iter_mut().all(|holder| !holder.is_running()));
     assert_eq!(servers.map(|port| shown(port, &paths)), [0, 0]);
@@ -213,14 +213,14 @@ fn commands_with_one_endpoint_warn_once_each_time_that_it_loses_its_majority() {
     watch.prints("web  join:1");
     let warning = format!("quorate: warning: http://127.0.0.1:{port} cannot reach a majority");
     let warnings = || [&join, &watch].map(|command| command.printed().matches(&warning).count());
-    nodes.cut_off(0);
+    nodes.isolate(0);
     until("both have warned", || warnings() == [1, 1]);
     let at_majority = || shown(nodes.http_port(1), &["groups/web/members/join:1"]);
     until("several keep-alives have not reached the majority", || at_majority() == 0);
     nodes.heal(0);
     nodes.wait_sure(0);
     assert_eq!(warnings(), [1, 1]);
-    nodes.cut_off(0);
+    nodes.isolate(0);
     until("both have warned again", || warnings() == [2, 2]);
 }
 

@@ -19,7 +19,7 @@ use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
 use crate::safety::{Coverage, RaftSafety};
 
 pub const POLL_PERIOD: Duration = Duration::from_millis(50);
-pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Configure = Arc<dyn Fn(&mut Config) + Send + Sync>;
 
@@ -33,7 +33,7 @@ pub struct Cluster {
     pub client: Client,
     configure: Configure,
     /// The number of initial nodes, which are also the seed nodes.
-    founders: NodeId,
+    initial_members: NodeId,
     safety: Arc<Mutex<RaftSafety>>,
 }
 
@@ -102,9 +102,9 @@ impl Node {
 
     pub async fn is_ready(&self, mode: Option<Mode>) -> bool {
         self.caller
-            .call(Call::ready(mode), &CallOptions::with_timeout(CALL_TIMEOUT))
+            .call(Call::ready(mode), &CallOptions::with_timeout(REQUEST_TIMEOUT))
             .await
-            .is_ok_and(|answer| answer.ready)
+            .is_ok_and(|response| response.ready)
     }
 
     /// Waits until the node serves `mode`, or both modes for `None`. Fails if its process exits.
@@ -144,8 +144,8 @@ impl Cluster {
         configure: impl Fn(&mut Config) + Send + Sync + 'static,
     ) -> Self {
         let safety = Arc::default();
-        let founders = count as NodeId;
-        let nodes = (1..=founders)
+        let initial_members = count as NodeId;
+        let nodes = (1..=initial_members)
             .map(|id| (id, Node::new(simulation, test, id, &safety)))
             .collect::<BTreeMap<_, _>>();
         let client = client_of(
@@ -157,7 +157,7 @@ impl Cluster {
             nodes,
             client,
             configure: Arc::new(configure),
-            founders,
+            initial_members,
             safety,
         }
     }
@@ -179,7 +179,7 @@ impl Cluster {
                 .await
                 .with_context(|| format!("node {id} does not serve"))?;
             let status = || async {
-                node.caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await
+                node.caller.call(Call::cluster(), &CallOptions::with_timeout(REQUEST_TIMEOUT)).await
             };
             while !status()
                 .await
@@ -203,8 +203,10 @@ impl Cluster {
     /// Like `start`, with other settings for this one start.
     pub fn start_with(&self, id: NodeId, configure: impl FnOnce(&mut Config)) {
         let node = &self.nodes[&id];
-        let seeds =
-            self.nodes.range(..=self.founders).map(|(_, node)| node.peer_address().to_string());
+        let seeds = self
+            .nodes
+            .range(..=self.initial_members)
+            .map(|(_, node)| node.peer_address().to_string());
         let seeds = seeds.collect::<Vec<_>>().join(",");
         let ip = node.machine.ip();
         let peer = node.peer_address();
@@ -213,7 +215,7 @@ impl Cluster {
         );
         let flags = format!(
             "{flags} --bootstrap-expect={} --found-after-ms=0 --memory=1GiB",
-            self.founders
+            self.initial_members
         );
         let mut config = Config::try_from(Flags::parse_from(flags.split(' ')).serve).unwrap();
         (self.configure)(&mut config);

@@ -12,7 +12,7 @@ use quorate_referee::{BrokenLinks, FaultKinds, Verdict};
 use tokio::time::sleep;
 
 use self::Trial::{Failing, Lifecycle, Outages, Referee, Script};
-use crate::cluster::{CALL_TIMEOUT, Cluster};
+use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::failover::{Failover, LeaderFault};
 use crate::machines::simulate;
 use crate::run::Run;
@@ -199,10 +199,10 @@ impl Trial {
 fn all_failures(run: Run) -> Vec<String> {
     let Some(judged) = run.judged else { return Vec::from_iter(run.failure) };
     let broken = judged.findings[0]
-        .promises
+        .guarantees
         .iter()
-        .filter(|it| it.promised && it.verdict == Verdict::Violated);
-    broken.map(|promise| promise.id.to_string()).collect()
+        .filter(|it| it.guaranteed && it.verdict == Verdict::Violated);
+    broken.map(|guarantee| guarantee.id.to_string()).collect()
 }
 
 /// Runs a script on the cluster of a scenario, without the referee. Returns its failure, if any.
@@ -234,7 +234,7 @@ async fn power_failure_after_one_write(cluster: &Arc<Cluster>) -> anyhow::Result
     cluster.client.call(Call::execute(Mode::Cp, &register)).await?;
     sleep(Duration::from_secs(1)).await;
 
-    cluster.nodes.values().for_each(|node| node.machine.cut_power());
+    cluster.nodes.values().for_each(|node| node.machine.fail_power());
     sleep(Duration::from_secs(1)).await;
     cluster.nodes.keys().for_each(|id| cluster.start(*id));
     // Raft's safety is checked after every step, at each node that has started.
@@ -288,7 +288,7 @@ impl<'a> Claimant<'a> {
     /// Makes one attempt to register the name.
     async fn claim(&mut self) -> anyhow::Result<()> {
         let caller = &self.cluster.nodes[&self.node].caller;
-        let options = CallOptions::with_timeout(CALL_TIMEOUT);
+        let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
         let lease = Some(self.lease.clone());
         let name = "the-job".parse()?;
         let owner = self.lease.as_str().parse()?;
@@ -316,7 +316,7 @@ impl<'a> Claimant<'a> {
         let keep_alive = Call::keep_alive(Mode::Ap, &self.lease, self.token.as_slice(), &[]);
         let reply = self.cluster.nodes[&self.node]
             .caller
-            .call(keep_alive, &CallOptions::with_timeout(CALL_TIMEOUT))
+            .call(keep_alive, &CallOptions::with_timeout(REQUEST_TIMEOUT))
             .await?;
         Ok(reply.is_ok_and(|kept| {
             kept.lost.is_empty() && kept.ended.is_empty() && kept.unconfirmed.is_empty()

@@ -8,7 +8,7 @@ use quorate_api::{Action, FailureReason, LeaseId, Meta, Mode, Outcome};
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{CALL_TIMEOUT, Cluster, POLL_PERIOD};
+use crate::cluster::{Cluster, POLL_PERIOD, REQUEST_TIMEOUT};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of concurrent writers. Together their requests are larger than a small reserve.
@@ -51,7 +51,7 @@ fn meta(len: usize) -> Meta {
 async fn execute(caller: &Caller, mode: Mode, action: &Action) -> Option<Outcome> {
     loop {
         match caller
-            .call(Call::execute(mode, action), &CallOptions::with_timeout(CALL_TIMEOUT))
+            .call(Call::execute(mode, action), &CallOptions::with_timeout(REQUEST_TIMEOUT))
             .await
         {
             Ok(reply) => return Some(reply.value),

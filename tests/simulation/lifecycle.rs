@@ -105,9 +105,11 @@ pub fn run(seed: u64, flaws: &[&str]) -> Ending<()> {
 /// Registers new names at one machine, and fails if there is evidence of a second cluster.
 async fn observe(nodes: Arc<Nodes>, id: NodeId, observations: Arc<Mutex<Observations>>) {
     let request = async |method: &'static str, path: String, body: &'static str| {
-        let response =
-            tokio::time::timeout(Duration::from_secs(1), nodes.try_call(id, method, &path, body))
-                .await;
+        let response = tokio::time::timeout(
+            Duration::from_secs(1),
+            nodes.try_request(id, method, &path, body),
+        )
+        .await;
         response
             .ok()?
             .filter(|response| response.status < 300)?
@@ -213,7 +215,7 @@ impl Operator {
                         .collect();
                     self.nodes.set_links(&BrokenLinks { cut, ..BrokenLinks::default() });
                 }
-                12 => self.nodes.machine(id).cut_power(),
+                12 => self.nodes.machine(id).fail_power(),
                 13 if may_lose_disk && self.is_empty(id).await => {
                     may_lose_disk = false;
                     self.nodes.wipe(id);
@@ -229,7 +231,7 @@ impl Operator {
     async fn is_empty(&self, id: NodeId) -> bool {
         let machine = self.nodes.machine(id);
         machine.is_alive()
-            && self.nodes.try_call(id, "GET", "/livez", "").await.is_some()
+            && self.nodes.try_request(id, "GET", "/livez", "").await.is_some()
             && serde_json::from_slice::<serde_json::Value>(
                 &machine.read_file("/data/identity.json"),
             )
@@ -292,7 +294,7 @@ impl Operator {
             1 => self.run_copies().await,
             _ => {
                 let new = self.unused.remove(0);
-                self.nodes.machine(old).cut_power();
+                self.nodes.machine(old).fail_power();
                 self.servers.retain(|id| *id != old);
                 self.servers.push(new);
                 self.nodes.set_dns(self.servers.clone());
@@ -318,7 +320,7 @@ impl Operator {
     async fn wait_until_all_are_ready(&self) {
         for id in &self.servers {
             until(&format!("machine {id} is ready"), async || {
-                let Some(response) = self.nodes.try_call(*id, "GET", "/readyz", "").await else {
+                let Some(response) = self.nodes.try_request(*id, "GET", "/readyz", "").await else {
                     return false;
                 };
                 let advice = response.body.split_once("run `quorate cluster remove ");

@@ -166,7 +166,7 @@ async fn kill_and_partition(
                 nodes.kill(server);
                 nodes.start(server);
             }
-            _ => nodes.cut_off(server),
+            _ => nodes.isolate(server),
         }
     }
 }

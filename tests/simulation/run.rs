@@ -66,7 +66,7 @@ impl Run {
             .first()
             .filter(|findings| findings.verdict == Verdict::Unknown)?;
         let open =
-            findings.promises.iter().find(|it| it.promised && it.verdict == Verdict::Unknown);
+            findings.guarantees.iter().find(|it| it.guaranteed && it.verdict == Verdict::Unknown);
         Some(open.map_or_else(
             || findings.doubts.join("; "),
             |open| format!("{}: {}", open.id, open.detail),
@@ -168,9 +168,9 @@ async fn reset_connections(simulation: &Simulation) -> RunSet {
 
 fn violation(judged: &JudgedRuns) -> Option<String> {
     let broken = judged.findings[0]
-        .promises
+        .guarantees
         .iter()
-        .find(|it| it.promised && it.verdict == Verdict::Violated)?;
+        .find(|it| it.guaranteed && it.verdict == Verdict::Violated)?;
     Some(format!(
         "{}: {}",
         broken.id,

@@ -10,10 +10,10 @@ use futures_util::future::join_all;
 use quorate_api::{DiskFault, Mode, NodeId};
 use quorate_client::{Call, CallOptions};
 use quorate_referee::internals::systems::{
-    Guarantees, RegistryClient, default_promises, open_watch, read_conflicts, read_view,
+    ConsistencyOptions, RegistryClient, default_guarantees, open_watch, read_conflicts, read_view,
 };
 use quorate_referee::{
-    Abilities, ActionName, BrokenLinks, Conflict, CorruptionOutcome, Promises, Reach, Running,
+    Abilities, ActionName, BrokenLinks, Conflict, CorruptionOutcome, Guarantees, Reach, Running,
     System, SystemClient, View, Watcher,
 };
 use rand::RngExt;
@@ -102,8 +102,8 @@ impl System for SimulatedSystem {
         self.mode.as_str()
     }
 
-    fn promises(&self) -> Promises {
-        default_promises(self.mode)
+    fn guarantees(&self) -> Guarantees {
+        default_guarantees(self.mode)
     }
 
     fn abilities(&self) -> Abilities {
@@ -129,7 +129,7 @@ impl Running for SimulatedSystem {
         Box::new(RegistryClient::new(
             self.cluster.nodes[&node].caller.clone(),
             self.mode,
-            Guarantees::default(),
+            ConsistencyOptions::default(),
         ))
     }
 
@@ -150,10 +150,10 @@ impl Running for SimulatedSystem {
         let options = CallOptions::with_timeout(deadline - Instant::now());
         let probes =
             self.cluster.nodes[&node].caller.call(Call::probe(PROBE_TIMEOUT), &options).await?;
-        let answered = probes
+        let responded = probes
             .into_iter()
-            .filter_map(|(member, answers)| self.cluster.node_of(member).filter(|_| answers));
-        Ok(Reach { fully: answered.collect(), ..Reach::default() })
+            .filter_map(|(member, responses)| self.cluster.node_of(member).filter(|_| responses));
+        Ok(Reach { fully: responded.collect(), ..Reach::default() })
     }
 
     fn runs(&self, node: NodeId) -> bool {
@@ -168,7 +168,7 @@ impl Running for SimulatedSystem {
             let _ = timeout(HANDSHAKE_TIME, node.terminate()).await;
         }
         if self.is_likely(3) {
-            node.machine.cut_power();
+            node.machine.fail_power();
         }
         node.machine.kill();
         Ok(())
@@ -181,7 +181,7 @@ impl Running for SimulatedSystem {
             self.cluster.start(id);
             let syncs = lock(&self.random).random_range(0..SYNCS_BEFORE_CRASH_MAX);
             node.machine.block_syncs_after(syncs).await;
-            node.machine.cut_power();
+            node.machine.fail_power();
         }
         self.disconnect(id);
         self.cluster.start(id);
@@ -195,8 +195,8 @@ impl Running for SimulatedSystem {
         Ok(join_all(blocking).await.into_iter().filter(|is_blocked| *is_blocked).count())
     }
 
-    async fn cut_power(&self, node: NodeId) -> anyhow::Result<()> {
-        self.cluster.nodes[&node].machine.cut_power();
+    async fn fail_power(&self, node: NodeId) -> anyhow::Result<()> {
+        self.cluster.nodes[&node].machine.fail_power();
         Ok(())
     }
 

@@ -8,14 +8,14 @@ use tokio::net::TcpStream;
 
 /// A parsed response. A JSON body has its trailing newline removed.
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     /// Lower-case names.
     pub headers: BTreeMap<String, String>,
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(String::as_str)
     }
@@ -35,19 +35,19 @@ impl Answer {
 }
 
 /// Sends raw bytes, and reads one response until the connection closes.
-pub async fn exchange(addr: SocketAddr, bytes: &[u8]) -> Answer {
+pub async fn exchange(addr: SocketAddr, bytes: &[u8]) -> HttpResponse {
     let mut stream = TcpStream::connect(addr).await.unwrap();
     // The server may reject the request and close the connection before reading the body.
     let _ = stream.write_all(bytes).await;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut piece = [0; 16 * 1024];
-    while !is_whole(&answer) {
+    while !is_whole(&response) {
         match stream.read(&mut piece).await {
             Ok(0) | Err(_) => break,
-            Ok(n) => answer.extend_from_slice(&piece[..n]),
+            Ok(n) => response.extend_from_slice(&piece[..n]),
         }
     }
-    parse(&answer)
+    parse(&response)
 }
 
 /// Sends one request with this body and these headers. Adds `Host` and `Content-Length`.
@@ -57,7 +57,7 @@ pub async fn send(
     path: &str,
     headers: &[(&str, &str)],
     body: &[u8],
-) -> Answer {
+) -> HttpResponse {
     let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n");
     for (name, value) in headers {
         head += &format!("{name}: {value}\r\n");
@@ -70,16 +70,16 @@ pub async fn send(
     exchange(addr, &bytes).await
 }
 
-fn is_whole(answer: &[u8]) -> bool {
-    let Some(end) = answer.windows(4).position(|four| four == b"\r\n\r\n") else { return false };
-    let head = String::from_utf8_lossy(&answer[..end]).to_ascii_lowercase();
+fn is_whole(response: &[u8]) -> bool {
+    let Some(end) = response.windows(4).position(|four| four == b"\r\n\r\n") else { return false };
+    let head = String::from_utf8_lossy(&response[..end]).to_ascii_lowercase();
     let length =
         head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
-    length.is_some_and(|length| answer.len() >= end + 4 + length)
+    length.is_some_and(|length| response.len() >= end + 4 + length)
 }
 
-fn parse(answer: &[u8]) -> Answer {
-    let text = String::from_utf8_lossy(answer);
+fn parse(response: &[u8]) -> HttpResponse {
+    let text = String::from_utf8_lossy(response);
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let mut lines = head.lines();
     let status =
@@ -95,7 +95,7 @@ fn parse(answer: &[u8]) -> Answer {
         }
         false => body,
     };
-    Answer {
+    HttpResponse {
         status: status.unwrap_or_else(|| panic!("no answer: {text:?}")),
         headers,
         body: body.to_owned(),

@@ -23,11 +23,11 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
 from . import background
-from .answers import error_rank
 from .bindings import Binding
 from .connection import Endpoint, Request, segment
 from .entry import Entry, Token
 from .errors import Error
+from .responses import error_rank
 
 if TYPE_CHECKING:
     from .client import Client

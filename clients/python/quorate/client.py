@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
-from .answers import TITLES, UNREADABLE, Reply, error_rank, failure, problem
 from .config import Config
 from .connection import Endpoint, Health, Origin, Request, TransportError, segment, tls_context
 from .election import Election
@@ -20,6 +19,7 @@ from .entry import Entry, Meta, Token, member_path, name_path
 from .errors import Error, LeaseLost, NoAnswer, Refused
 from .group import Group
 from .lease import LEASE_GONE, Lease
+from .responses import TITLES, UNREADABLE, Reply, error_rank, failure, problem
 from .semaphore import Semaphore
 from .shards import Shards
 from .validity import now

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Callable, TypeVar
 from urllib.parse import unquote
 
 from . import background
-from .answers import KeepAliveResult, Reply
 from .background import log
 from .bindings import Binding, Bindings
 from .broadcast import Broadcast
@@ -29,6 +28,7 @@ from .endpoints import SEARCH_TIMEOUT, SEARCH_WAIT_MAX
 from .entry import Entry, Meta, Token, copy_meta, entry_path, is_older, member_path, name_path
 from .errors import Error, LeaseLost, Refused
 from .losses import closed, end_process, entry_lost, expired
+from .responses import KeepAliveResult, Reply
 from .validity import KEEP_ALIVE_PERIOD_MAX, KEEP_ALIVES, Validity, now
 
 if TYPE_CHECKING:

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from . import aio
-from .answers import UNREADABLE, failure, problem
 from .background import log
 from .connection import Endpoint, EventStream, Health, Request, TransportError
 from .entry import Change, Entry, Event
+from .responses import UNREADABLE, failure, problem
 
 if TYPE_CHECKING:
     from .client import Client

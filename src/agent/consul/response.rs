@@ -52,8 +52,8 @@ impl ApiError {
     }
 
     /// Returns the error for a server's response that does not match the request.
-    pub fn unexpected(answer: &impl Debug) -> Self {
-        Self::new(500, format!("a server's response does not match the request: {answer:?}"))
+    pub fn unexpected(response: &impl Debug) -> Self {
+        Self::new(500, format!("a server's response does not match the request: {response:?}"))
     }
 
     /// Returns whether the same request may succeed later.
@@ -62,7 +62,7 @@ impl ApiError {
     }
 
     /// Returns whether a program has asked for something that the agent lacks or forbids.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_rejection(&self) -> bool {
         matches!(self.status, 400 | 403 | 405 | 409 | 413 | 501)
     }
 

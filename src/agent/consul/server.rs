@@ -56,12 +56,12 @@ async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, api: &Arc
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_LEN_MAX)
         .title_case_headers(true);
-    let service = service_fn(|request| Box::pin(answer(api.clone(), admission.clone(), request)));
+    let service = service_fn(|request| Box::pin(respond(api.clone(), admission.clone(), request)));
     // An error affects only this client, and hyper has already responded to it if possible.
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
-async fn answer(
+async fn respond(
     api: Arc<ConsulApi>,
     admission: Arc<Admission>,
     request: Request<Incoming>,
@@ -74,12 +74,12 @@ async fn answer(
         if uri.path().starts_with("/v1/agent/") && uri.path().ends_with("/register") {
             // A distinct message, so that it is not suppressed as a repetition of other rejections.
             tracing::warn!(path = uri.path(), %error, "a registration has failed");
-        } else if error.is_refusal() {
+        } else if error.is_rejection() {
             tracing::warn!(%method, path = uri.path(), %error, "a request was rejected");
         }
         error.into_response()
     });
-    api.metrics.consul_answers.get_or_create(&[("status", response.status().as_u16())]).inc();
+    api.metrics.consul_responses.get_or_create(&[("status", response.status().as_u16())]).inc();
 
     let sent = response.body_mut().send_over(admission.clone());
     if response.body().is_long() {

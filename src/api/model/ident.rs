@@ -315,7 +315,7 @@ const EXPONENT_NUMBER_LEN_MAX: usize = 30;
 /// and stream that contains it. Returns the text without white space, preserving all digits of
 /// numbers and the order of keys.
 pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentError> {
-    let refuse = |why| Err(IdentError::Malformed { what, why });
+    let reject = |why| Err(IdentError::Malformed { what, why });
     let mut compact = String::with_capacity(json.len());
     let mut rest = json.trim_ascii_start();
     let mut depth = 0_usize;
@@ -323,12 +323,12 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
         let (token, after) = rest.split_at(token_len(first, rest));
         match first {
             '{' | '[' if depth == JSON_DEPTH_MAX => {
-                return refuse("may nest objects and arrays at most 32 levels deep");
+                return reject("may nest objects and arrays at most 32 levels deep");
             }
             '{' | '[' => depth += 1,
             '}' | ']' => depth = depth.saturating_sub(1),
             '-' | '0'..='9' if !is_portable_number(token) => {
-                return refuse(
+                return reject(
                     "has a number that is too large for a double, or longer than 100 characters \
                      (30 with an exponent): send it as a string",
                 );
@@ -340,7 +340,7 @@ pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentErro
     }
     match serde_json::from_str::<serde_json::Value>(json) {
         Ok(_) => Ok(compact),
-        Err(_) => refuse(
+        Err(_) => reject(
             "contains something that JSON parsers reject, such as an unpaired surrogate (\\ud800)",
         ),
     }

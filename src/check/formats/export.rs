@@ -148,9 +148,9 @@ fn f(call: &RegisterCall) -> &'static str {
 }
 
 /// Returns the value of a call. A read has the result, if `answered` is true.
-fn value(call: &RegisterCall, answered: bool) -> String {
+fn value(call: &RegisterCall, responded: bool) -> String {
     match (&call.op, &call.result) {
-        (RegisterOp::Read, Some(RegisterRet::Read(read))) if answered => format!("{read:?}"),
+        (RegisterOp::Read, Some(RegisterRet::Read(read))) if responded => format!("{read:?}"),
         (RegisterOp::Read, _) => "nil".to_owned(),
         (RegisterOp::Write(written), _) => format!("{written:?}"),
         (RegisterOp::Cas(old, new), _) => format!("[{old:?} {new:?}]"),

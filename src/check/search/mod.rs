@@ -1,16 +1,16 @@
 //! Decides whether a history of calls is linearizable: whether each call can have taken effect at
 //! one instant between its invocation and its return.
 //!
-//! A history is split by key, because it is linearizable exactly if each key's part is (Horn &
+//! A history is split by key, because it is linearizable if and only if each key's part is (Horn &
 //! Kroening 2015, *Faster linearizability checking via P-compositionality*). Nothing here reads a
 //! clock. In reading order:
 //!
 //! - `history`: the form in which the engines read the calls
 //! - `cached_spec`: numbers the states of a specification, and computes each step once
-//! - `race`: two engines search for an explanation, and the first result counts; `budget`
-//!   stops them
-//! - `dfs`, the engine that explains linearizable histories quickly
-//! - `frontier`, the engine that refutes others quickly
+//! - `race`: runs two engines that search for a valid order, and takes the first result
+//! - `budget`: limits the search
+//! - `dfs`: the engine that is fast when a history is linearizable
+//! - `frontier`: the engine that is fast when it is not
 //! - `open_sets`: the data structures with which the engines memoise visited configurations
 //! - `minimise`: reduces a violation to a few calls
 
@@ -67,18 +67,18 @@ impl CheckResult {
 pub struct Counterexample {
     /// Key of the object, if the history was split by key.
     pub key: Option<String>,
-    /// Index of the call whose return is the first event that no order explains.
+    /// Index of the call at whose return the history stops being linearizable.
     pub call: usize,
     /// The time at which `call` returned.
     pub at: u64,
-    /// States that were possible just before that event, at most [`STATES_SHOWN_MAX`]. Empty if
-    /// there were too many to list.
+    /// States that were possible just before `call` returned, at most [`STATES_SHOWN_MAX`]. Empty
+    /// if there were too many to list.
     pub states_before: Vec<String>,
     /// Calls that contradict each other, in the order of their invocations, as indexes into the
     /// checked slice. `call` is one of them.
     pub calls: Vec<usize>,
-    /// True if `calls` contradict each other from every state that the search reached, not only
-    /// from the initial one.
+    /// True if `calls` contradict each other regardless of which visited state they start in, and
+    /// not only when they start in the initial state.
     pub from_any_state: bool,
     /// The violation in one sentence.
     pub reason: String,

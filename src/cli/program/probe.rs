@@ -19,7 +19,7 @@ pub const NAME: &str = "signal-probe";
 /// How long to wait for a sender that signals processes one at a time, as systemd does.
 const SENDER_TIME: Duration = Duration::from_millis(20);
 /// A probe that does not respond within this time is assumed to be stopped.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the probe remembers a signal. An older signal must not be mistaken for a new one.
 const MEMORY: Duration = Duration::from_secs(1);
 
@@ -45,13 +45,13 @@ impl Probe {
 
     fn ask(&self, number: c_int) -> io::Result<bool> {
         let mut socket = &self.socket;
-        let mut answer = [0];
-        socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+        let mut response = [0];
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         socket.write_all(&[number as u8])?;
         let mut was_stopped = false;
         loop {
-            match socket.read_exact(&mut answer) {
-                Ok(()) => return Ok(answer == [1] && !(was_stopped && number == libc::SIGCONT)),
+            match socket.read_exact(&mut response) {
+                Ok(()) => return Ok(response == [1] && !(was_stopped && number == libc::SIGCONT)),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     signals::send(self.pid, libc::SIGCONT);
                     was_stopped = true;

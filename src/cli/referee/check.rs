@@ -121,14 +121,14 @@ fn recheck(dir: &Path, out: &Path, explain: bool) -> Exit {
         }
     };
     for found in judged.findings.iter().filter(|_| explain) {
-        for promise in &found.promises {
-            let verdict = promise.verdict.as_str();
-            let not = if promise.promised { "" } else { " (not claimed)" };
-            eprintln!("{}: {}: {verdict}{not}: {}", found.system, promise.id, promise.detail);
-            promise
+        for guarantee in &found.guarantees {
+            let verdict = guarantee.verdict.as_str();
+            let not = if guarantee.guaranteed { "" } else { " (not claimed)" };
+            eprintln!("{}: {}: {verdict}{not}: {}", found.system, guarantee.id, guarantee.detail);
+            guarantee
                 .evidence()
                 .iter()
-                .filter(|_| promise.promised)
+                .filter(|_| guarantee.guaranteed)
                 .for_each(|line| eprintln!("  {line}"));
         }
     }

@@ -155,7 +155,7 @@ fn entry(CurrentGrant { grant, .. }: &CurrentGrant, newest: &CurrentGrant) -> En
         lease: grant.lease.clone(),
         token: Token::Ap(grant.token()),
         revision: revision(newest.changed()),
-        node: grant.id.run.node,
+        node: grant.id.incarnation.node,
         since: grant.since,
         hidden: false,
     }

@@ -22,8 +22,9 @@ impl RankFlaw {
     ) -> Option<&'a CurrentGrant> {
         match self {
             Self::FirstCome => held.next(),
-            Self::Remote(me) => held
-                .min_by_key(|held| (held.grant.id.run.node == me, Rank::of(policy, &held.grant))),
+            Self::Remote(me) => held.min_by_key(|held| {
+                (held.grant.id.incarnation.node == me, Rank::of(policy, &held.grant))
+            }),
         }
     }
 }

@@ -15,7 +15,7 @@ use super::charges::MapCharges;
 use super::entries::{GrantSlot, ShownEntry};
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
-use super::version_vector::{Fingerprint, OpId, Run};
+use super::version_vector::{Fingerprint, Incarnation, OpId};
 use super::visibility::Visibility;
 
 /// Totals of the visible entries.
@@ -70,7 +70,7 @@ pub struct GrantTable {
     pub changes: u64,
     names: BTreeMap<Name, GrantSlot>,
     groups: BTreeMap<Group, GroupMembers>,
-    by_run: BTreeMap<Run, BTreeMap<u64, Arc<Grant>>>,
+    by_incarnation: BTreeMap<Incarnation, BTreeMap<u64, Arc<Grant>>>,
     by_lease: BTreeMap<LeaseId, BoundGrants>,
     /// Leases with grants and without timers, each with the operation that created it, if known.
     pub(super) orphaned: BTreeMap<LeaseId, Option<OpId>>,
@@ -79,7 +79,7 @@ pub struct GrantTable {
     totals: ShownTotals,
     pub(super) charges: MapCharges,
     /// Orphaned leases that were revoked, with the process that removes their grants.
-    pub revoked: BTreeMap<LeaseId, Run>,
+    pub revoked: BTreeMap<LeaseId, Incarnation>,
     /// Leases whose state has changed, with the last grant that was recounted since.
     stale_leases: BTreeMap<LeaseId, Bound<(Holder, OpId)>>,
     /// How many more grants may be recounted before the next [`GrantTable::limit_recounts`]. `None`
@@ -124,7 +124,7 @@ impl GrantTable {
     }
 
     pub fn get(&self, id: OpId) -> Option<&Arc<Grant>> {
-        self.by_run.get(&id.run)?.get(&id.number)
+        self.by_incarnation.get(&id.incarnation)?.get(&id.number)
     }
 
     /// Returns a grant with its latest metadata change.
@@ -150,7 +150,7 @@ impl GrantTable {
         lease: &LeaseId,
         cursor: Option<&str>,
     ) -> impl Iterator<Item = &CurrentGrant> {
-        let least = OpId { run: Run { node: 0, bits: 0 }, number: 0 };
+        let least = OpId { incarnation: Incarnation { node: 0, bits: 0 }, number: 0 };
         let first = cursor.and_then(lease::first_after).map(|holder| (holder, least));
         let first = first.as_ref().map_or(Bound::Unbounded, Bound::Included);
         let bound =
@@ -176,8 +176,8 @@ impl GrantTable {
     pub fn insert(&mut self, held: CurrentGrant) {
         let grant = Arc::clone(&held.grant);
         let former = self
-            .by_run
-            .entry(grant.id.run)
+            .by_incarnation
+            .entry(grant.id.incarnation)
             .or_default()
             .insert(grant.id.number, Arc::clone(&grant));
         assert!(former.is_none(), "a grant is added once");
@@ -201,10 +201,10 @@ impl GrantTable {
 
     /// Removes a grant. Returns whether it was there.
     pub fn remove(&mut self, id: OpId) -> bool {
-        let Some(run) = self.by_run.get_mut(&id.run) else { return false };
-        let Some(grant) = run.remove(&id.number) else { return false };
-        if run.is_empty() {
-            self.by_run.remove(&id.run);
+        let Some(incarnation) = self.by_incarnation.get_mut(&id.incarnation) else { return false };
+        let Some(grant) = incarnation.remove(&id.number) else { return false };
+        if incarnation.is_empty() {
+            self.by_incarnation.remove(&id.incarnation);
         }
         if let Some(lease) = &grant.lease
             && let Some(bound) = self.by_lease.get_mut(lease)
@@ -234,7 +234,10 @@ impl GrantTable {
 
         let changed = CurrentGrant::new(Arc::clone(&current.grant), Some(change));
         let grant = Arc::clone(&changed.grant);
-        self.by_run.entry(id.run).or_default().insert(id.number, Arc::clone(&grant));
+        self.by_incarnation
+            .entry(id.incarnation)
+            .or_default()
+            .insert(id.number, Arc::clone(&grant));
         self.change_slot(&grant.holder, |slot, charges| {
             if let Some(held) = slot.held.iter_mut().find(|held| held.grant.id == id) {
                 charges.remove_grant(held);
@@ -393,7 +396,7 @@ impl GrantTable {
 /// Checks for test builds.
 impl GrantTable {
     pub(super) fn len(&self) -> usize {
-        self.by_run.values().map(BTreeMap::len).sum()
+        self.by_incarnation.values().map(BTreeMap::len).sum()
     }
 
     pub(super) fn slots(&self) -> impl Iterator<Item = &GrantSlot> {
@@ -422,7 +425,7 @@ impl GrantTable {
         assert_eq!(leased, bound.collect(), "keys and leases have the same grants");
         let has_empty_part = self.slots().any(|slot| slot.held.is_empty())
             || self.groups.values().any(|members| members.slots.is_empty())
-            || self.by_run.values().any(BTreeMap::is_empty)
+            || self.by_incarnation.values().any(BTreeMap::is_empty)
             || self.by_lease.values().any(|bound| bound.all.is_empty());
         assert!(!has_empty_part, "no index has an empty part");
         let orphaned =

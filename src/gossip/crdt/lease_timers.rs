@@ -11,7 +11,7 @@ use std::sync::Arc;
 use quorate_api::{CredentialName, LeaseId, Page};
 use serde::{Deserialize, Serialize};
 
-use super::version_vector::{ID_LEN, OpId, Run, Stamp};
+use super::version_vector::{ID_LEN, Incarnation, OpId, Stamp};
 
 /// One node's timer for a lease. Its fields never change: keep-alives move a deadline that only
 /// that node knows.
@@ -59,16 +59,16 @@ pub const VIEW_LEN_MAX: usize = 1_000;
 #[derive(Clone, Debug, Default)]
 pub struct TimerTable {
     by_lease: BTreeMap<LeaseId, Vec<Arc<LeaseTimer>>>,
-    by_run: BTreeMap<Run, TimersOfRun>,
+    by_incarnation: BTreeMap<Incarnation, IncarnationTimers>,
     /// The leases of each credential, with how many timers each has.
     by_credential: BTreeMap<CredentialName, BTreeMap<LeaseId, usize>>,
     /// For each process, the TTL and timer number up to which its timers are hidden. All timers of
     /// an unlisted process are hidden, because they may have expired long ago.
-    hidden_upto: BTreeMap<Run, (u64, u64)>,
+    hidden_upto: BTreeMap<Incarnation, (u64, u64)>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct TimersOfRun {
+struct IncarnationTimers {
     by_number: BTreeMap<u64, Arc<LeaseTimer>>,
     by_ttl: BTreeSet<(u64, u64)>,
 }
@@ -76,13 +76,13 @@ struct TimersOfRun {
 impl TimerTable {
     /// Adds a timer, unless it already exists.
     pub fn insert(&mut self, timer: Arc<LeaseTimer>) {
-        let OpId { run, number } = timer.id;
-        let of_run = self.by_run.entry(run).or_default();
-        if of_run.by_number.contains_key(&number) {
+        let OpId { incarnation, number } = timer.id;
+        let of_incarnation = self.by_incarnation.entry(incarnation).or_default();
+        if of_incarnation.by_number.contains_key(&number) {
             return;
         }
-        of_run.by_number.insert(number, Arc::clone(&timer));
-        of_run.by_ttl.insert((timer.ttl_ms, number));
+        of_incarnation.by_number.insert(number, Arc::clone(&timer));
+        of_incarnation.by_ttl.insert((timer.ttl_ms, number));
         if let Some(credential) = &timer.credential {
             *self
                 .by_credential
@@ -99,11 +99,11 @@ impl TimerTable {
 
     /// Removes a timer, if it exists.
     pub fn remove(&mut self, id: OpId) -> Option<Arc<LeaseTimer>> {
-        let of_run = self.by_run.get_mut(&id.run)?;
-        let timer = of_run.by_number.remove(&id.number)?;
-        of_run.by_ttl.remove(&(timer.ttl_ms, id.number));
-        if of_run.by_number.is_empty() {
-            self.by_run.remove(&id.run);
+        let of_incarnation = self.by_incarnation.get_mut(&id.incarnation)?;
+        let timer = of_incarnation.by_number.remove(&id.number)?;
+        of_incarnation.by_ttl.remove(&(timer.ttl_ms, id.number));
+        if of_incarnation.by_number.is_empty() {
+            self.by_incarnation.remove(&id.incarnation);
         }
         if let Some(leases) =
             timer.credential.as_ref().and_then(|credential| self.by_credential.get_mut(credential))
@@ -136,7 +136,7 @@ impl TimerTable {
     }
 
     pub fn get(&self, id: OpId) -> Option<&Arc<LeaseTimer>> {
-        self.by_run.get(&id.run)?.by_number.get(&id.number)
+        self.by_incarnation.get(&id.incarnation)?.by_number.get(&id.number)
     }
 
     /// Returns all leases that have timers, in byte order of their ids.
@@ -158,26 +158,29 @@ impl TimerTable {
     }
 
     /// Returns the processes that have timers.
-    pub fn runs(&self) -> impl Iterator<Item = Run> + '_ {
-        self.by_run.keys().copied()
+    pub fn incarnations(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.by_incarnation.keys().copied()
     }
 
-    pub fn has_run(&self, run: Run) -> bool {
-        self.by_run.contains_key(&run)
+    pub fn has_incarnation(&self, incarnation: Incarnation) -> bool {
+        self.by_incarnation.contains_key(&incarnation)
     }
 
     /// Returns the timers of one process, in the order in which they are hidden.
-    pub fn of_run(&self, run: Run) -> impl Iterator<Item = &Arc<LeaseTimer>> {
-        let timers = self.by_run.get(&run).into_iter();
+    pub fn of_incarnation(
+        &self,
+        incarnation: Incarnation,
+    ) -> impl Iterator<Item = &Arc<LeaseTimer>> {
+        let timers = self.by_incarnation.get(&incarnation).into_iter();
         timers.flat_map(|timers| timers.by_ttl.iter().map(|(_, number)| &timers.by_number[number]))
     }
 
     pub fn is_active(&self, timer: &LeaseTimer) -> bool {
-        (timer.ttl_ms, timer.id.number) > self.threshold(timer.id.run)
+        (timer.ttl_ms, timer.id.number) > self.threshold(timer.id.incarnation)
     }
 
-    fn threshold(&self, run: Run) -> (u64, u64) {
-        self.hidden_upto.get(&run).copied().unwrap_or((u64::MAX, u64::MAX))
+    fn threshold(&self, incarnation: Incarnation) -> (u64, u64) {
+        self.hidden_upto.get(&incarnation).copied().unwrap_or((u64::MAX, u64::MAX))
     }
 
     pub fn state(&self, lease: &LeaseId) -> LeaseState {
@@ -189,21 +192,25 @@ impl TimerTable {
     }
 
     /// Returns the TTL up to which the timers of a process are hidden.
-    pub fn hidden_ttl(&self, run: Run) -> u64 {
-        self.threshold(run).0
+    pub fn hidden_ttl(&self, incarnation: Incarnation) -> u64 {
+        self.threshold(incarnation).0
     }
 
     /// Moves the threshold of a process towards a TTL, which hides or shows a batch of timers.
     /// Returns the leases of these timers, and whether this was the last batch.
-    pub fn set_hidden_ttl(&mut self, run: Run, ttl_ms: u64) -> (Vec<LeaseId>, bool) {
-        let former = self.threshold(run);
+    pub fn set_hidden_ttl(
+        &mut self,
+        incarnation: Incarnation,
+        ttl_ms: u64,
+    ) -> (Vec<LeaseId>, bool) {
+        let former = self.threshold(incarnation);
         let wanted = (ttl_ms, u64::MAX);
         if former == wanted {
             return (Vec::new(), true);
         }
         // Set the threshold even if there are no timers, because some may arrive later.
-        let none = TimersOfRun::default();
-        let timers = self.by_run.get(&run).unwrap_or(&none);
+        let none = IncarnationTimers::default();
+        let timers = self.by_incarnation.get(&incarnation).unwrap_or(&none);
         let between = timers
             .by_ttl
             .range((Excluded(former.min(wanted)), Included(former.max(wanted))))
@@ -218,13 +225,15 @@ impl TimerTable {
         });
         let leases =
             changed.iter().map(|(_, number)| timers.by_number[number].lease.clone()).collect();
-        self.hidden_upto.insert(run, next);
+        self.hidden_upto.insert(incarnation, next);
         (leases, next == wanted)
     }
 
     /// Forgets credentials without timers, and processes that have neither timers nor heartbeats.
-    pub fn forget_idle(&mut self, is_heard_of: impl Fn(Run) -> bool) {
-        self.hidden_upto.retain(|run, _| self.by_run.contains_key(run) || is_heard_of(*run));
+    pub fn forget_idle(&mut self, is_heard_of: impl Fn(Incarnation) -> bool) {
+        self.hidden_upto.retain(|incarnation, _| {
+            self.by_incarnation.contains_key(incarnation) || is_heard_of(*incarnation)
+        });
         self.by_credential.retain(|_, leases| !leases.is_empty());
     }
 }

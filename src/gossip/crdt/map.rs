@@ -15,7 +15,7 @@ use super::losses::{LossRecord, LossRecords};
 use super::operation::{
     CurrentGrant, Grant, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
 };
-use super::version_vector::{ClosedRuns, OpId, Run, VersionVector};
+use super::version_vector::{ClosedIncarnations, Incarnation, OpId, VersionVector};
 use super::visibility::Visibility;
 
 /// Maximum size of a map whose invariants are checked. Without a limit, tests with many entries
@@ -39,7 +39,7 @@ pub struct ReplicatedMap {
     pub(crate) grants: GrantTable,
     pub(crate) timers: TimerTable,
     pub(crate) records: LossRecords,
-    pub(crate) closed: ClosedRuns,
+    pub(crate) closed: ClosedIncarnations,
     /// The version of the state whose pages are being merged.
     pub(super) merging: VersionVector,
     /// Leases after this one are in pages that have not been merged yet. `None` if there are no
@@ -156,7 +156,7 @@ impl ReplicatedMap {
     /// Applies an operation exactly once, and only after all earlier operations of its incarnation.
     pub(crate) fn apply(&mut self, operation: &Operation) -> ApplyResult {
         let id = operation.id();
-        let last = self.version.get(id.run);
+        let last = self.version.get(id.incarnation);
         // During a merge, a late operation must not restore a grant that a page has removed.
         if id.number <= last || self.merging.covers(id) {
             return ApplyResult::Before;
@@ -164,7 +164,7 @@ impl ReplicatedMap {
         if id.number != last + 1 {
             return ApplyResult::Gap;
         }
-        self.version.raise(id.run, id.number);
+        self.version.raise(id.incarnation, id.number);
         self.grants.changes += 1;
         let removed_early = self.early_removes.remove(&id);
         let unseen = self.early_unseen.remove(&id).unwrap_or_default();
@@ -213,13 +213,15 @@ impl ReplicatedMap {
                 grants.iter().chain(timers).for_each(|removed| self.remove(*removed));
                 let left =
                     leases.into_iter().filter(|lease| self.grants.orphaned.contains_key(lease));
-                self.grants.revoked.extend(left.map(|lease| (lease, id.run)));
+                self.grants.revoked.extend(left.map(|lease| (lease, id.incarnation)));
             }
             Operation::Acknowledge { stamp, loser, record } => {
                 self.records.acknowledge(*loser, *record, stamp.id, &self.version);
             }
             Operation::RemoveUnseen { grant, .. } => self.remove_unseen(grant.clone()),
-            Operation::CloseRuns { stamp, runs } => self.closed.add(*stamp, runs.clone()),
+            Operation::CloseRuns { stamp, incarnations } => {
+                self.closed.add(*stamp, incarnations.clone())
+            }
         }
         ApplyResult::Now
     }
@@ -311,8 +313,8 @@ impl ReplicatedMap {
 
     /// Updates one batch of a process's timers, hiding those up to this TTL and activating the
     /// others. Returns whether this was the last batch.
-    pub(crate) fn hide_timers(&mut self, run: Run, ttl_ms: u64) -> bool {
-        let (leases, is_done) = self.timers.set_hidden_ttl(run, ttl_ms);
+    pub(crate) fn hide_timers(&mut self, incarnation: Incarnation, ttl_ms: u64) -> bool {
+        let (leases, is_done) = self.timers.set_hidden_ttl(incarnation, ttl_ms);
         leases.iter().for_each(|lease| self.update_lease(lease));
         is_done
     }

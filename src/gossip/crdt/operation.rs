@@ -49,7 +49,7 @@ pub enum Operation {
     /// (protocol A14).
     CloseRuns {
         stamp: Stamp,
-        runs: Arc<VersionVector>,
+        incarnations: Arc<VersionVector>,
     },
 }
 
@@ -280,7 +280,7 @@ impl Operation {
                 ID_LEN * timers.len() + more
             }
             Operation::Acknowledge { .. } => 2 * ID_LEN,
-            Operation::CloseRuns { runs, .. } => runs.len() * ID_LEN,
+            Operation::CloseRuns { incarnations, .. } => incarnations.len() * ID_LEN,
             Operation::RemoveUnseen { grant, .. } => {
                 let key = match &grant.key {
                     GrantKey::Name(name) => name.as_str().len(),

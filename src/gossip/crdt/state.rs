@@ -15,7 +15,7 @@ use super::lease_timers::LeaseTimer;
 use super::losses::{EarlyAck, LossRecord};
 use super::map::ReplicatedMap;
 use super::operation::{CurrentGrant, Grant, MetaChange, UnseenGrant};
-use super::version_vector::{OpId, Run, Stamp, VersionVector};
+use super::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 
 /// The approximate size of a key in memory and in a page, excluding data that is new to the
 /// receiver.
@@ -54,7 +54,7 @@ pub struct MapDelta {
     /// Timers that the receiver had not applied.
     pub timers: Vec<Arc<LeaseTimer>>,
     /// Other current grants and timers, by number.
-    pub known: Vec<(Run, Vec<u64>)>,
+    pub known: Vec<(Incarnation, Vec<u64>)>,
     /// Timers that the sender has not applied: they arrived with the end of another timer.
     pub early_timers: Vec<Arc<LeaseTimer>>,
     /// Metadata changes that the receiver had not applied, for grants that it knows.
@@ -156,9 +156,9 @@ impl ReplicatedMap {
             page.early_acks = self.records.early_acks.values().copied().collect();
             page.closed = self.closed.0.clone().into_iter().collect();
         }
-        let mut known = BTreeMap::<Run, Vec<u64>>::new();
+        let mut known = BTreeMap::<Incarnation, Vec<u64>>::new();
         let mut bytes = 0;
-        let mut add_known = |id: OpId| known.entry(id.run).or_default().push(id.number);
+        let mut add_known = |id: OpId| known.entry(id.incarnation).or_default().push(id.number);
         for (key, item) in self.items_after(after.as_ref()) {
             bytes += KEY_BYTES;
             match item {
@@ -277,9 +277,9 @@ impl ReplicatedMap {
             closed,
             ..
         } = page;
-        closed.into_iter().for_each(|(stamp, runs)| self.closed.add(stamp, runs));
-        let known = known.iter().flat_map(|(run, numbers)| {
-            numbers.iter().map(|number| OpId { run: *run, number: *number })
+        closed.into_iter().for_each(|(stamp, incarnations)| self.closed.add(stamp, incarnations));
+        let known = known.iter().flat_map(|(incarnation, numbers)| {
+            numbers.iter().map(|number| OpId { incarnation: *incarnation, number: *number })
         });
         let theirs = known
             .chain(fresh.iter().map(|(grant, _)| grant.id))

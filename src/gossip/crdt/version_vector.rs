@@ -15,19 +15,19 @@ use serde::{Deserialize, Serialize};
 pub const ID_LEN: usize = 20;
 /// Maximum number of incarnations in a list of closed ones, and maximum number of lists retained.
 /// Together they fit in one frame.
-pub const CLOSED_RUNS_MAX: usize = 20_000;
+pub const CLOSED_INCARNATIONS_MAX: usize = 20_000;
 const CLOSED_LISTS_MAX: usize = 16;
 
 /// An incarnation: one lifetime of a node's process. The ordering of incarnations is arbitrary, not
 /// chronological.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Run {
+pub struct Incarnation {
     pub node: NodeId,
     /// 64 random bits, drawn when the process began.
     pub bits: u64,
 }
 
-impl fmt::Display for Run {
+impl fmt::Display for Incarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:x}.{:x}", self.node, self.bits)
     }
@@ -37,33 +37,42 @@ impl fmt::Display for Run {
 /// operation that added it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpId {
-    pub run: Run,
+    pub incarnation: Incarnation,
     pub number: u64,
 }
 
 impl OpId {
     /// Returns the fencing token of the grant with this id and timestamp.
     pub fn token(self, hlc: u64) -> ApToken {
-        ApToken { hlc, node: self.run.node, run: self.run.bits, number: self.number }
+        ApToken {
+            hlc,
+            node: self.incarnation.node,
+            run: self.incarnation.bits,
+            number: self.number,
+        }
     }
 
     /// Returns the id of the grant that a token names.
     pub fn of(token: &ApToken) -> Self {
-        Self { run: Run { node: token.node, bits: token.run }, number: token.number }
+        Self {
+            incarnation: Incarnation { node: token.node, bits: token.run },
+            number: token.number,
+        }
     }
 
     /// Parses what [`Display`](fmt::Display) wrote, and nothing else.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.').map(|part| u64::from_str_radix(part, 16).ok());
         let mut next = || parts.next().flatten();
-        let id = Self { run: Run { node: next()?, bits: next()? }, number: next()? };
+        let id =
+            Self { incarnation: Incarnation { node: next()?, bits: next()? }, number: next()? };
         (parts.next().is_none() && id.to_string() == text).then_some(id)
     }
 }
 
 impl fmt::Display for OpId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:x}", self.run, self.number)
+        write!(f, "{}.{:x}", self.incarnation, self.number)
     }
 }
 
@@ -79,7 +88,7 @@ pub struct Stamp {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct VersionVector {
-    runs: BTreeMap<Run, u64>,
+    incarnations: BTreeMap<Incarnation, u64>,
     /// The cached text form, which every response carries in a header.
     #[serde(skip)]
     text: OnceLock<Revision>,
@@ -87,7 +96,7 @@ pub struct VersionVector {
 
 impl PartialEq for VersionVector {
     fn eq(&self, other: &Self) -> bool {
-        self.runs == other.runs
+        self.incarnations == other.incarnations
     }
 }
 
@@ -95,59 +104,60 @@ impl Eq for VersionVector {}
 
 impl VersionVector {
     /// Returns the highest operation number of an incarnation, or 0.
-    pub fn get(&self, run: Run) -> u64 {
-        self.runs.get(&run).copied().unwrap_or(0)
+    pub fn get(&self, incarnation: Incarnation) -> u64 {
+        self.incarnations.get(&incarnation).copied().unwrap_or(0)
     }
 
     pub fn is_empty(&self) -> bool {
-        self.runs.is_empty()
+        self.incarnations.is_empty()
     }
 
     /// Returns the number of incarnations in the vector.
     pub fn len(&self) -> usize {
-        self.runs.len()
+        self.incarnations.len()
     }
 
     pub fn covers(&self, id: OpId) -> bool {
-        id.number <= self.get(id.run)
+        id.number <= self.get(id.incarnation)
     }
 
     pub fn covers_all(&self, other: &VersionVector) -> bool {
-        other.runs.iter().all(|(run, number)| *number <= self.get(*run))
+        other.incarnations.iter().all(|(incarnation, number)| *number <= self.get(*incarnation))
     }
 
     /// Finds the first incarnation in which `other` is ahead, and returns its last operation in
     /// `other`.
     pub fn first_missing(&self, other: &VersionVector) -> Option<OpId> {
-        let mut missing = other.iter().filter(|(run, number)| *number > self.get(*run));
-        missing.next().map(|(run, number)| OpId { run, number })
+        let mut missing =
+            other.iter().filter(|(incarnation, number)| *number > self.get(*incarnation));
+        missing.next().map(|(incarnation, number)| OpId { incarnation, number })
     }
 
-    fn runs_mut(&mut self) -> &mut BTreeMap<Run, u64> {
+    fn incarnations_mut(&mut self) -> &mut BTreeMap<Incarnation, u64> {
         self.text.take();
-        &mut self.runs
+        &mut self.incarnations
     }
 
     /// Sets this vector to the element-wise maximum of the two.
     pub fn merge(&mut self, other: &VersionVector) {
-        other.iter().for_each(|(run, number)| self.raise(run, number));
+        other.iter().for_each(|(incarnation, number)| self.raise(incarnation, number));
     }
 
     /// Raises the number of one incarnation to at least `number`.
-    pub fn raise(&mut self, run: Run, number: u64) {
-        let mine = self.runs_mut().entry(run).or_insert(0);
+    pub fn raise(&mut self, incarnation: Incarnation, number: u64) {
+        let mine = self.incarnations_mut().entry(incarnation).or_insert(0);
         *mine = (*mine).max(number);
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (Run, u64)> + '_ {
-        self.runs.iter().map(|(run, number)| (*run, *number))
+    pub fn iter(&self) -> impl Iterator<Item = (Incarnation, u64)> + '_ {
+        self.incarnations.iter().map(|(incarnation, number)| (*incarnation, *number))
     }
 
     /// Returns a hash that is the same on every node.
     pub fn hash(&self) -> u64 {
         let mut hash = Fingerprint::default();
-        for (run, number) in &self.runs {
-            for part in [run.node, run.bits, *number] {
+        for (incarnation, number) in &self.incarnations {
+            for part in [incarnation.node, incarnation.bits, *number] {
                 hash.add(&part.to_le_bytes());
             }
         }
@@ -155,7 +165,7 @@ impl VersionVector {
     }
 
     /// Returns the vector as a revision, which is opaque to clients.
-    pub(crate) fn revision(&self, closed: &ClosedRuns) -> Revision {
+    pub(crate) fn revision(&self, closed: &ClosedIncarnations) -> Revision {
         let write = || {
             let short = closed.last_in(self).map(|closed| self.differences_from(closed));
             let bytes = postcard::to_stdvec(short.as_ref().unwrap_or(self))
@@ -169,19 +179,20 @@ impl VersionVector {
     fn differences_from(&self, other: &VersionVector) -> Self {
         let mut differences = Self::default();
         let mut theirs = other.iter().peekable();
-        for (run, number) in self.iter() {
-            while let Some((lacking, _)) = theirs.next_if(|(next, _)| *next < run) {
+        for (incarnation, number) in self.iter() {
+            while let Some((lacking, _)) = theirs.next_if(|(next, _)| *next < incarnation) {
                 differences.raise(lacking, 0);
             }
-            if theirs.next_if(|(next, _)| *next == run) != Some((run, number)) {
-                differences.raise(run, number);
+            if theirs.next_if(|(next, _)| *next == incarnation) != Some((incarnation, number)) {
+                differences.raise(incarnation, number);
             }
         }
         theirs.for_each(|(lacking, _)| differences.raise(lacking, 0));
         differences
     }
 
-    /// Parses the text of a [revision](Self::revision). [`ClosedRuns::expand`] adds the rest.
+    /// Parses the text of a [revision](Self::revision). [`ClosedIncarnations::expand`] adds the
+    /// rest.
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
         let (version, rest) = postcard::take_from_bytes::<VersionVector>(&bytes).ok()?;
@@ -189,11 +200,11 @@ impl VersionVector {
     }
 }
 
-impl FromIterator<(Run, u64)> for VersionVector {
-    fn from_iter<I: IntoIterator<Item = (Run, u64)>>(pairs: I) -> Self {
+impl FromIterator<(Incarnation, u64)> for VersionVector {
+    fn from_iter<I: IntoIterator<Item = (Incarnation, u64)>>(pairs: I) -> Self {
         let mut version = VersionVector::default();
-        for (run, number) in pairs {
-            version.raise(run, number);
+        for (incarnation, number) in pairs {
+            version.raise(incarnation, number);
         }
         version
     }
@@ -203,11 +214,11 @@ impl FromIterator<(Run, u64)> for VersionVector {
 /// A14). A revision that covers such an operation contains only the incarnations in which it
 /// differs from the list.
 #[derive(Clone, Debug, Default)]
-pub struct ClosedRuns(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
+pub struct ClosedIncarnations(pub(super) BTreeMap<Stamp, Arc<VersionVector>>);
 
-impl ClosedRuns {
-    pub fn add(&mut self, stamp: Stamp, runs: Arc<VersionVector>) {
-        self.0.insert(stamp, runs);
+impl ClosedIncarnations {
+    pub fn add(&mut self, stamp: Stamp, incarnations: Arc<VersionVector>) {
+        self.0.insert(stamp, incarnations);
         if self.0.len() > CLOSED_LISTS_MAX {
             self.0.pop_first();
         }
@@ -215,13 +226,17 @@ impl ClosedRuns {
 
     /// Returns the last list whose operation the vector covers.
     pub fn last_in(&self, version: &VersionVector) -> Option<&VersionVector> {
-        self.0.iter().rev().find(|(stamp, _)| version.covers(stamp.id)).map(|(_, runs)| &**runs)
+        self.0
+            .iter()
+            .rev()
+            .find(|(stamp, _)| version.covers(stamp.id))
+            .map(|(_, incarnations)| &**incarnations)
     }
 
     /// Expands a shortened revision to the full vector. This node must cover the revision.
     pub fn expand(&self, short: &VersionVector) -> VersionVector {
         let mut whole = self.last_in(short).cloned().unwrap_or_default();
-        whole.runs_mut().extend(short.iter());
+        whole.incarnations_mut().extend(short.iter());
         whole
     }
 }
@@ -258,15 +273,17 @@ mod tests {
 
     #[test]
     fn a_version_vector_round_trips_through_text() {
-        let version: VersionVector =
-            [(Run { node: 1, bits: u64::MAX }, 7), (Run { node: 300, bits: 0 }, u64::MAX)]
-                .into_iter()
-                .collect();
-        let none = ClosedRuns::default();
+        let version: VersionVector = [
+            (Incarnation { node: 1, bits: u64::MAX }, 7),
+            (Incarnation { node: 300, bits: 0 }, u64::MAX),
+        ]
+        .into_iter()
+        .collect();
+        let none = ClosedIncarnations::default();
         let Revision::Ap(text) = version.revision(&none) else { panic!("an ap revision") };
         assert_eq!(VersionVector::parse(&text), Some(version.clone()));
         let mut more = version.clone();
-        more.raise(Run { node: 2, bits: 1 }, 3);
+        more.raise(Incarnation { node: 2, bits: 1 }, 3);
         assert_ne!(more.revision(&none), version.revision(&none));
         assert_eq!(VersionVector::parse("!!"), None);
         assert_eq!(VersionVector::parse(&format!("{text}AAAA")), None);
@@ -274,7 +291,7 @@ mod tests {
 
     #[test]
     fn an_operation_id_round_trips_through_text() {
-        let id = OpId { run: Run { node: 3, bits: 0xabc }, number: 12 };
+        let id = OpId { incarnation: Incarnation { node: 3, bits: 0xabc }, number: 12 };
         assert_eq!(OpId::parse(&id.to_string()), Some(id));
         for text in ["", "1.2", "1.2.3.4", "01.2.3", "+1.2.3", "x.2.3"] {
             assert_eq!(OpId::parse(text), None, "{text}");

@@ -27,9 +27,9 @@ fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
         }
         let kept = world.keep(through(round), &lease);
         let begun = world.now_ms;
-        if let Err(refusal) = kept {
+        if let Err(rejection) = kept {
             return Err(format!(
-                "seed {seed}: round {round} through {}: {refusal:?}",
+                "seed {seed}: round {round} through {}: {rejection:?}",
                 through(round)
             ));
         }
@@ -104,7 +104,7 @@ fn a5_the_lease_of_a_previous_incarnation_wins_no_conflict_across_a_bridge() {
     };
     assert!((0..5).all(|seed| losers(seed, None).is_empty()));
     assert!(
-        (0..5).any(|seed| losers(seed, Some(LeaseFlaw::KeepsFormerRun)) == ["new"]),
+        (0..5).any(|seed| losers(seed, Some(LeaseFlaw::KeepsFormerIncarnation)) == ["new"]),
         "the injected bug is detected"
     );
 }
@@ -126,5 +126,9 @@ fn a1_the_leases_of_a_restarted_peer_are_shown_across_a_bridge_after_a_full_part
         world.owners("x")
     };
     assert_eq!(owners(None), vec![Some("o".to_owned()); 3]);
-    assert_eq!(owners(Some(LeaseFlaw::KeepsFormerRun))[1], None, "the injected bug is detected");
+    assert_eq!(
+        owners(Some(LeaseFlaw::KeepsFormerIncarnation))[1],
+        None,
+        "the injected bug is detected"
+    );
 }

@@ -15,17 +15,17 @@ use crate::crdt::operation::{
     Defeat, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
 };
 use crate::crdt::state::{MapDelta, StateKey};
-use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 use crate::message::{
     Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
 };
 
 /// Raise this together with the server's constant, whose tests require that version's golden file.
 const PROTOCOL_VERSION: u16 = 2;
-const RUN: Run = Run { node: 1, bits: 300 };
+const INCARNATION: Incarnation = Incarnation { node: 1, bits: 300 };
 
 fn id(number: u64) -> OpId {
-    OpId { run: RUN, number }
+    OpId { incarnation: INCARNATION, number }
 }
 
 fn stamp(number: u64) -> Stamp {
@@ -33,7 +33,7 @@ fn stamp(number: u64) -> Stamp {
 }
 
 fn version(last: u64) -> VersionVector {
-    VersionVector::from_iter([(RUN, last), (Run { node: 2, bits: 400 }, 3)])
+    VersionVector::from_iter([(INCARNATION, last), (Incarnation { node: 2, bits: 400 }, 3)])
 }
 
 fn grant() -> Arc<Grant> {
@@ -88,7 +88,7 @@ fn operations() -> Vec<(&'static str, Operation)> {
         },
         Acknowledge => Operation::Acknowledge { stamp, loser: id(6), record: id(7) },
         RemoveUnseen => Operation::RemoveUnseen { stamp, grant: unseen() },
-        CloseRuns => Operation::CloseRuns { stamp, runs: version(8).into() },
+        CloseRuns => Operation::CloseRuns { stamp, incarnations: version(8).into() },
     })
 }
 
@@ -101,7 +101,7 @@ fn state() -> MapDelta {
         upto: Some(StateKey::Name(text("z"))),
         fresh: vec![(grant(), Some(change(9)))],
         timers: vec![timer(5)],
-        known: vec![(RUN, vec![2, 3])],
+        known: vec![(INCARNATION, vec![2, 3])],
         early_timers: vec![timer(31)],
         metas: vec![(id(2), change(10))],
         records: vec![LossRecord { stamp: stamp(7), defeat: defeat(), acknowledged: Some(id(8)) }],
@@ -115,8 +115,8 @@ fn state() -> MapDelta {
 
 /// Returns a message of each kind.
 fn messages() -> Vec<(&'static str, Message)> {
-    let ping = Ping { run: 400, sent_ms: 7_000 };
-    let heartbeat = Heartbeat { run: RUN, age_ms: 150, is_direct: true, last: 20 };
+    let ping = Ping { incarnation: 400, sent_ms: 7_000 };
+    let heartbeat = Heartbeat { incarnation: INCARNATION, age_ms: 150, is_direct: true, last: 20 };
     let removal =
         Operation::Remove { stamp: stamp(9), grants: vec![id(4)], reason: RemoveReason::Given };
     let all = operations().into_iter().map(|(_, operation)| operation).collect();
@@ -141,7 +141,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         },
         GreetingOfNextVersion => Message::GreetingOfNextVersion,
         Compare => Message::Compare { hash: version(20).hash() },
-        Vector => Message::Vector { version: version(20), answer: true },
+        Vector => Message::Vector { version: version(20), wants_reply: true },
         Pull => Message::Pull { id: 77, version: version(3), part: PullPart::Since(version(20)) },
         Operations => Message::Operations(page),
         State => Message::State(StatePage { id: 77, delta: Box::new(state()), hlc: 2_000 }),

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use quorate_api::{LeaseId, NodeId, Outcome, Refusal, Token};
 
 use super::world::{SimConfig, World, granted, unregister};
-use crate::crdt::version_vector::{ClosedRuns, OpId, Run, Stamp, VersionVector};
+use crate::crdt::version_vector::{ClosedIncarnations, Incarnation, OpId, Stamp, VersionVector};
 use crate::message::{Message, PullPart};
 
 pub fn stored_names(world: &World, node: NodeId) -> usize {
@@ -107,9 +107,10 @@ fn a14_revisions_do_not_grow_with_restarts_and_mean_the_same_everywhere() {
 #[test]
 fn a14_removals_of_grants_that_never_arrive_are_bounded_and_dropped_with_their_incarnation() {
     let mut world = World::new(1, 3, SimConfig::default());
-    let run = world.nodes[&1].run();
-    let end =
-        |number| world.execute(2, unregister("x", Some(Token::Ap(OpId { run, number }.token(1)))));
+    let incarnation = world.nodes[&1].incarnation();
+    let end = |number| {
+        world.execute(2, unregister("x", Some(Token::Ap(OpId { incarnation, number }.token(1)))))
+    };
     let refused = (100..5_100)
         .map(end)
         .filter(|end| matches!(end, Outcome::Refused(Refusal::TokenStale { .. })));
@@ -144,9 +145,12 @@ fn an_operation_whose_predecessor_is_lost_does_not_turn_every_push_into_a_pull()
 }
 
 fn vectors() -> impl Strategy<Value = VersionVector> {
-    let runs = prop::collection::vec((0..6u64, 1..3u64), 0..8);
-    runs.prop_map(|runs| {
-        runs.into_iter().map(|(bits, number)| (Run { node: 2, bits }, number)).collect()
+    let incarnations = prop::collection::vec((0..6u64, 1..3u64), 0..8);
+    incarnations.prop_map(|incarnations| {
+        incarnations
+            .into_iter()
+            .map(|(bits, number)| (Incarnation { node: 2, bits }, number))
+            .collect()
     })
 }
 
@@ -157,10 +161,10 @@ proptest! {
         list in vectors(),
         last in 0..2u64,
     ) {
-        let id = OpId { run: Run { node: 1, bits: 1 }, number: 1 };
-        let mut closed = ClosedRuns::default();
+        let id = OpId { incarnation: Incarnation { node: 1, bits: 1 }, number: 1 };
+        let mut closed = ClosedIncarnations::default();
         closed.add(Stamp { hlc: 1, id }, list.into());
-        version.raise(id.run, last);
+        version.raise(id.incarnation, last);
         let read =
             closed.expand(&VersionVector::parse(&version.revision(&closed).to_string()).unwrap());
         prop_assert!(read.covers_all(&version) && version.covers_all(&read));

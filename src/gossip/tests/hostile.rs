@@ -15,7 +15,7 @@ use crate::crdt::operation::{
     Defeat, Grant, GrantKey, Lineage, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
 };
 use crate::crdt::state::{MapDelta, StateKey};
-use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 use crate::effects::Effect;
 use crate::message::{
     Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
@@ -28,7 +28,7 @@ struct Liar<'a> {
     rng: &'a mut StdRng,
     /// The operations that the receiver has applied. It accepts a lie that is consistent with them.
     version: VersionVector,
-    me: Run,
+    me: Incarnation,
     now_ms: u64,
     pull: u64,
 }
@@ -39,11 +39,11 @@ impl Liar<'_> {
         odd[self.rng.random_range(0..odd.len())]
     }
 
-    fn run(&mut self) -> Run {
-        let known = self.version.iter().map(|(run, _)| run).collect::<Vec<_>>();
+    fn incarnation(&mut self) -> Incarnation {
+        let known = self.version.iter().map(|(incarnation, _)| incarnation).collect::<Vec<_>>();
         match self.rng.random_range(0..8) {
-            0 => Run { node: self.me.node, bits: self.rng.random_range(0..5) },
-            1 => Run { node: self.any(), bits: self.rng.random_range(0..5) },
+            0 => Incarnation { node: self.me.node, bits: self.rng.random_range(0..5) },
+            1 => Incarnation { node: self.any(), bits: self.rng.random_range(0..5) },
             2 | 3 => self.me,
             _ if known.is_empty() => self.me,
             _ => known[self.rng.random_range(0..known.len())],
@@ -51,14 +51,14 @@ impl Liar<'_> {
     }
 
     fn id(&mut self) -> OpId {
-        let run = self.run();
-        let last = self.version.get(run);
+        let incarnation = self.incarnation();
+        let last = self.version.get(incarnation);
         let number = match self.rng.random_range(0..4) {
             0 => self.any(),
             1 => last.saturating_sub(self.rng.random_range(0..3)),
             _ => last.saturating_add(self.rng.random_range(1..3)),
         };
-        OpId { run, number }
+        OpId { incarnation, number }
     }
 
     fn stamp(&mut self) -> Stamp {
@@ -149,7 +149,7 @@ impl Liar<'_> {
                 };
                 Operation::EndTimers { stamp, timers: self.many(Self::id), reason }
             }
-            8 => Operation::CloseRuns { stamp, runs: self.version().into() },
+            8 => Operation::CloseRuns { stamp, incarnations: self.version().into() },
             7 => Operation::Acknowledge { stamp, loser: self.id(), record: self.id() },
             _ => {
                 let grant = UnseenGrant {
@@ -165,12 +165,12 @@ impl Liar<'_> {
     fn version(&mut self) -> VersionVector {
         let truth =
             if self.rng.random_bool(0.5) { self.version.clone() } else { VersionVector::default() };
-        let more = self.many(|liar| (liar.run(), liar.any()));
+        let more = self.many(|liar| (liar.incarnation(), liar.any()));
         truth.iter().chain(more).collect()
     }
 
     fn state(&mut self) -> MapDelta {
-        let numbers = |liar: &mut Self| (liar.run(), liar.many(Self::any));
+        let numbers = |liar: &mut Self| (liar.incarnation(), liar.many(Self::any));
         let mut state = MapDelta {
             version: self.version(),
             receiver: if self.rng.random_bool(0.8) { self.version.clone() } else { self.version() },
@@ -206,7 +206,7 @@ impl Liar<'_> {
 
     fn heartbeats(&mut self) -> Vec<Heartbeat> {
         self.many(|liar| Heartbeat {
-            run: liar.run(),
+            incarnation: liar.incarnation(),
             age_ms: liar.any(),
             is_direct: liar.rng.random(),
             last: liar.any(),
@@ -216,8 +216,8 @@ impl Liar<'_> {
     /// Returns a ping, which mostly looks like one that the receiver has just sent.
     fn ping(&mut self) -> Ping {
         match self.rng.random_bool(0.8) {
-            true => Ping { run: self.me.bits, sent_ms: self.now_ms },
-            false => Ping { run: self.any(), sent_ms: self.any() },
+            true => Ping { incarnation: self.me.bits, sent_ms: self.now_ms },
+            false => Ping { incarnation: self.any(), sent_ms: self.any() },
         }
     }
 
@@ -232,7 +232,7 @@ impl Liar<'_> {
                 side: SideId { nodes: self.any(), epoch: id },
             },
             5 => Message::Compare { hash: self.any() },
-            6 => Message::Vector { version: self.version(), answer: true },
+            6 => Message::Vector { version: self.version(), wants_reply: true },
             7 => {
                 let part = match self.rng.random_range(0..3) {
                     0 => PullPart::Beginning,
@@ -280,7 +280,7 @@ impl Liar<'_> {
 fn lie(world: &mut World, rng: &mut StdRng, to: NodeId) {
     let core = &world.nodes[&to];
     let version = core.version().clone();
-    let me = core.run();
+    let me = core.incarnation();
     let pull = world.pulls.get(&(to, LIAR)).copied().unwrap_or(1);
     let bytes = Liar { rng, version, me, now_ms: world.now(to).ms, pull }.envelope().encode();
     let envelope = Envelope::decode(&bytes).expect("it is well formed");
@@ -373,7 +373,7 @@ fn t2_a_state_built_for_a_newer_version_vector_is_rejected() {
 fn a8_a_process_that_is_still_starting_ignores_quorum_reads() {
     let mut world = World::new(1, 2, SimConfig::default());
     let ask = || Message::AskApplied { read: Some(1) };
-    let answers = |world: &mut World| {
+    let responses = |world: &mut World| {
         world.with(2, |core, now, effects| {
             core.handle(1, None, ask(), now, effects);
             effects.iter().any(|effect| {
@@ -381,9 +381,9 @@ fn a8_a_process_that_is_still_starting_ignores_quorum_reads() {
             })
         })
     };
-    assert!(answers(&mut world));
+    assert!(responses(&mut world));
     world.restart(2);
-    assert!(!answers(&mut world));
+    assert!(!responses(&mut world));
 }
 
 #[test]

@@ -12,14 +12,15 @@ use crate::crdt::operation::{
     Defeat, Grant, GrantKey, MetaChange, Operation, RemoveReason, TimerEnd, UnseenGrant,
 };
 use crate::crdt::state::MapDelta;
-use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 
-const RUNS: usize = 3;
+const INCARNATIONS: usize = 3;
 
 /// Returns a map in which the timers of all incarnations are active.
 fn empty_map() -> ReplicatedMap {
     let mut map = ReplicatedMap::new(Default::default());
-    (1..=RUNS as u64).for_each(|node| _ = map.hide_timers(Run { node, bits: 9 }, 0));
+    (1..=INCARNATIONS as u64)
+        .for_each(|node| _ = map.hide_timers(Incarnation { node, bits: 9 }, 0));
     map
 }
 
@@ -27,10 +28,13 @@ fn empty_map() -> ReplicatedMap {
 /// incarnation.
 fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
     let mut made: Vec<Operation> = Vec::new();
-    let mut numbers = [0; RUNS];
-    for (at, (run, kind, pick)) in choices.iter().enumerate() {
-        numbers[*run] += 1;
-        let id = OpId { run: Run { node: *run as u64 + 1, bits: 9 }, number: numbers[*run] };
+    let mut numbers = [0; INCARNATIONS];
+    for (at, (incarnation, kind, pick)) in choices.iter().enumerate() {
+        numbers[*incarnation] += 1;
+        let id = OpId {
+            incarnation: Incarnation { node: *incarnation as u64 + 1, bits: 9 },
+            number: numbers[*incarnation],
+        };
         let stamp = Stamp { hlc: at as u64 + 1, id };
         let pick = usize::from(*pick);
         let grants = made.iter().filter_map(|made| match made {
@@ -91,7 +95,7 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
             // A Remove that overtakes its Add, or another operation with that number.
             (7, _) => {
                 let unseen = OpId {
-                    run: Run { node: (pick % RUNS) as u64 + 1, bits: 9 },
+                    incarnation: Incarnation { node: (pick % INCARNATIONS) as u64 + 1, bits: 9 },
                     number: pick as u64 % 9 + 1,
                 };
                 Operation::Remove { stamp, grants: vec![unseen], reason: RemoveReason::Given }
@@ -135,7 +139,7 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
                 holder: match pick % 2 {
                     0 => Holder::Owner(
                         format!("n{}", pick % 3).parse().unwrap(),
-                        format!("o{run}").parse().unwrap(),
+                        format!("o{incarnation}").parse().unwrap(),
                     ),
                     _ => Holder::Member(
                         "g".parse().unwrap(),
@@ -155,10 +159,10 @@ fn operations(choices: &[(usize, u8, u16)]) -> Vec<Operation> {
 /// Returns a map that has applied a prefix of each incarnation's operations, interleaved at random.
 fn partial_map(operations: &[Operation], rng: &mut StdRng) -> ReplicatedMap {
     let mut map = empty_map();
-    let parts = [(); RUNS].map(|()| rng.random_range(0..=operations.len() as u64));
+    let parts = [(); INCARNATIONS].map(|()| rng.random_range(0..=operations.len() as u64));
     let mut left = operations
         .iter()
-        .filter(|op| op.id().number <= parts[op.id().run.node as usize - 1])
+        .filter(|op| op.id().number <= parts[op.id().incarnation.node as usize - 1])
         .collect::<Vec<_>>();
     while !left.is_empty() {
         let at = rng.random_range(0..left.len());
@@ -206,7 +210,7 @@ fn merged(receiver: &ReplicatedMap, sender: &ReplicatedMap) -> ReplicatedMap {
 fn a_timer_that_is_named_between_two_pages_is_added_only_if_its_page_is_still_to_come() {
     let stamp = |node, number| Stamp {
         hlc: node * 10 + number,
-        id: OpId { run: Run { node, bits: 9 }, number },
+        id: OpId { incarnation: Incarnation { node, bits: 9 }, number },
     };
     let timer = |lease: &str, origin @ Stamp { hlc, id }| {
         Arc::new(LeaseTimer {
@@ -255,7 +259,7 @@ proptest! {
 
     #[test]
     fn the_same_operations_by_any_route_make_the_same_state(
-        choices in prop::collection::vec((0..RUNS, 0u8..12, any::<u16>()), 1..40),
+        choices in prop::collection::vec((0..INCARNATIONS, 0u8..12, any::<u16>()), 1..40),
         seed in any::<u64>(),
     ) {
         let operations = operations(&choices);
@@ -289,7 +293,7 @@ proptest! {
 
     #[test]
     fn a_state_made_for_an_older_version_vector_merges_safely(
-        choices in prop::collection::vec((0..RUNS, 0u8..12, any::<u16>()), 1..40),
+        choices in prop::collection::vec((0..INCARNATIONS, 0u8..12, any::<u16>()), 1..40),
         seed in any::<u64>(),
     ) {
         let operations = operations(&choices);
@@ -308,7 +312,7 @@ proptest! {
     }
     #[test]
     fn pages_of_a_changing_map_plus_later_operations_give_the_whole_state(
-        choices in prop::collection::vec((0..RUNS, 0u8..12, any::<u16>()), 1..40),
+        choices in prop::collection::vec((0..INCARNATIONS, 0u8..12, any::<u16>()), 1..40),
         seed in any::<u64>(),
         // One key for each page gives the most chances to interleave. Longer pages get split.
         page_bytes in prop_oneof![Just(1usize), 2..400usize],

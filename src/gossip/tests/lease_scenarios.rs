@@ -49,7 +49,13 @@ fn bound(world: &World, node: NodeId, lease: &LeaseId) -> usize {
 }
 
 fn timers(world: &World, node: NodeId, lease: &LeaseId) -> Vec<NodeId> {
-    world.nodes[&node].map().timers.of(lease).iter().map(|timer| timer.id.run.node).collect()
+    world.nodes[&node]
+        .map()
+        .timers
+        .of(lease)
+        .iter()
+        .map(|timer| timer.id.incarnation.node)
+        .collect()
 }
 
 #[test]

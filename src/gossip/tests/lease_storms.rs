@@ -17,7 +17,7 @@ use super::simulation::{cut_at_random, find_seed, lossy_config, pick, restart_de
 use super::world::{SimConfig, World};
 use crate::crdt::lease_timers::LeaseState;
 use crate::crdt::rank::RankPolicy;
-use crate::crdt::version_vector::{OpId, Run};
+use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::flaws::{GossipFlaws, LeaseFlaw};
 
 const TTL_MS_MAX: u64 = 3_000;
@@ -40,7 +40,7 @@ struct Client {
     live_at: BTreeSet<NodeId>,
     /// The processes that have seen a timer of the lease. Other processes may receive one late,
     /// among the old operations of a node that they hear of but cannot pull from.
-    known_at: BTreeSet<Run>,
+    known_at: BTreeSet<Incarnation>,
 }
 
 impl Client {
@@ -228,7 +228,7 @@ impl Storm {
                     .find(|client| entry.lease.as_ref() == Some(&client.lease))
                     .unwrap();
                 let was_gone =
-                    client.known_at.contains(&core.run()) && !client.live_at.contains(node);
+                    client.known_at.contains(&core.incarnation()) && !client.live_at.contains(node);
                 if served.contains(node) && was_gone && client.must_not_reappear(now_ms) {
                     self.violations
                         .push(format!("{now_ms} ms: {} came back at node {node}", client.lease));
@@ -258,7 +258,7 @@ impl Storm {
                 .nodes
                 .values()
                 .filter(|core| !core.map().timers.of(&client.lease).is_empty());
-            client.known_at.extend(knowing.map(|core| core.run()));
+            client.known_at.extend(knowing.map(|core| core.incarnation()));
         }
     }
 
@@ -457,10 +457,10 @@ fn a_split_brain_that_persists_while_a_node_stays_dead_is_detected() {
 
 #[test]
 fn a_previous_incarnation_whose_lease_wins_across_a_bridge_is_detected() {
-    assert_detected(74, with(LeaseFlaw::KeepsFormerRun), "had expired and won");
+    assert_detected(74, with(LeaseFlaw::KeepsFormerIncarnation), "had expired and won");
 }
 
 #[test]
 fn a_restarted_process_whose_leases_stay_hidden_across_a_bridge_is_detected() {
-    assert_detected(35, with(LeaseFlaw::KeepsFormerRun), "lives, and is shown only");
+    assert_detected(35, with(LeaseFlaw::KeepsFormerIncarnation), "lives, and is shown only");
 }

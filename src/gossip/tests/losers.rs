@@ -8,7 +8,7 @@ use quorate_api::{
 use super::world::{SimConfig, World, granted, whereis};
 use crate::crdt::losses::{LossRecord, LossRecords, RECORDS_MAX};
 use crate::crdt::operation::Defeat;
-use crate::crdt::version_vector::{OpId, Run, Stamp, VersionVector};
+use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 
 fn healthy_cluster(size: u64) -> World {
     World::new(1, size, SimConfig::default())
@@ -210,8 +210,8 @@ fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
 }
 
 fn record(number: u64, hlc: u64) -> LossRecord {
-    let run = Run { node: 1, bits: 7 };
-    let token = OpId { run, number }.token(number);
+    let incarnation = Incarnation { node: 1, bits: 7 };
+    let token = OpId { incarnation, number }.token(number);
     let defeat = Defeat {
         name: "x".parse().unwrap(),
         loser: ("loser".parse().unwrap(), token),
@@ -219,7 +219,7 @@ fn record(number: u64, hlc: u64) -> LossRecord {
         winner: ("winner".parse().unwrap(), token),
         at: UnixMillis(0),
     };
-    let id = OpId { run: Run { node: 2, bits: 7 }, number: hlc };
+    let id = OpId { incarnation: Incarnation { node: 2, bits: 7 }, number: hlc };
     LossRecord::new(Stamp { hlc, id }, defeat)
 }
 
@@ -263,7 +263,7 @@ fn one_grant_that_two_nodes_withdraw_has_one_record() {
     records.add(late.clone());
     assert_eq!((records.count(), records.lost(&lease).count()), (1, 1));
     assert_eq!(records.get(early.loser()), Some(&early), "the smallest stamp stays");
-    let by = OpId { run: Run { node: 3, bits: 7 }, number: 1 };
+    let by = OpId { incarnation: Incarnation { node: 3, bits: 7 }, number: 1 };
     records.acknowledge(early.loser(), early.stamp.id, by, &VersionVector::default());
     records.add(late);
     assert_eq!(

@@ -101,8 +101,12 @@ fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() 
     world.cut(&[&[1], &[2], &[3], &[4, 5]]);
     world.run(2_500);
     // Node 2 is reachable again, node 4 not yet. Node 4's operations arrive before node 2's.
-    let operations =
-        world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
+    let operations = world
+        .made
+        .values()
+        .filter(|operation| operation.id().incarnation.node == 4)
+        .cloned()
+        .collect();
     world.cut(&[&[1, 2], &[3], &[4, 5]]);
     run_until_catching_up(&mut world, 1, 2);
     assert_eq!(world.liveness(1, 4), Liveness::Down);
@@ -162,8 +166,12 @@ fn a6_the_lowest_live_node_removes_a_loser_whose_home_is_down() {
     world.run(5_000);
     granted(world.register(4, "x", "second"));
     // Node 4's grant reaches one node, and node 4 is gone before it can resolve any conflict.
-    let operations =
-        world.made.values().filter(|operation| operation.id().run.node == 4).cloned().collect();
+    let operations = world
+        .made
+        .values()
+        .filter(|operation| operation.id().incarnation.node == 4)
+        .cloned()
+        .collect();
     world.with(3, |core, now, effects| {
         core.handle(1, None, Message::Push { operations }, now, effects)
     });
@@ -597,7 +605,7 @@ fn t5_a_fencing_token_deletes_a_grant_from_an_unfinished_state_transfer() {
     world.execute(2, unregister("x", Some(token)));
     let mut map = ReplicatedMap::default();
     map.merge_page(world.nodes[&1].map().snapshot());
-    map.apply(world.made.values().find(|operation| operation.id().run.node == 2).unwrap());
+    map.apply(world.made.values().find(|operation| operation.id().incarnation.node == 2).unwrap());
     map.finish_merge(world.nodes[&1].version());
     assert!(map.grants.names().is_empty());
 }

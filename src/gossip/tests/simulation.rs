@@ -260,14 +260,14 @@ fn in_use(size: u64) -> World {
 }
 
 /// Advances time by a second, then returns and resets the numbers of messages and bytes sent.
-fn traffic(world: &mut World, runs_in_message: u64) -> (usize, usize) {
+fn traffic(world: &mut World, incarnations_in_message: u64) -> (usize, usize) {
     // A frame's own header, TCP with timestamps, and IP.
     const HEADERS: usize = 8 + 32 + 20;
     // A real incarnation id takes ten bytes, whereas a simulated one takes one.
-    const RUN: usize = 9;
+    const INCARNATION: usize = 9;
     world.run(1_000);
     let (messages, bytes) = std::mem::take(&mut world.sent);
-    (messages, bytes + messages * (HEADERS + RUN * runs_in_message as usize))
+    (messages, bytes + messages * (HEADERS + INCARNATION * incarnations_in_message as usize))
 }
 
 #[test]

@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_api::{Answer, Change, ChangeSet, Page, Query, RecordId};
 use test_kit::view::{View, kind};
 
-use crate::{Core, Now, Run};
+use crate::{Core, Incarnation, Now};
 
 /// One watcher for each process, which has watched since the process started.
 #[derive(Default)]
 pub struct Watchers {
-    views: BTreeMap<Run, View>,
+    views: BTreeMap<Incarnation, View>,
     /// The conflict records that each watcher has received.
-    records: BTreeMap<Run, BTreeSet<RecordId>>,
+    records: BTreeMap<Incarnation, BTreeSet<RecordId>>,
     /// The kinds of changes that have occurred.
     pub kinds: BTreeSet<String>,
     /// The first error.
@@ -25,15 +25,15 @@ impl Watchers {
     pub fn follow(&mut self, core: &Core, events: &[ChangeSet], now: Now) {
         if self.wrong.is_none() {
             let checked = self.check(core, events, now);
-            self.wrong = checked
-                .err()
-                .map(|why| format!("the watcher of {} after {} ms: {why}", core.run(), now.ms));
+            self.wrong = checked.err().map(|why| {
+                format!("the watcher of {} after {} ms: {why}", core.incarnation(), now.ms)
+            });
         }
     }
 
     fn check(&mut self, core: &Core, events: &[ChangeSet], now: Now) -> Result<(), String> {
-        let view = self.views.entry(core.run()).or_default();
-        let records = self.records.entry(core.run()).or_default();
+        let view = self.views.entry(core.incarnation()).or_default();
+        let records = self.records.entry(core.incarnation()).or_default();
         for change in events.iter().flat_map(|event| &event.changes) {
             view.apply(change)?;
             self.kinds.insert(kind(change));

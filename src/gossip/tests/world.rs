@@ -19,7 +19,7 @@ use crate::core::Core;
 use crate::crdt::lease_timers::LeaseState;
 use crate::crdt::operation::{Grant, Operation, RemoveReason};
 use crate::crdt::rank::{Rank, RankPolicy};
-use crate::crdt::version_vector::{OpId, Run};
+use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::effects::{Effect, Effects};
 use crate::flaws::GossipFlaws;
 use crate::message::{BATCH_BYTES_MAX, Envelope, Message};
@@ -90,7 +90,7 @@ pub struct World {
     pub sent: (usize, usize),
     /// The nodes that have asked a peer what it has applied.
     pub askers: BTreeSet<NodeId>,
-    runs: u64,
+    incarnations: u64,
     /// How far each node's wall clock is off.
     skew_ms: BTreeMap<NodeId, i64>,
     /// Every operation ever made.
@@ -128,7 +128,7 @@ impl World {
             began_ms: BTreeMap::new(),
             sent: (0, 0),
             askers: BTreeSet::new(),
-            runs: 0,
+            incarnations: 0,
             skew_ms: BTreeMap::new(),
             made: BTreeMap::new(),
             events: BTreeMap::new(),
@@ -163,12 +163,12 @@ impl World {
 
     /// Starts a node. With `is_joining`, the cluster has not admitted it yet.
     pub fn start(&mut self, node: NodeId, is_joining: bool) {
-        self.runs += 1;
+        self.incarnations += 1;
         self.paused.remove(&node);
         self.began_ms.insert(node, self.now_ms);
         self.blocked.retain(|(from, ..)| *from != node);
         let core_config = CoreConfig {
-            run: Run { node, bits: self.runs },
+            incarnation: Incarnation { node, bits: self.incarnations },
             peers: (1..=self.size).filter(|peer| *peer != node).collect(),
             removed: BTreeSet::new(),
             is_joining,
@@ -177,7 +177,7 @@ impl World {
             kept_operations: self.config.kept_operations,
             kept_bytes: 64 << 20,
             page_bytes: self.config.page_bytes,
-            seed: self.seed ^ self.runs,
+            seed: self.seed ^ self.incarnations,
             flaws: self.config.flaws,
         };
         let mut core = Core::new(core_config, HybridClock::default(), self.now(node));
@@ -335,9 +335,11 @@ impl World {
     /// Records the node's new operations, and checks those that withdraw a grant.
     fn collect(&mut self, node: NodeId) {
         let core = &self.nodes[&node];
-        for (run, last) in core.version().iter().filter(|(run, _)| run.node == node) {
+        for (incarnation, last) in
+            core.version().iter().filter(|(incarnation, _)| incarnation.node == node)
+        {
             for number in (1..=last).rev() {
-                let id = OpId { run, number };
+                let id = OpId { incarnation, number };
                 if self.made.contains_key(&id) {
                     break;
                 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::faults::{RecordedFault, Span, ms};
 use super::ops::{ClientOp, ClientOutcome, OpOutcome};
 use super::timeline::Timeline;
-use crate::run::history::{ANSWER_DROPPED, ObjectKey, Operation, Side};
+use crate::run::history::{ObjectKey, Operation, RESPONSE_DROPPED, Side};
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Availability {
@@ -58,7 +58,7 @@ impl Period {
             fault.in_force(end).is_some_and(|of| of.from <= span.from && span.to <= of.to)
         };
         let has_sides =
-            |fault: &&RecordedFault| !small_side(fault, &timeline.run.header.nodes).is_empty();
+            |fault: &&RecordedFault| !minority(fault, &timeline.run.header.nodes).is_empty();
         match op.side {
             _ if met.is_empty() => Period::NoFault,
             _ if !met.iter().all(covers) => Period::Changing,
@@ -70,7 +70,7 @@ impl Period {
 }
 
 /// Returns the nodes that cannot reach a majority in both directions during the fault.
-pub fn small_side(fault: &RecordedFault, nodes: &[NodeId]) -> Vec<NodeId> {
+pub fn minority(fault: &RecordedFault, nodes: &[NodeId]) -> Vec<NodeId> {
     let is_cut = |a: NodeId, b: NodeId| fault.cut.contains(&(a, b)) || fault.cut.contains(&(b, a));
     let reached = |node: NodeId| nodes.iter().filter(|peer| !is_cut(node, **peer)).count();
     nodes.iter().copied().filter(|node| reached(*node) * 2 <= nodes.len()).collect()
@@ -121,7 +121,8 @@ pub struct PeriodCounts {
 
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Second {
-    pub small_side: OutcomeCount,
+    #[serde(rename = "small_side")]
+    pub minority: OutcomeCount,
     pub others: OutcomeCount,
 }
 
@@ -139,7 +140,7 @@ impl Availability {
     }
 
     /// Returns whether the minority failed every read of members, or every operation of any kind.
-    pub fn small_side_serves_no_list(&self) -> bool {
+    pub fn minority_serves_no_list(&self) -> bool {
         let small = self.of(Period::SmallSide);
         small.member_reads.all_failed() || small.calls.all_failed()
     }
@@ -167,7 +168,7 @@ pub fn find(timeline: &Timeline) -> Availability {
         }
         let second = &mut seconds[(op.invoked / 1_000_000_000) as usize];
         match period {
-            Period::SmallSide => second.small_side.add(op),
+            Period::SmallSide => second.minority.add(op),
             Period::NotCounted => {}
             Period::NoFault | Period::LargeSide | Period::OtherFault | Period::Changing => {
                 second.others.add(op)
@@ -179,7 +180,7 @@ pub fn find(timeline: &Timeline) -> Availability {
         of_side.cuts += 1;
         of_side.cuts_without_ack += usize::from(!has_acked);
     }
-    let dropped = timeline.ops.iter().filter(|op| op.error == Some(ANSWER_DROPPED)).count();
+    let dropped = timeline.ops.iter().filter(|op| op.error == Some(RESPONSE_DROPPED)).count();
     Availability { periods, dropped, seconds, write_gaps: write_gaps(timeline) }
 }
 
@@ -191,7 +192,7 @@ pub fn is_write(op: &ClientOp) -> bool {
 /// Returns whether the operation counts towards availability: its node was running, and the referee
 /// did not drop the response.
 pub fn counts(timeline: &Timeline, op: &ClientOp) -> bool {
-    if op.side == Some(Side::Stopped) || op.error == Some(ANSWER_DROPPED) {
+    if op.side == Some(Side::Stopped) || op.error == Some(RESPONSE_DROPPED) {
         return false;
     }
     let span = Span { from: op.invoked, to: op.ended.unwrap_or_else(|| timeline.run_end()) };

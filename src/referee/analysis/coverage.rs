@@ -7,7 +7,7 @@ use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
 use super::words::{plural, seconds};
 use crate::run::history::{FaultState, NOT_REPAIRED, NOT_STARTED, Operation, Side};
-use crate::run::system::{DOUBT, Promises};
+use crate::run::system::{DOUBT, Guarantees};
 use crate::run::workload::clients::READ_TRIES;
 
 /// Returns each reason in one line.
@@ -44,7 +44,7 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     if timeline.ops.is_empty() {
         doubts.push("no client sent a request".to_owned());
     }
-    let unanswered = never_answered_in_faults(timeline);
+    let unanswered = never_responded_in_faults(timeline);
     if !unanswered.is_empty() {
         doubts.push(format!("no {} request was served during a fault", unanswered.join(" or ")));
     }
@@ -97,11 +97,11 @@ fn failed_probe(timeline: &Timeline) -> Option<u64> {
 
 /// Returns the kinds of operation that were attempted, but never succeeded while a fault was
 /// active.
-fn never_answered_in_faults(timeline: &Timeline) -> Vec<&'static str> {
+fn never_responded_in_faults(timeline: &Timeline) -> Vec<&'static str> {
     if !timeline.faults.leave_a_node_running(timeline.run.header.nodes.len()) {
         return Vec::new();
     }
-    let Promises { majority, available, quorum_writes, .. } = timeline.run.promises;
+    let Guarantees { majority, available, quorum_writes, .. } = timeline.run.guarantees;
     let in_fault = |op: &&ClientOp| op.side.is_some_and(|side| side != Side::Whole);
     // A single-server system need not respond while it is down, so its responses after the fault
     // count instead.
@@ -109,10 +109,10 @@ fn never_answered_in_faults(timeline: &Timeline) -> Vec<&'static str> {
         op.outcome == OpOutcome::Ok && (in_fault(op) || !(majority || available || quorum_writes))
     };
     let since_first_fault = timeline.ops.iter().skip_while(|op| !in_fault(op));
-    let answered: BTreeSet<&str> = since_first_fault.filter(counts).map(ClientOp::f).collect();
+    let responded: BTreeSet<&str> = since_first_fault.filter(counts).map(ClientOp::f).collect();
     let made: BTreeSet<&str> = timeline.ops.iter().map(ClientOp::f).collect();
     // Clients revoke and renew only every few seconds, so not during every fault.
     made.into_iter()
-        .filter(|f| !answered.contains(f) && !matches!(*f, "revoke" | "renew"))
+        .filter(|f| !responded.contains(f) && !matches!(*f, "revoke" | "renew"))
         .collect()
 }

@@ -95,8 +95,8 @@ fn locked_at(timeline: &Timeline, fault: &RecordedFault, name: &str) -> Option<N
         matches!(op.operation, Operation::Whereis { .. }) && op.ended.is_some_and(|at| at < span.to)
     });
     let of_name = reads.filter(|op| op.key() == ObjectKey::Name(name));
-    let (answered, refused): (Vec<&ClientOp>, Vec<&ClientOp>) =
+    let (responded, rejected): (Vec<&ClientOp>, Vec<&ClientOp>) =
         of_name.partition(|op| op.outcome == OpOutcome::Ok);
-    let locked = refused.iter().filter(|op| op.error.is_some_and(|error| error.ends_with(LOCKED)));
-    locked.filter_map(|op| op.node).find(|node| answered.iter().all(|op| op.node != Some(*node)))
+    let locked = rejected.iter().filter(|op| op.error.is_some_and(|error| error.ends_with(LOCKED)));
+    locked.filter_map(|op| op.node).find(|node| responded.iter().all(|op| op.node != Some(*node)))
 }

@@ -159,49 +159,51 @@ impl<'t> Knowledge<'t> {
     pub fn may_be_shadowed(&self, grant: usize, sighting: usize, look: Span) -> bool {
         let seen = &self.entry.sightings[sighting];
         match seen.shown {
-            Shown::Holder(..) => {
-                self.candidates[sighting].iter().any(|rival| self.may_outrank(*rival, grant))
-            }
-            Shown::Not(_) => self.rivals(grant, seen.node, look.to).any(|rival| {
-                seen.viewpoint.is_none_or(|viewpoint| !self.is_gone(rival, viewpoint, look.from))
+            Shown::Holder(..) => self.candidates[sighting]
+                .iter()
+                .any(|competitor| self.may_outrank(*competitor, grant)),
+            Shown::Not(_) => self.competitors(grant, seen.node, look.to).any(|competitor| {
+                seen.viewpoint
+                    .is_none_or(|viewpoint| !self.is_gone(competitor, viewpoint, look.from))
             }),
             Shown::Nobody | Shown::Somebody | Shown::Ended(_) => false,
         }
     }
 
     /// Returns the grants of other owners that may outrank this one, and may have reached the node.
-    pub fn rivals(&self, grant: usize, node: NodeId, by: u64) -> impl Iterator<Item = usize> {
+    pub fn competitors(&self, grant: usize, node: NodeId, by: u64) -> impl Iterator<Item = usize> {
         (0..self.entry.grants.len()).filter(move |at| {
-            let rival = &self.entry.grants[*at];
+            let competitor = &self.entry.grants[*at];
             self.may_outrank(*at, grant)
-                && self.propagation.earliest(rival.home, node, rival.span.from) <= by
+                && self.propagation.earliest(competitor.home, node, competitor.span.from) <= by
         })
     }
 
-    /// Returns whether `rival` may win a conflict with `grant`. In a system with conflict records,
-    /// the older grant wins (protocol A4), according to the clocks of the granting nodes.
-    pub fn may_outrank(&self, rival: usize, grant: usize) -> bool {
-        let rival = &self.entry.grants[rival];
+    /// Returns whether `competitor` may win a conflict with `grant`. In a system with conflict
+    /// records, the older grant wins (protocol A4), according to the clocks of the granting nodes.
+    pub fn may_outrank(&self, competitor: usize, grant: usize) -> bool {
+        let competitor = &self.entry.grants[competitor];
         let grant = &self.entry.grants[grant];
         let is_skewed = || {
             let mut faults = self.timeline.faults.felt();
-            faults
-                .any(|fault| fault.action == ActionName::Skew && fault.begin.from <= rival.span.to)
+            faults.any(|fault| {
+                fault.action == ActionName::Skew && fault.begin.from <= competitor.span.to
+            })
         };
-        let may_be_older = rival.span.from <= grant.span.to.saturating_add(CLOCKS_NS);
+        let may_be_older = competitor.span.from <= grant.span.to.saturating_add(CLOCKS_NS);
         !self.timeline.one_order()
-            && rival.owner != grant.owner
-            && (may_be_older || !self.timeline.run.promises.records || is_skewed())
+            && competitor.owner != grant.owner
+            && (may_be_older || !self.timeline.run.guarantees.records || is_skewed())
     }
 
     /// Returns the time from which the node may omit the grant for a reason other than a conflict:
     /// a deletion, its lease, or a lost connection in Erlang. An operation cannot justify its own
     /// response.
-    pub fn excused_from(&self, grant: usize, node: NodeId, answering: Option<usize>) -> u64 {
+    pub fn excused_from(&self, grant: usize, node: NodeId, responding: Option<usize>) -> u64 {
         let made = &self.entry.grants[grant];
         let ends = self.entry.ends.iter().filter(|end| {
             let known = self.propagation.earliest(made.home, end.node, made.span.from);
-            Some(end.call) != answering
+            Some(end.call) != responding
                 && end.may_end(made.owner, made.token, made.span.from, known)
         });
         let arrivals = ends.map(|end| self.propagation.earliest(end.node, node, end.span.from));
@@ -252,8 +254,8 @@ impl<'t> Knowledge<'t> {
     fn binding_from(&self, responded: u64, basis: Basis) -> KnownSince {
         // An ephemeral entry is stored at its own node, as in Erlang, so there is no replication
         // delay.
-        let is_delayed =
-            self.timeline.run.promises.is_only_eventual() && !self.propagation.drops_with_contact();
+        let is_delayed = self.timeline.run.guarantees.is_only_eventual()
+            && !self.propagation.drops_with_contact();
         KnownSince {
             at: if is_delayed { self.propagation.settled(responded) } else { responded },
             basis,
@@ -386,8 +388,8 @@ impl<'t> Knowledge<'t> {
                 knows(grant)
                     && !self.may_be_hidden(grant, end.node, end.span)
                     && self
-                        .rivals(grant, end.node, end.span.to)
-                        .all(|rival| self.is_gone(rival, viewpoint, end.span.from))
+                        .competitors(grant, end.node, end.span.to)
+                        .all(|competitor| self.is_gone(competitor, viewpoint, end.span.from))
             }
         }
     }

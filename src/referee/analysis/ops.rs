@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::faults::Span;
 use crate::run::finished::ServerNaming;
 use crate::run::history::{
-    ANSWER_DROPPED, CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult,
-    ObjectKey, Operation, Process, RegisterResult, Side,
+    CreateLeaseResult, EndResult, EventKind, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
+    Process, RESPONSE_DROPPED, RegisterResult, Side,
 };
 use crate::run::registers::{CasResult, ReadResult};
 
@@ -74,7 +74,7 @@ impl ClientOutcome {
             OpOutcome::Ok => Self::Answered,
             OpOutcome::Info if op.operation.is_read() => Self::NoAnswer,
             OpOutcome::Info => Self::Unknown,
-            OpOutcome::Fail if op.error.is_some_and(means_no_answer) => Self::NoAnswer,
+            OpOutcome::Fail if op.error.is_some_and(means_no_response) => Self::NoAnswer,
             OpOutcome::Fail => Self::Refused,
         }
     }
@@ -82,9 +82,9 @@ impl ClientOutcome {
 
 /// Recognises a missing response by the wording that [`Completion::Fail`](crate::Completion::Fail)
 /// prescribes.
-fn means_no_answer(error: &str) -> bool {
+fn means_no_response(error: &str) -> bool {
     let lower = error.to_lowercase();
-    error == ANSWER_DROPPED || lower.contains("timed out") || lower.contains("connection lost")
+    error == RESPONSE_DROPPED || lower.contains("timed out") || lower.contains("connection lost")
 }
 
 /// Returns the client operations in invocation order. An operation that never returned is `Info`.

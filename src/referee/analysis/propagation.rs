@@ -124,11 +124,11 @@ impl<'t> Propagation<'t> {
     /// for all recipients. Returns `None` if the system does not guarantee delivery.
     pub fn due(&self, at: u64, kept_until: u64, to: NodeId, started: u64) -> Option<u64> {
         let due = self.settled(at.max(started));
-        let is_promised = match self.drops_with_contact() {
+        let is_guaranteed = match self.drops_with_contact() {
             true => self.is_calm(Span { from: 0, to: due }, &[]),
             false => kept_until > due,
         };
-        (is_promised && (due < self.lasting_from || self.timeline.in_core(to))).then_some(due)
+        (is_guaranteed && (due < self.lasting_from || self.timeline.in_core(to))).then_some(due)
     }
 
     /// Returns when the incarnation that ran at `to` during `life` must have had the write that
@@ -136,7 +136,7 @@ impl<'t> Propagation<'t> {
     /// This needs no time bound, so it also works between closely spaced faults.
     pub fn caught_up(&self, from: NodeId, at: u64, to: NodeId, life: Span) -> Option<u64> {
         // Only our own gossip is known to apply each process's writes in order.
-        if !self.timeline.run.promises.records {
+        if !self.timeline.run.guarantees.records {
             return None;
         }
         let views = self.horizons.within(to, life);

@@ -130,17 +130,17 @@ impl<'a> Sightings<'a> {
 
     /// Returns the viewpoint that has responded to a request.
     pub fn viewpoint_of(&self, op: &ClientOp) -> Option<usize> {
-        let promises = self.timeline.run.promises;
+        let guarantees = self.timeline.run.guarantees;
         let is_ordered =
-            if op.operation.is_read() { promises.linearizable } else { promises.one_order };
+            if op.operation.is_read() { guarantees.linearizable } else { guarantees.one_order };
         if is_ordered { Some(CLUSTER) } else { self.viewpoint(op.node?, op.span()) }
     }
 
     fn see(&mut self, id: EntryId<'a>, call: usize, shown: Shown<'a>) {
         let op = &self.timeline.ops[call];
-        let promises = self.timeline.run.promises;
+        let guarantees = self.timeline.run.guarantees;
         // A read that can fail when peers are unreachable may have consulted those peers.
-        let is_own = !op.operation.is_read() || promises.one_order || promises.available;
+        let is_own = !op.operation.is_read() || guarantees.one_order || guarantees.available;
         let node = op.node.unwrap_or_default();
         let viewpoint = self.viewpoint_of(op);
         let looks = Rc::from([op.span()]);

@@ -80,9 +80,10 @@ impl<'a> Timeline<'a> {
         let faults = RecordedFaults::of(&run.events);
         let (views, reports) = observations(&run.events);
         let leases = leases::of(&run.events);
-        let names = grants::collect(&ops, true, run.promises.one_order, &leases, faults.run_end());
+        let names =
+            grants::collect(&ops, true, run.guarantees.one_order, &leases, faults.run_end());
         let groups =
-            grants::collect(&ops, false, run.promises.one_order, &leases, faults.run_end());
+            grants::collect(&ops, false, run.guarantees.one_order, &leases, faults.run_end());
         let mut last_write = BTreeMap::new();
         for op in ops.iter().filter(|op| op.changes()) {
             let at = op.ended.unwrap_or(op.invoked);
@@ -153,7 +154,7 @@ impl<'a> Timeline<'a> {
     /// Returns whether writes are totally ordered, as with consensus, so that a deletion takes
     /// effect on all nodes at one logical instant.
     pub fn one_order(&self) -> bool {
-        self.run.promises.one_order
+        self.run.guarantees.one_order
     }
 
     pub fn run_end(&self) -> u64 {

@@ -131,7 +131,7 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
             continue;
         }
         let completion = completions[index].map(|at| (at, &events[at]));
-        let (answered_at, answer) =
+        let (responded_at, response) =
             match completion.map(|(at, event)| (at, event.kind, &event.operation)) {
                 Some((_, EventKind::Fail, _)) => continue,
                 Some((at, EventKind::Ok, operation)) => (Some(at as u64), Some(operation)),
@@ -141,13 +141,13 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
             index: completion.map_or(index, |(at, _)| at),
             message: message.to_owned(),
         };
-        if is_of_lease(&event.operation) || says_nothing(&event.operation, answer) {
+        if is_of_lease(&event.operation) || says_nothing(&event.operation, response) {
             continue;
         }
         if let Some((op, _)) = register_step(&event.operation) {
-            let result = answer.map(|answer| match register_step(answer) {
+            let result = response.map(|response| match register_step(response) {
                 Some((same, Some(result)))
-                    if same == op && answer.key() == event.operation.key() =>
+                    if same == op && response.key() == event.operation.key() =>
                 {
                     Ok(result)
                 }
@@ -157,7 +157,7 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
                 process,
                 op,
                 invoke: index as u64,
-                complete: answered_at,
+                complete: responded_at,
                 result: result.transpose()?,
             };
             calls
@@ -166,11 +166,11 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
             calls.register_events.push(index);
             continue;
         }
-        let result = answer.map(|answer| {
-            ret(&event.operation, answer)
+        let result = response.map(|response| {
+            ret(&event.operation, response)
                 .ok_or_else(|| misplaced("the response does not belong to the request"))
         });
-        match (op(answer.unwrap_or(&event.operation)), result.transpose()?) {
+        match (op(response.unwrap_or(&event.operation)), result.transpose()?) {
             (Some(Op::Name(name, op)), result) => {
                 let result = result.map(|ret| match ret {
                     Ret::Name(ret) => Ok(ret),
@@ -182,7 +182,7 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
                     process,
                     op,
                     invoke: index as u64,
-                    complete: answered_at,
+                    complete: responded_at,
                     result: result.transpose()?,
                 };
                 calls.names.push(NameCall { name, call });
@@ -199,7 +199,7 @@ pub fn calls(events: &[HistoryEvent]) -> Result<ClientCalls, MisplacedEvent> {
                     process,
                     op,
                     invoke: index as u64,
-                    complete: answered_at,
+                    complete: responded_at,
                     result: result.transpose()?,
                 };
                 calls.groups.push(GroupCall { group, call });
@@ -245,8 +245,8 @@ fn is_of_lease(operation: &Operation) -> bool {
 
 /// Returns whether the operation reveals nothing about its key, because its lease no longer existed
 /// or it is a renewal without a response.
-fn says_nothing(asked: &Operation, answer: Option<&Operation>) -> bool {
-    match answer {
+fn says_nothing(asked: &Operation, response: Option<&Operation>) -> bool {
+    match response {
         Some(Operation::Register { result, .. } | Operation::Renew { result, .. }) => {
             matches!(result, Some(RegisterResult::NoLease))
         }
@@ -314,8 +314,8 @@ fn op(operation: &Operation) -> Option<Op> {
 }
 
 /// Returns the result of an operation, or `None` if the response does not match the request.
-fn ret(asked: &Operation, answer: &Operation) -> Option<Ret> {
-    Some(match (asked, answer) {
+fn ret(asked: &Operation, response: &Operation) -> Option<Ret> {
+    Some(match (asked, response) {
         (
             Operation::Register { name, .. },
             Operation::Register { name: same, result: Some(result), .. },

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::last_views;
 use crate::analysis::propagation::Propagation;
@@ -10,7 +10,7 @@ use crate::analysis::sightings::{EntryHistory, Shown, Sighting, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "agreement",
     title: "Servers converge after a fault",
     rule: "Two servers never disagree about an entry for longer than replication may take. The \
@@ -18,7 +18,7 @@ pub const PROMISE: Promise = Promise {
         declares its own convergence time. Stalls of the test machine do not count.",
     case: ("entry", "entries"),
     applies: |run| run.abilities.views,
-    promised: |promises| promises.converges,
+    guaranteed: |guarantees| guarantees.converges,
     judge,
 };
 
@@ -137,8 +137,8 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "one server lacks a name to the end", lacks_to_the_end),
-        Mutation::convicted(
+        Mutation::detected("cp,ap", "one server lacks a name to the end", lacks_to_the_end),
+        Mutation::detected(
             "cp,ap",
             "one server has another fencing token to the end",
             |real, edit| {
@@ -147,12 +147,12 @@ pub mod tests {
                 show_name(edit, &grant, &[1], Span { from: grant.acked, to: u64::MAX })
             },
         ),
-        Mutation::convicted("cp,ap", "one server has one more member to the end", |real, edit| {
+        Mutation::detected("cp,ap", "one server has one more member to the end", |real, edit| {
             let grant = AckedGrant { owner: "ghost", ..edit.pick(real.groups.all())?.clone() };
             watch_longer(real, edit);
             set_member(edit, &grant, true, &[1], Span { from: grant.acked, to: u64::MAX })
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "without any fault, one server lacks a name for three seconds",
             |real, edit| {

@@ -1,20 +1,20 @@
 //! Every running node responds to every request, even during a partition.
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::availability;
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::Side;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "all-answer",
     title: "Every running server responds",
     rule: "Every request to a server that is neither killed nor paused returns a result by its \
         deadline. “Taken” and “not found” count as results.",
     case: ("request", "requests"),
     applies: |_| true,
-    promised: |promises| promises.available,
+    guaranteed: |guarantees| guarantees.available,
     judge,
 };
 
@@ -58,10 +58,10 @@ pub mod tests {
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
     use crate::promises::mutations::{Edit, Mutation};
-    use crate::run::history::{ANSWER_DROPPED, EventKind, Side};
+    use crate::run::history::{EventKind, RESPONSE_DROPPED, Side};
 
     /// Removes the result of an operation on the given side, outside any machine stall.
-    fn unanswer<'t>(
+    fn remove_response<'t>(
         real: &'t Timeline,
         edit: &mut Edit,
         side: Side,
@@ -71,29 +71,31 @@ pub mod tests {
         let op = edit.pick(
             real.ops.iter().filter(|op| op.side == Some(side) && op.acked().is_some()).filter(calm),
         )?;
-        edit.unanswer(op, kind);
+        edit.remove_response(op, kind);
         Some(op)
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("ap", "the minority rejects one operation", |real, edit| {
-            Some(unanswer(real, edit, Side::Minority, EventKind::Fail)?.key().as_str().into())
+        Mutation::detected("ap", "the minority rejects one operation", |real, edit| {
+            Some(
+                remove_response(real, edit, Side::Minority, EventKind::Fail)?.key().as_str().into(),
+            )
         }),
-        Mutation::convicted("ap", "one operation times out without any fault", |real, edit| {
-            Some(unanswer(real, edit, Side::Whole, EventKind::Info)?.key().as_str().into())
+        Mutation::detected("ap", "one operation times out without any fault", |real, edit| {
+            Some(remove_response(real, edit, Side::Whole, EventKind::Info)?.key().as_str().into())
         }),
         Mutation::harmless(
             "ap",
             "an operation times out while the machine stalls",
             |real, edit| {
-                let op = unanswer(real, edit, Side::Whole, EventKind::Info)?;
+                let op = remove_response(real, edit, Side::Whole, EventKind::Info)?;
                 edit.stall(op.span());
                 Some(String::new())
             },
         ),
         Mutation::harmless("ap", "a fault drops a response", |real, edit| {
-            let op = unanswer(real, edit, Side::Majority, EventKind::Info)?;
-            edit.answer(op).error = Some(ANSWER_DROPPED.into());
+            let op = remove_response(real, edit, Side::Majority, EventKind::Info)?;
+            edit.response_mut(op).error = Some(RESPONSE_DROPPED.into());
             Some(String::new())
         }),
         Mutation::unknown("ap", "no request is sent during a fault", |_, edit| {

@@ -1,13 +1,13 @@
 //! Every response is one that the API allows for its request. The client performs this check,
 //! because the history format cannot represent a response about a different key.
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::{MISFIT, Process};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "answers-fit",
     title: "Every response matches its request",
     rule: "A response is well-formed, is one that the API allows for the request, and refers to \
@@ -15,7 +15,7 @@ pub const PROMISE: Promise = Promise {
     case: ("response", "responses"),
     // The referee does not know every response that other systems may give.
     applies: |run| run.decides,
-    promised: |_| true,
+    guaranteed: |_| true,
     judge,
 };
 
@@ -54,18 +54,16 @@ pub mod tests {
             .iter()
             .filter(|op| matches!(op.operation, Operation::Whereis { result: Some(_), .. }));
         let op = edit.pick(reads)?;
-        edit.unanswer(op, EventKind::Fail);
-        edit.answer(op).error = Some(error.to_owned());
+        edit.remove_response(op, EventKind::Fail);
+        edit.response_mut(op).error = Some(error.to_owned());
         Some(op.key().as_str().to_owned())
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted(
-            "cp,ap",
-            "a read gets a response for another name",
-            |timeline, edit| fail_read(timeline, edit, &format!("{MISFIT}: another name")),
-        ),
-        Mutation::convicted("cp,ap", "a list has a name twice", |_, edit| {
+        Mutation::detected("cp,ap", "a read gets a response for another name", |timeline, edit| {
+            fail_read(timeline, edit, &format!("{MISFIT}: another name"))
+        }),
+        Mutation::detected("cp,ap", "a list has a name twice", |_, edit| {
             let is_view = |at: &usize| {
                 edit.events[*at].kind == EventKind::Ok
                     && matches!(edit.events[*at].operation, Operation::View(_))

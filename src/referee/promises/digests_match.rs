@@ -4,7 +4,7 @@
 
 use quorate_api::TokenDigest;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::horizons::{Horizons, is_calm, was_killed};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease};
@@ -13,7 +13,7 @@ use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{KeepAliveResult, Operation};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "digests-match",
     title: "Keep-alives report a lease’s entries",
     rule: "The digest in a keep-alive response covers exactly the fencing tokens that the lease \
@@ -21,7 +21,7 @@ pub const PROMISE: Promise = Promise {
         before and after the keep-alive.",
     case: ("keep-alive", "keep-alives"),
     applies: |run| run.abilities.leases && run.abilities.tokens,
-    promised: |_| true,
+    guaranteed: |_| true,
     judge,
 };
 
@@ -136,14 +136,16 @@ fn is_held(
     let is_steady = both.len() < VIEWS_APART_NS
         && both.to < leased.given_up
         && !was_killed(timeline, node, both);
-    let has_older_rival = || {
+    let has_older_competitor = || {
         grants.of(grant.key).iter().any(|it| it.owner != grant.owner && it.invoked < grant.acked)
     };
     match (leased.is_in(before.view), leased.is_in(after.view)) {
         _ if !is_steady || !leased.is_distinct => None,
         // After a partition heals, an older grant of the name may arrive and be deleted between the
         // two views.
-        (true, true) if !leased.of_group && has_older_rival() && !is_calm(timeline, both) => None,
+        (true, true) if !leased.of_group && has_older_competitor() && !is_calm(timeline, both) => {
+            None
+        }
         (true, true) => Some(true),
         // At any other node, the grant may have arrived and been deleted between the views.
         (false, false)
@@ -216,8 +218,8 @@ pub mod tests {
     fn keep_alives<'a>(real: &'a Timeline, lease: Option<&'a str>) -> Vec<&'a ClientOp<'a>> {
         let calls =
             || real.ops.iter().filter(|op| lease.is_some() && op.operation.lease() == lease);
-        let is_answered = calls().all(|op| op.acked().is_some());
-        calls().filter(|op| is_answered && is_alive(op)).collect()
+        let has_response = calls().all(|op| op.acked().is_some());
+        calls().filter(|op| has_response && is_alive(op)).collect()
     }
 
     /// Adds a fencing token to the digest of a keep-alive, or takes it out.
@@ -225,7 +227,7 @@ pub mod tests {
         let Operation::KeepAlive {
             result: Some(KeepAliveResult::Alive { digest: Some(text), .. }),
             ..
-        } = &mut edit.answer(op).operation
+        } = &mut edit.response_mut(op).operation
         else {
             return None;
         };
@@ -256,12 +258,12 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a digest hides the loss of an entry", |real, edit| {
+        Mutation::detected("cp,ap", "a digest hides the loss of an entry", |real, edit| {
             let (grant, _, next) = forced(real, edit)?;
             toggle(edit, next, grant.token)?;
             Some(grant.key.into())
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "digests lack a membership that the lease holds",
             |real, edit| {
@@ -281,7 +283,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a digest has a fencing token that nobody was given",
             |real, edit| {
@@ -296,7 +298,7 @@ pub mod tests {
             "a deletion without a response has not arrived yet",
             |real, edit| {
                 let (grant, end, next) = forced(real, edit)?;
-                edit.unanswer(&real.ops[end], EventKind::Info);
+                edit.remove_response(&real.ops[end], EventKind::Info);
                 toggle(edit, next, grant.token)?;
                 Some(grant.key.into())
             },
@@ -305,7 +307,7 @@ pub mod tests {
             real.ops
                 .iter()
                 .filter(|op| is_alive(op))
-                .for_each(|op| edit.unanswer(op, EventKind::Info));
+                .for_each(|op| edit.remove_response(op, EventKind::Info));
             Some(String::new())
         }),
     ];

@@ -1,19 +1,19 @@
 //! No read is stale. Linearizability implies this, but its checker reports only one read per key,
 //! whereas this check finds them all.
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::ms;
 use crate::analysis::stale::{self, StaleRead};
 use crate::analysis::timeline::Timeline;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "fresh-reads",
     title: "No read is stale",
     rule: "A read that begins after a write was acknowledged never returns the state from before \
         that write.",
     case: ("read", "reads"),
     applies: |run| run.abilities.has_entries(),
-    promised: |promises| promises.linearizable,
+    guaranteed: |guarantees| guarantees.linearizable,
     judge,
 };
 
@@ -32,7 +32,7 @@ fn judge(timeline: &Timeline) -> Judgement {
 pub mod tests {
     use crate::promises::linearizable_groups::tests::MISSED_MEMBER;
     use crate::promises::linearizable_names::tests::{
-        EARLY_READ, ENDED_GRANT, LOST_ANSWER, MISSED_GRANT, ended, whereis,
+        EARLY_READ, ENDED_GRANT, LOST_RESPONSE, MISSED_GRANT, ended, whereis,
     };
     use crate::promises::mutations::Mutation;
 
@@ -41,7 +41,7 @@ pub mod tests {
         ENDED_GRANT,
         MISSED_MEMBER,
         EARLY_READ,
-        LOST_ANSWER,
+        LOST_RESPONSE,
         Mutation::harmless(
             "cp",
             "a read shows a grant just before its deletion is acknowledged",

@@ -13,7 +13,7 @@ use crate::analysis::faults::Span;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
 use crate::run::finished::FinishedRun;
-use crate::run::system::Promises;
+use crate::run::system::Guarantees;
 
 /// Maximum number of violations per guarantee that `report.json` describes.
 const EVIDENCE_MAX: usize = 20;
@@ -40,7 +40,7 @@ impl Verdict {
 
 /// A property that a history can contradict.
 #[derive(Clone, Copy)]
-pub(super) struct Promise {
+pub(super) struct Guarantee {
     /// Stable identifier for scripts.
     pub id: &'static str,
     /// Sentence of at most 40 characters, without a full stop.
@@ -52,7 +52,7 @@ pub(super) struct Promise {
     /// Returns whether the system has the feature that the guarantee covers.
     pub applies: fn(&FinishedRun) -> bool,
     /// Returns whether the system claims the guarantee. If not, the result is only informational.
-    pub promised: fn(Promises) -> bool,
+    pub guaranteed: fn(Guarantees) -> bool,
     pub judge: fn(&Timeline) -> Judgement,
 }
 
@@ -142,7 +142,7 @@ impl Judgement {
 
 /// A guarantee with its verdict in one run.
 #[derive(Clone, Debug)]
-pub struct JudgedPromise {
+pub struct JudgedGuarantee {
     /// Stable identifier for scripts.
     pub id: &'static str,
     pub title: &'static str,
@@ -150,7 +150,7 @@ pub struct JudgedPromise {
     pub rule: &'static str,
     /// Whether the system claims this guarantee. If not, the result is shown but does not affect
     /// the run's verdict.
-    pub promised: bool,
+    pub guaranteed: bool,
     /// Whether the run could have violated the guarantee. If not, the result does not affect the
     /// run's verdict.
     pub tested: bool,
@@ -163,8 +163,8 @@ pub struct JudgedPromise {
     pub violations: Vec<Violation>,
 }
 
-impl Promise {
-    pub fn on(&self, timeline: &Timeline) -> JudgedPromise {
+impl Guarantee {
+    pub fn on(&self, timeline: &Timeline) -> JudgedGuarantee {
         let Judgement { cases, mut violations, doubt, untested_reason, note } =
             (self.judge)(timeline);
         violations.sort_by(|a, b| (a.span.to, &a.key, &a.text).cmp(&(b.span.to, &b.key, &b.text)));
@@ -188,15 +188,15 @@ impl Promise {
         };
         let detail = detail + &note.map(|note| format!("; {note}")).unwrap_or_default();
         let Self { id, title, rule, .. } = *self;
-        let promised = (self.promised)(timeline.run.promises);
-        JudgedPromise { id, title, rule, promised, tested, verdict, cases, detail, violations }
+        let guaranteed = (self.guaranteed)(timeline.run.guarantees);
+        JudgedGuarantee { id, title, rule, guaranteed, tested, verdict, cases, detail, violations }
     }
 }
 
-impl JudgedPromise {
+impl JudgedGuarantee {
     /// Returns whether the run's verdict depends on this guarantee.
     pub fn counts(&self) -> bool {
-        self.promised && self.tested
+        self.guaranteed && self.tested
     }
 
     /// Returns the names, groups and leases that violations are about.
@@ -214,13 +214,13 @@ impl JudgedPromise {
     }
 }
 
-impl Serialize for JudgedPromise {
+impl Serialize for JudgedGuarantee {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut json = serializer.serialize_struct("JudgedPromise", 11)?;
+        let mut json = serializer.serialize_struct("JudgedGuarantee", 11)?;
         json.serialize_field("id", self.id)?;
         json.serialize_field("title", self.title)?;
         json.serialize_field("rule", self.rule)?;
-        json.serialize_field("promised", &self.promised)?;
+        json.serialize_field("promised", &self.guaranteed)?;
         json.serialize_field("tested", &self.tested)?;
         json.serialize_field("verdict", &self.verdict)?;
         json.serialize_field("cases", &self.cases)?;

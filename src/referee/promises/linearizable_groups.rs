@@ -1,18 +1,18 @@
 //! Groups are linearizable. Each group is checked separately.
 
 use super::linearizable_names::judge_keys;
-use super::{Judgement, Promise};
+use super::{Guarantee, Judgement};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "linearizable-groups",
     title: "Groups are linearizable",
     rule: "A single server that handles one request at a time could have given every response \
         about a group, including the responses to reads.",
     case: ("group", "groups"),
     applies: |run| run.abilities.groups,
-    promised: |promises| promises.linearizable,
+    guaranteed: |guarantees| guarantees.linearizable,
     judge,
 };
 
@@ -43,7 +43,7 @@ pub mod tests {
         op: &ClientOp,
         change: impl FnOnce(&mut MembersResult),
     ) -> Option<String> {
-        let Operation::Members { group, result } = &mut edit.answer(op).operation else {
+        let Operation::Members { group, result } = &mut edit.response_mut(op).operation else {
             return None;
         };
         change(result.as_mut()?);
@@ -51,7 +51,7 @@ pub mod tests {
     }
 
     pub const SECOND_JOIN: Mutation =
-        Mutation::convicted("cp", "a member joins as if it were new", |real, edit| {
+        Mutation::detected("cp", "a member joins as if it were new", |real, edit| {
             let grant = edit.pick(
                 real.groups
                     .all()
@@ -76,7 +76,7 @@ pub mod tests {
             Some(grant.key.into())
         });
     pub const MISSED_MEMBER: Mutation =
-        Mutation::convicted("cp", "a list lacks a member", |real, edit| {
+        Mutation::detected("cp", "a list lacks a member", |real, edit| {
             let lists = real
                 .ops
                 .iter()
@@ -94,7 +94,7 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         SECOND_JOIN,
         MISSED_MEMBER,
-        Mutation::convicted("cp", "a list has a member that never joined", |real, edit| {
+        Mutation::detected("cp", "a list has a member that never joined", |real, edit| {
             let op = list(real, edit)?;
             change_list(edit, op, |list| list.members.extend(["intruder".to_owned()]))
         }),
@@ -104,7 +104,7 @@ pub mod tests {
         }),
         Mutation::harmless("cp", "the response to a join is lost", |real, edit| {
             let grant = edit.pick(real.groups.all())?;
-            edit.unanswer(&real.ops[grant.op], EventKind::Info);
+            edit.remove_response(&real.ops[grant.op], EventKind::Info);
             Some(grant.key.into())
         }),
     ];

@@ -1,18 +1,18 @@
 //! Names are linearizable (Herlihy and Wing 1990). Each name is checked separately.
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::linearizable::{self, KeyResult, Scope};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "linearizable-names",
     title: "Names are linearizable",
     rule: "A single server that handles one request at a time could have given every response \
         about a name, including the responses to reads.",
     case: ("name", "names"),
     applies: |run| run.abilities.names,
-    promised: |promises| promises.linearizable,
+    guaranteed: |guarantees| guarantees.linearizable,
     judge,
 };
 
@@ -87,7 +87,7 @@ pub mod tests {
     }
 
     pub const SECOND_GRANT: Mutation =
-        Mutation::convicted("cp", "a name that is taken is granted", |real, edit| {
+        Mutation::detected("cp", "a name that is taken is granted", |real, edit| {
             let grant = standing(real, edit)?;
             edit.call(
                 grant.acked + 1,
@@ -97,13 +97,13 @@ pub mod tests {
             Some(grant.key.into())
         });
     pub const MISSED_GRANT: Mutation =
-        Mutation::convicted("cp", "a read misses a grant", |real, edit| {
+        Mutation::detected("cp", "a read misses a grant", |real, edit| {
             let grant = standing(real, edit)?;
             edit.call(grant.acked + 1, 1, whereis(grant, false));
             Some(grant.key.into())
         });
     pub const ENDED_GRANT: Mutation =
-        Mutation::convicted("cp", "a read shows a deleted grant", |real, edit| {
+        Mutation::detected("cp", "a read shows a deleted grant", |real, edit| {
             let (grant, ended) = ended(real, edit)?;
             edit.call(ended + 1, 1, whereis(grant, true));
             Some(grant.key.into())
@@ -115,10 +115,10 @@ pub mod tests {
             edit.call(grant.acked - 2_000, 1, whereis(grant, true));
             Some(grant.key.into())
         });
-    pub const LOST_ANSWER: Mutation =
+    pub const LOST_RESPONSE: Mutation =
         Mutation::harmless("cp", "the response to a grant is lost", |real, edit| {
             let grant = standing(real, edit)?;
-            edit.unanswer(&real.ops[grant.op], EventKind::Info);
+            edit.remove_response(&real.ops[grant.op], EventKind::Info);
             Some(grant.key.into())
         });
 
@@ -133,13 +133,13 @@ pub mod tests {
         SECOND_GRANT,
         MISSED_GRANT,
         ENDED_GRANT,
-        Mutation::convicted("cp", "a write that was rejected is applied", |real, edit| {
+        Mutation::detected("cp", "a write that was rejected is applied", |real, edit| {
             let grant = standing(real, edit)?;
-            edit.unanswer(&real.ops[grant.op], EventKind::Fail);
+            edit.remove_response(&real.ops[grant.op], EventKind::Fail);
             edit.call(grant.acked + 1, 1, whereis(grant, true));
             Some(grant.key.into())
         }),
         EARLY_READ,
-        LOST_ANSWER,
+        LOST_RESPONSE,
     ];
 }

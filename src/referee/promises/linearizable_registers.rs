@@ -1,20 +1,20 @@
 //! Each key of Maelstrom's `lin-kv` workload is a linearizable compare-and-set register.
 
 use super::linearizable_names::judge_keys;
-use super::{Judgement, Promise};
+use super::{Guarantee, Judgement};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
 use crate::run::history::Operation;
 use crate::run::registers::ReadResult;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "linearizable-registers",
     title: "Read, write and cas are linearizable",
     rule: "A single compare-and-set register for each key, which handles one request at a time, \
         could have given every response.",
     case: ("key", "keys"),
     applies: |run| run.abilities.registers,
-    promised: |promises| promises.linearizable,
+    guaranteed: |guarantees| guarantees.linearizable,
     judge,
 };
 
@@ -94,34 +94,34 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("raft.py", "a written key does not exist", |real, edit| {
+        Mutation::detected("raft.py", "a written key does not exist", |real, edit| {
             after_write(real, edit, |key, _| Operation::Read {
                 key,
                 result: Some(ReadResult::Missing),
             })
             .map(key_of)
         }),
-        Mutation::convicted("raft.py", "a read returns an earlier value", |real, edit| {
+        Mutation::detected("raft.py", "a read returns an earlier value", |real, edit| {
             after_write(real, edit, |key, value| read(key, value - 1)).map(key_of)
         }),
-        Mutation::convicted("raft.py", "a cas from the current value fails", |real, edit| {
+        Mutation::detected("raft.py", "a cas from the current value fails", |real, edit| {
             after_write(real, edit, |key, value| {
                 cas(key, value, NEVER_WRITTEN, CasResult::Mismatch)
             })
             .map(key_of)
         }),
-        Mutation::convicted("raft.py", "a cas from another value succeeds", |real, edit| {
+        Mutation::detected("raft.py", "a cas from another value succeeds", |real, edit| {
             after_write(real, edit, |key, value| cas(key, NEVER_WRITTEN, value, CasResult::Swapped))
                 .map(key_of)
         }),
-        Mutation::convicted("raft.py", "a rejected write is read", |real, edit| {
+        Mutation::detected("raft.py", "a rejected write is read", |real, edit| {
             let write = after_write(real, edit, read)?;
-            edit.unanswer(write, EventKind::Fail);
+            edit.remove_response(write, EventKind::Fail);
             Some(key_of(write))
         }),
         Mutation::harmless("raft.py", "a write that timed out is read", |real, edit| {
             let write = after_write(real, edit, read)?;
-            edit.unanswer(write, EventKind::Info);
+            edit.remove_response(write, EventKind::Info);
             Some(key_of(write))
         }),
     ];

@@ -2,18 +2,18 @@
 //! this.
 
 use super::linearizable_names::judge_keys;
-use super::{Judgement, Promise};
+use super::{Guarantee, Judgement};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "linearizable-writes",
     title: "Writes are linearizable",
     rule: "A single server that handles one request at a time could have given the responses to \
         all writes. Reads may be stale.",
     case: ("name or group", "names and groups"),
     applies: |run| run.abilities.has_entries(),
-    promised: |promises| promises.one_order,
+    guaranteed: |guarantees| guarantees.one_order,
     judge,
 };
 
@@ -25,7 +25,7 @@ fn judge(timeline: &Timeline) -> Judgement {
 pub mod tests {
     use crate::promises::linearizable_groups::tests::SECOND_JOIN;
     use crate::promises::linearizable_names::tests::{
-        LOST_ANSWER, SECOND_GRANT, ended, register_intruder, whereis,
+        LOST_RESPONSE, SECOND_GRANT, ended, register_intruder, whereis,
     };
     use crate::promises::mutations::Mutation;
     use crate::run::history::RegisterResult;
@@ -33,7 +33,7 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         SECOND_GRANT,
         SECOND_JOIN,
-        Mutation::convicted(
+        Mutation::detected(
             "cp",
             "a name is taken by a grant that has been deleted",
             |real, edit| {
@@ -49,6 +49,6 @@ pub mod tests {
             edit.call(ended + 1, 1, whereis(grant, true));
             Some(grant.key.into())
         }),
-        LOST_ANSWER,
+        LOST_RESPONSE,
     ];
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quorate_api::NodeId;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::propagation::Propagation;
@@ -14,14 +14,14 @@ use crate::analysis::words::{plural, seconds};
 use crate::run::history::{Conflict, KeepAliveResult, Operation};
 use crate::run::watched::{ChangeKind, WatcherEvent};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "losers-notified",
     title: "The loser of a conflict is notified",
     rule: "A server that knows of a conflict reports it in every keep-alive response for the \
         loser's lease, until the loser acknowledges it. No other lease is notified.",
     case: ("loser", "losers"),
-    applies: |run| run.promises.records && run.abilities.conflicts && run.abilities.leases,
-    promised: |promises| promises.records,
+    applies: |run| run.guarantees.records && run.abilities.conflicts && run.abilities.leases,
+    guaranteed: |guarantees| guarantees.records,
     judge,
 };
 
@@ -124,9 +124,9 @@ fn check_loser(
         // would have been detected. That requires evidence other than the notification itself.
         let knew = had.iter().filter(|had| !is_acknowledged || !had.is_notice).filter(
             |RecordAt { node: other, by, .. }| {
-                let until_answer = Span { from: by.from, to: op.span().to };
+                let until_response = Span { from: by.from, to: op.span().to };
                 let is_same_process =
-                    *other == node && !timeline.faults.stopped_within(node, until_answer);
+                    *other == node && !timeline.faults.stopped_within(node, until_response);
                 let kept_until = propagation.kept_until(*other, by.to);
                 let is_due =
                     propagation.due(by.to, kept_until, node, 0).is_some_and(|due| due < op.invoked)
@@ -233,13 +233,13 @@ fn find_error(
     let differs = records
         .get(notice.id.as_str())
         .is_some_and(|record| (&record.name, &record.loser) != (name, &notice.loser));
-    let is_rival = |owner: &str| owner == notice.winner.0 && owner != loser;
+    let is_competitor = |owner: &str| owner == notice.winner.0 && owner != loser;
     let acked = timeline
         .names
         .of(name)
         .iter()
-        .any(|grant| is_rival(grant.owner) && grant.token == notice.winner.1);
-    let is_asked = acked || timeline.names.unanswered(name).any(|grant| is_rival(grant.owner));
+        .any(|grant| is_competitor(grant.owner) && grant.token == notice.winner.1);
+    let is_asked = acked || timeline.names.unanswered(name).any(|grant| is_competitor(grant.owner));
     match (differs, is_asked) {
         (true, _) => Some(format!(
             "record {} reached lease {lease} with a different loser from the one that the servers \
@@ -280,7 +280,7 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("ap", "a loser is never notified", |real, edit| {
+        Mutation::detected("ap", "a loser is never notified", |real, edit| {
             let (lease, node, _, record) = notice(real, edit)?;
             for event in &mut edit.events {
                 if let Operation::KeepAlive { seen, result, .. } = &mut event.operation {
@@ -293,7 +293,7 @@ pub mod tests {
             edit.call(real.run_end() + SECOND, node, keep_alive(lease, Vec::new(), Vec::new()));
             Some(record.name.clone())
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "a notice is not repeated, although it was not acknowledged",
             |real, edit| {
@@ -302,12 +302,12 @@ pub mod tests {
                 Some(record.name.clone())
             },
         ),
-        Mutation::convicted("ap", "another lease is notified", |real, edit| {
+        Mutation::detected("ap", "another lease is notified", |real, edit| {
             let (_, node, at, record) = notice(real, edit)?;
             edit.call(at + 1, node, keep_alive("bystander", Vec::new(), vec![record.clone()]));
             Some(record.name.clone())
         }),
-        Mutation::convicted("ap", "a notice names a winner that never registered", |real, edit| {
+        Mutation::detected("ap", "a notice names a winner that never registered", |real, edit| {
             let (lease, node, at, record) = notice(real, edit)?;
             let untrue = Conflict { winner: ("intruder".into(), "9".into()), ..record.clone() };
             edit.call(at + 1, node, keep_alive(lease, Vec::new(), vec![untrue]));
@@ -320,7 +320,7 @@ pub mod tests {
         }),
         Mutation::harmless("ap", "the response with a notice is lost", |real, edit| {
             let (op, record) = edit.pick(notices(real))?;
-            edit.unanswer(op, EventKind::Info);
+            edit.remove_response(op, EventKind::Info);
             edit.call(op.ended? + 1, op.node?, op.operation.clone());
             Some(record.name.clone())
         }),

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 
 use quorate_api::NodeId;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{RecordedFault, Span, ms, ns};
 use crate::analysis::ops::{ClientOp, OpOutcome};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
-use crate::run::history::{ANSWER_DROPPED, Side};
+use crate::run::history::{RESPONSE_DROPPED, Side};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "majority-goes-on",
     title: "The majority keeps accepting writes",
     rule: "Once a fault has lasted long enough for an election, at least half of the servers in \
         the majority acknowledge at least half of their writes. For Maelstrom nodes, which need \
         not forward requests, one acknowledged write in the second half of the fault is enough.",
     case: ("fault", "faults"),
-    applies: |run| run.promises.majority,
-    promised: |promises| promises.majority,
+    applies: |run| run.guarantees.majority,
+    guaranteed: |guarantees| guarantees.majority,
     judge,
 };
 
@@ -46,7 +46,8 @@ fn judge(timeline: &Timeline) -> Judgement {
         for (_, op) in &writes {
             let (ok, all) = by_node.entry(op.node).or_default();
             *ok += usize::from(
-                op.outcome == OpOutcome::Ok && (op.changes() || !timeline.run.promises.leader_only),
+                op.outcome == OpOutcome::Ok
+                    && (op.changes() || !timeline.run.guarantees.leader_only),
             );
             *all += 1;
         }
@@ -66,7 +67,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         acked += ok;
         tried += all;
         let going_on = by_node.values().filter(|(ok, all)| ok * 2 >= *all).count();
-        let has_stopped = if timeline.run.promises.leader_only {
+        let has_stopped = if timeline.run.guarantees.leader_only {
             !acknowledges_in_second_half(timeline, span)
         } else {
             going_on * 2 < by_node.len()
@@ -122,7 +123,7 @@ fn is_required(timeline: &Timeline, op: &ClientOp, in_force: Span) -> bool {
     let calm = Span { from: since + 1, to: op.span().to.saturating_sub(1) };
     op.side == Some(Side::Majority)
         && op.writes()
-        && op.error != Some(ANSWER_DROPPED)
+        && op.error != Some(RESPONSE_DROPPED)
         && since >= in_force.from
         && op.span().to <= in_force.to
         && timeline.faults.steady(calm)
@@ -152,7 +153,7 @@ pub mod tests {
         edit.pick(real.faults.all.iter().filter_map(|fault| fault.in_force(real.run_end())))
     }
 
-    fn unanswer_large_side(
+    fn remove_majority_responses(
         real: &Timeline,
         edit: &mut Edit,
         span: Span,
@@ -162,25 +163,25 @@ pub mod tests {
             .ops
             .iter()
             .filter(|op| op.side == Some(Side::Majority) && span.touches(Span::at(op.invoked)));
-        calls.for_each(|op| edit.unanswer(op, kind));
+        calls.for_each(|op| edit.remove_response(op, kind));
         Some(String::new())
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted(
+        Mutation::detected(
             "cp",
             "the majority rejects everything during one fault",
             |real, edit| {
                 let span = in_force(real, edit)?;
-                unanswer_large_side(real, edit, span, EventKind::Fail)
+                remove_majority_responses(real, edit, span, EventKind::Fail)
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp",
             "the majority responds for a second, and then times out",
             |real, edit| {
                 let span = in_force(real, edit)?;
-                unanswer_large_side(
+                remove_majority_responses(
                     real,
                     edit,
                     Span { from: span.from + SECOND, ..span },
@@ -190,7 +191,7 @@ pub mod tests {
         ),
         Mutation::harmless("cp", "an election takes two seconds", |real, edit| {
             let span = in_force(real, edit)?;
-            unanswer_large_side(
+            remove_majority_responses(
                 real,
                 edit,
                 Span { to: span.from + 2 * SECOND, ..span },
@@ -200,7 +201,7 @@ pub mod tests {
         Mutation::harmless("cp", "the machine stalls during one fault", |real, edit| {
             let span = in_force(real, edit)?;
             edit.stall(Span { from: span.from + SECOND, to: span.from + 2 * SECOND });
-            unanswer_large_side(real, edit, span, EventKind::Info)
+            remove_majority_responses(real, edit, span, EventKind::Info)
         }),
         Mutation::unknown("cp", "no request reaches the majority", |_, edit| {
             edit.remove(|event| event.side == Some(Side::Majority));

@@ -1,33 +1,34 @@
 //! The minority side of a partition acknowledges no write.
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::Side;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "minority-refuses",
     title: "The minority acknowledges no write",
     rule: "A server that cannot reach a majority returns no result for a write, from the moment \
         when the partition takes effect until it begins to heal.",
     case: ("write to a minority", "writes to a minority"),
-    applies: |run| run.promises.majority || run.promises.quorum_writes,
-    promised: |promises| promises.majority || promises.quorum_writes,
+    applies: |run| run.guarantees.majority || run.guarantees.quorum_writes,
+    guaranteed: |guarantees| guarantees.majority || guarantees.quorum_writes,
     judge,
 };
 
 /// Time within which a node would have responded if it did not wait for a majority.
-const ANSWER_NS: u64 = 100_000_000;
+const RESPONSE_NS: u64 = 100_000_000;
 
 fn judge(timeline: &Timeline) -> Judgement {
     let mut judgement = Judgement::default();
-    let mut refused = 0;
+    let mut rejected = 0;
     let mut unknown = 0;
     for (call, op) in timeline.ops.iter().enumerate() {
         // While a fault begins or ends, a node may be on either side.
-        let first_moments = Span { from: op.invoked, to: op.span().to.min(op.invoked + ANSWER_NS) };
+        let first_moments =
+            Span { from: op.invoked, to: op.span().to.min(op.invoked + RESPONSE_NS) };
         // Without consensus, a node may respond "taken" from its local state.
         let needs_majority = if timeline.one_order() { op.writes() } else { op.changes() };
         if op.side != Some(Side::Minority)
@@ -39,7 +40,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         if op.node.is_some_and(|node| can_forward(timeline, node, op.invoked)) {
             continue;
         }
-        refused += usize::from(op.outcome == OpOutcome::Fail);
+        rejected += usize::from(op.outcome == OpOutcome::Fail);
         unknown += usize::from(op.outcome == OpOutcome::Info);
         judgement.add(op.acked().filter(|_| timeline.faults.steady(op.span())).map(|acked| {
             let text = format!(
@@ -52,7 +53,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         }));
     }
     judgement.note = (judgement.cases > 0)
-        .then(|| format!("{refused} rejected, {unknown} with an unknown outcome"));
+        .then(|| format!("{rejected} rejected, {unknown} with an unknown outcome"));
     if !timeline.faults.all.iter().any(|fault| leaves_minority(timeline, fault)) {
         judgement.untested_reason =
             Some("no partition left a server without a majority for a second".to_owned());
@@ -93,7 +94,7 @@ pub mod tests {
     use crate::run::history::{EventKind, Operation, Process, RegisterResult, Side};
 
     /// Chooses a rejected registration on a minority, and returns it with the time of the heal.
-    fn refused<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<(&'t ClientOp<'t>, u64)> {
+    fn rejected<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<(&'t ClientOp<'t>, u64)> {
         let cuts = real.faults.all.iter().filter(|fault| !fault.cut.is_empty());
         let cut = edit.pick(cuts.filter_map(|fault| fault.in_force(real.run_end())))?;
         let within = real.ops.iter().filter(|op| cut.from < op.invoked && op.span().to < cut.to);
@@ -105,35 +106,35 @@ pub mod tests {
         Some((op, cut.to))
     }
 
-    fn answer(edit: &mut Edit, op: &ClientOp, with: RegisterResult) -> Option<String> {
-        let answer = edit.answer(op);
-        let Operation::Register { name, result, .. } = &mut answer.operation else { return None };
-        answer.kind = EventKind::Ok;
-        answer.error = None;
+    fn respond(edit: &mut Edit, op: &ClientOp, with: RegisterResult) -> Option<String> {
+        let response = edit.response_mut(op);
+        let Operation::Register { name, result, .. } = &mut response.operation else { return None };
+        response.kind = EventKind::Ok;
+        response.error = None;
         *result = Some(with);
         Some(name.clone())
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp", "the minority grants a name", |real, edit| {
-            let (op, _) = refused(real, edit)?;
-            answer(edit, op, RegisterResult::Granted { token: "999999".into() })
+        Mutation::detected("cp", "the minority grants a name", |real, edit| {
+            let (op, _) = rejected(real, edit)?;
+            respond(edit, op, RegisterResult::Granted { token: "999999".into() })
         }),
-        Mutation::convicted("cp", "the minority says that a name is taken", |real, edit| {
-            let (op, _) = refused(real, edit)?;
-            answer(edit, op, RegisterResult::Taken { owner: "somebody".into(), token: "1".into() })
+        Mutation::detected("cp", "the minority says that a name is taken", |real, edit| {
+            let (op, _) = rejected(real, edit)?;
+            respond(edit, op, RegisterResult::Taken { owner: "somebody".into(), token: "1".into() })
         }),
         Mutation::harmless("cp", "a write waits, and is granted after the heal", |real, edit| {
-            let (op, healed) = refused(real, edit)?;
+            let (op, healed) = rejected(real, edit)?;
             edit.remove(|event| {
                 event.process == Process::Client(op.process) && event.time > op.span().to
             });
-            edit.answer(op).time = healed + MS;
-            answer(edit, op, RegisterResult::Granted { token: "999999".into() })
+            edit.response_mut(op).time = healed + MS;
+            respond(edit, op, RegisterResult::Granted { token: "999999".into() })
         }),
         Mutation::harmless("cp", "a write on the minority has an unknown outcome", |real, edit| {
-            let (op, _) = refused(real, edit)?;
-            edit.unanswer(op, EventKind::Info);
+            let (op, _) = rejected(real, edit)?;
+            edit.remove_response(op, EventKind::Info);
             Some(String::new())
         }),
         Mutation::unknown("cp", "no request reaches the minority", |_, edit| {

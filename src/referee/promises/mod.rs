@@ -5,7 +5,7 @@
 //! - `mutations`: tests each guarantee by mutating the real histories in `tests/runs`
 //! - `entry_edits`: helpers that several of these tests share
 //!
-//! To add a guarantee, write a file with a `PROMISE` and a `tests::MUTATIONS`, and name it below.
+//! To add a guarantee, write a file with a `GUARANTEE` and a `tests::MUTATIONS`, and name it below.
 //! Then say in `report/diagnosis.rs` what a violation means.
 
 #[cfg(test)]
@@ -16,30 +16,30 @@ mod mutations;
 
 use rayon::prelude::*;
 
-pub use self::judgement::{JudgedPromise, Verdict, Violation};
-use self::judgement::{Judgement, Promise};
+use self::judgement::{Guarantee, Judgement};
+pub use self::judgement::{JudgedGuarantee, Verdict, Violation};
 use crate::analysis::timeline::Timeline;
 
 /// Declares each module, registers its guarantee, and generates its mutation test, so that no
 /// guarantee can be unregistered or untested.
-macro_rules! promises {
+macro_rules! guarantees {
     ($($file:ident,)*) => {
         $(mod $file;)*
 
-        const ALL: &[&Promise] = &[$(&$file::PROMISE),*];
+        const ALL: &[&Guarantee] = &[$(&$file::GUARANTEE),*];
 
         #[cfg(test)]
         mod gives_the_expected_verdict_on_mutations {
             $(#[test]
             fn $file() {
-                super::mutations::check(&super::$file::PROMISE, super::$file::tests::MUTATIONS);
+                super::mutations::check(&super::$file::GUARANTEE, super::$file::tests::MUTATIONS);
             })*
         }
     };
 }
 
 // In the order of the report.
-promises! {
+guarantees! {
     linearizable_names,
     linearizable_groups,
     linearizable_registers,
@@ -72,13 +72,13 @@ promises! {
 
 #[cfg(test)]
 pub fn ids() -> impl Iterator<Item = &'static str> {
-    ALL.iter().map(|promise| promise.id)
+    ALL.iter().map(|guarantee| guarantee.id)
 }
 
 /// Checks all guarantees that apply to the run's system.
-pub fn judge_all(timeline: &Timeline) -> Vec<JudgedPromise> {
+pub fn judge_all(timeline: &Timeline) -> Vec<JudgedGuarantee> {
     ALL.par_iter()
-        .filter(|promise| (promise.applies)(timeline.run))
-        .map(|promise| promise.on(timeline))
+        .filter(|guarantee| (guarantee.applies)(timeline.run))
+        .map(|guarantee| guarantee.on(timeline))
         .collect()
 }

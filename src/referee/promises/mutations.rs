@@ -14,7 +14,7 @@ use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IteratorRandom;
 
-use super::{ALL, Promise, Verdict};
+use super::{ALL, Guarantee, Verdict};
 use crate::analysis::faults::Span;
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
@@ -51,15 +51,15 @@ pub struct Mutation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expected {
-    Convicted,
+    Detected,
     Harmless,
     Unknown,
 }
 
 impl Mutation {
     /// The guarantee must find a violation about the key.
-    pub const fn convicted(systems: &'static str, what: &'static str, change: Change) -> Self {
-        Self { expected: Expected::Convicted, systems, what, change }
+    pub const fn detected(systems: &'static str, what: &'static str, change: Change) -> Self {
+        Self { expected: Expected::Detected, systems, what, change }
     }
 
     /// The guarantee must still hold.
@@ -88,7 +88,7 @@ impl Edit {
     }
 
     /// Returns the event that completes an operation.
-    pub fn answer(&mut self, op: &ClientOp) -> &mut HistoryEvent {
+    pub fn response_mut(&mut self, op: &ClientOp) -> &mut HistoryEvent {
         self.events[op.index as usize..]
             .iter_mut()
             .find(|event| event.end_of == Some(op.index))
@@ -96,12 +96,12 @@ impl Edit {
     }
 
     /// Replaces an operation's result with a rejection (`Fail`) or an unknown outcome (`Info`).
-    pub fn unanswer(&mut self, op: &ClientOp, kind: EventKind) {
+    pub fn remove_response(&mut self, op: &ClientOp, kind: EventKind) {
         let asked = self.events[op.index as usize].operation.clone();
-        let answer = self.answer(op);
-        answer.kind = kind;
-        answer.operation = asked;
-        answer.error = Some("timed out".to_owned());
+        let response = self.response_mut(op);
+        response.kind = kind;
+        response.operation = asked;
+        response.error = Some("timed out".to_owned());
     }
 
     /// Removes the events that match, with their invocations and completions.
@@ -179,10 +179,10 @@ impl Edit {
 
 /// Checks that the guarantee holds on the real histories, and gives the expected verdict for each
 /// mutation.
-pub fn check(promise: &Promise, table: &[Mutation]) {
-    for expected in [Expected::Convicted, Expected::Harmless] {
+pub fn check(guarantee: &Guarantee, table: &[Mutation]) {
+    for expected in [Expected::Detected, Expected::Harmless] {
         let has = table.iter().any(|mutation| mutation.expected == expected);
-        assert!(has, "the table of {} has no mutation of the kind {expected:?}", promise.id);
+        assert!(has, "the table of {} has no mutation of the kind {expected:?}", guarantee.id);
     }
     let places = std::env::var("QUORATE_MUTATIONS").map_or(3, |places| places.parse().unwrap());
     let mut wrong = Vec::new();
@@ -190,7 +190,7 @@ pub fn check(promise: &Promise, table: &[Mutation]) {
         table.iter().flat_map(|mutation| mutation.systems.split(',')).collect::<BTreeSet<_>>()
     {
         let real = TIMELINES.iter().find(|real| real.run.header.system == system).unwrap();
-        let before = promise.on(real);
+        let before = guarantee.on(real);
         assert_eq!(
             before.verdict,
             Verdict::Holds,
@@ -202,7 +202,7 @@ pub fn check(promise: &Promise, table: &[Mutation]) {
             table.iter().filter(|mutation| mutation.systems.split(',').any(|other| other == system))
         {
             let errors =
-                (0..places).filter_map(|place| try_at(promise, mutation, real, place).err());
+                (0..places).filter_map(|place| try_at(guarantee, mutation, real, place).err());
             wrong.extend(errors.map(|error| format!("{system}: {}: {error}", mutation.what)));
         }
     }
@@ -210,7 +210,7 @@ pub fn check(promise: &Promise, table: &[Mutation]) {
 }
 
 fn try_at(
-    promise: &Promise,
+    guarantee: &Guarantee,
     mutation: &Mutation,
     real: &Timeline,
     place: u64,
@@ -222,9 +222,9 @@ fn try_at(
     if run.events == real.run.events {
         return Err("it changes nothing".to_owned());
     }
-    let judged = promise.on(&Timeline::of(&run));
+    let judged = guarantee.on(&Timeline::of(&run));
     let is_right = match mutation.expected {
-        Expected::Convicted => judged.violations.iter().any(|violation| violation.key == key),
+        Expected::Detected => judged.violations.iter().any(|violation| violation.key == key),
         Expected::Harmless => judged.verdict == Verdict::Holds,
         Expected::Unknown => judged.verdict == Verdict::Unknown,
     };
@@ -257,12 +257,12 @@ fn no_guarantee_holds_in_an_empty_history() {
 
 #[test]
 fn every_guarantee_has_a_unique_id_and_a_title_that_fits_the_page() {
-    assert_eq!(ALL.iter().map(|promise| promise.id).collect::<BTreeSet<_>>().len(), ALL.len());
-    for promise in ALL {
+    assert_eq!(ALL.iter().map(|guarantee| guarantee.id).collect::<BTreeSet<_>>().len(), ALL.len());
+    for guarantee in ALL {
         assert!(
-            promise.title.chars().count() <= 40 && promise.rule.ends_with('.'),
+            guarantee.title.chars().count() <= 40 && guarantee.rule.ends_with('.'),
             "{}",
-            promise.id
+            guarantee.id
         );
     }
 }

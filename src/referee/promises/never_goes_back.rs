@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_api::NodeId;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::Knowledge;
 use crate::analysis::propagation::Propagation;
@@ -16,14 +16,14 @@ use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::{MembersResult, Operation};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "never-goes-back",
     title: "Reads at one server are monotonic",
     rule: "Once a server has shown a revision, its local state and its stale reads never show an \
         earlier one, even after a restart.",
     case: ("write", "writes"),
-    applies: |run| run.promises.monotonic_reads,
-    promised: |promises| promises.monotonic_reads,
+    applies: |run| run.guarantees.monotonic_reads,
+    guaranteed: |guarantees| guarantees.monotonic_reads,
     judge,
 };
 
@@ -87,7 +87,7 @@ impl NodeProgress {
 
     /// Returns the node's stale lists of members, with their revisions.
     fn lists(&self, timeline: &Timeline) -> impl Iterator<Item = (usize, u64)> {
-        let is_stale = !timeline.run.promises.linearizable;
+        let is_stale = !timeline.run.guarantees.linearizable;
         timeline.ops.iter().enumerate().filter_map(move |(call, op)| match op.operation {
             Operation::Members {
                 result: Some(MembersResult { revision: Some(revision), .. }),
@@ -110,9 +110,10 @@ impl NodeProgress {
                 self.reaching(revision.checked_add(1)?).filter(|(at, _)| *at < op.invoked)?;
             let node = self.node;
             let at = seconds(at);
-            let answer = op.describe();
+            let response = op.describe();
             let text = format!(
-                "server {node} had shown revision {reached} by {at}, yet later responded “{answer}”"
+                "server {node} had shown revision {reached} by {at}, yet later responded \
+                 “{response}”"
             );
             Some(Violation::of_call(timeline, call, text, []))
         });
@@ -195,7 +196,7 @@ pub mod tests {
     use crate::promises::mutations::{Mutation, SECOND};
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp", "a restarted server lacks a name that it had", |real, edit| {
+        Mutation::detected("cp", "a restarted server lacks a name that it had", |real, edit| {
             let (last, first) = around_restart(real)?;
             let stands = real
                 .names
@@ -204,7 +205,7 @@ pub mod tests {
             let grant = edit.pick(stands.filter(|grant| shows_name(last.view, grant)))?;
             hide_name(edit, grant.key, &[first.node], Span::at(first.at))
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp",
             "a restarted server has a name that it had dropped",
             |real, edit| {
@@ -220,7 +221,7 @@ pub mod tests {
                 show_name(edit, grant, &[first.node], Span::at(first.at))
             },
         ),
-        Mutation::convicted("cp", "a server skips a name, and shows later ones", |real, edit| {
+        Mutation::detected("cp", "a server skips a name, and shows later ones", |real, edit| {
             let early = |grant: &crate::analysis::grants::AckedGrant| {
                 grant.acked + 5 * SECOND < real.run_end()
             };

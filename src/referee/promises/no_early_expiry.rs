@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quorate_api::NodeId;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::horizons::{Horizons, is_calm};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease, says_alive};
@@ -18,7 +18,7 @@ use crate::analysis::watches::key_of;
 use crate::analysis::words::seconds;
 use crate::run::history::{EndResult, KeepAliveResult, ObjectKey, Operation, RegisterResult};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "no-early-expiry",
     title: "No lease expires early",
     rule: "A lease and its entries last for one TTL after the last successful keep-alive was sent. \
@@ -27,7 +27,7 @@ pub const PROMISE: Promise = Promise {
         interfered.",
     case: ("lease", "leases"),
     applies: |run| run.abilities.leases,
-    promised: |promises| promises.lease_lives,
+    guaranteed: |guarantees| guarantees.lease_lives,
     judge,
 };
 
@@ -52,7 +52,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     }
     let mut judgement = Judgement::default();
     for lease in leased::all(timeline).values() {
-        let mut looks: Vec<Look> = answers(lease).chain(events(lease)).collect();
+        let mut looks: Vec<Look> = responses(lease).chain(events(lease)).collect();
         for leased in &lease.grants {
             let of_entry = views(timeline, &horizons, leased).into_iter().chain(reads(
                 timeline,
@@ -103,7 +103,7 @@ fn answered(op: &ClientOp) -> String {
 }
 
 /// Returns the responses that reveal whether the lease is alive.
-fn answers<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
+fn responses<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
     lease.calls.iter().filter_map(|(call, op)| {
         let end = (!says_alive(op)?).then(|| answered(op));
         // Unlike "unknown lease", these responses claim that the lease is gone on all nodes.
@@ -146,10 +146,17 @@ fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>)
     // Without consensus, a fault or a race can admit a competing grant, which may win the name.
     let may_lose = |until: u64| {
         let race = grant.invoked.saturating_sub(ns(timeline.run.bounds.confirmation));
-        let rivals = timeline.names.of(grant.key).iter().filter(|rival| rival.owner != grant.owner);
-        let unanswered = timeline.names.unanswered(grant.key).map(|rival| rival.span.from);
-        let mut asked =
-            rivals.filter(|rival| rival.acked >= race).map(|rival| rival.invoked).chain(unanswered);
+        let competitors = timeline
+            .names
+            .of(grant.key)
+            .iter()
+            .filter(|competitor| competitor.owner != grant.owner);
+        let unanswered =
+            timeline.names.unanswered(grant.key).map(|competitor| competitor.span.from);
+        let mut asked = competitors
+            .filter(|competitor| competitor.acked >= race)
+            .map(|competitor| competitor.invoked)
+            .chain(unanswered);
         asked.any(|invoked| invoked < until) || !is_calm(timeline, Span { from: race, to: until })
     };
     let mut looks = Vec::new();
@@ -175,13 +182,13 @@ fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>)
 /// Returns the responses about the entry's key that have to show the latest state.
 fn reads<'t>(timeline: &Timeline, calls: &[usize], leased: &LeasedGrant<'t>) -> Vec<Look<'t>> {
     let grant = leased.grant;
-    let promises = timeline.run.promises;
+    let guarantees = timeline.run.guarantees;
     let later = calls
         .iter()
         .map(|call| (*call, &timeline.ops[*call]))
         .filter(|(_, op)| op.invoked > grant.acked);
     let ordered = later.filter(|(_, op)| {
-        if op.operation.is_read() { promises.linearizable } else { promises.one_order }
+        if op.operation.is_read() { guarantees.linearizable } else { guarantees.one_order }
     });
     let looks = ordered.filter_map(|(call, op)| {
         let is_there = match op.operation {
@@ -260,7 +267,7 @@ pub mod tests {
     }
 
     /// Grants the same name to a new owner.
-    pub fn grant_to_rival(
+    pub fn grant_to_competitor(
         edit: &mut Edit,
         grant: &AckedGrant,
         at: u64,
@@ -290,7 +297,7 @@ pub mod tests {
         Some((grant, grant.lease?, grant.acked + MS))
     }
 
-    fn answer(
+    fn respond(
         real: &Timeline,
         edit: &mut Edit,
         result: KeepAliveResult,
@@ -346,40 +353,40 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "any node says that a live lease has been deleted",
-            |real, edit| answer(real, edit, KeepAliveResult::Ended, false),
+            |real, edit| respond(real, edit, KeepAliveResult::Ended, false),
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a node does not know the lease that it has created",
-            |real, edit| answer(real, edit, KeepAliveResult::Unknown, true),
+            |real, edit| respond(real, edit, KeepAliveResult::Unknown, true),
         ),
-        Mutation::convicted("cp", "another node does not know a new lease", |real, edit| {
-            answer(real, edit, KeepAliveResult::Unknown, false)
+        Mutation::detected("cp", "another node does not know a new lease", |real, edit| {
+            respond(real, edit, KeepAliveResult::Unknown, false)
         }),
-        Mutation::convicted("cp,ap", "a join under a live lease is rejected", |real, edit| {
+        Mutation::detected("cp,ap", "a join under a live lease is rejected", |real, edit| {
             let (grant, lease, at) = young(real, edit)?;
             edit.call(at, grant.node?, join(lease, true));
             Some("new-group".into())
         }),
-        Mutation::convicted("cp,ap", "a watcher is told of an expiry too early", |real, edit| {
+        Mutation::detected("cp,ap", "a watcher is told of an expiry too early", |real, edit| {
             let (grant, _, at) = young(real, edit)?;
             expiry_event(edit, grant, at)
         }),
-        Mutation::convicted("cp,ap", "a member vanishes from the views", |real, edit| {
+        Mutation::detected("cp,ap", "a member vanishes from the views", |real, edit| {
             vanish(real, edit, true)
         }),
-        Mutation::convicted("cp", "a name vanishes from the views", |real, edit| {
+        Mutation::detected("cp", "a name vanishes from the views", |real, edit| {
             vanish(real, edit, false)
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp",
             "a competitor gets the name just before the lease may expire",
             |real, edit| {
                 let (grant, lease) = ran_out(real, edit, false)?;
-                grant_to_rival(edit, grant, lease.due() - 2 * MS, "0")
+                grant_to_competitor(edit, grant, lease.due() - 2 * MS, "0")
             },
         ),
         Mutation::harmless(
@@ -387,7 +394,7 @@ pub mod tests {
             "a competitor gets the name when the lease may expire",
             |real, edit| {
                 let (grant, lease) = ran_out(real, edit, false)?;
-                grant_to_rival(edit, grant, lease.due(), "0")
+                grant_to_competitor(edit, grant, lease.due(), "0")
             },
         ),
         Mutation::harmless("cp,ap", "a watcher is told of an expiry on time", |real, edit| {

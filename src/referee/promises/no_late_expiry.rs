@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::horizons::{DatedView, Horizons, fresh_grants};
 use crate::analysis::leased::{self, EXPIRY_DELAY_NS, UsedLease, says_alive};
@@ -18,7 +18,7 @@ use crate::run::faults::actions::ActionName;
 use crate::run::history::{Operation, RegisterResult};
 use crate::run::watched::{ChangeKind, WatcherEvent};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "no-late-expiry",
     title: "No lease expires late",
     rule: "One second after its TTL has elapsed, a lease and its entries are absent from every \
@@ -28,7 +28,7 @@ pub const PROMISE: Promise = Promise {
         received a keep-alive dies or is partitioned away, and one more second is allowed.",
     case: ("expired lease", "expired leases"),
     applies: |run| run.abilities.leases,
-    promised: |promises| promises.lease_ends,
+    guaranteed: |guarantees| guarantees.lease_ends,
     judge,
 };
 
@@ -63,7 +63,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         due.insert(*id, lease);
     }
     if timeline.one_order() {
-        check_answers(timeline, &mut due);
+        check_responses(timeline, &mut due);
         check_watchers(timeline, &mut due);
     }
     let mut judgement = Judgement::default();
@@ -150,7 +150,7 @@ fn deadline(timeline: &Timeline, lease: &UsedLease, elections: &[Span]) -> u64 {
 impl<'t> DueLease<'t> {
     /// Records a violation because the lease or its entry was still visible at `at`. `how` is a
     /// clause that describes the evidence.
-    fn convict(
+    fn report_violation(
         &mut self,
         timeline: &Timeline,
         key: &'t str,
@@ -211,7 +211,7 @@ fn check_views(
                 None => seen.view.names.get(slot.key).is_some_and(|(shown, _)| shown == owner),
             };
             if is_shown {
-                due.convict(
+                due.report_violation(
                     timeline,
                     slot.key,
                     format!("server {} still showed {owner}", seen.node),
@@ -239,7 +239,7 @@ fn entries<'t>(lease: &UsedLease<'t>) -> BTreeSet<(WatchedSlot<'t>, &'t str)> {
 }
 
 /// Checks the responses that have to show the latest state.
-fn check_answers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLease<'t>>) {
+fn check_responses<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLease<'t>>) {
     let mut by_key: HashMap<&str, BTreeMap<&str, &str>> = HashMap::new();
     for (id, due) in due.iter() {
         for (slot, owner) in entries(due.lease) {
@@ -252,10 +252,10 @@ fn check_answers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLeas
         if let Some(due) =
             own.filter(|due| op.invoked > due.deadline && says_alive(op) == Some(true))
         {
-            due.convict(timeline, due.lease.key_of(op), how(), op.span().to, Some(call));
+            due.report_violation(timeline, due.lease.key_of(op), how(), op.span().to, Some(call));
         }
         let shown: Vec<&str> = match op.operation {
-            operation if operation.is_read() && !timeline.run.promises.linearizable => continue,
+            operation if operation.is_read() && !timeline.run.guarantees.linearizable => continue,
             Operation::Whereis { result: Some(found), .. } => {
                 found.owner.as_deref().into_iter().collect()
             }
@@ -274,7 +274,7 @@ fn check_answers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLeas
             };
             due.is_seen = true;
             if shown.contains(owner) {
-                due.convict(timeline, key, how(), op.span().to, Some(call));
+                due.report_violation(timeline, key, how(), op.span().to, Some(call));
             }
         }
     }
@@ -314,7 +314,7 @@ fn check_watchers<'t>(timeline: &'t Timeline, due: &mut BTreeMap<&'t str, DueLea
                 let Some(due) = due.get_mut(*id).filter(|due| includes > due.deadline) else {
                     return true;
                 };
-                due.convict(
+                due.report_violation(
                     timeline,
                     slot.key,
                     format!("{watcher} had not received the deletion of {owner}"),
@@ -384,21 +384,21 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a name stays in the views", |real, edit| {
+        Mutation::detected("cp,ap", "a name stays in the views", |real, edit| {
             stay(real, edit, false)
         }),
-        Mutation::convicted("cp,ap", "a member stays in the views", |real, edit| {
+        Mutation::detected("cp,ap", "a member stays in the views", |real, edit| {
             stay(real, edit, true)
         }),
-        Mutation::convicted("cp,ap", "members stay two seconds too long", |real, edit| {
+        Mutation::detected("cp,ap", "members stay two seconds too long", |real, edit| {
             linger(real, edit, 3 * SECOND)
         }),
-        Mutation::convicted("cp", "no watcher gets an expiry", |real, edit| {
+        Mutation::detected("cp", "no watcher gets an expiry", |real, edit| {
             let (grant, _) = overdue(real, edit, true)?;
             drop_changes(edit, None, |change| change.kind.is_expiry());
             Some(grant.key.into())
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp",
             "a keep-alive finds a lease alive long after its time",
             |real, edit| {

@@ -1,7 +1,7 @@
 //! An expired or revoked lease never comes back: nothing keeps it alive, and nothing is granted
 //! under it.
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::horizons::{Horizons, was_killed};
 use crate::analysis::leased::{self, UsedLease, says_alive};
@@ -12,7 +12,7 @@ use crate::analysis::timers::LeaseTimers;
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{EndResult, KeepAliveResult, Operation};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "no-lease-revives",
     title: "No expired or revoked lease revives",
     rule: "Once a response or a watch event has reported a lease as expired or revoked, no later \
@@ -22,7 +22,7 @@ pub const PROMISE: Promise = Promise {
         that receive its keep-alives are dead or unreachable.",
     case: ("request on a dead lease", "requests on dead leases"),
     applies: |run| run.abilities.leases,
-    promised: |promises| promises.lease_ends,
+    guaranteed: |guarantees| guarantees.lease_ends,
     judge,
 };
 
@@ -34,30 +34,30 @@ fn judge(timeline: &Timeline) -> Judgement {
     for lease in leased::all(timeline).values() {
         let timers =
             (!timeline.one_order()).then(|| LeaseTimers::of(timeline, &propagation, lease));
-        let answered = lease.calls.iter().find(|(_, op)| says_ended(op)).copied();
+        let responded = lease.calls.iter().find(|(_, op)| says_ended(op)).copied();
         // Without consensus, a node reports an expiry while another one may still have a timer.
         let reported =
             lease.expiries.first().map(|(event, _)| event.time).filter(|_| timeline.one_order());
-        let ended = answered
+        let ended = responded
             .map(|(_, end)| end.span().to)
             .into_iter()
             .chain(reported)
             .min()
             .unwrap_or(u64::MAX);
-        let answered = answered.filter(|(_, end)| end.span().to == ended);
+        let responded = responded.filter(|(_, end)| end.span().to == ended);
         for (call, op) in &lease.calls {
             let Some(is_alive) = says_alive(op) else { continue };
             let is_bound = |(_, end)| binds(timeline, &horizons, lease, end, op);
             let (before, from, cause) = if op.invoked > ended
-                && (timeline.one_order() || answered.is_some_and(is_bound))
+                && (timeline.one_order() || responded.is_some_and(is_bound))
             {
-                let before = match answered {
+                let before = match responded {
                     Some((_, end)) => {
                         format!("{} had responded “{}”", end.server(), end.describe())
                     }
                     None => "a watcher had received the lease's expiry".to_owned(),
                 };
-                (before, ended, answered.map(|(end, _)| end))
+                (before, ended, responded.map(|(end, _)| end))
             } else if let Some(proof) = lease.last_proof(op.invoked)
                 && timers.as_ref().is_some_and(|timers| has_expired(timers, &horizons, *call, op))
             {
@@ -70,10 +70,10 @@ fn judge(timeline: &Timeline) -> Judgement {
             };
             judgement.add(is_alive.then(|| {
                 let server = op.server();
-                let answer = op.describe();
+                let response = op.describe();
                 let at = seconds(op.span().to);
                 let text = format!(
-                    "{server} responded “{answer}” at {at}, but {before} at {}",
+                    "{server} responded “{response}” at {at}, but {before} at {}",
                     seconds(from)
                 );
                 let span = Span { from, to: op.span().to };
@@ -192,17 +192,17 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a revoked lease is kept alive", |real, edit| {
+        Mutation::detected("cp,ap", "a revoked lease is kept alive", |real, edit| {
             let (lease, node, _, at) = revoke(real, edit)?;
             edit.call(at, node, keep_alive(lease, ALIVE));
             Some(lease.into())
         }),
-        Mutation::convicted("cp,ap", "a member joins under a revoked lease", |real, edit| {
+        Mutation::detected("cp,ap", "a member joins under a revoked lease", |real, edit| {
             let (lease, node, _, at) = revoke(real, edit)?;
             edit.call(at, node, join(lease, false));
             Some("new-group".into())
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "a lease is kept alive long after it has expired",
             |real, edit| {
@@ -211,8 +211,8 @@ pub mod tests {
                 Some(lease.into())
             },
         ),
-        Mutation::convicted("cp", "another node keeps a revoked lease alive", keep_elsewhere),
-        Mutation::convicted(
+        Mutation::detected("cp", "another node keeps a revoked lease alive", keep_elsewhere),
+        Mutation::detected(
             "cp",
             "a lease is kept alive after the event of its expiry",
             |real, edit| {

@@ -1,17 +1,17 @@
 //! A list of members is a set.
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::Operation;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "no-member-twice",
     title: "No entry is listed twice",
     rule: "A read of a group lists each entry once, regardless of how often it was added.",
     case: ("list", "lists"),
     applies: |run| run.abilities.groups,
-    promised: |_| true,
+    guaranteed: |_| true,
     judge,
 };
 
@@ -38,7 +38,7 @@ pub mod tests {
     use crate::run::history::Operation;
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a list has a member twice", |real, edit| {
+        Mutation::detected("cp,ap", "a list has a member twice", |real, edit| {
             let op = list(real, edit)?;
             change_list(edit, op, |list| list.twice.extend(list.members.first().cloned()))
         }),

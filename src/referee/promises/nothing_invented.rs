@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::sightings::{EntryHistory, Shown, Sighting, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::run::history::Operation;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "nothing-invented",
     title: "Every entry was written by a client",
     rule: "Every entry in a response or in a server's state comes from a request that had already \
@@ -16,7 +16,7 @@ pub const PROMISE: Promise = Promise {
         token is issued twice.",
     case: ("observed entry", "observed entries"),
     applies: |run| run.abilities.has_entries(),
-    promised: |_| true,
+    guaranteed: |_| true,
     judge,
 };
 
@@ -105,12 +105,12 @@ pub mod tests {
     use crate::run::history::{EndResult, EventKind, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp,ap", "a registration is rejected, and applied", |real, edit| {
+        Mutation::detected("cp,ap", "a registration is rejected, and applied", |real, edit| {
             let grant = stays(real, edit)?;
-            edit.unanswer(&real.ops[grant.op], EventKind::Fail);
+            edit.remove_response(&real.ops[grant.op], EventKind::Fail);
             Some(grant.key.into())
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a registration returns “taken”, but is applied",
             |real, edit| {
@@ -122,7 +122,7 @@ pub mod tests {
                 show_name(edit, &intruder, &[1], Span { from: grant.acked + 1, to: u64::MAX })
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "one view has a name that nobody has requested",
             |real, edit| {
@@ -136,7 +136,7 @@ pub mod tests {
                 )
             },
         ),
-        Mutation::convicted("cp,ap", "one view has a member that never joined", |real, edit| {
+        Mutation::detected("cp,ap", "one view has a member that never joined", |real, edit| {
             let seen = edit.pick(&real.views)?;
             let grant = edit.pick(real.groups.all())?;
             set_member(
@@ -147,7 +147,7 @@ pub mod tests {
                 Span::at(seen.at),
             )
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a lookup has the right owner with another fencing token",
             |real, edit| {
@@ -160,7 +160,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a lookup has the right fencing token with another owner",
             |real, edit| {
@@ -173,7 +173,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a lookup has a grant before it was requested",
             |real, edit| {
@@ -182,7 +182,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "an unregister deletes a name that nobody has requested",
             |real, edit| {
@@ -190,7 +190,7 @@ pub mod tests {
                 Some("ghost".into())
             },
         ),
-        Mutation::convicted("cp,ap", "a fencing token is given out twice", |real, edit| {
+        Mutation::detected("cp,ap", "a fencing token is given out twice", |real, edit| {
             let token = edit.pick(real.names.all())?.token.into();
             edit.call(
                 real.run_end(),
@@ -204,13 +204,13 @@ pub mod tests {
             "a registration with an unknown outcome is applied",
             |real, edit| {
                 let grant = stays(real, edit)?;
-                edit.unanswer(&real.ops[grant.op], EventKind::Info);
+                edit.remove_response(&real.ops[grant.op], EventKind::Info);
                 Some(grant.key.into())
             },
         ),
         Mutation::harmless("cp,ap", "a join with an unknown outcome is applied", |real, edit| {
             let grant = edit.pick(real.groups.all().filter(|grant| grant.fresh))?;
-            edit.unanswer(&real.ops[grant.op], EventKind::Info);
+            edit.remove_response(&real.ops[grant.op], EventKind::Info);
             Some(grant.key.into())
         }),
         Mutation::harmless("cp,ap", "a lookup has a grant before its response", |real, edit| {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use quorate_api::NodeId;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Knowledge, KnownSince};
@@ -14,7 +14,7 @@ use crate::analysis::sightings::{Shown, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "nothing-lost",
     title: "No acknowledged write is lost",
     rule: "A server that has acknowledged or shown an entry, or has had time to learn of it, keeps \
@@ -23,7 +23,7 @@ pub const PROMISE: Promise = Promise {
         restarted server is given time to catch up.",
     case: ("write", "writes"),
     applies: |run| run.abilities.has_entries(),
-    promised: |promises| promises.one_order || promises.converges,
+    guaranteed: |guarantees| guarantees.one_order || guarantees.converges,
     judge,
 };
 
@@ -33,7 +33,7 @@ fn judge(timeline: &Timeline) -> Judgement {
     let records = timeline.reports.iter().flat_map(|report| report.records);
     let losers = records.map(|record| (record.name.as_str(), record.loser.0.as_str())).collect();
     let reporters = timeline.reports.iter().map(|report| report.node).collect::<HashSet<_>>();
-    let has_records = timeline.run.promises.records
+    let has_records = timeline.run.guarantees.records
         && timeline.core().iter().all(|node| reporters.contains(node));
     let losses = LossFinder { timeline, propagation: &propagation, losers, has_records };
     let mut judgement = Judgement::default();
@@ -153,8 +153,8 @@ impl LossFinder<'_> {
         is_own: bool,
     ) -> bool {
         let made = &knowledge.entry.grants[grant];
-        let mut rivals = knowledge.rivals(grant, node, at).peekable();
-        if rivals.peek().is_none() {
+        let mut competitors = knowledge.competitors(grant, node, at).peekable();
+        if competitors.peek().is_none() {
             return false;
         }
         let keeps = |other: &NodeId| {
@@ -164,7 +164,8 @@ impl LossFinder<'_> {
             || self.has_records && self.timeline.run.header.nodes.iter().all(keeps);
         self.losers.contains(&(knowledge.entry.key, made.owner))
             || (!is_record_kept()
-                && rivals.any(|rival| !knowledge.is_gone_everywhere(rival, made.span.from)))
+                && competitors
+                    .any(|competitor| !knowledge.is_gone_everywhere(competitor, made.span.from)))
     }
 }
 
@@ -216,7 +217,7 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "a restarted server never gets a name back until the next heal",
             |real, edit| {
@@ -233,7 +234,7 @@ pub mod tests {
                 )
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "one view lacks a name that the view before had",
             |real, edit| {
@@ -241,7 +242,7 @@ pub mod tests {
                 hide_name(edit, grant.key, &[seen.node], Span::at(seen.at))
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "one view lacks a member that the view before had",
             |real, edit| {
@@ -249,7 +250,7 @@ pub mod tests {
                 set_member(edit, grant, false, &[seen.node], Span::at(seen.at))
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a name is gone just after its grant, and is unregistered later",
             |real, edit| {
@@ -258,7 +259,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a server grants a name that it has just granted",
             |real, edit| {
@@ -275,7 +276,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a server responds that an existing grant was already deleted",
             |real, edit| {
@@ -284,7 +285,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted("cp,ap", "a server never learns of a name", |real, edit| {
+        Mutation::detected("cp,ap", "a server never learns of a name", |real, edit| {
             let grant = stays(real, edit)?;
             let peer = edit.pick(never_killed(real).filter(|node| grant.node != Some(*node)))?;
             edit.remove(|event| {
@@ -293,7 +294,7 @@ pub mod tests {
             watch_longer(real, edit);
             hide_name(edit, grant.key, &[peer], ALWAYS)
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a name under a lease that is alive is gone at its own server",
             |real, edit| {
@@ -311,7 +312,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "a name is gone, and is unregistered only on the other side of a partition",
             |real, edit| {

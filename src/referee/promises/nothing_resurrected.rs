@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Basis, Knowledge, KnownSince};
@@ -11,7 +11,7 @@ use crate::analysis::sightings::{CLUSTER, Shown, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "nothing-resurrected",
     title: "No deleted entry reappears",
     rule: "A server that has deleted or dropped an entry, or has had time to learn of its \
@@ -19,7 +19,7 @@ pub const PROMISE: Promise = Promise {
         given time to catch up.",
     case: ("deleted entry", "deleted entries"),
     applies: |run| run.abilities.names || run.abilities.leaves,
-    promised: |promises| promises.one_order || promises.converges,
+    guaranteed: |guarantees| guarantees.one_order || guarantees.converges,
     judge,
 };
 
@@ -179,7 +179,7 @@ pub mod tests {
     use crate::run::history::{EndResult, EventKind, Operation, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "a restarted server shows a name again that had been deleted long before",
             |real, edit| {
@@ -189,7 +189,7 @@ pub mod tests {
                 show_name(edit, grant, &[first.node], Span { from: healed, to: healed + SECOND })
             },
         ),
-        Mutation::convicted("cp,ap", "a deleted name comes back for five seconds", |real, edit| {
+        Mutation::detected("cp,ap", "a deleted name comes back for five seconds", |real, edit| {
             let (grant, _, at) = ended_after_it_was_shown(real, edit)?;
             show_name(
                 edit,
@@ -198,13 +198,13 @@ pub mod tests {
                 Span { from: at + 2 * SECOND, to: at + 7 * SECOND },
             )
         }),
-        Mutation::convicted("cp,ap", "a deleted name is back in one view", |real, edit| {
+        Mutation::detected("cp,ap", "a deleted name is back in one view", |real, edit| {
             let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
             let seen =
                 edit.pick(real.views_from(at + 2 * SECOND).filter(|seen| seen.node == node))?;
             show_name(edit, grant, &[node], Span::at(seen.at))
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a deleted name never goes away at one server",
             |real, edit| {
@@ -214,7 +214,7 @@ pub mod tests {
                 show_name(edit, grant, &[node], Span { from: at, to: u64::MAX })
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a server that has just deleted a grant responds with it",
             |real, edit| {
@@ -225,12 +225,12 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted("ap", "a server deletes a grant twice", |real, edit| {
+        Mutation::detected("ap", "a server deletes a grant twice", |real, edit| {
             let (grant, node, at) = ended_after_it_was_shown(real, edit)?;
             edit.call(at + 1, node, unregister(grant.key, Some(grant.token), EndResult::Now));
             Some(grant.key.into())
         }),
-        Mutation::convicted("cp,ap", "a member that has left is back in one view", |real, edit| {
+        Mutation::detected("cp,ap", "a member that has left is back in one view", |real, edit| {
             let once = real
                 .groups
                 .all()
@@ -244,7 +244,7 @@ pub mod tests {
             }))?;
             set_member(edit, grant, true, &[seen.node], Span::at(seen.at))
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a server responds “not found” for a name that it keeps showing",
             |real, edit| {
@@ -258,7 +258,7 @@ pub mod tests {
                 Some(grant.key.into())
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "an unregister without a fencing token deletes nothing, long after a competitor",
             |real, edit| {
@@ -281,13 +281,13 @@ pub mod tests {
             |real, edit| {
                 let nodes = &real.run.header.nodes;
                 let at = real.run_end() + 10 * SECOND;
-                let rival = Operation::Register {
+                let competitor = Operation::Register {
                     name: "reused".into(),
                     owner: "first".into(),
                     lease: None,
                     result: None,
                 };
-                edit.call(at, nodes[0], rival);
+                edit.call(at, nodes[0], competitor);
                 edit.events.last_mut()?.kind = EventKind::Info;
                 edit.call(
                     at + MS,
@@ -337,7 +337,10 @@ pub mod tests {
         ),
         Mutation::harmless("cp,ap", "an unregister has an unknown outcome", |real, edit| {
             let (grant, ..): (&AckedGrant, _, _) = ended(real, edit)?;
-            edit.unanswer(&real.ops[real.names.ended_by(grant).next()?.call], EventKind::Info);
+            edit.remove_response(
+                &real.ops[real.names.ended_by(grant).next()?.call],
+                EventKind::Info,
+            );
             Some(grant.key.into())
         }),
         Mutation::unknown("cp,ap", "nobody reads a name after its deletion", |real, edit| {

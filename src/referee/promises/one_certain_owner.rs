@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::leased;
@@ -12,7 +12,7 @@ use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::Operation;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "one-certain-owner",
     title: "At most one client is sure of a name",
     rule: "A client is sure that it owns a name from the response that grants the name until any \
@@ -21,16 +21,16 @@ pub const PROMISE: Promise = Promise {
         got a response counts as one case.",
     case: ("challenged owner", "challenged owners"),
     applies: |run| run.abilities.names,
-    promised: |promises| promises.one_order,
+    guaranteed: |guarantees| guarantees.one_order,
     judge,
 };
 
 fn judge(timeline: &Timeline) -> Judgement {
     let leases = leased::all(timeline);
-    let mut answers: HashMap<&str, Vec<(&str, u64)>> = HashMap::new();
+    let mut responses: HashMap<&str, Vec<(&str, u64)>> = HashMap::new();
     for op in &timeline.ops {
         if let (Operation::Register { name, owner, .. }, Some(acked)) = (op.operation, op.acked()) {
-            answers.entry(name).or_default().push((owner, acked));
+            responses.entry(name).or_default().push((owner, acked));
         }
     }
     let mut judgement = Judgement::default();
@@ -39,10 +39,11 @@ fn judge(timeline: &Timeline) -> Judgement {
         let sure: Vec<_> =
             grants.map(|grant| (grant, leased::certain(timeline, &leases, grant))).collect();
         for (at, (grant, spans)) in sure.iter().enumerate() {
-            let mut rivals = sure[at + 1..].iter().filter(|(rival, _)| rival.owner != grant.owner);
-            let overlap = rivals.find_map(|(rival, others)| {
+            let mut competitors =
+                sure[at + 1..].iter().filter(|(competitor, _)| competitor.owner != grant.owner);
+            let overlap = competitors.find_map(|(competitor, others)| {
                 Some((
-                    *rival,
+                    *competitor,
                     spans
                         .iter()
                         .find_map(|span| others.iter().find_map(|other| span.meet(*other)))?,
@@ -52,19 +53,21 @@ fn judge(timeline: &Timeline) -> Judgement {
                 *owner != grant.owner && spans.iter().any(|span| span.touches(Span::at(*acked)))
             };
             if overlap.is_none()
-                && !answers.get(name).is_some_and(|answers| answers.iter().any(challenges))
+                && !responses.get(name).is_some_and(|responses| responses.iter().any(challenges))
             {
                 continue;
             }
-            judgement.add(overlap.map(|(rival, both)| {
+            judgement.add(overlap.map(|(competitor, both)| {
                 let proof = |grant: &AckedGrant| leases.get(grant.lease?)?.last_proof(both.from);
-                let calls =
-                    [grant.op, rival.op].into_iter().chain(proof(grant)).chain(proof(rival));
+                let calls = [grant.op, competitor.op]
+                    .into_iter()
+                    .chain(proof(grant))
+                    .chain(proof(competitor));
                 let from = seconds(both.from);
                 let to = seconds(both.to);
                 let text = format!(
                     "{} and {} were both sure that they owned the name from {from} to {to}",
-                    grant.owner, rival.owner
+                    grant.owner, competitor.owner
                 );
                 Violation::new(name, text, both, calls)
             }));
@@ -78,12 +81,12 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
     use crate::promises::mutations::{Edit, MS, Mutation};
-    use crate::promises::no_early_expiry::tests::{grant_to_rival, ran_out};
+    use crate::promises::no_early_expiry::tests::{grant_to_competitor, ran_out};
     use crate::run::history::Operation;
 
     /// Grants a name briefly to a competing client, just before or after the owner's lease may have
     /// expired.
-    fn rival_near_due(real: &Timeline, edit: &mut Edit, offset_ms: i64) -> Option<String> {
+    fn competitor_near_due(real: &Timeline, edit: &mut Edit, offset_ms: i64) -> Option<String> {
         let (grant, lease) = ran_out(real, edit, false)?;
         let at = lease.due().saturating_add_signed(offset_ms * MS as i64);
         edit.call(
@@ -91,11 +94,11 @@ pub mod tests {
             1,
             Operation::Unregister { name: grant.key.into(), token: Some("0".into()), result: None },
         );
-        grant_to_rival(edit, grant, at, "0")
+        grant_to_competitor(edit, grant, at, "0")
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted(
+        Mutation::detected(
             "cp",
             "a name is granted again before anybody deletes it",
             |real, edit| {
@@ -104,18 +107,18 @@ pub mod tests {
                 };
                 let grant = edit
                     .pick(real.names.all().filter(|grant| grant.lease.is_none()).filter(is_held))?;
-                grant_to_rival(edit, grant, grant.acked + MS, "0")
+                grant_to_competitor(edit, grant, grant.acked + MS, "0")
             },
         ),
-        Mutation::convicted(
+        Mutation::detected(
             "cp",
             "a name is granted again just before its lease may expire",
-            |real, edit| rival_near_due(real, edit, -5),
+            |real, edit| competitor_near_due(real, edit, -5),
         ),
         Mutation::harmless(
             "cp",
             "a name is granted again when its lease may expire",
-            |real, edit| rival_near_due(real, edit, 1),
+            |real, edit| competitor_near_due(real, edit, 1),
         ),
         Mutation::unknown("cp", "nobody asks for a name that is taken", |_, edit| {
             let first = |operation: &Operation| match operation {

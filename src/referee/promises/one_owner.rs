@@ -1,19 +1,19 @@
 //! A name never has two owners at the same time.
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{Span, ms};
 use crate::analysis::owners::{self, Duplicate};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "one-owner",
     title: "A name never has two owners",
     rule: "A name is never granted to a second client, and two servers never show different \
         owners, before one of the owners may have released the name.",
     case: ("name", "names"),
     applies: |run| run.abilities.names,
-    promised: |promises| promises.one_order,
+    guaranteed: |guarantees| guarantees.one_order,
     judge,
 };
 
@@ -48,14 +48,14 @@ fn violation(timeline: &Timeline, duplicate: &Duplicate) -> Violation {
 pub mod tests {
     use crate::analysis::faults::Span;
     use crate::promises::linearizable_names::tests::{
-        LOST_ANSWER, SECOND_GRANT, ended, register_intruder,
+        LOST_RESPONSE, SECOND_GRANT, ended, register_intruder,
     };
     use crate::promises::mutations::{Mutation, SECOND};
     use crate::run::history::{Operation, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[
         SECOND_GRANT,
-        Mutation::convicted("cp", "one server shows another owner", |real, edit| {
+        Mutation::detected("cp", "one server shows another owner", |real, edit| {
             let at_end = real.views.last()?.at - SECOND;
             let stays = real
                 .names
@@ -86,7 +86,7 @@ pub mod tests {
             edit.call(grant.acked + 1, 1, register_intruder(grant.key, taken));
             Some(grant.key.into())
         }),
-        LOST_ANSWER,
+        LOST_RESPONSE,
         Mutation::unknown("cp", "nobody registers, and no server is observed", |_, edit| {
             edit.remove(|event| {
                 matches!(event.operation, Operation::Register { .. } | Operation::View(_))

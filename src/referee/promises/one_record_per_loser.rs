@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
 use crate::analysis::knowledge::{Basis, Knowledge, last_views};
 use crate::analysis::propagation::Propagation;
@@ -15,15 +15,15 @@ use crate::analysis::words::{plural, seconds};
 use crate::run::history::{Conflict, KeepAliveResult, Operation};
 use crate::run::watched::{ChangeKind, WatcherEvent};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "one-record-per-loser",
     title: "One conflict record for each loser",
     rule: "A grant that loses to another owner's grant has exactly one conflict record, which is \
         the same on every server. The record names two grants that may have existed at the same \
         time, and the older one is the winner.",
     case: ("losing grant", "losing grants"),
-    applies: |run| run.promises.records,
-    promised: |promises| promises.records,
+    applies: |run| run.guarantees.records,
+    guaranteed: |guarantees| guarantees.records,
     judge,
 };
 
@@ -402,18 +402,18 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("ap", "a loser has no record", |real, edit| {
+        Mutation::detected("ap", "a loser has no record", |real, edit| {
             let record = contested(real, edit)?;
             change(edit, record, |_, records| records.retain(|other| other != record))
         }),
-        Mutation::convicted("ap", "a loser was notified, and its record is gone", |real, edit| {
+        Mutation::detected("ap", "a loser was notified, and its record is gone", |real, edit| {
             let (_, record) = edit.pick(
                 notices(real)
                     .filter(|(op, _)| never_killed(real).any(|node| op.node == Some(node))),
             )?;
             change(edit, record, |_, records| records.retain(|other| other != record))
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "a loser with a lease has no record, and is never notified",
             |real, edit| {
@@ -433,13 +433,13 @@ pub mod tests {
                 change(edit, record, |_, records| records.retain(|other| other != record))
             },
         ),
-        Mutation::convicted("ap", "all records have one id", |real, edit| {
+        Mutation::detected("ap", "all records have one id", |real, edit| {
             let last = real.reports.first()?.records.iter().max_by_key(|record| &record.name)?;
             change(edit, last, |_, records| {
                 records.iter_mut().for_each(|record| record.id = "same".into())
             })
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "two servers grant a name without a partition, and keep no record",
             |real, edit| {
@@ -458,19 +458,19 @@ pub mod tests {
                 show_name(edit, &winner, nodes, Span { from: at, to: u64::MAX })
             },
         ),
-        Mutation::convicted("ap", "one server lacks a record", |real, edit| {
+        Mutation::detected("ap", "one server lacks a record", |real, edit| {
             let record = any(real, edit)?;
             change(edit, record, |node, records| {
                 records.retain(|other| node != 1 || other != record)
             })
         }),
-        Mutation::convicted("ap", "a loser has two records", |real, edit| {
+        Mutation::detected("ap", "a loser has two records", |real, edit| {
             let record = any(real, edit)?;
             change(edit, record, |_, records| {
                 records.push(Conflict { id: "second".into(), ..record.clone() })
             })
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "a record has loser and winner the wrong way round",
             |real, edit| {
@@ -486,7 +486,7 @@ pub mod tests {
                 )
             },
         ),
-        Mutation::convicted("ap", "a record names a winner that never registered", |real, edit| {
+        Mutation::detected("ap", "a record names a winner that never registered", |real, edit| {
             let old = any(real, edit)?;
             replace(
                 edit,
@@ -494,7 +494,7 @@ pub mod tests {
                 Conflict { winner: ("intruder".into(), old.winner.1.clone()), ..old.clone() },
             )
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "ap",
             "a record is about a name that nobody registered",
             |real, edit| {
@@ -508,7 +508,7 @@ pub mod tests {
         ),
         Mutation::harmless("ap", "the response to a loser's registration is lost", |real, edit| {
             let record = contested(real, edit)?;
-            edit.unanswer(
+            edit.remove_response(
                 &real.ops[real.grant(&record.name, &record.loser.1)?.op],
                 crate::run::history::EventKind::Info,
             );

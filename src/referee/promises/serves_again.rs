@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{NOT_STARTED, Side};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "serves-again",
     title: "Every server recovers after a fault",
     rule: "Every server that was killed starts again. While no fault is active, no server fails \
@@ -19,7 +19,9 @@ pub const PROMISE: Promise = Promise {
         default) or the time allowed for an election, whichever is longer.",
     case: ("server", "servers"),
     applies: |_| true,
-    promised: |promises| (promises.majority && !promises.leader_only) || promises.available,
+    guaranteed: |guarantees| {
+        (guarantees.majority && !guarantees.leader_only) || guarantees.available
+    },
     judge,
 };
 
@@ -112,7 +114,7 @@ pub mod tests {
     use crate::run::history::{EventKind, NOT_STARTED, Operation};
 
     /// Adds one rejected read per second at one node, for `seconds` seconds after the run.
-    fn refuse(real: &Timeline, edit: &mut Edit, seconds: u64) -> Option<String> {
+    fn reject(real: &Timeline, edit: &mut Edit, seconds: u64) -> Option<String> {
         let node = *edit.pick(&real.run.header.nodes)?;
         for second in 0..=seconds {
             edit.call(real.run_end() + second * SECOND, node, whereis("job-1", None));
@@ -122,12 +124,12 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "one server rejects all reads for six seconds",
-            |real, edit| refuse(real, edit, 6),
+            |real, edit| reject(real, edit, 6),
         ),
-        Mutation::convicted("cp,ap", "a server exits when it is restarted", |_, edit| {
+        Mutation::detected("cp,ap", "a server exits when it is restarted", |_, edit| {
             let last_end =
                 edit.events.iter_mut().rev().find_map(|event| match &mut event.operation {
                     Operation::Fault(fault) if !fault.begins => Some(fault),
@@ -139,7 +141,7 @@ pub mod tests {
         Mutation::unknown(
             "cp",
             "a server rejects the last reads for three seconds",
-            |real, edit| refuse(real, edit, 3),
+            |real, edit| reject(real, edit, 3),
         ),
         Mutation::harmless(
             "cp",
@@ -148,7 +150,7 @@ pub mod tests {
                 let healed = real.faults.last_heal()?;
                 let calls =
                     real.ops.iter().filter(|op| (healed..healed + SECOND).contains(&op.invoked));
-                calls.for_each(|op| edit.unanswer(op, EventKind::Info));
+                calls.for_each(|op| edit.remove_response(op, EventKind::Info));
                 Some(String::new())
             },
         ),
@@ -157,7 +159,7 @@ pub mod tests {
             "one server rejects all reads while the machine stalls",
             |real, edit| {
                 edit.stall(Span { from: real.run_end(), to: real.run_end() + 5 * SECOND });
-                refuse(real, edit, 6)
+                reject(real, edit, 6)
             },
         ),
     ];

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::leased;
@@ -11,7 +11,7 @@ use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::Operation;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "stale-owners-fenced",
     title: "Former owners are fenced off",
     rule: "Owners write to a resource that rejects any fencing token lower than the highest that \
@@ -19,7 +19,7 @@ pub const PROMISE: Promise = Promise {
         never rejects an owner who is sure that it still holds the name.",
     case: ("late write", "late writes"),
     applies: |run| run.abilities.tokens && run.abilities.leases,
-    promised: |promises| promises.one_order,
+    guaranteed: |guarantees| guarantees.one_order,
     judge,
 };
 
@@ -117,10 +117,10 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp", "a former owner's write is accepted", |real, edit| {
+        Mutation::detected("cp", "a former owner's write is accepted", |real, edit| {
             late_write(real, edit, true)
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp",
             "an owner is rejected before its lease may expire",
             |real, edit| {

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::{Operation, RegisterResult};
 use crate::run::workload::resources::TokenOrder;
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "tokens-rise",
     title: "Fencing tokens always increase",
     rule: "A new grant of a name has a higher fencing token than every grant of that name that was \
@@ -17,7 +17,7 @@ pub const PROMISE: Promise = Promise {
         fencing token.",
     case: ("later grant", "later grants"),
     applies: |run| run.abilities.tokens,
-    promised: |promises| promises.one_order,
+    guaranteed: |guarantees| guarantees.one_order,
     judge,
 };
 
@@ -90,7 +90,7 @@ pub mod tests {
         let pair = edit.pick(pairs.filter(is_pair))?;
         let token = (pair[0].token.parse::<i64>().ok()? + step).to_string();
         let Operation::Register { owner, result, .. } =
-            &mut edit.answer(&real.ops[pair[1].op]).operation
+            &mut edit.response_mut(&real.ops[pair[1].op]).operation
         else {
             return None;
         };
@@ -100,13 +100,13 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted("cp", "a fencing token decreases", |real, edit| {
+        Mutation::detected("cp", "a fencing token decreases", |real, edit| {
             follow(real, edit, -1, false)
         }),
-        Mutation::convicted("cp", "two owners get one fencing token", |real, edit| {
+        Mutation::detected("cp", "two owners get one fencing token", |real, edit| {
             follow(real, edit, 0, false)
         }),
-        Mutation::convicted("cp", "an owner gets its fencing token again", |real, edit| {
+        Mutation::detected("cp", "an owner gets its fencing token again", |real, edit| {
             follow(real, edit, 0, true)
         }),
         Mutation::harmless("cp", "a fencing token increases by one", |real, edit| {
@@ -114,7 +114,7 @@ pub mod tests {
         }),
         Mutation::unknown("cp", "no name is granted twice", |real, edit| {
             for grant in real.names.keys().flat_map(|name| &real.names.of(name)[1..]) {
-                edit.unanswer(&real.ops[grant.op], EventKind::Info);
+                edit.remove_response(&real.ops[grant.op], EventKind::Info);
             }
             Some(String::new())
         }),

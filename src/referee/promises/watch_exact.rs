@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::{AckedGrant, GrantEnd};
 use crate::analysis::horizons::{Horizons, was_killed};
@@ -18,7 +18,7 @@ use crate::analysis::words::{plural, seconds};
 use crate::run::history::{EndResult, Operation};
 use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "watch-exact",
     title: "Watchers get each change once, in order",
     rule: "A watcher starts from a correct state. It then receives every creation and deletion of \
@@ -26,8 +26,8 @@ pub const PROMISE: Promise = Promise {
         even if it resumes at another server. It receives nothing that did not happen, and all \
         entries of a lease are deleted in one event.",
     case: ("change", "changes"),
-    applies: |run| run.abilities.watch && run.promises.one_order,
-    promised: |promises| promises.one_order,
+    applies: |run| run.abilities.watch && run.guarantees.one_order,
+    guaranteed: |guarantees| guarantees.one_order,
     judge,
 };
 
@@ -85,7 +85,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             truth: &truth,
             segment,
             judgement: &mut judgement,
-            convicted: HashSet::new(),
+            detected: HashSet::new(),
         };
         check.state();
         let standing = check.replay();
@@ -251,7 +251,7 @@ impl<'t> Truth<'t> {
         let mut over = HashMap::new();
         for lease in leased::all(timeline).values() {
             let revoked = lease.history.revoked.and_then(|revoked| Some(revoked.acked?.1));
-            let answered = revoked
+            let responded = revoked
                 .into_iter()
                 .chain(lease.history.reported_ended.map(|ended| ended.time))
                 .min();
@@ -259,7 +259,7 @@ impl<'t> Truth<'t> {
                 let seen =
                     leased.last_seen(timeline, &horizons).into_iter().map(|[_, next]| next.at);
                 over.extend(
-                    seen.chain(answered)
+                    seen.chain(responded)
                         .min()
                         .map(|at| ((leased.grant.key, leased.grant.token), at)),
                 );
@@ -306,11 +306,13 @@ impl<'t> Truth<'t> {
                 has_revision(revoked.invoked, revoked.acked.map(|(_, acked)| acked))
             }),
             ChangeKind::Expired | ChangeKind::LeaseExpired => {
-                let answer = revoked
+                let response = revoked
                     .and_then(|revoked| revoked.acked)
                     .map(|(at, _)| &timeline.run.events[at].operation);
-                let was_revoked =
-                    matches!(answer, Some(Operation::Revoke { result: Some(EndResult::Now), .. }));
+                let was_revoked = matches!(
+                    response,
+                    Some(Operation::Revoke { result: Some(EndResult::Now), .. })
+                );
                 !was_revoked && lease.is_some_and(|lease| lease.due() <= at)
             }
             // The workload never takes over a name or changes metadata.
@@ -325,13 +327,19 @@ struct SegmentCheck<'t, 'j> {
     judgement: &'j mut Judgement,
     /// The keys and fencing tokens already reported. One wrong event can fail several checks, but
     /// is reported only once.
-    convicted: HashSet<(&'t str, &'t str)>,
+    detected: HashSet<(&'t str, &'t str)>,
 }
 
 impl<'t> SegmentCheck<'t, '_> {
     /// Adds a violation about a grant. `text` follows the watcher's name.
-    fn convict(&mut self, slot: WatchedSlot<'t>, token: &'t str, span: Span, text: String) {
-        if self.convicted.insert((slot.key, token)) {
+    fn report_violation(
+        &mut self,
+        slot: WatchedSlot<'t>,
+        token: &'t str,
+        span: Span,
+        text: String,
+    ) {
+        if self.detected.insert((slot.key, token)) {
             let text = format!("{} {text}", self.segment.watcher);
             let calls = slot.calls(self.truth.timeline, token);
             self.judgement.violations.push(Violation::new(slot.key, text, span, calls));
@@ -340,9 +348,9 @@ impl<'t> SegmentCheck<'t, '_> {
 
     /// Records a violation for a change that had happened by `since`, but was never delivered.
     fn missed(&mut self, slot: WatchedSlot<'t>, token: &'t str, since: u64, what: String) {
-        self.judgement.cases += usize::from(!self.convicted.contains(&(slot.key, token)));
+        self.judgement.cases += usize::from(!self.detected.contains(&(slot.key, token)));
         let span = Span { from: since, to: self.segment.until.max(since) };
-        self.convict(slot, token, span, format!("never got {what}"));
+        self.report_violation(slot, token, span, format!("never got {what}"));
     }
 
     /// Returns whether the segment has to include everything that had happened by that time.
@@ -363,7 +371,7 @@ impl<'t> SegmentCheck<'t, '_> {
         for entry in segment.state {
             let slot = WatchedSlot::of(entry);
             let grants = slot.grants(timeline);
-            let is_answered =
+            let has_response =
                 grants.of(slot.key).iter().filter(|grant| grant.token == entry.token).any(
                     |grant| {
                         let ends = grants
@@ -379,9 +387,10 @@ impl<'t> SegmentCheck<'t, '_> {
                 .is_some_and(|end| *end <= segment.from);
             let is_later = entry.token.parse::<u64>().is_ok_and(|token| token > segment.from);
             let why = segment.watcher.cannot_get(timeline, entry);
-            let why = why.or((is_answered || is_reported).then_some("that grant had been deleted"));
+            let why =
+                why.or((has_response || is_reported).then_some("that grant had been deleted"));
             if let Some(why) = why.or(is_later.then_some("that grant came later")) {
-                self.convict(
+                self.report_violation(
                     slot,
                     &entry.token,
                     span,
@@ -403,7 +412,7 @@ impl<'t> SegmentCheck<'t, '_> {
                 None => slot.grants(timeline).may_end_at(grant).is_none_or(|at| at > segment.began),
             };
             if stands {
-                self.convict(
+                self.report_violation(
                     *slot,
                     grant.token,
                     span,
@@ -437,7 +446,7 @@ impl<'t> SegmentCheck<'t, '_> {
                             former.owner,
                             former.token
                         );
-                        self.convict(slot, &former.token, Span::at(at), text);
+                        self.report_violation(slot, &former.token, Span::at(at), text);
                     }
                 } else {
                     why = why.or((!truth.explains_end(change, revision, at))
@@ -448,7 +457,7 @@ impl<'t> SegmentCheck<'t, '_> {
                 }
                 if let Some(why) = why {
                     let slot = WatchedSlot { key: key_of(change), ..slot };
-                    self.convict(
+                    self.report_violation(
                         slot,
                         &change.token,
                         Span::at(at),
@@ -470,14 +479,19 @@ impl<'t> SegmentCheck<'t, '_> {
                         entry.owner,
                         entry.token
                     );
-                    self.convict(*slot, &entry.token, Span::at(at), text);
+                    self.report_violation(*slot, &entry.token, Span::at(at), text);
                 }
                 let is_announced = |other: &WatchedChange| {
                     other.kind == ChangeKind::LeaseExpired && other.lease == change.lease
                 };
                 if change.kind.is_expiry() && !changes.iter().any(is_announced) {
                     let text = format!("{}, without the expiry of its lease", got(change));
-                    self.convict(WatchedSlot::of(change), &change.token, Span::at(at), text);
+                    self.report_violation(
+                        WatchedSlot::of(change),
+                        &change.token,
+                        Span::at(at),
+                        text,
+                    );
                 }
             }
         }

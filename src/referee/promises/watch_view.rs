@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::{Judgement, Promise, Violation};
+use super::{Guarantee, Judgement, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::horizons::fresh_grants;
@@ -18,7 +18,7 @@ use crate::analysis::words::{plural, seconds};
 use crate::run::history::View;
 use crate::run::watched::{ChangeKind, QUIET, WatchedChange, WatcherEvent};
 
-pub const PROMISE: Promise = Promise {
+pub const GUARANTEE: Guarantee = Guarantee {
     id: "watch-view",
     title: "A watcher’s state matches its server’s",
     rule: "A watcher that applies its events to its initial state has the same names and members \
@@ -28,7 +28,7 @@ pub const PROMISE: Promise = Promise {
         twice. No event refers to a grant that no client requested.",
     case: ("view", "views"),
     applies: |run| run.abilities.watch,
-    promised: |_| true,
+    guaranteed: |_| true,
     judge,
 };
 
@@ -43,7 +43,7 @@ struct WatcherCheck<'t> {
     /// `None` while the watcher is waiting for a full state.
     entries: Option<Entries<'t>>,
     /// The differences already reported, so that a persistent difference is reported only once.
-    convicted: HashSet<(WatchedSlot<'t>, Option<Holding<'t>>, Option<Holding<'t>>)>,
+    detected: HashSet<(WatchedSlot<'t>, Option<Holding<'t>>, Option<Holding<'t>>)>,
 }
 
 fn judge(timeline: &Timeline) -> Judgement {
@@ -58,7 +58,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             grants: &grants,
             watcher,
             entries: None,
-            convicted: HashSet::new(),
+            detected: HashSet::new(),
         };
         for stream in
             watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. }))
@@ -159,7 +159,7 @@ impl<'t> WatcherCheck<'t> {
             let Some((slot, holding)) = effect(change) else { continue };
             let why = self.watcher.cannot_get(self.timeline, change).or(self.misfit(change));
             if let Some(why) = why.or(self.false_end(received, change))
-                && self.convicted.insert((slot, None, holding))
+                && self.detected.insert((slot, None, holding))
             {
                 let text = format!(
                     "{} got {} at {}, but {why}",
@@ -258,7 +258,7 @@ impl<'t> WatcherCheck<'t> {
             let shown = show(&slot);
             if shown != had
                 && !coming.contains(&(slot, shown))
-                && self.convicted.insert((slot, shown, had))
+                && self.detected.insert((slot, shown, had))
             {
                 let span = Span { from: seen.from, to: next[next.len() - 1].at };
                 judgement.violations.push(self.violation(seen, slot, [shown, had], span));
@@ -375,7 +375,7 @@ pub mod tests {
     }
 
     pub const MUTATIONS: &[Mutation] = &[
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "a name is said to end and to begin again between two views",
             |real, edit| {
@@ -397,26 +397,26 @@ pub mod tests {
                 Some(change.key.clone())
             },
         ),
-        Mutation::convicted("cp,ap", "a watcher misses a registration", |real, edit| {
+        Mutation::detected("cp,ap", "a watcher misses a registration", |real, edit| {
             withhold(real, edit, false, false)
         }),
-        Mutation::convicted("cp,ap", "a watcher misses the deletion of a name", |real, edit| {
+        Mutation::detected("cp,ap", "a watcher misses the deletion of a name", |real, edit| {
             withhold(real, edit, true, false)
         }),
-        Mutation::convicted("cp,ap", "a watcher misses a join", |real, edit| {
+        Mutation::detected("cp,ap", "a watcher misses a join", |real, edit| {
             withhold(real, edit, false, true)
         }),
-        Mutation::convicted("cp,ap", "a watcher misses a leave", |real, edit| {
+        Mutation::detected("cp,ap", "a watcher misses a leave", |real, edit| {
             withhold(real, edit, true, true)
         }),
-        Mutation::convicted("cp,ap", "no event is about a name", |real, edit| {
+        Mutation::detected("cp,ap", "no event is about a name", |real, edit| {
             let (_, change) = lasting(real, edit, |change| {
                 change.kind == ChangeKind::Granted && !change.of_group
             })?;
             drop_changes(edit, None, |change| !change.of_group);
             Some(change.key.clone())
         }),
-        Mutation::convicted("cp,ap", "no change is ever sent", |real, edit| {
+        Mutation::detected("cp,ap", "no change is ever sent", |real, edit| {
             // Choose a grant early in the first streams, because they must stay idle for long
             // enough, and later streams may start with a full state.
             let shown = real
@@ -428,7 +428,7 @@ pub mod tests {
             drop_changes(edit, None, |_| true);
             Some(grant.key.into())
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "watchers are told of a deletion that no view has",
             |real, edit| {
@@ -441,22 +441,17 @@ pub mod tests {
                 Some(granted.key.clone())
             },
         ),
-        Mutation::convicted(
-            "cp,ap",
-            "an event has an owner that nobody requested",
-            |real, edit| {
-                let (_, change) =
-                    pick_change(real, edit, |change| change.kind == ChangeKind::Granted)?;
-                rewrite(edit, None, |changes| {
-                    changes
-                        .iter_mut()
-                        .filter(|other| *other == change)
-                        .for_each(|other| other.owner.push('x'))
-                });
-                Some(change.key.clone())
-            },
-        ),
-        Mutation::convicted("cp,ap", "the state after a resync is empty", |real, edit| {
+        Mutation::detected("cp,ap", "an event has an owner that nobody requested", |real, edit| {
+            let (_, change) = pick_change(real, edit, |change| change.kind == ChangeKind::Granted)?;
+            rewrite(edit, None, |changes| {
+                changes
+                    .iter_mut()
+                    .filter(|other| *other == change)
+                    .for_each(|other| other.owner.push('x'))
+            });
+            Some(change.key.clone())
+        }),
+        Mutation::detected("cp,ap", "the state after a resync is empty", |real, edit| {
             let ((process, received), change) =
                 lasting(real, edit, |change| change.kind == ChangeKind::Granted)?;
             for event in
@@ -466,14 +461,14 @@ pub mod tests {
             }
             Some(change.key.clone())
         }),
-        Mutation::convicted("cp,ap", "a change comes twice", |real, edit| {
+        Mutation::detected("cp,ap", "a change comes twice", |real, edit| {
             let (_, change) = lasting(real, edit, |change| effect(change).is_some())?;
             rewrite(edit, None, |changes| {
                 changes.extend(changes.contains(change).then(|| change.clone()))
             });
             Some(change.key.clone())
         }),
-        Mutation::convicted(
+        Mutation::detected(
             "cp,ap",
             "an entry without a lease expires and comes back",
             |real, edit| {

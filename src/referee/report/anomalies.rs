@@ -11,7 +11,7 @@ use super::rows::TwoOwners;
 use crate::analysis::faults::ms;
 use crate::analysis::ops::ClientOutcome;
 use crate::analysis::timeline::Timeline;
-use crate::promises::{JudgedPromise, Violation};
+use crate::promises::{JudgedGuarantee, Violation};
 use crate::run::finished::FinishedRun;
 use crate::run::history::{EventKind, HistoryEvent, Process};
 use crate::saved::HISTORY_FILE;
@@ -77,17 +77,17 @@ pub(super) fn of(
         left: bytes_max,
         made: Anomalies { list: Vec::new(), calls: Vec::new() },
     };
-    for promise in &found.promises {
-        for violation in promise.violations.iter().take(LISTED_MAX) {
+    for guarantee in &found.guarantees {
+        for violation in guarantee.violations.iter().take(LISTED_MAX) {
             let is_this = |(period, name): &&(TwoOwners, &str)| {
                 *name == violation.key && period.0 == ms(violation.span.from)
             };
             let number = two_owners
                 .iter()
                 .find(is_this)
-                .filter(|_| promise.id == "one-owner")
+                .filter(|_| guarantee.id == "one-owner")
                 .map(|(period, _)| period.2);
-            list.add(promise, violation, number);
+            list.add(guarantee, violation, number);
         }
     }
     list.made
@@ -120,7 +120,7 @@ struct Lister<'r> {
 }
 
 impl Lister<'_> {
-    fn add(&mut self, promise: &JudgedPromise, violation: &Violation, number: Option<usize>) {
+    fn add(&mut self, guarantee: &JudgedGuarantee, violation: &Violation, number: Option<usize>) {
         let mut wanted = violation.calls.clone();
         wanted.sort_unstable();
         wanted.dedup();
@@ -128,17 +128,17 @@ impl Lister<'_> {
             wanted.iter().take(CALLS_MAX).filter_map(|op| self.cite(*op)).collect();
         let history = format!("{}/{HISTORY_FILE}", self.run.header.system);
         let is_of_checker = matches!(
-            promise.id,
+            guarantee.id,
             "linearizable-names" | "linearizable-groups" | "linearizable-registers"
         );
         self.made.list.push(Anomaly {
-            kind: promise.title.to_owned(),
+            kind: guarantee.title.to_owned(),
             key: violation.key.clone(),
             from: ms(violation.span.from),
             to: ms(violation.span.to),
             text: violation.text.clone(),
-            why: promise.rule.to_owned(),
-            broken: promise.promised,
+            why: guarantee.rule.to_owned(),
+            broken: guarantee.guaranteed,
             number,
             culprit: violation.culprit.and_then(|op| self.cited.get(&op).copied()),
             cut: calls.len() < wanted.len(),

@@ -16,7 +16,7 @@ use crate::analysis::interrupted::{self, InterruptedRegistration, InterruptionOu
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, servers};
-use crate::promises::{JudgedPromise, Verdict, Violation};
+use crate::promises::{JudgedGuarantee, Verdict, Violation};
 use crate::run::history::{ObjectKey, Operation};
 use crate::run::registers::ReadResult;
 use crate::run::system::interruption_fact;
@@ -25,7 +25,8 @@ use crate::run::system::interruption_fact;
 #[derive(Clone, Debug, Serialize)]
 pub struct Problem {
     /// Id of the violated guarantee.
-    pub promise: &'static str,
+    #[serde(rename = "promise")]
+    pub guarantee: &'static str,
     /// Title of that guarantee.
     pub title: &'static str,
     /// One sentence that begins with the name of the system.
@@ -37,7 +38,7 @@ pub struct Problem {
 
 /// One interpretation of a violated guarantee.
 struct Symptom {
-    promise: &'static str,
+    guarantee: &'static str,
     wording: Wording,
     /// Lists of the guarantees that the same bug can violate as well.
     explains: &'static [&'static [&'static str]],
@@ -47,7 +48,7 @@ enum Wording {
     /// Words after the system's name that are true of every violation.
     Always(&'static str),
     /// A function that returns `None` if no violation supports this interpretation.
-    Checked(fn(&Timeline, &JudgedPromise) -> Option<Evidence>),
+    Checked(fn(&Timeline, &JudgedGuarantee) -> Option<Evidence>),
 }
 
 /// Words after the system's name, and the counterexample that supports them.
@@ -79,22 +80,22 @@ const STATE: &[&str] = &[
 
 impl Symptom {
     const fn always(
-        promise: &'static str,
+        guarantee: &'static str,
         words: &'static str,
         explains: &'static [&[&str]],
     ) -> Self {
-        Self { promise, wording: Wording::Always(words), explains }
+        Self { guarantee, wording: Wording::Always(words), explains }
     }
 }
 
 const SYMPTOMS: &[Symptom] = &[
     Symptom {
-        promise: "nothing-lost",
+        guarantee: "nothing-lost",
         wording: Wording::Checked(split_commit),
         explains: &[READS, STATE],
     },
     Symptom {
-        promise: "nothing-lost",
+        guarantee: "nothing-lost",
         wording: Wording::Checked(permanent_loss),
         explains: &[READS, STATE],
     },
@@ -125,29 +126,33 @@ const SYMPTOMS: &[Symptom] = &[
         "is not linearizable: its writes contradict each other",
         &[READS, STATE],
     ),
-    Symptom { promise: "fresh-reads", wording: Wording::Checked(stale_reads), explains: &[READS] },
     Symptom {
-        promise: "linearizable-registers",
+        guarantee: "fresh-reads",
+        wording: Wording::Checked(stale_reads),
+        explains: &[READS],
+    },
+    Symptom {
+        guarantee: "linearizable-registers",
         wording: Wording::Checked(lost_values),
         explains: &[READS],
     },
     Symptom {
-        promise: "linearizable-registers",
+        guarantee: "linearizable-registers",
         wording: Wording::Checked(stale_values),
         explains: &[READS],
     },
     Symptom {
-        promise: "linearizable-registers",
+        guarantee: "linearizable-registers",
         wording: Wording::Checked(no_valid_order),
         explains: &[READS],
     },
     Symptom {
-        promise: "linearizable-names",
+        guarantee: "linearizable-names",
         wording: Wording::Checked(no_valid_order),
         explains: &[READS],
     },
     Symptom {
-        promise: "linearizable-groups",
+        guarantee: "linearizable-groups",
         wording: Wording::Checked(no_valid_order),
         explains: &[READS],
     },
@@ -199,13 +204,15 @@ const SYMPTOMS: &[Symptom] = &[
 ];
 
 /// Returns the problems of a run, the most fundamental one first.
-pub(super) fn problems(timeline: &Timeline, promises: &[JudgedPromise]) -> Vec<Problem> {
-    let violated =
-        promises.iter().filter(|promise| promise.counts() && promise.verdict == Verdict::Violated);
-    let mut unexplained: Vec<&JudgedPromise> = violated.collect();
+pub(super) fn problems(timeline: &Timeline, guarantees: &[JudgedGuarantee]) -> Vec<Problem> {
+    let violated = guarantees
+        .iter()
+        .filter(|guarantee| guarantee.counts() && guarantee.verdict == Verdict::Violated);
+    let mut unexplained: Vec<&JudgedGuarantee> = violated.collect();
     let mut problems = Vec::new();
     for symptom in SYMPTOMS {
-        let Some(at) = unexplained.iter().position(|promise| promise.id == symptom.promise) else {
+        let Some(at) = unexplained.iter().position(|guarantee| guarantee.id == symptom.guarantee)
+        else {
             continue;
         };
         let cause = unexplained[at];
@@ -221,7 +228,7 @@ pub(super) fn problems(timeline: &Timeline, promises: &[JudgedPromise]) -> Vec<P
         let consequences = unexplained
             .extract_if(.., |other| explained.contains(&other.id) && are_related(cause, other));
         problems.push(Problem {
-            promise: cause.id,
+            guarantee: cause.id,
             title: cause.title,
             sentence: format!("{} {words}.", timeline.run.header.system),
             counterexample,
@@ -232,7 +239,7 @@ pub(super) fn problems(timeline: &Timeline, promises: &[JudgedPromise]) -> Vec<P
 }
 
 /// Returns whether two guarantees were ever violated on the same key, or at the same time.
-fn are_related(one: &JudgedPromise, other: &JudgedPromise) -> bool {
+fn are_related(one: &JudgedGuarantee, other: &JudgedGuarantee) -> bool {
     let overlaps = |violation: &Violation| {
         other.violations.iter().any(|other| other.span.touches(violation.span))
     };
@@ -240,7 +247,7 @@ fn are_related(one: &JudgedPromise, other: &JudgedPromise) -> bool {
 }
 
 /// Finds a transaction of a teaching model that some servers committed and the others aborted.
-fn split_commit(timeline: &Timeline, losses: &JudgedPromise) -> Option<Evidence> {
+fn split_commit(timeline: &Timeline, losses: &JudgedGuarantee) -> Option<Evidence> {
     let registrations = interrupted::find(timeline);
     let splits =
         registrations.iter().filter_map(|InterruptedRegistration { name, owner, outcome }| {
@@ -263,7 +270,7 @@ fn split_commit(timeline: &Timeline, losses: &JudgedPromise) -> Option<Evidence>
 
 /// Finds acknowledged writes that no request deleted, and that no server has at the end of the run.
 /// A write that only some reads missed is not among them.
-fn permanent_loss(timeline: &Timeline, losses: &JudgedPromise) -> Option<Evidence> {
+fn permanent_loss(timeline: &Timeline, losses: &JudgedGuarantee) -> Option<Evidence> {
     let is_permanent = |violation: &&Violation| {
         let is_cited = |grant: &&AckedGrant| violation.calls.first() == Some(&grant.op);
         let name = timeline.names.of(&violation.key).iter().find(is_cited);
@@ -305,7 +312,7 @@ fn is_member_lost(timeline: &Timeline, grant: &AckedGrant) -> bool {
         && timeline.groups.may_end_at(grant).is_none()
 }
 
-fn stale_reads(timeline: &Timeline, reads: &JudgedPromise) -> Option<Evidence> {
+fn stale_reads(timeline: &Timeline, reads: &JudgedGuarantee) -> Option<Evidence> {
     let words =
         format!("is not linearizable: it served {}", plural(reads.violations.len(), "stale read"));
     let mut counterexample = ShortestCounterexample::among(timeline, &reads.violations)?;
@@ -316,9 +323,9 @@ fn stale_reads(timeline: &Timeline, reads: &JudgedPromise) -> Option<Evidence> {
 }
 
 /// Finds registers that still lacked an acknowledged write at their final read.
-fn lost_values(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {
+fn lost_values(timeline: &Timeline, guarantee: &JudgedGuarantee) -> Option<Evidence> {
     let healed = timeline.faults.last_heal()?;
-    let lost = promise.violations.iter().filter_map(|violation| {
+    let lost = guarantee.violations.iter().filter_map(|violation| {
         let is_response =
             |op: &ClientOp| op.key().as_str() == violation.key && op.acked().is_some();
         let last = timeline
@@ -344,8 +351,8 @@ fn lost_values(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence>
     Some((words, counterexample))
 }
 
-fn stale_values(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {
-    let stale = promise
+fn stale_values(timeline: &Timeline, guarantee: &JudgedGuarantee) -> Option<Evidence> {
+    let stale = guarantee
         .violations
         .iter()
         .filter_map(|violation| missed_write(timeline, violation.culprit?));
@@ -387,8 +394,8 @@ fn missed_write(timeline: &Timeline, read: usize) -> Option<Violation> {
     ))
 }
 
-fn no_valid_order(timeline: &Timeline, promise: &JudgedPromise) -> Option<Evidence> {
-    let counterexample = ShortestCounterexample::among(timeline, &promise.violations)?;
+fn no_valid_order(timeline: &Timeline, guarantee: &JudgedGuarantee) -> Option<Evidence> {
+    let counterexample = ShortestCounterexample::among(timeline, &guarantee.violations)?;
     let key = &counterexample.key;
     let words =
         format!("is not linearizable: no order of the requests for {key} explains their responses");
@@ -402,7 +409,7 @@ mod tests {
     #[test]
     fn every_guarantee_has_a_symptom() {
         for id in crate::promises::ids() {
-            assert!(SYMPTOMS.iter().any(|symptom| symptom.promise == id), "add {id} to SYMPTOMS");
+            assert!(SYMPTOMS.iter().any(|symptom| symptom.guarantee == id), "add {id} to SYMPTOMS");
         }
     }
 }

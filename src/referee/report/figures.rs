@@ -265,7 +265,7 @@ fn disagreement(found: &Findings) -> Option<Measured> {
     let reads = found.availability.of(Period::SmallSide).member_reads;
     let note = match reads.all() {
         _ if found.serves_no_old_list() => "never visible to clients".to_owned(),
-        _ if found.availability.small_side_serves_no_list() => {
+        _ if found.availability.minority_serves_no_list() => {
             "the minority served no reads".to_owned()
         }
         0 => String::new(),

@@ -18,7 +18,7 @@ use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::owners::{self, Duplicates};
 use crate::analysis::stale::{self, StaleReads};
 use crate::analysis::timeline::Timeline;
-use crate::promises::{self, JudgedPromise, Verdict};
+use crate::promises::{self, JudgedGuarantee, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::history::FaultState;
 use crate::run::system::ADAPTER_TIME;
@@ -33,7 +33,8 @@ pub struct Findings {
     pub verdict: Verdict,
     /// Causes of the violated guarantees, the most fundamental one first.
     pub problems: Vec<Problem>,
-    pub promises: Vec<JudgedPromise>,
+    #[serde(rename = "promises")]
+    pub guarantees: Vec<JudgedGuarantee>,
     /// Reasons why the run is inconclusive, such as a fault that never took effect.
     pub doubts: Vec<String>,
     /// Number of client operations.
@@ -72,7 +73,8 @@ pub struct FaultFound {
     pub to_ms: Option<f64>,
     pub cut: Vec<(NodeId, NodeId)>,
     /// Nodes that the partition leaves without a majority.
-    pub small_side: Vec<NodeId>,
+    #[serde(rename = "small_side")]
+    pub minority: Vec<NodeId>,
     pub nodes: Vec<NodeId>,
     /// True if `nodes` were killed or paused.
     pub stops: bool,
@@ -89,13 +91,13 @@ pub struct RecordCount {
 
 impl Findings {
     /// Returns the guarantee with this id, or `None` if it does not apply to the system.
-    pub fn promise(&self, id: &str) -> Option<&JudgedPromise> {
-        self.promises.iter().find(|promise| promise.id == id)
+    pub fn guarantee(&self, id: &str) -> Option<&JudgedGuarantee> {
+        self.guarantees.iter().find(|guarantee| guarantee.id == id)
     }
 
     /// Returns whether the system claims the guarantee with that id.
     pub fn claims(&self, id: &str) -> bool {
-        self.promise(id).is_some_and(|promise| promise.promised)
+        self.guarantee(id).is_some_and(|guarantee| guarantee.guaranteed)
     }
 
     /// Returns whether the system orders its writes, but allows reads to lag behind them.
@@ -104,14 +106,14 @@ impl Findings {
     }
 
     pub fn has_names(&self) -> bool {
-        self.promise("one-owner").is_some()
+        self.guarantee("one-owner").is_some()
     }
 
     /// Returns whether reads of groups were claimed and verified to be linearizable. If so,
     /// differences between servers are only replication lag, which clients never see.
     pub fn serves_no_old_list(&self) -> bool {
-        self.promise("linearizable-groups")
-            .is_some_and(|promise| promise.counts() && promise.verdict == Verdict::Holds)
+        self.guarantee("linearizable-groups")
+            .is_some_and(|guarantee| guarantee.counts() && guarantee.verdict == Verdict::Holds)
     }
 }
 
@@ -131,10 +133,13 @@ fn count_records(timeline: &Timeline) -> Option<RecordCount> {
 /// Checks every guarantee of a run, and computes its figures.
 pub fn analyse(run: &FinishedRun) -> Findings {
     let timeline = Timeline::of(run);
-    let promises = promises::judge_all(&timeline);
+    let guarantees = promises::judge_all(&timeline);
     let doubts = coverage::doubts(&timeline);
-    let worst =
-        promises.iter().filter(|promise| promise.counts()).map(|promise| promise.verdict).max();
+    let worst = guarantees
+        .iter()
+        .filter(|guarantee| guarantee.counts())
+        .map(|guarantee| guarantee.verdict)
+        .max();
     let at_best = if doubts.is_empty() { Verdict::Holds } else { Verdict::Unknown };
     let faults = timeline.faults.all.iter().map(|fault| FaultFound {
         id: fault.id,
@@ -144,7 +149,7 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         from_ms: ms(fault.begin.from),
         to_ms: fault.end.map(|end| ms(end.to)),
         cut: fault.cut.clone(),
-        small_side: availability::small_side(fault, &run.header.nodes),
+        minority: availability::minority(fault, &run.header.nodes),
         nodes: fault.nodes.clone(),
         stops: fault.stops(),
         leader: fault.leader,
@@ -153,8 +158,8 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         system: run.header.system.clone(),
         decides: run.decides,
         verdict: worst.unwrap_or(Verdict::Unknown).max(at_best),
-        problems: diagnosis::problems(&timeline, &promises),
-        promises,
+        problems: diagnosis::problems(&timeline, &guarantees),
+        guarantees,
         doubts,
         operations: timeline.ops.len(),
         faults: faults.collect(),

@@ -160,14 +160,14 @@ fn fewer_faults(found: &Findings, most: &Findings) -> String {
 pub(super) fn behaviour(found: &Findings) -> String {
     let mut clauses = Vec::new();
     if let Some(registers) =
-        found.promise("linearizable-registers").filter(|_| found.verdict == Verdict::Holds)
+        found.guarantee("linearizable-registers").filter(|_| found.verdict == Verdict::Holds)
     {
         return format!("was linearizable on all {}", plural(registers.cases, "key"));
     }
     if majority_kept_working(found) {
         clauses.push("kept working where it had a majority".to_owned());
     }
-    clauses.push(answers(found));
+    clauses.push(responses(found));
     clauses.extend(outages(found));
     let reads_lagged = found.stale_reads.stale > 0 && found.allows_lagging_reads();
     if reads_lagged {
@@ -187,7 +187,7 @@ pub(super) fn behaviour(found: &Findings) -> String {
         });
     }
     // Divergence that clients never see belongs in the table, not in the summary.
-    let is_hidden = found.serves_no_old_list() || found.availability.small_side_serves_no_list();
+    let is_hidden = found.serves_no_old_list() || found.availability.minority_serves_no_list();
     if let Some(time) = time_of_disagreement(found).filter(|_| !is_hidden && !reads_lagged) {
         let subject = if found.is_broadcast { "messages" } else { "group members" };
         clauses.push(format!("servers disagreed about {subject} {time}"));
@@ -208,8 +208,9 @@ pub(super) fn behaviour(found: &Findings) -> String {
 /// Returns whether the majority acknowledged writes in every partition, within the time allowed.
 fn majority_kept_working(found: &Findings) -> bool {
     let majority = found.availability.of(Period::LargeSide);
-    let was_in_time =
-        found.promise("majority-goes-on").is_some_and(|promise| promise.verdict == Verdict::Holds);
+    let was_in_time = found
+        .guarantee("majority-goes-on")
+        .is_some_and(|guarantee| guarantee.verdict == Verdict::Holds);
     was_in_time && majority.cuts > 0 && majority.cuts_without_ack == 0
 }
 
@@ -235,16 +236,16 @@ fn outages(found: &Findings) -> Option<String> {
         .collect();
     // Under `--faults stress`, most partitions end before the majority has to have a new leader.
     let partitions = found.availability.of(Period::LargeSide).cuts;
-    let is_excused = found.promise("majority-goes-on").is_some_and(|promise| {
-        promise.verdict == Verdict::Holds
-            && promise.cases < partitions
+    let is_excused = found.guarantee("majority-goes-on").is_some_and(|guarantee| {
+        guarantee.verdict == Verdict::Holds
+            && guarantee.cases < partitions
             && of((Period::LargeSide, "majority")).is_some()
     });
     let excuse = if is_excused { " (some were too short for an election)" } else { "" };
     (!sides.is_empty()).then(|| format!("acknowledged no write {}{excuse}", sides.join(" and ")))
 }
 
-fn answers(found: &Findings) -> String {
+fn responses(found: &Findings) -> String {
     let of = |period| found.availability.of(period);
     let small = of(Period::SmallSide);
     let large = of(Period::LargeSide);

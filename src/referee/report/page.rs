@@ -19,7 +19,7 @@ use crate::analysis::faults::ms;
 use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
-use crate::promises::{JudgedPromise, Verdict};
+use crate::promises::{JudgedGuarantee, Verdict};
 use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
 use crate::run::system::ABOUT;
 use crate::web;
@@ -104,7 +104,8 @@ struct System<'a> {
     nodes: &'a [u64],
     /// Names of `nodes`, in the same order.
     server_names: Vec<String>,
-    promises: &'a [JudgedPromise],
+    #[serde(rename = "promises")]
+    guarantees: &'a [JudgedGuarantee],
     faults: &'a [FaultFound],
     stalls: &'a [(f64, f64)],
     /// Periods in which a node reported itself as the leader: node, start, end.
@@ -124,7 +125,8 @@ struct System<'a> {
     groups: Vec<GroupRows<'a>>,
     /// Disagreements about the members of `Page::groups`. `None` if the system has no groups.
     disagreements: Option<Vec<&'a MemberDisagreement>>,
-    small_side_serves_no_list: bool,
+    #[serde(rename = "small_side_serves_no_list")]
+    minority_serves_no_list: bool,
     serves_no_old_list: bool,
     has_views: bool,
     is_broadcast: bool,
@@ -198,12 +200,12 @@ fn system<'a>(
         problems: &found.problems,
         counterexample_rows: viewed_name
             .map(|name| rows::rows_of(timeline, found, name, &two_owners)),
-        kept: prose::promise_counts(found),
+        kept: prose::guarantee_counts(found),
         headline: prose::headline(found),
         notes: prose::notes(run, found),
         nodes: &run.header.nodes,
         server_names: run.header.nodes.iter().map(|node| run.server_name(*node)).collect(),
-        promises: &found.promises,
+        guarantees: &found.guarantees,
         faults: &found.faults,
         stalls: &found.stalls_ms,
         leaders: leaders(timeline),
@@ -233,7 +235,7 @@ fn system<'a>(
         disagreements: (found.member_disagreements.as_ref()).map(|all| {
             all.iter().filter(|period| groups.contains(&period.group.as_str())).collect()
         }),
-        small_side_serves_no_list: found.availability.small_side_serves_no_list(),
+        minority_serves_no_list: found.availability.minority_serves_no_list(),
         serves_no_old_list: found.serves_no_old_list(),
         has_views: run.abilities.views,
         is_broadcast: found.is_broadcast,
@@ -247,11 +249,11 @@ fn titles(judged: &JudgedRuns) -> Vec<(&'static str, &'static str)> {
     let mut titles: Vec<(&'static str, &'static str)> = Vec::new();
     for found in &judged.findings {
         let mut after = 0;
-        for promise in &found.promises {
-            match titles.iter().position(|(id, _)| *id == promise.id) {
+        for guarantee in &found.guarantees {
+            match titles.iter().position(|(id, _)| *id == guarantee.id) {
                 Some(at) => after = at + 1,
                 None => {
-                    titles.insert(after, (promise.id, promise.title));
+                    titles.insert(after, (guarantee.id, guarantee.title));
                     after += 1;
                 }
             }
@@ -300,9 +302,9 @@ fn leaders(timeline: &Timeline) -> Vec<(NodeId, f64, f64)> {
 fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -> Vec<Silence> {
     let calls: Vec<&ClientOp> =
         timeline.ops.iter().filter(|op| op.node == Some(node) && is_chosen(op)).collect();
-    let mut answers: Vec<u64> =
+    let mut responses: Vec<u64> =
         calls.iter().filter_map(|op| op.acked()).chain([0, timeline.run_end()]).collect();
-    answers.sort_unstable();
+    responses.sort_unstable();
     let silence = |pair: &[u64]| {
         let from = |at: u64| calls.partition_point(|op| op.invoked < at);
         let between = calls[from(pair[0])..from(pair[1])].iter();
@@ -320,5 +322,5 @@ fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -
             calls: figures::failures(count),
         })
     };
-    answers.windows(2).filter(|pair| pair[1] - pair[0] > SILENT_NS).filter_map(silence).collect()
+    responses.windows(2).filter(|pair| pair[1] - pair[0] > SILENT_NS).filter_map(silence).collect()
 }

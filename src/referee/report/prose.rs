@@ -7,7 +7,7 @@ use super::findings::Findings;
 use super::opening::behaviour;
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::words::{plural, servers};
-use crate::promises::{JudgedPromise, Verdict};
+use crate::promises::{JudgedGuarantee, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::system::{MODEL, interruption_fact};
 
@@ -15,16 +15,19 @@ use crate::run::system::{MODEL, interruption_fact};
 pub(super) fn with_verdict(
     found: &Findings,
     verdict: Verdict,
-) -> impl Iterator<Item = &JudgedPromise> {
-    found.promises.iter().filter(move |promise| promise.counts() && promise.verdict == verdict)
+) -> impl Iterator<Item = &JudgedGuarantee> {
+    found
+        .guarantees
+        .iter()
+        .filter(move |guarantee| guarantee.counts() && guarantee.verdict == verdict)
 }
 
 fn not_tested(found: &Findings) -> usize {
-    found.promises.iter().filter(|promise| promise.promised && !promise.tested).count()
+    found.guarantees.iter().filter(|guarantee| guarantee.guaranteed && !guarantee.tested).count()
 }
 
 /// Returns the verdict's symbol and the counts of guarantees, as in `✓ 18 held, 2 not tested`.
-pub(super) fn promise_counts(found: &Findings) -> String {
+pub(super) fn guarantee_counts(found: &Findings) -> String {
     let of = |verdict| with_verdict(found, verdict).count();
     let counts = [
         (of(Verdict::Violated), "violated"),
@@ -51,9 +54,10 @@ pub(super) fn promise_counts(found: &Findings) -> String {
 /// that.
 pub(super) fn linearizability(found: &Findings) -> &'static str {
     let ids = ["linearizable-names", "linearizable-groups", "linearizable-registers"];
-    let promises = ids.into_iter().filter_map(|id| found.promise(id));
-    let worst = promises.filter(|promise| promise.tested).max_by_key(|promise| promise.verdict);
-    match worst.map(|promise| (promise.verdict, promise.promised)) {
+    let guarantees = ids.into_iter().filter_map(|id| found.guarantee(id));
+    let worst =
+        guarantees.filter(|guarantee| guarantee.tested).max_by_key(|guarantee| guarantee.verdict);
+    match worst.map(|guarantee| (guarantee.verdict, guarantee.guaranteed)) {
         Some((Verdict::Holds, true)) => "linearizable",
         Some((Verdict::Holds, false)) => "linearizable\nnot claimed",
         Some((Verdict::Violated, true)) => "not linearizable",
@@ -66,7 +70,7 @@ pub(super) fn linearizability(found: &Findings) -> &'static str {
 pub(super) fn headline(found: &Findings) -> String {
     // Titles are quoted because they are complete sentences.
     let titles =
-        |verdict| with_verdict(found, verdict).map(|promise| format!("“{}”", promise.title));
+        |verdict| with_verdict(found, verdict).map(|guarantee| format!("“{}”", guarantee.title));
     match (found.verdict, not_tested(found)) {
         (Verdict::Holds, 0) => "all guarantees held".to_owned(),
         (Verdict::Holds, n) => format!("all tested guarantees held ({n} not tested)"),

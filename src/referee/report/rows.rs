@@ -135,7 +135,7 @@ enum Class {
     Wanted,
     /// The name violates only a guarantee that the system does not claim. Any rejected request is
     /// enough for that.
-    NotPromised,
+    NotGuaranteed,
     Other,
 }
 
@@ -172,9 +172,9 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
         }
         found.conflicts.list.iter().for_each(|record| put(&record.name, Class::TwoOwners));
         found.convergence.differing_at_end.iter().for_each(|name| put(name, Class::DiffersAtEnd));
-        for promise in &found.promises {
-            let class = if promise.promised { Class::Broken } else { Class::NotPromised };
-            promise.keys().into_iter().for_each(|name| put(name, class));
+        for guarantee in &found.guarantees {
+            let class = if guarantee.guaranteed { Class::Broken } else { Class::NotGuaranteed };
+            guarantee.keys().into_iter().for_each(|name| put(name, class));
         }
         let mut wanted: BTreeSet<(Option<Side>, &str)> = BTreeSet::new();
         for op in &timeline.ops {

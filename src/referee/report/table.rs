@@ -41,9 +41,9 @@ pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
         if found.verdict == Verdict::Unknown {
             lines.push(wrap(&format!("{}: {}", found.system, prose::headline(found)), text_width));
         }
-        for promise in prose::with_verdict(found, Verdict::Unknown) {
+        for guarantee in prose::with_verdict(found, Verdict::Unknown) {
             let reason =
-                format!("{}: “{}” is unknown: {}", found.system, promise.title, promise.detail);
+                format!("{}: “{}” is unknown: {}", found.system, guarantee.title, guarantee.detail);
             lines.push(wrap(&reason, text_width));
         }
         let notes = prose::notes(run, found);
@@ -72,14 +72,14 @@ fn table(judged: &JudgedRuns, rows: &[FigureRow], systems: Range<usize>, width: 
         Cell::new(format!("{}{note}", run.header.system)).add_attribute(Attribute::Bold)
     });
     table.set_header([Cell::new("")].into_iter().chain(names));
-    let promises = judged.findings[systems.clone()].iter().map(|found| {
-        Cell::new(prose::promise_counts(found)).fg(match found.verdict {
+    let guarantees = judged.findings[systems.clone()].iter().map(|found| {
+        Cell::new(prose::guarantee_counts(found)).fg(match found.verdict {
             Verdict::Holds => Color::Green,
             Verdict::Violated => Color::Red,
             Verdict::Unknown => Color::Yellow,
         })
     });
-    table.add_row([Cell::new("Guarantees")].into_iter().chain(promises));
+    table.add_row([Cell::new("Guarantees")].into_iter().chain(guarantees));
     table.add_row(
         ["This run was"]
             .into_iter()

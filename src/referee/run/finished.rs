@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::history::{Header, HistoryEvent};
-use super::system::{Abilities, MAELSTROM_NAMES, Promises};
+use super::system::{Abilities, Guarantees, MAELSTROM_NAMES};
 
 /// All runs of one comparison, made under one resolved schedule.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ pub struct RunSet {
 #[derive(Clone, Debug)]
 pub struct FinishedRun {
     pub header: Header,
-    pub promises: Promises,
+    pub guarantees: Guarantees,
     pub abilities: Abilities,
     /// True if the verdict affects the exit code. It is false for built-in third-party systems and
     /// for teaching models.

@@ -455,7 +455,7 @@ pub enum FaultState {
 
 /// The error of an operation whose response was dropped by a fault, which is not held against the
 /// system. The analysis matches this text in saved histories, so it must not change.
-pub const ANSWER_DROPPED: &str = "the answer was lost on its way to the client";
+pub const RESPONSE_DROPPED: &str = "the answer was lost on its way to the client";
 
 /// The error prefix for a response that the system's API does not allow for the request. The
 /// analysis matches this text in saved histories, so it must not change.

@@ -141,14 +141,18 @@ fn record_result<'a>(
     at: usize,
 ) {
     let asked = &events[invoked_at];
-    let answer = &events[at];
-    let is_certain = answer.kind != EventKind::Info;
-    match &answer.operation {
-        Operation::CreateLease { lease, result, .. } if answer.kind == EventKind::Ok => {
+    let response = &events[at];
+    let is_certain = response.kind != EventKind::Info;
+    match &response.operation {
+        Operation::CreateLease { lease, result, .. } if response.kind == EventKind::Ok => {
             if let (Some(CreateLeaseResult::Made), Some(lease)) =
                 (result, leases.get_mut(lease.as_str()))
             {
-                lease.proofs.push(Proof { sent: asked.time, acked: answer.time, node: asked.node });
+                lease.proofs.push(Proof {
+                    sent: asked.time,
+                    acked: response.time,
+                    node: asked.node,
+                });
             }
         }
         Operation::KeepAlive { lease, result, .. } => {
@@ -158,19 +162,19 @@ fn record_result<'a>(
             } else if let Some(doubt) =
                 lease.doubtful.iter_mut().find(|(sent, _)| *sent == asked.time)
             {
-                doubt.1 = Some(answer.time);
+                doubt.1 = Some(response.time);
             }
             match result {
                 Some(KeepAliveResult::Alive { .. }) => {
                     lease.proofs.push(Proof {
                         sent: asked.time,
-                        acked: answer.time,
+                        acked: response.time,
                         node: asked.node,
                     });
                 }
                 Some(KeepAliveResult::Ended) => {
                     let reported =
-                        ReportedEnd { invoked_at, sent: asked.time, at, time: answer.time };
+                        ReportedEnd { invoked_at, sent: asked.time, at, time: response.time };
                     lease.reported_ended.get_or_insert(reported);
                 }
                 Some(KeepAliveResult::Unknown) | None => {}
@@ -178,10 +182,10 @@ fn record_result<'a>(
         }
         Operation::Revoke { lease, result } => {
             let Some(lease) = leases.get_mut(lease.as_str()) else { return };
-            match (answer.kind, result) {
+            match (response.kind, result) {
                 (EventKind::Ok, Some(EndResult::Now | EndResult::Before)) => {
                     if let Some(revoked) = &mut lease.revoked {
-                        revoked.acked.get_or_insert((at, answer.time));
+                        revoked.acked.get_or_insert((at, response.time));
                     }
                 }
                 // This revocation had no effect, but a later one may.

@@ -249,14 +249,14 @@ async fn run_phases(
         clients::wait_for_recovery(context, caller).await;
     }
     // Before that bound, nodes may agree merely because none of them has applied the last write.
-    let min_wait = match system.promises().is_only_eventual() {
+    let min_wait = match system.guarantees().is_only_eventual() {
         true => system.pace().convergence.unwrap_or(Bounds::default().confirmation),
         false => Duration::ZERO,
     };
     let agreed = !abilities.views || observer::wait_for_agreement(context, min_wait).await;
     on_phase("reading");
     let unread =
-        clients::read_everything(context, callers, &held, system.promises().leader_only).await;
+        clients::read_everything(context, callers, &held, system.guarantees().leader_only).await;
     finish.send_replace(true);
     while let Some(done) = tasks.watchers.join_next().await {
         done.map_err(|why| RunnerError::Died { system: name(), why })?;

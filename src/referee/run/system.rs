@@ -92,7 +92,7 @@ pub const NOT_DONE: &str = "the referee does not support this fault for this sys
 /// The guarantees that a system claims. Other guarantees are checked too, but only these affect the
 /// verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Promises {
+pub struct Guarantees {
     /// Both reads and writes are linearizable.
     pub linearizable: bool,
     /// Writes are linearizable, so a name never has two owners, but reads may be stale. A
@@ -121,7 +121,7 @@ pub struct Promises {
     pub lease_ends: bool,
 }
 
-impl Promises {
+impl Guarantees {
     pub const NONE: Self = Self {
         linearizable: false,
         one_order: false,
@@ -262,7 +262,7 @@ pub trait Watcher: Send {
 pub trait System: Send + Sync {
     /// Returns the name in `--systems`.
     fn name(&self) -> &str;
-    fn promises(&self) -> Promises;
+    fn guarantees(&self) -> Guarantees;
     fn abilities(&self) -> Abilities;
     fn pace(&self) -> Pace {
         Pace::default()
@@ -340,12 +340,12 @@ pub trait Running: Send + Sync {
     /// error is a [`StartFailure`] if the node exits instead.
     async fn restart(&self, node: NodeId) -> anyhow::Result<()>;
     /// Brings nodes to the instant at which a power failure does the most damage, and blocks their
-    /// syncs there until [`cut_power`](Self::cut_power). Returns how many nodes have got there.
+    /// syncs there until [`fail_power`](Self::fail_power). Returns how many nodes have got there.
     async fn block_syncs(&self, _nodes: &[NodeId]) -> anyhow::Result<usize> {
         Ok(0)
     }
     /// Removes all unsynced data from the disk of a killed node.
-    async fn cut_power(&self, _node: NodeId) -> anyhow::Result<()> {
+    async fn fail_power(&self, _node: NodeId) -> anyhow::Result<()> {
         anyhow::bail!(NOT_DONE)
     }
     /// Pauses a node with SIGSTOP.

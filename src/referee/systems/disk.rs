@@ -132,7 +132,7 @@ impl NodeDisk {
 
     /// Simulates a power failure: discards everything that has not reached the device, and remounts
     /// the disk. No process may use the disk in the meantime.
-    pub fn cut_power(&self) -> anyhow::Result<()> {
+    pub fn fail_power(&self) -> anyhow::Result<()> {
         self.shut_down()
             .with_context(|| format!("cannot shut down {}", self.mount_point.display()))?;
         self.unmount()?;

@@ -116,7 +116,7 @@ impl PendingRequests {
     }
 
     /// Delivers a response to its client. Late and duplicate responses are dropped.
-    pub fn answer(&self, message: &Envelope, line: OutputLine) {
+    pub fn respond(&self, message: &Envelope, line: OutputLine) {
         let body: Value = serde_json::from_str(message.body.get()).unwrap_or_default();
         let was_sent = |id: &u64| (1..=self.last_id.load(Ordering::Relaxed)).contains(id);
         let Some(id) = body["in_reply_to"].as_u64().filter(was_sent) else {

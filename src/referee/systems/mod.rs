@@ -176,7 +176,7 @@ pub fn decides(name: &str) -> bool {
 mod tests {
     use super::*;
     use crate::report::about::about;
-    use crate::run::system::Promises;
+    use crate::run::system::Guarantees;
 
     fn system(name: &str) -> Box<dyn System> {
         system_named(name, &TestEnvironment::new("quorate".into(), "runs".into())).unwrap()
@@ -215,14 +215,14 @@ mod tests {
     #[test]
     fn an_injected_bug_does_not_change_what_a_system_guarantees() {
         for (name, mode, _) in flaws::FLAWED {
-            assert_eq!(system(name).promises(), system(mode.as_str()).promises());
+            assert_eq!(system(name).guarantees(), system(mode.as_str()).guarantees());
         }
     }
 
     #[test]
     fn clients_that_request_weaker_consistency_get_fewer_guarantees() {
-        let Promises { linearizable, one_order, .. } = system("cp-stale").promises();
+        let Guarantees { linearizable, one_order, .. } = system("cp-stale").guarantees();
         assert!(!linearizable && one_order);
-        assert!(system("ap").promises().available && !system("ap-quorum").promises().available);
+        assert!(system("ap").guarantees().available && !system("ap-quorum").guarantees().available);
     }
 }

@@ -237,7 +237,7 @@ async fn probe(
     };
     let udp = async {
         tokio::select! {
-            answered = ping => answered,
+            responded = ping => responded,
             () = echo => false,
         }
     };

@@ -34,9 +34,10 @@ pub enum ClockMarkError {
     )]
     OtherNode { path: PathBuf, found: NodeId, node: NodeId },
     #[error(
-        "incarnation {run:x} has been used before; each process needs a new random incarnation id"
+        "incarnation {incarnation:x} has been used before; each process needs a new random \
+         incarnation id"
     )]
-    RunReused { run: u64 },
+    IncarnationReused { incarnation: u64 },
 }
 
 /// A high-water mark on disk that is always ahead of the issued timestamps. The file also records
@@ -50,7 +51,7 @@ pub enum ClockMarkError {
 pub struct ClockMark {
     path: PathBuf,
     node: NodeId,
-    run: u64,
+    incarnation: u64,
     durable: u64,
 }
 
@@ -61,7 +62,7 @@ impl ClockMark {
         disk: &dyn Disk,
         directory: &Path,
         node: NodeId,
-        run: u64,
+        incarnation: u64,
         wall_ms: u64,
     ) -> Result<(Self, HybridClock), ClockMarkError> {
         let path = directory.join("clock");
@@ -83,8 +84,8 @@ impl ClockMark {
             }
             // A reused incarnation would restart its sequence numbers, and give two grants the same
             // id.
-            if former.run == run {
-                return Err(ClockMarkError::RunReused { run });
+            if former.incarnation == incarnation {
+                return Err(ClockMarkError::IncarnationReused { incarnation });
             }
             floor = floor.max(former.ahead);
             if wall_ms < former.wall_ms {
@@ -92,7 +93,7 @@ impl ClockMark {
             }
         }
         let hlc = HybridClock::above(start);
-        let mut mark = Self { path: path.clone(), node, run, durable: floor };
+        let mut mark = Self { path: path.clone(), node, incarnation, durable: floor };
         match mark.raise(disk, hlc.last(), wall_ms) {
             Err(error) if !is_disk_full(&error) => Err(io(error)),
             // `ap` starts even on a full disk, and retries the write later.
@@ -109,8 +110,10 @@ impl ClockMark {
     /// returns.
     pub fn raise(&mut self, disk: &dyn Disk, last: u64, wall_ms: u64) -> io::Result<()> {
         let ahead = ahead(last).max(self.durable.saturating_add(HybridClock::time_of(1)));
-        let text =
-            format!("quorate-clock 2 {:x} {:x} {ahead:x} {wall_ms:x}\n", self.node, self.run);
+        let text = format!(
+            "quorate-clock 2 {:x} {:x} {ahead:x} {wall_ms:x}\n",
+            self.node, self.incarnation
+        );
         disk.replace(&self.path, text.as_bytes())?;
         self.durable = ahead;
         Ok(())
@@ -120,7 +123,7 @@ impl ClockMark {
 /// The mark as it was found on disk.
 struct StoredMark {
     node: NodeId,
-    run: u64,
+    incarnation: u64,
     ahead: u64,
     /// The wall clock when the mark was set.
     wall_ms: u64,
@@ -130,7 +133,8 @@ fn parse(text: &str) -> Option<StoredMark> {
     let rest = text.strip_prefix("quorate-clock 2 ")?.strip_suffix('\n')?;
     let mut parts = rest.split(' ').map(|part| u64::from_str_radix(part, 16).ok());
     let mut next = || parts.next().flatten();
-    let former = StoredMark { node: next()?, run: next()?, ahead: next()?, wall_ms: next()? };
+    let former =
+        StoredMark { node: next()?, incarnation: next()?, ahead: next()?, wall_ms: next()? };
     parts.next().is_none().then_some(former)
 }
 
@@ -164,9 +168,11 @@ mod tests {
     #[test]
     fn a_restarted_node_does_not_run_ahead_of_the_wall_clock() {
         let directory = tempfile::tempdir().unwrap();
-        for (run, wall_ms) in [(10, 1_000_000), (11, 1_000_500), (12, 1_000_500), (13, 1_001_000)] {
+        for (incarnation, wall_ms) in
+            [(10, 1_000_000), (11, 1_000_500), (12, 1_000_500), (13, 1_001_000)]
+        {
             let (_, mut hlc) =
-                ClockMark::open(&SystemDisk, directory.path(), 1, run, wall_ms).unwrap();
+                ClockMark::open(&SystemDisk, directory.path(), 1, incarnation, wall_ms).unwrap();
             assert_eq!(hlc.stamp(at(1, wall_ms + 1)), HybridClock::time_of(wall_ms + 1));
         }
     }
@@ -181,7 +187,7 @@ mod tests {
         ));
         assert!(matches!(
             ClockMark::open(&SystemDisk, directory.path(), 1, 10, 0),
-            Err(ClockMarkError::RunReused { run: 10 })
+            Err(ClockMarkError::IncarnationReused { incarnation: 10 })
         ));
         fs::write(directory.path().join("clock"), "quorate-clock 2 1 a 7").unwrap();
         assert!(matches!(

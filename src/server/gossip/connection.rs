@@ -25,7 +25,7 @@ const REDIAL_LAST: Duration = Duration::from_secs(1);
 const STUCK_AFTER_MS: u64 = 2_000;
 /// The first pong arrives over the peer's own connection, which may open much later. With a shorter
 /// timeout, two nodes on a slow network could keep closing their connections in turn.
-const FIRST_ANSWER_TIMEOUT_MS: u64 = 10_000;
+const FIRST_RESPONSE_TIMEOUT_MS: u64 = 10_000;
 /// Maximum number of messages and bytes in one write.
 const WRITE_LEN_MAX: usize = 64;
 const WRITE_BYTES_MAX: usize = 1 << 20;
@@ -68,7 +68,7 @@ impl ConnectionTask {
                     tracing::debug!(peer = self.peer, "dialling: {error}");
                     // Keep waiting after a timeout, because a slow or busy peer may still have
                     // state to send.
-                    if self.channel == Channel::Operations && error.is_refusal() {
+                    if self.channel == Channel::Operations && error.is_rejection() {
                         self.runtime.core().stop_waiting_for(self.peer);
                     }
                 }
@@ -136,11 +136,11 @@ impl ConnectionTask {
 async fn until_stuck(runtime: &GossipRuntime, peer: NodeId) {
     let opened_ms = runtime.now().ms;
     loop {
-        let due_ms = match runtime.answered_ms(peer).filter(|answered_ms| *answered_ms >= opened_ms)
-        {
-            Some(answered_ms) => answered_ms + STUCK_AFTER_MS,
-            None => opened_ms + FIRST_ANSWER_TIMEOUT_MS,
-        };
+        let due_ms =
+            match runtime.responded_ms(peer).filter(|responded_ms| *responded_ms >= opened_ms) {
+                Some(responded_ms) => responded_ms + STUCK_AFTER_MS,
+                None => opened_ms + FIRST_RESPONSE_TIMEOUT_MS,
+            };
         match due_ms.saturating_sub(runtime.now().ms) {
             0 => return,
             left_ms => sleep(Duration::from_millis(left_ms.min(STUCK_AFTER_MS))).await,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_api::{ApStatus, ConflictRecord, FailureReason, NodeId, PeerState, RecordId};
-use quorate_gossip::{BATCH_BYTES_MAX, Core, CoreConfig, Now, RankPolicy, Run};
+use quorate_gossip::{BATCH_BYTES_MAX, Core, CoreConfig, Incarnation, Now, RankPolicy};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
@@ -111,13 +111,13 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     let disk = config.world.disk.clone();
     let directory = config.data_dir.join("ap");
     let node = config.node;
-    let opened = config
-        .world
-        .spawn_blocking(move || ClockMark::open(&*disk, &directory, node, identity.run, wall_ms));
+    let opened = config.world.spawn_blocking(move || {
+        ClockMark::open(&*disk, &directory, node, identity.incarnation, wall_ms)
+    });
     let (mark, hlc) = opened.await.expect("opening a mark does not panic")?;
     let mut peers = config.peers.clone();
     peers.remove(&config.node);
-    let run = Run { node: config.node, bits: identity.run };
+    let incarnation = Incarnation { node: config.node, bits: identity.incarnation };
     let core = CoreConfig {
         removed: config.removed,
         is_joining: config.is_joining,
@@ -129,7 +129,7 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
         seed: config.seed,
         #[cfg(feature = "flaws")]
         flaws: config.flaws,
-        ..CoreConfig::new(run, peers.keys().copied().collect())
+        ..CoreConfig::new(incarnation, peers.keys().copied().collect())
     };
     let core = Core::new(core, hlc, Now { ms: 0, wall_ms });
     let feed = Feed::of_events(config.watch_history, config.budget.history());

@@ -152,7 +152,7 @@ impl Registry for GossipRegistry {
 
         let since = since.and_then(|since| RevisionParts::of(&since.revision).position);
         let is_unchanged = since.is_some_and(|since| {
-            since.run == present.run
+            since.incarnation == present.incarnation
                 && self.runtime.feed.is_unchanged(since.next..present.next, wants)
         });
         Some(HistoryCheck { position: present.revision().into(), is_unchanged })
@@ -231,8 +231,10 @@ impl GossipRegistry {
         if call.acks <= 1 {
             return None;
         }
-        let wanted: VersionVector =
-            operations.into_iter().map(|operation| (operation.run, operation.number)).collect();
+        let wanted: VersionVector = operations
+            .into_iter()
+            .map(|operation| (operation.incarnation, operation.number))
+            .collect();
         if wanted.is_empty() {
             // Nothing was done, so nothing can be confirmed.
             return Some((1, call.acks));
@@ -241,10 +243,11 @@ impl GossipRegistry {
             let (holding, hoped) = self.runtime.view().contacts().holders(&wanted);
             (holding >= call.acks.min(hoped)).then_some(holding)
         };
-        let run = self.runtime.view().run();
+        let incarnation = self.runtime.view().incarnation();
         // Peers confirm this incarnation's operations automatically, but must be polled for other
         // operations.
-        while wanted.iter().any(|(of, _)| of != run) && Instant::now() + POLL_PERIOD < call.deadline
+        while wanted.iter().any(|(of, _)| of != incarnation)
+            && Instant::now() + POLL_PERIOD < call.deadline
         {
             self.runtime.step(|core, _, effects| core.contacts().ask_applied(None, effects));
             if let Some(holding) =
@@ -270,7 +273,8 @@ impl GossipRegistry {
         let RevisionParts { applied, position } = RevisionParts::of(revision);
         let has_applied = match applied {
             Some(wanted) => self.runtime.has_applied(&wanted, before(deadline)).await,
-            None => position.is_some_and(|position| position.run == self.runtime.view().run()),
+            None => position
+                .is_some_and(|position| position.incarnation == self.runtime.view().incarnation()),
         };
         let behind =
             || QueryFailure(FailureReason::Behind { applied: self.runtime.view().revision() });
@@ -336,15 +340,19 @@ fn before(deadline: Instant) -> Instant {
 
 /// Calls the closure after each notification until it returns a value. Returns `None` when the
 /// deadline is near.
-async fn until<T>(notice: &Notify, deadline: Instant, answer: impl Fn() -> Option<T>) -> Option<T> {
+async fn until<T>(
+    notice: &Notify,
+    deadline: Instant,
+    respond: impl Fn() -> Option<T>,
+) -> Option<T> {
     let timeout = before(deadline);
     loop {
         let notified = notice.notified();
         tokio::pin!(notified);
         // Register before checking, so that no notification is missed.
         notified.as_mut().enable();
-        if let Some(answer) = answer() {
-            return Some(answer);
+        if let Some(response) = respond() {
+            return Some(response);
         }
         tokio::time::timeout_at(timeout, notified).await.ok()?;
     }

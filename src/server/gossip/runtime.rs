@@ -165,7 +165,7 @@ impl GossipRuntime {
                 self.certainty_changes.send_replace(());
             }
             Effect::Applied { from, read, version } => {
-                self.quorum_reads.answer(from, read, version)
+                self.quorum_reads.respond(from, read, version)
             }
         }
     }
@@ -177,8 +177,8 @@ impl GossipRuntime {
         // together. A stall in either direction makes each node consider the other late.
         if matches!(envelope.message, Message::Ping(_) | Message::Pong { .. })
             && self
-                .answered_ms(to)
-                .is_none_or(|answered_ms| answered_ms + LATE_AFTER_MS < self.now().ms)
+                .responded_ms(to)
+                .is_none_or(|responded_ms| responded_ms + LATE_AFTER_MS < self.now().ms)
         {
             self.send_over(Channel::Sync, to, envelope);
         }
@@ -197,8 +197,8 @@ impl GossipRuntime {
     }
 
     /// Returns the send time of the last ping that the peer acknowledged directly.
-    pub fn answered_ms(&self, peer: NodeId) -> Option<u64> {
-        self.view().contacts().answered_ms(peer)
+    pub fn responded_ms(&self, peer: NodeId) -> Option<u64> {
+        self.view().contacts().responded_ms(peer)
     }
 
     /// Waits until this node has applied `wanted`. Returns false on timeout.

@@ -5,39 +5,39 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use quorate_api::NodeId;
-use quorate_gossip::{OpId, Run, VersionVector};
+use quorate_gossip::{Incarnation, OpId, VersionVector};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 /// Waiters by incarnation, then by operation number and a unique id. Removing a waiter wakes it.
-type ByRun = BTreeMap<Run, BTreeMap<(u64, u64), oneshot::Sender<()>>>;
+type ByIncarnation = BTreeMap<Incarnation, BTreeMap<(u64, u64), oneshot::Sender<()>>>;
 
 /// Requests that wait until this node has applied an operation. A change wakes only the affected
 /// waiters.
 #[derive(Default)]
 pub struct OperationWaiters {
-    waiting: Mutex<ByRun>,
+    waiting: Mutex<ByIncarnation>,
     last_id: AtomicU64,
 }
 
 /// One waiting request. Dropping it unregisters the waiter.
 pub struct OperationWaiter<'a> {
     waiters: &'a OperationWaiters,
-    run: Run,
+    incarnation: Incarnation,
     place: (u64, u64),
     woken: oneshot::Receiver<()>,
 }
 
 impl OperationWaiters {
-    fn lock(&self) -> MutexGuard<'_, ByRun> {
+    fn lock(&self) -> MutexGuard<'_, ByIncarnation> {
         self.waiting.lock().expect("no panic while held")
     }
 
-    pub fn add(&self, OpId { run, number }: OpId) -> OperationWaiter<'_> {
+    pub fn add(&self, OpId { incarnation, number }: OpId) -> OperationWaiter<'_> {
         let place = (number, self.last_id.fetch_add(1, Ordering::Relaxed));
         let (sender, woken) = oneshot::channel();
-        self.lock().entry(run).or_default().insert(place, sender);
-        OperationWaiter { waiters: self, run, place, woken }
+        self.lock().entry(incarnation).or_default().insert(place, sender);
+        OperationWaiter { waiters: self, incarnation, place, woken }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -46,9 +46,10 @@ impl OperationWaiters {
 
     /// Wakes the waiters whose operations this version vector covers.
     pub fn wake(&self, version: &VersionVector) {
-        self.lock().retain(|run, of_run| {
-            *of_run = of_run.split_off(&(version.get(*run).saturating_add(1), 0));
-            !of_run.is_empty()
+        self.lock().retain(|incarnation, of_incarnation| {
+            *of_incarnation =
+                of_incarnation.split_off(&(version.get(*incarnation).saturating_add(1), 0));
+            !of_incarnation.is_empty()
         });
     }
 }
@@ -63,10 +64,10 @@ impl OperationWaiter<'_> {
 impl Drop for OperationWaiter<'_> {
     fn drop(&mut self) {
         let mut waiting = self.waiters.lock();
-        if let Some(of_run) = waiting.get_mut(&self.run) {
-            of_run.remove(&self.place);
-            if of_run.is_empty() {
-                waiting.remove(&self.run);
+        if let Some(of_incarnation) = waiting.get_mut(&self.incarnation) {
+            of_incarnation.remove(&self.place);
+            if of_incarnation.is_empty() {
+                waiting.remove(&self.incarnation);
             }
         }
     }
@@ -79,16 +80,16 @@ pub struct PeerRequests<T> {
 }
 
 struct ResponseCollector<T> {
-    answers: mpsc::UnboundedSender<T>,
+    responses: mpsc::UnboundedSender<T>,
     /// Peers that have responded: each counts once.
-    answered: BTreeSet<NodeId>,
+    responded: BTreeSet<NodeId>,
 }
 
 /// A pending request. Dropping it discards later responses.
 pub struct PendingPeerRequest<'a, T> {
     requests: &'a PeerRequests<T>,
     pub id: u64,
-    answers: mpsc::UnboundedReceiver<T>,
+    responses: mpsc::UnboundedReceiver<T>,
 }
 
 impl<T> PeerRequests<T> {
@@ -104,17 +105,17 @@ impl<T> PeerRequests<T> {
 
     pub fn ask(&self) -> PendingPeerRequest<'_, T> {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
-        let (sender, answers) = mpsc::unbounded_channel();
-        self.lock().insert(id, ResponseCollector { answers: sender, answered: BTreeSet::new() });
-        PendingPeerRequest { requests: self, id, answers }
+        let (sender, responses) = mpsc::unbounded_channel();
+        self.lock().insert(id, ResponseCollector { responses: sender, responded: BTreeSet::new() });
+        PendingPeerRequest { requests: self, id, responses }
     }
 
     /// Delivers a peer's response, if the request is still pending.
-    pub fn answer(&self, from: NodeId, id: u64, answer: T) {
+    pub fn respond(&self, from: NodeId, id: u64, response: T) {
         if let Some(asker) = self.lock().get_mut(&id)
-            && asker.answered.insert(from)
+            && asker.responded.insert(from)
         {
-            let _ = asker.answers.send(answer);
+            let _ = asker.responses.send(response);
         }
     }
 }
@@ -122,7 +123,7 @@ impl<T> PeerRequests<T> {
 impl<T> PendingPeerRequest<'_, T> {
     /// Returns the next response, or `None` on timeout.
     pub async fn next(&mut self, until: Instant) -> Option<T> {
-        timeout_at(until, self.answers.recv()).await.ok().flatten()
+        timeout_at(until, self.responses.recv()).await.ok().flatten()
     }
 }
 
@@ -138,9 +139,9 @@ mod tests {
 
     #[test]
     fn a_waiter_is_woken_by_its_own_operation_alone() {
-        let [a, b] = [1, 2].map(|node| Run { node, bits: 7 });
+        let [a, b] = [1, 2].map(|node| Incarnation { node, bits: 7 });
         let waiters = OperationWaiters::default();
-        let mut waiter = waiters.add(OpId { run: a, number: 5 });
+        let mut waiter = waiters.add(OpId { incarnation: a, number: 5 });
         waiters.wake(&VersionVector::from_iter([(a, 4), (b, 9)]));
         assert_eq!(waiter.woken.try_recv(), Err(oneshot::error::TryRecvError::Empty));
         waiters.wake(&VersionVector::from_iter([(a, 5)]));

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use quorate_api::{
     FailureReason, Filter, Position, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
-use quorate_gossip::{Core, EntryScan, EventPosition, RevisionParts, Run};
+use quorate_gossip::{Core, EntryScan, EventPosition, Incarnation, RevisionParts};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -24,7 +24,7 @@ const READ_LEN_MAX: usize = 256;
 /// One watch at one node.
 pub struct GossipWatch {
     runtime: Arc<GossipRuntime>,
-    run: Run,
+    incarnation: Incarnation,
     filter: Filter,
     stage: Stage,
     /// Messages to send next.
@@ -73,7 +73,7 @@ pub fn begin(
     }
     let mut watch = GossipWatch {
         runtime: Arc::clone(runtime),
-        run: present.run,
+        incarnation: present.incarnation,
         events: runtime.feed.reader(&request.filter),
         filter: request.filter,
         stage: Stage::Following,
@@ -110,8 +110,9 @@ fn resume(
     revision: &Revision,
 ) -> Option<u64> {
     let (first, end) = runtime.feed.bounds();
-    if let Some(EventPosition { run, next }) = RevisionParts::of(revision).position {
-        return (run == core.run() && (first..=end).contains(&next)).then_some(next);
+    if let Some(EventPosition { incarnation, next }) = RevisionParts::of(revision).position {
+        return (incarnation == core.incarnation() && (first..=end).contains(&next))
+            .then_some(next);
     }
     // A watcher of a single name has missed nothing if the name's entry still has the given
     // revision.
@@ -127,7 +128,7 @@ impl GossipWatch {
     }
 
     fn position(&self, next: u64) -> Position {
-        Position::from(EventPosition { run: self.run, next }.revision())
+        Position::from(EventPosition { incarnation: self.incarnation, next }.revision())
     }
 
     /// Tells the watcher whether the node has been sure since this event, if that has changed.

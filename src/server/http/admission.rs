@@ -30,7 +30,7 @@ pub(super) enum Resource {
     /// Bytes of received request bodies.
     BodyBytes,
     /// Bytes of unsent responses.
-    AnswerBytes,
+    ResponseBytes,
 }
 
 /// A node's limits, and the total usage of all clients.
@@ -83,7 +83,7 @@ impl Permit {
     }
 
     /// Takes an amount, or rejects the request.
-    pub fn take_or_refuse(&self, resource: Resource, amount: usize) -> Result<(), Rejection> {
+    pub fn take_or_reject(&self, resource: Resource, amount: usize) -> Result<(), Rejection> {
         match self.take(resource, amount) {
             true => Ok(()),
             false => {

@@ -30,7 +30,7 @@ pub fn routes() -> Vec<Route> {
             )
             .params(WRITE_OPTIONS)
             .body::<BatchBody>()
-            .answer::<BatchResultsBody>(200, "One result for each command, in order.")
+            .json_response::<BatchResultsBody>(200, "One result for each command, in order.")
             .command_problems(&[FAILURES, &[Code::Full]]),
         Route::new(Method::POST, "/delete-prefix", |request, body| {
             Box::pin(delete_prefix(request, body))
@@ -47,7 +47,7 @@ pub fn routes() -> Vec<Route> {
         )
         .params(WRITE_OPTIONS)
         .body::<DeletePrefixBody>()
-        .answer::<DeletedPageBody>(
+        .json_response::<DeletedPageBody>(
             200,
             "The number of entries on this page, and the cursor of the next one.",
         )
@@ -66,7 +66,7 @@ async fn delete_prefix(request: &HttpRequest<'_>, body: &mut Body) -> HandlerRes
     }
     request.caller.check_write(&deletion.prefix)?;
     // The request is short, but the node holds a whole page until the batch is applied.
-    request.permit.take_or_refuse(Resource::AnswerBytes, PAGE_BYTES_MAX)?;
+    request.permit.take_or_reject(Resource::ResponseBytes, PAGE_BYTES_MAX)?;
 
     let result =
         request.service().delete_prefix(request.caller, request.mode, &deletion, options).await?;
@@ -104,7 +104,7 @@ fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, Rejection>
     let actions =
         commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, Rejection>>()?;
     // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
-    let refused = (actions.len() * META_LEN_MAX).min(REFUSED_META_LEN_MAX);
-    request.permit.take_or_refuse(Resource::AnswerBytes, sent.len() + refused)?;
+    let rejected = (actions.len() * META_LEN_MAX).min(REFUSED_META_LEN_MAX);
+    request.permit.take_or_reject(Resource::ResponseBytes, sent.len() + rejected)?;
     Ok(actions)
 }

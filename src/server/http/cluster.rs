@@ -30,7 +30,7 @@ pub fn routes() -> Vec<Route> {
                 "Returns the status of the cluster as this node sees it.",
             )
             .params(&[TIMEOUT])
-            .answer::<ClusterStatus>(200, "The cluster."),
+            .json_response::<ClusterStatus>(200, "The cluster."),
         Route::new(Method::GET, "/v1/credential", |request, _| Box::pin(credential(request)))
             .named(
                 "cluster",
@@ -38,7 +38,7 @@ pub fn routes() -> Vec<Route> {
                 "Returns the name and the permissions of the client's credential.",
             )
             .params(&[TIMEOUT])
-            .answer::<CredentialBody>(200, "The client's permissions."),
+            .json_response::<CredentialBody>(200, "The client's permissions."),
         Route::new(Method::GET, "/v1/usage", |request, _| Box::pin(usage(request)))
             .named(
                 "cluster",
@@ -50,7 +50,7 @@ pub fn routes() -> Vec<Route> {
                  `timeout_ms`.",
             )
             .params(&[TIMEOUT])
-            .answer::<UsageBody>(200, "The usage.")
+            .json_response::<UsageBody>(200, "The usage.")
             .problems(&[NODE_FAILURES]),
         Route::new(Method::GET, "/v1/ap/conflicts", |request, _| Box::pin(conflicts(request)))
             .named(
@@ -59,7 +59,7 @@ pub fn routes() -> Vec<Route> {
                 "Lists the conflict records that this node knows, oldest first, a page at a time.",
             )
             .params(&[AFTER, LIMIT, TIMEOUT])
-            .answer::<ConflictsBody>(200, "One page.")
+            .json_response::<ConflictsBody>(200, "One page.")
             .problems(&[&[Code::Starting]]),
         Route::new(Method::POST, "/v1/ap/conflicts/{id}/ack", |request, _| {
             Box::pin(acknowledge(request))
@@ -70,23 +70,23 @@ pub fn routes() -> Vec<Route> {
             "Acknowledges a conflict record on behalf of its loser. Idempotent.",
         )
         .params(&[RECORD, TIMEOUT])
-        .answer::<AcknowledgedBody>(200, "Acknowledged.")
+        .json_response::<AcknowledgedBody>(200, "Acknowledged.")
         .problems(&[&[Code::Starting, Code::NotFound]]),
         Route::new(Method::GET, "/v1/faults", |request, _| Box::pin(faults(request)))
             .named("faults", "get_faults", "Returns the faults that are active at this node.")
             .params(&[TIMEOUT])
-            .answer::<Faults>(200, "The active faults.")
+            .json_response::<Faults>(200, "The active faults.")
             .problems(&[&[Code::NoSuchRoute]]),
         Route::new(Method::PUT, "/v1/faults", |request, body| Box::pin(set_faults(request, body)))
             .named("faults", "set_faults", "Replaces the active faults at this node.")
             .params(&[TIMEOUT])
             .body::<Faults>()
-            .answer::<Faults>(200, "The faults that are now active.")
+            .json_response::<Faults>(200, "The faults that are now active.")
             .problems(&[&[Code::NoSuchRoute]]),
         Route::new(Method::DELETE, "/v1/faults", |request, _| Box::pin(clear_faults(request)))
             .named("faults", "clear_faults", "Heals all faults at this node.")
             .params(&[TIMEOUT])
-            .answer::<Faults>(200, "No faults are active now.")
+            .json_response::<Faults>(200, "No faults are active now.")
             .problems(&[&[Code::NoSuchRoute]]),
         Route::new(Method::GET, "/v1/faults/probe", |request, _| Box::pin(probe(request)))
             .named("faults", "probe", "Probes every peer. Active faults apply to the probes.")

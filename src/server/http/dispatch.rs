@@ -23,7 +23,7 @@ const MODE: HeaderName = HeaderName::from_static(header::MODE);
 const NODE: HeaderName = HeaderName::from_static(header::NODE);
 /// Responses up to this size are not charged, because their connection has a buffer of this size
 /// anyway.
-const SHORT_ANSWER_LEN: u64 = 4 * 1024;
+const SHORT_RESPONSE_LEN: u64 = 4 * 1024;
 
 /// The connection over which a request has come.
 #[derive(Clone, Copy)]
@@ -55,7 +55,7 @@ pub(super) enum Destination {
 }
 
 impl Endpoint {
-    pub async fn answer(
+    pub async fn respond(
         &self,
         request: Request<Body>,
         from: Option<RequestSource<'_>>,
@@ -70,9 +70,9 @@ impl Endpoint {
                 let response = self.call(&head, &mut body, &caller, &permit).await;
                 // A batch has reserved room for its response, which must not count twice.
                 drop(permit);
-                let response = self.limit_answer(response, &head, &caller);
+                let response = self.limit_response(response, &head, &caller);
                 match response.extensions().get() {
-                    Some(Code::Forbidden) => context.state.service.refused_callers().add(&caller),
+                    Some(Code::Forbidden) => context.state.service.rejected_clients().add(&caller),
                     Some(Code::Overloaded) => {
                         context.state.service.connections().note_rejection(&caller)
                     }
@@ -80,7 +80,7 @@ impl Endpoint {
                 }
                 response
             }
-            Err(refused) => *refused,
+            Err(rejected) => *rejected,
         };
         discard_body(&head, &mut body, &mut response).await;
         if let Some(origin) = origin.filter(|_| is_known) {
@@ -132,13 +132,17 @@ impl Endpoint {
                 ));
             }
             Err(error) => {
-                self.context.state.service.refused_callers().add(&Principal::unknown().at(address));
+                self.context
+                    .state
+                    .service
+                    .rejected_clients()
+                    .add(&Principal::unknown().at(address));
                 return Err(Box::new(error.respond(method)));
             }
         };
         let permit = Permit::new(&self.context.limits, &caller);
         let admitted = match from.is_none_or(|from| from.ticket.admit(&caller)) {
-            true => permit.take_or_refuse(Resource::Requests, 1),
+            true => permit.take_or_reject(Resource::Requests, 1),
             false => Err(Rejection::overloaded(
                 "this node has reached its connection limit; the request was not processed",
             )),
@@ -184,7 +188,7 @@ impl Endpoint {
     }
 
     /// Counts the bytes of a long response until it is sent. Rejects a query if there is no room.
-    fn limit_answer(
+    fn limit_response(
         &self,
         response: Response<Body>,
         head: &Parts,
@@ -193,13 +197,13 @@ impl Endpoint {
         let len = response.body().size_hint().exact();
         // Public responses share one buffer, regardless of how many clients read them.
         let Some(len) =
-            len.filter(|len| *len > SHORT_ANSWER_LEN && !auth::is_public(head.uri.path()))
+            len.filter(|len| *len > SHORT_RESPONSE_LEN && !auth::is_public(head.uri.path()))
         else {
             return response;
         };
         let permit = Permit::new(&self.context.limits, caller);
         // A command may have been applied, so the response must not claim that it was not.
-        if !permit.take(Resource::AnswerBytes, len as usize) && !is_command(&head.method) {
+        if !permit.take(Resource::ResponseBytes, len as usize) && !is_command(&head.method) {
             return Rejection::overloaded(
                 "too many responses are waiting to be read by clients; try again in a moment",
             )

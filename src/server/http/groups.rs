@@ -18,7 +18,7 @@ use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_optional_json};
 use super::response::json;
 use super::route::{
-    ENTRY_REFUSALS, FAILURES, HandlerResult, JSON, LEASE_REFUSALS, Route, reference, response,
+    ENTRY_REJECTIONS, FAILURES, HandlerResult, JSON, LEASE_REJECTIONS, Route, reference, response,
 };
 use crate::registry::{QueryFailure, QueryOptions};
 use crate::service::Forbidden;
@@ -49,7 +49,7 @@ pub fn routes() -> Vec<Route> {
             )
             .params(&[PREFIX, LIMIT, AFTER])
             .params(LIST_OPTIONS)
-            .answer::<GroupsBody>(200, "One page.")
+            .json_response::<GroupsBody>(200, "One page.")
             .problems(&[FAILURES]),
         Route::new(Method::GET, "/groups/{group}/members", |request, _| Box::pin(members(request)))
             .named(
@@ -60,7 +60,7 @@ pub fn routes() -> Vec<Route> {
             .description("A group that nobody joined is empty, not missing.")
             .params(&[GROUP, LIMIT, AFTER, NODE])
             .params(ENTRY_OPTIONS)
-            .answer::<MembersBody>(200, "One page.")
+            .json_response::<MembersBody>(200, "One page.")
             .problems(&[FAILURES]),
         Route::new(Method::GET, "/groups/{group}/members/{member}", |request, _| {
             Box::pin(membership(request))
@@ -76,7 +76,7 @@ pub fn routes() -> Vec<Route> {
         ])
         .params(ENTRY_OPTIONS)
         .entry(200, MEMBERSHIP, "The membership.")
-        .problems(&[FAILURES, ENTRY_REFUSALS]),
+        .problems(&[FAILURES, ENTRY_REJECTIONS]),
         Route::new(Method::PUT, "/groups/{group}/members/{member}", |request, body| {
             Box::pin(join(request, body))
         })
@@ -90,7 +90,7 @@ pub fn routes() -> Vec<Route> {
         .optional_body::<JoinBody>()
         .entry(201, MEMBERSHIP, "A new membership.")
         .entry(200, MEMBERSHIP, "The member had already joined.")
-        .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::Full]]),
+        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::Full]]),
         Route::new(Method::DELETE, "/groups/{group}/members/{member}", |request, body| {
             Box::pin(leave(request, body))
         })
@@ -101,8 +101,8 @@ pub fn routes() -> Vec<Route> {
         )
         .params(&[GROUP, MEMBER, TOKEN.described("The fencing token of the membership to delete.")])
         .params(WRITE_OPTIONS)
-        .answer::<EndedBody>(200, "Deleted, by this request or earlier.")
-        .command_problems(&[FAILURES, ENTRY_REFUSALS]),
+        .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
+        .command_problems(&[FAILURES, ENTRY_REJECTIONS]),
         Route::new(Method::GET, "/groups/{group}/http_sd", |request, _| Box::pin(http_sd(request)))
             .named(
                 "groups",
@@ -205,7 +205,7 @@ async fn all_targets(
             return Ok(Err(QueryFailure(FailureReason::Internal(what))));
         };
         let added = entries.iter().map(|entry| targets.add(entry.holder_text(), &entry.meta)).sum();
-        if !permit.take(Resource::AnswerBytes, added) {
+        if !permit.take(Resource::ResponseBytes, added) {
             return Ok(Err(QueryFailure(FailureReason::Overloaded)));
         }
         let (revision, earlier) = first.unwrap_or((revision, provenance));

@@ -30,7 +30,7 @@ pub fn routes() -> Vec<Route> {
                 "livez",
                 "Reports that the process is alive. Never rejected, even under overload.",
             )
-            .answer::<ReadyBody>(200, "The process is alive."),
+            .json_response::<ReadyBody>(200, "The process is alive."),
         Route::new(Method::GET, "/readyz", |request, _| Box::pin(readyz(request)))
             .named(
                 "health",
@@ -42,7 +42,7 @@ pub fn routes() -> Vec<Route> {
                  both modes.",
             )
             .params(&[MODE, TIMEOUT])
-            .answer::<ReadyBody>(200, "The server is ready.")
+            .json_response::<ReadyBody>(200, "The server is ready.")
             .problems(&[NODE_FAILURES]),
         Route::new(Method::GET, "/metrics", |request, _| Box::pin(metrics(request)))
             .named("health", "metrics", "Returns this node's metrics in Prometheus' text format.")
@@ -64,7 +64,7 @@ async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
         return not_ready(why);
     }
     if mode != Some(Mode::Cp)
-        && let Some(why) = service.refused_by_peers()
+        && let Some(why) = service.rejected_by_peers()
     {
         return not_ready(why);
     }
@@ -81,7 +81,7 @@ async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
         // what to do.
         Err(
             reason @ (FailureReason::NoLeader | FailureReason::NoQuorum | FailureReason::Timeout),
-        ) => service.any_refusal().map_or_else(|| Ok(node_failure(&reason)), not_ready),
+        ) => service.any_rejection().map_or_else(|| Ok(node_failure(&reason)), not_ready),
         Err(reason) => Ok(node_failure(&reason)),
     }
 }
@@ -94,12 +94,12 @@ async fn metrics(request: &HttpRequest<'_>) -> HandlerResult {
     let context = request.context;
     let (requests, requests_max) = context.limits.usage(Resource::Requests);
     let (body_bytes, bytes_max) = context.limits.usage(Resource::BodyBytes);
-    let (answer_bytes, _) = context.limits.usage(Resource::AnswerBytes);
+    let (response_bytes, _) = context.limits.usage(Resource::ResponseBytes);
     let load = HttpLoad {
         requests,
         requests_max,
         body_bytes,
-        answer_bytes,
+        response_bytes,
         bytes_max,
         watches: context.streams.open(StreamKind::Watch),
         inboxes: context.streams.open(StreamKind::Inbox),

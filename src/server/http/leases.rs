@@ -15,7 +15,7 @@ use super::params::{
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json, parse_optional_json};
 use super::response::json;
-use super::route::{FAILURES, HandlerResult, LEASE_REFUSALS, Route};
+use super::route::{FAILURES, HandlerResult, LEASE_REJECTIONS, Route};
 use crate::registry::KeepAlive;
 use crate::service::WriteOptions;
 
@@ -42,7 +42,7 @@ pub fn routes() -> Vec<Route> {
             .description("Lists your own leases. An admin sees all leases.")
             .params(&[LIMIT, AFTER])
             .params(LIST_OPTIONS)
-            .answer::<LeasesBody>(200, "One page.")
+            .json_response::<LeasesBody>(200, "One page.")
             .problems(&[FAILURES]),
         Route::new(Method::POST, "/leases", |request, body| Box::pin(create(request, body)))
             .named(
@@ -56,9 +56,9 @@ pub fn routes() -> Vec<Route> {
             )
             .params(WRITE_OPTIONS)
             .body::<CreateLeaseBody>()
-            .answer::<LeaseBody>(201, "A new lease.")
-            .answer::<LeaseBody>(200, "The lease already existed, and was kept alive.")
-            .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::LeaseTaken, Code::Full]]),
+            .json_response::<LeaseBody>(201, "A new lease.")
+            .json_response::<LeaseBody>(200, "The lease already existed, and was kept alive.")
+            .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::LeaseTaken, Code::Full]]),
         Route::new(Method::GET, "/leases/{id}", |request, _| Box::pin(status(request)))
             .named(
                 "leases",
@@ -66,8 +66,8 @@ pub fn routes() -> Vec<Route> {
                 "Returns a live lease, with a page of its names and members.",
             )
             .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD])
-            .answer::<LeaseStatusBody>(200, "The lease.")
-            .problems(&[FAILURES, LEASE_REFUSALS]),
+            .json_response::<LeaseStatusBody>(200, "The lease.")
+            .problems(&[FAILURES, LEASE_REJECTIONS]),
         Route::new(Method::DELETE, "/leases/{id}", |request, body| Box::pin(revoke(request, body)))
             .named(
                 "leases",
@@ -76,8 +76,8 @@ pub fn routes() -> Vec<Route> {
             )
             .params(&[LEASE])
             .params(WRITE_OPTIONS)
-            .answer::<EndedBody>(200, "Deleted, by this request or earlier.")
-            .command_problems(&[FAILURES, LEASE_REFUSALS]),
+            .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
+            .command_problems(&[FAILURES, LEASE_REJECTIONS]),
         Route::new(Method::DELETE, "/credentials/{credential}/leases", |request, body| {
             Box::pin(revoke_all(request, body))
         })
@@ -87,7 +87,7 @@ pub fn routes() -> Vec<Route> {
             "Revokes a page of the leases of a credential. For admins. Idempotent.",
         )
         .params(&[CREDENTIAL, AFTER, TIMEOUT])
-        .answer::<RevokedLeasesBody>(
+        .json_response::<RevokedLeasesBody>(
             200,
             "The page is revoked. Repeat the request until `next` is null.",
         )
@@ -106,8 +106,8 @@ pub fn routes() -> Vec<Route> {
         )
         .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
         .optional_body::<KeepAliveBody>()
-        .answer::<KeptAliveBody>(200, "The lease was renewed.")
-        .command_problems(&[FAILURES, LEASE_REFUSALS, &[Code::TokenStale]]),
+        .json_response::<KeptAliveBody>(200, "The lease was renewed.")
+        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::TokenStale]]),
         Route::new(Method::POST, "/leases/keepalive", |request, body| {
             Box::pin(keep_alive_each(request, body))
         })
@@ -119,7 +119,7 @@ pub fn routes() -> Vec<Route> {
         )
         .params(&[TIMEOUT, FORWARD])
         .body::<KeepAliveEachBody>()
-        .answer::<KeptAliveEachBody>(200, "The result for each lease.")
+        .json_response::<KeptAliveEachBody>(200, "The result for each lease.")
         .command_problems(&[FAILURES]),
     ]
 }
@@ -246,11 +246,11 @@ async fn renew_one(
     request: &HttpRequest<'_>,
     keep: KeepAlive,
     options: WriteOptions,
-    answer: impl FnOnce(&KeepAliveReply) -> Response<Body>,
+    respond: impl FnOnce(&KeepAliveReply) -> Response<Body>,
 ) -> HandlerResult {
     let result = request.service().keep_alive(request.caller, request.mode, keep, options).await?;
     Ok(request.respond(result, true, |results, _| match results.first() {
-        Some(Ok(kept)) => answer(kept),
+        Some(Ok(kept)) => respond(kept),
         Some(Err(refusal)) => request.refused(refusal, Some(Certainty::NotApplied)),
         None => unreachable!("one result for each lease"),
     }))

@@ -36,7 +36,7 @@ pub fn routes() -> Vec<Route> {
         .description(DELIVERY)
         .params(&[NAME, TIMEOUT, FORWARD])
         .body::<MessageBody>()
-        .answer::<SentBody>(200, "Sent, possibly to no open inbox.")
+        .json_response::<SentBody>(200, "Sent, possibly to no open inbox.")
         .command_problems(&[FAILURES, &[Code::NotFound]]),
         Route::new(Method::POST, "/groups/{group}/messages", |request, body| {
             Box::pin(publish(request, body))
@@ -45,7 +45,7 @@ pub fn routes() -> Vec<Route> {
         .description(DELIVERY)
         .params(&[GROUP, TIMEOUT, FORWARD])
         .body::<MessageBody>()
-        .answer::<SentBody>(200, "Published, possibly to no open inbox.")
+        .json_response::<SentBody>(200, "Published, possibly to no open inbox.")
         .command_problems(&[FAILURES]),
         Route::new(Method::GET, "/inbox/{owner}", |request, _| Box::pin(inbox(request)))
             .named("messages", "inbox", "Opens an inbox.")

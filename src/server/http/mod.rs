@@ -10,7 +10,7 @@
 //! - [`auth`]: authentication by access token
 //! - [`route`], [`params`]: a route and its parameters, declared once for serving and describing
 //! - [`request`], [`rejection`]: path, parameters and body of a request, or why it is rejected
-//! - [`calls`]: the steps from a request to the [`Service`] that the routes of a mode share
+//! - [`pipeline`]: the steps from a request to the [`Service`] that the routes of a mode share
 //! - [`response`]: responses, errors and streams
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
 //! - [`cluster`], [`nodes`], [`health`], [`page`]: resources of the node
@@ -20,7 +20,6 @@ mod admission;
 mod auth;
 mod batch;
 mod buffers;
-mod calls;
 mod cluster;
 mod cluster_id;
 mod dispatch;
@@ -33,6 +32,7 @@ mod nodes;
 mod openapi;
 mod page;
 mod params;
+mod pipeline;
 mod rejection;
 mod request;
 mod response;

@@ -15,7 +15,7 @@ use super::params::{
 use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
 use super::response::json;
-use super::route::{ENTRY_REFUSALS, FAILURES, HandlerResult, LEASE_REFUSALS, Route};
+use super::route::{ENTRY_REJECTIONS, FAILURES, HandlerResult, LEASE_REJECTIONS, Route};
 
 const TAKEOVER: Param =
     Param::query("takeover", Kind::Flag, "Take the name over from its current owner.");
@@ -32,7 +32,7 @@ const ONE_NAME: Param =
     Param::query("name", Kind::Text, "Only this name. Cannot be combined with prefix.");
 const SINCE: Param = Param::query("since", Kind::Text, "The `position` of an earlier check.");
 /// The rejections of a registration whose condition does not hold.
-const CONDITION_REFUSALS: &[Code] =
+const CONDITION_REJECTIONS: &[Code] =
     &[Code::NameTaken, Code::TokenStale, Code::RevisionStale, Code::NameExists];
 
 pub fn routes() -> Vec<Route> {
@@ -41,14 +41,14 @@ pub fn routes() -> Vec<Route> {
             .named("names", "list_names", "Lists names in byte order, a page at a time.")
             .params(&[PREFIX, LIMIT, AFTER])
             .params(ENTRY_OPTIONS)
-            .answer::<NamesBody>(200, "One page.")
+            .json_response::<NamesBody>(200, "One page.")
             .problems(&[FAILURES]),
         Route::new(Method::GET, "/names/{name}", |request, _| Box::pin(whereis(request)))
             .named("names", "whereis", "Returns the owner of a name.")
             .params(&[NAME, TOKEN])
             .params(ENTRY_OPTIONS)
             .entry(200, NAME_ENTRY, "The name and its owner.")
-            .problems(&[FAILURES, ENTRY_REFUSALS]),
+            .problems(&[FAILURES, ENTRY_REJECTIONS]),
         Route::new(Method::PUT, "/names/{name}", |request, body| Box::pin(register(request, body)))
             .named("names", "register", "Registers a name.")
             .description(
@@ -63,7 +63,7 @@ pub fn routes() -> Vec<Route> {
             .body::<RegisterBody>()
             .entry(201, NAME_ENTRY, "A new registration.")
             .entry(200, NAME_ENTRY, "The same owner and lease already held the name.")
-            .command_problems(&[FAILURES, LEASE_REFUSALS, CONDITION_REFUSALS, &[Code::Full]]),
+            .command_problems(&[FAILURES, LEASE_REJECTIONS, CONDITION_REJECTIONS, &[Code::Full]]),
         Route::new(Method::DELETE, "/names/{name}", |request, body| {
             Box::pin(unregister(request, body))
         })
@@ -74,8 +74,8 @@ pub fn routes() -> Vec<Route> {
         )
         .params(&[NAME, TOKEN.described("The fencing token of the registration to delete.")])
         .params(WRITE_OPTIONS)
-        .answer::<EndedBody>(200, "Deleted, by this request or earlier.")
-        .command_problems(&[FAILURES, ENTRY_REFUSALS]),
+        .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
+        .command_problems(&[FAILURES, ENTRY_REJECTIONS]),
         Route::new(Method::GET, "/changed", |request, _| Box::pin(changed(request)))
             .named(
                 "names",
@@ -88,7 +88,7 @@ pub fn routes() -> Vec<Route> {
             )
             .params(&[ONE_NAME, PREFIX, SINCE])
             .params(LIST_OPTIONS)
-            .answer::<ChangedBody>(200, "The result, and the position for the next check.")
+            .json_response::<ChangedBody>(200, "The result, and the position for the next check.")
             .problems(&[FAILURES]),
     ]
 }

@@ -24,9 +24,9 @@ use crate::registry::CommandFailure;
 const NODE: Param = Param::path("id", Kind::Number { max: u64::MAX }, "The node's id.");
 const BINARY: &str = "application/octet-stream";
 /// Reasons why the cluster cannot be changed right now, or not through this node.
-const CHANGE_REFUSALS: &[Code] = &[Code::ChangeUnderWay, Code::QuorumAtRisk, Code::NotLeader];
+const CHANGE_REJECTIONS: &[Code] = &[Code::ChangeUnderWay, Code::QuorumAtRisk, Code::NotLeader];
 /// Errors about the node that is to be changed.
-const NODE_REFUSALS: &[Code] = &[Code::NodeUnknown, Code::NodeRemoved];
+const NODE_REJECTIONS: &[Code] = &[Code::NodeUnknown, Code::NodeRemoved];
 
 pub fn routes() -> Vec<Route> {
     let bytes = text_schema().format(Some(SchemaFormat::KnownFormat(KnownFormat::Binary)));
@@ -47,7 +47,7 @@ pub fn routes() -> Vec<Route> {
         )
         .params(&[TIMEOUT])
         .reads_body()
-        .answer::<UpgradeBody>(200, "The resulting cluster version.")
+        .json_response::<UpgradeBody>(200, "The resulting cluster version.")
         .command_problems(&[
             NODE_FAILURES,
             &[Code::ChangeUnderWay, Code::NotLeader, Code::NodeUnfit],
@@ -62,11 +62,11 @@ pub fn routes() -> Vec<Route> {
         )
         .params(&[NODE, TIMEOUT])
         .reads_body()
-        .answer::<MemberBody>(200, "The node is a voter.")
+        .json_response::<MemberBody>(200, "The node is a voter.")
         .command_problems(&[
             NODE_FAILURES,
-            CHANGE_REFUSALS,
-            NODE_REFUSALS,
+            CHANGE_REJECTIONS,
+            NODE_REJECTIONS,
             &[Code::NodeBehind, Code::NodeUnfit],
         ]),
         Route::new(Method::DELETE, "/v1/cluster/nodes/{id}", |request, body| {
@@ -82,11 +82,11 @@ pub fn routes() -> Vec<Route> {
              remaining voters are reachable.",
         )
         .params(&[NODE, TIMEOUT])
-        .answer::<RemovedBody>(200, "The node has been removed.")
+        .json_response::<RemovedBody>(200, "The node has been removed.")
         .command_problems(&[
             NODE_FAILURES,
-            CHANGE_REFUSALS,
-            NODE_REFUSALS,
+            CHANGE_REJECTIONS,
+            NODE_REJECTIONS,
             &[Code::CannotLead],
         ]),
         Route::new(Method::POST, "/v1/cluster/transfer-leader", |request, body| {
@@ -99,10 +99,10 @@ pub fn routes() -> Vec<Route> {
         )
         .params(&[TIMEOUT])
         .optional_body::<TransferBody>()
-        .answer::<LeaderBody>(200, "The new leader.")
+        .json_response::<LeaderBody>(200, "The new leader.")
         .command_problems(&[
             NODE_FAILURES,
-            NODE_REFUSALS,
+            NODE_REJECTIONS,
             &[Code::ChangeUnderWay, Code::CannotLead],
         ]),
         Route::new(Method::POST, "/v1/cluster/snapshot", |request, _| Box::pin(snapshot(request)))
@@ -112,7 +112,7 @@ pub fn routes() -> Vec<Route> {
                 "Takes a snapshot of this node's `cp` table, so that its log can be compacted.",
             )
             .params(&[TIMEOUT])
-            .answer::<SnapshotBody>(200, "The snapshot is on disk.")
+            .json_response::<SnapshotBody>(200, "The snapshot is on disk.")
             .command_problems(&[NODE_FAILURES]),
         Route::new(Method::GET, "/v1/cluster/backup", |request, _| Box::pin(backup(request)))
             .named(
@@ -186,7 +186,7 @@ async fn change(
     };
     let (reason, certainty) =
         match request.service().change_membership(request.caller, read(&sent)?, deadline).await? {
-            Ok(Ok(outcome)) => return Ok(answer(outcome)),
+            Ok(Ok(outcome)) => return Ok(outcome_response(outcome)),
             Ok(Err(refusal)) => return Err(refused(&refusal)),
             Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
             Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
@@ -194,7 +194,7 @@ async fn change(
     Ok(request.failure(&reason, Some(certainty), true))
 }
 
-fn answer(outcome: MembershipOutcome) -> Response<Body> {
+fn outcome_response(outcome: MembershipOutcome) -> Response<Body> {
     match outcome {
         MembershipOutcome::Member { node, peer, role, .. } => json(
             200,

@@ -113,7 +113,7 @@ async fn collect_body(body: &mut Body, permit: &Permit) -> Result<Bytes, Rejecti
         if whole.len() + data.len() > BODY_LEN_MAX {
             return Err(too_large());
         }
-        permit.take_or_refuse(Resource::BodyBytes, data.len())?;
+        permit.take_or_reject(Resource::BodyBytes, data.len())?;
         // Most bodies arrive in one piece, which is not copied.
         if whole.is_empty() && body.is_end_stream() {
             return Ok(data);

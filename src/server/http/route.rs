@@ -27,9 +27,9 @@ pub const FAILURES: &[Code] =
 /// Failures of a node as a whole.
 pub const NODE_FAILURES: &[Code] = &[Code::NoLeader, Code::NoQuorum, Code::Starting, Code::Timeout];
 /// Rejections of a request that names a lease.
-pub const LEASE_REFUSALS: &[Code] = &[Code::LeaseUnknown, Code::LeaseExpired, Code::LeaseForeign];
+pub const LEASE_REJECTIONS: &[Code] = &[Code::LeaseUnknown, Code::LeaseExpired, Code::LeaseForeign];
 /// Rejections of a request that names an entry.
-pub const ENTRY_REFUSALS: &[Code] = &[Code::NotFound, Code::TokenStale];
+pub const ENTRY_REJECTIONS: &[Code] = &[Code::NotFound, Code::TokenStale];
 
 pub(super) type HandlerResult = Result<http::Response<Body>, Rejection>;
 
@@ -117,7 +117,7 @@ impl Route {
     }
 
     /// Describes a response with a JSON body.
-    pub fn answer<T: ToSchema>(self, status: u16, description: &str) -> Self {
+    pub fn json_response<T: ToSchema>(self, status: u16, description: &str) -> Self {
         self.schema::<T>().response(status, response(description, JSON, reference::<T>()))
     }
 

@@ -109,19 +109,19 @@ pub struct HttpApi {
 impl HttpApi {
     /// Handles one request.
     #[cfg(test)]
-    pub async fn answer<B>(&self, request: Request<B>) -> Response<Body>
+    pub async fn respond<B>(&self, request: Request<B>) -> Response<Body>
     where
         B: axum::body::HttpBody<Data = bytes::Bytes> + Send + 'static,
         B::Error: Into<axum::BoxError>,
     {
-        self.answer_from(request.map(Body::new), None).await
+        self.respond_from(request.map(Body::new), None).await
     }
 
     /// Requests `/readyz` without a connection. The error is the reason in the response.
     pub async fn check_ready(&self) -> Result<(), String> {
         let request =
             Request::get("/readyz?timeout_ms=1500").body(Body::empty()).expect("the path is valid");
-        let response = self.answer_from(request, None).await;
+        let response = self.respond_from(request, None).await;
         if response.status().is_success() {
             return Ok(());
         }
@@ -135,14 +135,14 @@ impl HttpApi {
 
     /// Handles a request from a connection or from within the process. This is not an `async fn`,
     /// because its future would then hold a second copy of the request.
-    pub(super) fn answer_from(
+    pub(super) fn respond_from(
         &self,
         request: Request<Body>,
         from: Option<RequestSource<'_>>,
     ) -> impl Future<Output = Response<Body>> {
         let path = self.router.at(request.uri().path()).ok().map(|found| found.value);
         let endpoint = path.map_or(&*self.no_route, |path| path.find(request.method()));
-        endpoint.answer(request, from)
+        endpoint.respond(request, from)
     }
 
     pub(super) fn connections(&self) -> Arc<OpenConnections> {

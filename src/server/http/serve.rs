@@ -35,7 +35,7 @@ use super::socket::{IdleTimer, Socket, WriteTimeout};
 use crate::budget::ConnectionLimits;
 use crate::panics::contained;
 use crate::service::{ConnectionTicket, OpenConnections, WaitingService};
-use crate::world::network::{CallerListener, CallerStream};
+use crate::world::network::{ClientListener, ClientStream};
 
 /// Maximum size of a request head. An encoded name has at most 1.5 KiB, and a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;
@@ -60,7 +60,7 @@ pub struct ServeOptions {
     /// The time for the whole head of a request, and between requests.
     pub head_timeout: Duration,
     /// The time for a client to read a response, or 64 KiB of a longer one.
-    pub answer_timeout: Duration,
+    pub response_timeout: Duration,
 }
 
 impl Default for ServeOptions {
@@ -70,7 +70,7 @@ impl Default for ServeOptions {
             limits: ConnectionLimits::default(),
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(30),
-            answer_timeout: Duration::from_secs(30),
+            response_timeout: Duration::from_secs(30),
         }
     }
 }
@@ -79,7 +79,7 @@ impl Default for ServeOptions {
 /// seconds to finish.
 pub async fn serve_with(
     options: ServeOptions,
-    listener: impl Into<Box<dyn CallerListener>>,
+    listener: impl Into<Box<dyn ClientListener>>,
     api: impl Into<ApiSlot>,
     shutdown: impl Future<Output = ()>,
 ) -> io::Result<()> {
@@ -99,7 +99,7 @@ pub async fn serve_with(
             match accepted {
                 Ok(stream) => {
                     // Further clients wait in the listener's queue meanwhile.
-                    let ticket = api.connections.accept(stream.caller()).await;
+                    let ticket = api.connections.accept(stream.client_ip()).await;
                     // Boxed, because each future that wraps another one doubles its size.
                     let serving = Box::pin(serve_stream(
                         stream,
@@ -152,13 +152,13 @@ enum Encryption {
 
 /// Serves one connection, and closes it.
 async fn serve_stream(
-    stream: Box<dyn CallerStream>,
+    stream: Box<dyn ClientStream>,
     ticket: ConnectionTicket,
     api: ApiSlot,
     options: Arc<ServeOptions>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let from = RequestSource { address: stream.caller(), ticket: &ticket };
+    let from = RequestSource { address: stream.client_ip(), ticket: &ticket };
     let buffers = ConnectionBuffers::new(Socket::new(stream));
     let connection = HttpConnection {
         from,
@@ -209,8 +209,8 @@ async fn poll_when_woken(event: impl Future<Output = ()>) {
 /// gone.
 ///
 /// The stream cannot check this itself, because hyper does not poll it while its reader is slow.
-async fn until_cut_off(socket: &Socket, last_answer: &SetOnce<StreamHandle>) {
-    let stream = last_answer.wait().await;
+async fn until_cut_off(socket: &Socket, last_response: &SetOnce<StreamHandle>) {
+    let stream = last_response.wait().await;
     let broken = async {
         while socket.discard().await? {}
         stream.probe.notify_one();
@@ -262,7 +262,7 @@ impl HttpConnection<'_> {
 
     /// Performs the TLS handshake if TLS is enabled, and serves requests.
     async fn serve(&self, socket: &Socket, mut stopping: watch::Receiver<bool>) {
-        let plain = || WriteTimeout::new(socket, self.options.answer_timeout);
+        let plain = || WriteTimeout::new(socket, self.options.response_timeout);
         let Some(tls) = &self.options.tls else {
             return self.serve_http(plain(), Encryption::Plain, stopping).await;
         };
@@ -301,7 +301,7 @@ impl HttpConnection<'_> {
         let kind = ConnectionKind { encryption, from: self.from };
         let service = service_fn(|request| async move {
             self.has_request.store(true, Ordering::Relaxed);
-            let mut response = self.api.answer(request, kind).await;
+            let mut response = self.api.respond(request, kind).await;
             self.finish(&mut response);
             Ok::<_, Infallible>(response)
         });
@@ -387,9 +387,13 @@ impl ApiSlot {
         assert!(self.api.set(api).is_ok(), "there is one API");
     }
 
-    async fn answer(&self, request: Request<Incoming>, kind: ConnectionKind<'_>) -> Response<Body> {
+    async fn respond(
+        &self,
+        request: Request<Incoming>,
+        kind: ConnectionKind<'_>,
+    ) -> Response<Body> {
         let mut response = match self.api_for(&request, kind) {
-            Ok(api) => api.answer_from(request.map(Body::new), Some(kind.from)).await,
+            Ok(api) => api.respond_from(request.map(Body::new), Some(kind.from)).await,
             Err(mut response) => {
                 let (head, mut body) = request.into_parts();
                 if let Some(Err(rejection)) =
@@ -417,13 +421,13 @@ impl ApiSlot {
         request: &Request<Incoming>,
         kind: ConnectionKind<'_>,
     ) -> Result<&HttpApi, Box<Response<Body>>> {
-        let refuse = |rejection: Rejection| Box::new(rejection.respond(request.method()));
+        let reject = |rejection: Rejection| Box::new(rejection.respond(request.method()));
         if kind.encryption == Encryption::Missing {
-            return Err(refuse(Rejection::malformed("this server requires TLS: use https://")));
+            return Err(reject(Rejection::malformed("this server requires TLS: use https://")));
         }
         if let Some(api) = self.api.get() {
             if kind.encryption == Encryption::Plain {
-                api.check_host(request.uri(), request.headers()).map_err(refuse)?;
+                api.check_host(request.uri(), request.headers()).map_err(reject)?;
             }
             // Fail the readiness check, so that load balancers drain a stopping node while it still
             // serves requests.

@@ -13,7 +13,7 @@ use hyper::rt::{Sleep, Timer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::world::network::CallerStream;
+use crate::world::network::ClientStream;
 
 /// The bytes that a slow client must read per timeout, unless the response is shorter. If any
 /// progress were enough, a client could keep a large response in memory by reading an occasional
@@ -29,14 +29,14 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// A socket that hyper uses by reference, so that the connection's task can watch and end it. Only
 /// that task takes the lock.
 pub(super) struct Socket {
-    stream: Mutex<Box<dyn CallerStream>>,
+    stream: Mutex<Box<dyn ClientStream>>,
     /// The bytes read since the last write. A length above [`SHORT_INPUT_LEN`] is never reset.
     input_len: AtomicUsize,
     is_blocked: AtomicBool,
 }
 
 impl Socket {
-    pub fn new(stream: Box<dyn CallerStream>) -> Self {
+    pub fn new(stream: Box<dyn ClientStream>) -> Self {
         Self {
             stream: Mutex::new(stream),
             input_len: AtomicUsize::new(0),
@@ -92,7 +92,7 @@ impl Socket {
         self.stream.into_inner().unwrap_or_else(PoisonError::into_inner).reset();
     }
 
-    fn stream(&self) -> MutexGuard<'_, Box<dyn CallerStream>> {
+    fn stream(&self) -> MutexGuard<'_, Box<dyn ClientStream>> {
         self.stream.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

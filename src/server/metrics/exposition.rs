@@ -41,7 +41,7 @@ pub struct HttpLoad {
     pub requests: usize,
     pub requests_max: usize,
     pub body_bytes: usize,
-    pub answer_bytes: usize,
+    pub response_bytes: usize,
     pub bytes_max: usize,
     pub watches: usize,
     pub inboxes: usize,
@@ -224,7 +224,7 @@ impl Scrape {
 
     fn http(&self, page: &mut Page) -> fmt::Result {
         let Self { meter, requests, load, .. } = self;
-        let answered = requests.all().map(|count| {
+        let responded = requests.all().map(|count| {
             let status = count.status.to_string();
             let labels = [
                 ("route", count.route.to_owned()),
@@ -237,7 +237,7 @@ impl Scrape {
         page.counters(
             "quorate_http_requests",
             "Completed requests; code is the error code, if any",
-            answered,
+            responded,
         )?;
         page.gauge(
             "quorate_http_requests_in_flight",
@@ -256,7 +256,7 @@ impl Scrape {
             meter.connections_max.get(),
         )?;
         let help = "Connections over the limit, which got 429 or only a health response";
-        page.counter("quorate_http_connections_refused", help, meter.connections_refused.get())?;
+        page.counter("quorate_http_connections_refused", help, meter.connections_rejected.get())?;
         let help = "Connections of the largest holder that were closed to make room for others";
         page.counter("quorate_http_connections_evicted", help, meter.connections_evicted.get())?;
         let help = "Estimated memory of connections, with their streams and unsent responses";
@@ -271,7 +271,7 @@ impl Scrape {
             "--max-streams, or what --memory allows",
             load.streams_max,
         )?;
-        let held = [("request", load.body_bytes), ("answer", load.answer_bytes)]
+        let held = [("request", load.body_bytes), ("answer", load.response_bytes)]
             .map(|(of, bytes)| ([("of", of)], bytes));
         page.gauges(
             "quorate_http_body_bytes",

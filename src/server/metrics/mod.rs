@@ -35,7 +35,7 @@ pub struct Meter {
     pub connections: Gauge,
     pub connections_max: Gauge,
     /// Connections beyond the limit.
-    pub connections_refused: Counter,
+    pub connections_rejected: Counter,
     /// Connections that were closed to make room for others.
     pub connections_evicted: Counter,
     pub connection_bytes: Gauge,

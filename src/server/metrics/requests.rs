@@ -18,11 +18,11 @@ const NO_ROUTE: &str = "none";
 #[derive(Debug)]
 pub struct RequestCounts {
     /// The first is for requests without a route.
-    counts: Vec<(String, [OnceLock<Answers>; METHODS.len()])>,
+    counts: Vec<(String, [OnceLock<Responses>; METHODS.len()])>,
 }
 
 /// Counters of one route and method: [`SUCCESSES`], then three for each row of the table.
-type Answers = Box<[AtomicU64]>;
+type Responses = Box<[AtomicU64]>;
 
 /// The number of requests with the same labels.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,14 +48,15 @@ impl RequestCounts {
         let len = SUCCESSES.len() + 3 * CODE_TABLE.len();
         let (_, methods) = &self.counts[route.map_or(0, |route| route + 1)];
         let method = METHODS.iter().position(|known| *known == method).unwrap_or(METHODS.len() - 1);
-        let answers = methods[method].get_or_init(|| (0..len).map(|_| AtomicU64::new(0)).collect());
+        let responses =
+            methods[method].get_or_init(|| (0..len).map(|_| AtomicU64::new(0)).collect());
         let among =
             |statuses: [u16; 3]| statuses.iter().position(|known| *known == status).unwrap_or(0);
         let at = match code {
             None => among(SUCCESSES),
             Some(code) => SUCCESSES.len() + 3 * code as usize + among(statuses(code.row())),
         };
-        answers[at].fetch_add(1, Ordering::Relaxed);
+        responses[at].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns all counts that are not zero.
@@ -70,9 +71,12 @@ impl RequestCounts {
             .flat_map(|(route, methods)| {
                 METHODS.into_iter().zip(methods).map(move |both| (route, both))
             })
-            .flat_map(move |(route, (method, answers))| {
-                let counted =
-                    answers.get().into_iter().flatten().map(|count| count.load(Ordering::Relaxed));
+            .flat_map(move |(route, (method, responses))| {
+                let counted = responses
+                    .get()
+                    .into_iter()
+                    .flatten()
+                    .map(|count| count.load(Ordering::Relaxed));
                 let counted = labels.iter().copied().zip(counted).filter(|(_, count)| *count > 0);
                 let count = |((status, code), count)| RequestCount {
                     route: route.as_str(),

@@ -1,7 +1,7 @@
 //! Decides when pending requests are sent together as one batch.
 
 /// Maximum number of requests in one interval that are sent individually.
-const SINGLE_CALLS_MAX: usize = 3;
+const SINGLE_REQUESTS_MAX: usize = 3;
 
 /// Decides when a request is sent: immediately under light load, and in a batch under heavy load.
 /// All times are milliseconds since an arbitrary epoch.
@@ -21,7 +21,7 @@ impl BatchTimer {
     }
 
     /// Counts a new request, and returns the time at which to send it.
-    pub fn add_call(&mut self, now_ms: u64) -> u64 {
+    pub fn add_request(&mut self, now_ms: u64) -> u64 {
         if let Some(due_ms) = self.batch_due_ms {
             return due_ms.max(now_ms);
         }
@@ -30,7 +30,7 @@ impl BatchTimer {
             self.calls = 0;
         }
         self.calls += 1;
-        if self.calls > SINGLE_CALLS_MAX {
+        if self.calls > SINGLE_REQUESTS_MAX {
             self.batch_due_ms = Some(self.counted_from_ms + self.interval_ms);
         }
         self.batch_due_ms.unwrap_or(now_ms)
@@ -53,14 +53,14 @@ mod tests {
 
     /// Simulates a minute in which each client sends a request every `period_ms`. Returns the
     /// number of batches, and the longest time that a request waited.
-    fn independent_callers(callers: u64, period_ms: u64) -> (usize, u64) {
+    fn independent_clients(callers: u64, period_ms: u64) -> (usize, u64) {
         let mut timer = BatchTimer::new(50);
         let mut batches = 0;
         let mut longest_ms = 0;
         let mut waiting: Vec<(u64, u64)> = Vec::new();
         for now in 0..60_000 {
             if (now * callers).is_multiple_of(period_ms) {
-                waiting.push((now, timer.add_call(now)));
+                waiting.push((now, timer.add_request(now)));
             }
             if waiting.iter().any(|(_, due)| *due <= now) {
                 longest_ms = longest_ms.max(now - waiting[0].0);
@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn requests_are_batched_only_under_load() {
-        assert_eq!(independent_callers(10, 1_000), (600, 0));
-        let (batches, longest_ms) = independent_callers(100, 1_000);
+        assert_eq!(independent_clients(10, 1_000), (600, 0));
+        let (batches, longest_ms) = independent_clients(100, 1_000);
         assert!(batches < 1_400, "{batches} for 6,000 calls");
         assert!(longest_ms <= 50, "{longest_ms} ms");
     }
@@ -86,7 +86,7 @@ mod tests {
         let mut now = 0;
         let mut calls = 0;
         while now < 10_000 {
-            now = timer.add_call(now).max(now);
+            now = timer.add_request(now).max(now);
             timer.end_batch(1, now);
             // The response takes a millisecond.
             now += 1;

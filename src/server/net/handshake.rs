@@ -20,7 +20,7 @@ use super::fault::Direction;
 use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose, describe};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
 use super::links::{AdmittedPeer, DialError, Shared};
-use super::peers::{Admission, PeerRefusal};
+use super::peers::{Admission, PeerRejection};
 use super::tls::{PeerCertificate, certificate_name, tls_error};
 use super::unproven::{UnprovenConnections, UnprovenPlace};
 use crate::panics::contained;
@@ -68,7 +68,7 @@ pub struct Hello {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HelloReply {
     Accepted {
-        run: u64,
+        incarnation: u64,
         info: NodeInfo,
         proof: Option<KeyProof>,
         /// True if the accepting node's data directory lists the incarnation that the [`Hello`]
@@ -98,8 +98,8 @@ impl Hello {
     }
 
     /// Returns the bytes that the accepting node authenticates in its response.
-    fn reply_statement(&self, run: u64, info: &NodeInfo) -> Vec<u8> {
-        to_payload(&("accepted", &self.from, self.to, run, info))
+    fn reply_statement(&self, incarnation: u64, info: &NodeInfo) -> Vec<u8> {
+        to_payload(&("accepted", &self.from, self.to, incarnation, info))
     }
 
     fn decode(payload: &[u8]) -> io::Result<Self> {
@@ -185,13 +185,15 @@ pub(super) async fn dial(
         HelloReply::HasStart(_) => {
             Err(invalid("the peer asked about a second incarnation".to_owned()).into())
         }
-        HelloReply::Accepted { run, info, proof, has_start } => {
+        HelloReply::Accepted { incarnation, info, proof, has_start } => {
             let refused = |why: String| {
-                shared.refusals.add_by_me(to, &why);
+                shared.rejections.add_by_me(to, &why);
                 DialError::Refused(why)
             };
-            let mismatch = certificate_mismatch(them, &info.name, certificate.as_ref())
-                .or_else(|| shared.key_mismatch(them, &hello.reply_statement(run, &info), proof));
+            let mismatch =
+                certificate_mismatch(them, &info.name, certificate.as_ref()).or_else(|| {
+                    shared.key_mismatch(them, &hello.reply_statement(incarnation, &info), proof)
+                });
             let version = mismatch
                 .map_or_else(|| choose_version(shared, them, &info), Err)
                 .map_err(refused)?;
@@ -201,11 +203,11 @@ pub(super) async fn dial(
             {
                 return Err(refused(why));
             }
-            let peer = AdmittedPeer { id: to, run, name: info.name.clone(), version };
+            let peer = AdmittedPeer { id: to, incarnation, name: info.name.clone(), version };
             if to != NO_ID {
                 shared.set_info(to, info);
             }
-            shared.refusals.clear(to);
+            shared.rejections.clear(to);
             Ok(shared.link(peer, purpose, reader, writer))
         }
         HelloReply::Refused { why, removed } => {
@@ -215,7 +217,7 @@ pub(super) async fn dial(
                 shared.name(to).is_some_and(|name| certificate.is_of(&name))
             };
             let as_removed = removed && certificate.is_none_or(is_peer);
-            shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed });
+            shared.rejections.add_by_peer(to, PeerRejection { why: why.clone(), as_removed });
             Err(DialError::Refused(why))
         }
     }
@@ -235,7 +237,7 @@ async fn dial_tls(
                 "{them} did not complete the TLS handshake: unless it has just stopped, start all \
                  nodes with --peer-cert, or none"
             );
-            shared.refusals.add_by_me(to, &why);
+            shared.rejections.add_by_me(to, &why);
             Err(DialError::Refused(why))
         }
         Err(e) => Err(dial_error(shared, to, them, e)),
@@ -249,9 +251,9 @@ fn dial_error(shared: &Shared, to: NodeId, them: &str, error: io::Error) -> Dial
     let why = format!("{them} and {me} do not trust each other's certificates: {cause}");
     match cause {
         AlertReceived(_) => {
-            shared.refusals.add_by_peer(to, PeerRefusal { why: why.clone(), as_removed: false })
+            shared.rejections.add_by_peer(to, PeerRejection { why: why.clone(), as_removed: false })
         }
-        _ => shared.refusals.add_by_me(to, &why),
+        _ => shared.rejections.add_by_me(to, &why),
     }
     DialError::Refused(why)
 }
@@ -352,7 +354,7 @@ async fn accept(
         None
     };
     if mismatch.is_none() && me.cluster.is_empty() && hello.purpose != Purpose::Founding {
-        shared.refusals.set_claimed(peer);
+        shared.rejections.set_claimed(peer);
         // Hold the connection until this node knows its cluster and restarts its listener. The peer
         // would take a rejection as a statement about its own membership.
         let _ = shared.acceptors.subscribe().wait_for(BTreeMap::is_empty).await;
@@ -379,7 +381,7 @@ async fn accept(
                 Ok(()) => {}
                 Err(DialError::Refused(why)) => {
                     shared.rejected.add(from, &why);
-                    return refuse(&mut writer, why, false).await;
+                    return reject(&mut writer, why, false).await;
                 }
                 Err(DialError::Unreachable(why)) => {
                     shared.rejected.add(from, &why.to_string());
@@ -393,8 +395,8 @@ async fn accept(
     };
     let admission = shared.admit_start(admission, peer, &hello.info, known, has_known)?;
     if let Admission::Refused(why) = admission {
-        shared.refusals.add_by_me(peer, &why);
-        return refuse(&mut writer, why, is_removed).await;
+        shared.rejections.add_by_me(peer, &why);
+        return reject(&mut writer, why, is_removed).await;
     }
     // Across a real partition, neither the first packet nor the response would have arrived.
     shared.faults.wait_until_healed(peer, &[Direction::Incoming, Direction::Outgoing]).await;
@@ -409,16 +411,23 @@ async fn accept(
     if is_anybody {
         info = NodeInfo { name: info.name, versions: info.versions, ..NodeInfo::default() };
     }
-    let admitted =
-        AdmittedPeer { id: peer, run: hello.from.run, name: hello.info.name.clone(), version };
-    let proof = shared.prove(&hello.reply_statement(me.run, &info));
+    let admitted = AdmittedPeer {
+        id: peer,
+        incarnation: hello.from.incarnation,
+        name: hello.info.name.clone(),
+        version,
+    };
+    let proof = shared.prove(&hello.reply_statement(me.incarnation, &info));
     let member = Some(peer).filter(|_| admission == Admission::Member && !is_anybody);
     if member.is_some() {
-        shared.set_caller_info(peer, hello.info);
+        shared.set_dialler_info(peer, hello.info);
     }
     let has_start = hello.known_start.is_none_or(|start| shared.has_start(start));
-    send_message(&mut writer, &HelloReply::Accepted { run: me.run, info, proof, has_start })
-        .await?;
+    send_message(
+        &mut writer,
+        &HelloReply::Accepted { incarnation: me.incarnation, info, proof, has_start },
+    )
+    .await?;
     let replaced = shared.incoming.add(place, member, hello.purpose);
     let reader = shared.reader(peer, hello.purpose, reader, buffer).until(replaced);
     let _ = acceptor.send(shared.link(admitted, hello.purpose, reader, writer)).await;
@@ -436,7 +445,7 @@ async fn accept_tls(
     reader.read_exact(&mut first).await?;
     let reader = Box::new(Cursor::new(first).chain(reader));
     if first != TLS_HANDSHAKE {
-        refuse_without_tls(shared, reader, writer, from).await?;
+        reject_without_tls(shared, reader, writer, from).await?;
         return Ok(None);
     }
     match tls.load_full().accept((reader, writer)).await {
@@ -466,7 +475,7 @@ async fn wait_for_admission(shared: &Shared, hello: &Hello) -> Admission {
 }
 
 /// Rejects a node that does not use TLS, with an unencrypted response.
-async fn refuse_without_tls(
+async fn reject_without_tls(
     shared: &Shared,
     mut reader: ReadHalf,
     mut writer: WriteHalf,
@@ -482,7 +491,7 @@ async fn refuse_without_tls(
     let me = shared.describe_me();
     let why =
         format!("{me} requires TLS from its peers: start all nodes with --peer-cert, or none");
-    refuse(&mut writer, why, false).await
+    reject(&mut writer, why, false).await
 }
 
 /// Closes a connection that did not begin with a handshake. Only HTTP clients get a response.
@@ -502,7 +511,7 @@ async fn end_garbage(
     tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
 }
 
-async fn refuse(writer: &mut WriteHalf, why: String, removed: bool) -> io::Result<()> {
+async fn reject(writer: &mut WriteHalf, why: String, removed: bool) -> io::Result<()> {
     send_message(writer, &HelloReply::Refused { why, removed }).await
 }
 

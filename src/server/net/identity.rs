@@ -80,7 +80,7 @@ pub struct NodeIdentity {
     /// [`NO_ID`] while the node does not know its cluster yet.
     pub node: NodeId,
     /// The incarnation: a random number that is chosen each time the process starts.
-    pub run: u64,
+    pub incarnation: u64,
     /// The policy that resolves `ap` conflicts. It must be the same on all nodes.
     pub policy: String,
 }

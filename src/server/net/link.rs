@@ -99,7 +99,7 @@ pub fn from_payload<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> io::Result<T> 
 pub struct Link {
     pub peer: NodeId,
     /// The peer's incarnation, which changes with each restart.
-    pub peer_run: u64,
+    pub peer_incarnation: u64,
     pub peer_name: String,
     /// The highest protocol version that both nodes support.
     pub version: u16,

@@ -23,8 +23,8 @@ use super::handshake;
 use super::identity::describe;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
 use super::peers::{
-    Admission, AdmissionRule, LinkGuard, OpenLinks, RefusalLog, Refusals, RejectedConnections,
-    RejectedTraffic, RemovedNodes,
+    Admission, AdmissionRule, LinkGuard, OpenLinks, RejectedConnections, RejectedTraffic,
+    RejectionLog, Rejections, RemovedNodes,
 };
 use super::tls::PeerTls;
 use crate::world::network::{BoundAddress, ReadHalf, Transport, WriteHalf};
@@ -59,7 +59,7 @@ pub(super) struct Shared {
     removed: RemovedNodes,
     at: SocketAddr,
     pub(super) acceptors: watch::Sender<BTreeMap<Purpose, mpsc::Sender<Link>>>,
-    pub(super) refusals: RefusalLog,
+    pub(super) rejections: RejectionLog,
     /// The last info from each node, this one included.
     infos: Mutex<BTreeMap<NodeId, NodeInfo>>,
     /// Peer addresses that override the addresses in the Raft log.
@@ -80,7 +80,7 @@ pub(super) struct Shared {
 }
 
 /// The state of a peer's known incarnation, with the address at which it was looked for.
-enum Incarnation {
+enum IncarnationState {
     Running(String),
     /// Something accepts connections there without responding, as a paused process does.
     Unresponsive(String),
@@ -90,7 +90,7 @@ enum Incarnation {
 /// What a handshake has found out about a peer.
 pub(super) struct AdmittedPeer {
     pub id: NodeId,
-    pub run: u64,
+    pub incarnation: u64,
     pub name: String,
     pub version: u16,
 }
@@ -115,7 +115,7 @@ pub enum DialError {
 impl DialError {
     /// Returns whether the handshake was rejected or the connection was refused. Waiting does not
     /// help in those cases.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_rejection(&self) -> bool {
         match self {
             DialError::Unreachable(error) => error.kind() == io::ErrorKind::ConnectionRefused,
             DialError::Refused(_) => true,
@@ -152,7 +152,7 @@ impl Links {
             removed: RemovedNodes::default(),
             at: bound.at,
             acceptors: watch::Sender::default(),
-            refusals: RefusalLog::default(),
+            rejections: RejectionLog::default(),
             infos: Mutex::default(),
             addresses: Mutex::default(),
             rule: OnceLock::new(),
@@ -170,7 +170,7 @@ impl Links {
         let probes = links.accept(Purpose::Probe);
         let tasks = [
             tokio::spawn(handshake::accept_all(shared.clone(), bound.streams)).abort_handle(),
-            tokio::spawn(answer_probes(probes)).abort_handle(),
+            tokio::spawn(respond_to_probes(probes)).abort_handle(),
         ];
         shared.tasks.lock().expect("no panic while held").extend(tasks);
         links
@@ -227,8 +227,8 @@ impl Links {
     }
 
     /// Returns the peers whose last handshake with this node was rejected by either side.
-    pub fn refusals(&self) -> watch::Receiver<Refusals> {
-        self.shared.refusals.subscribe()
+    pub fn rejections(&self) -> watch::Receiver<Rejections> {
+        self.shared.rejections.subscribe()
     }
 
     /// Returns the info that this node sends in its handshakes.
@@ -296,7 +296,7 @@ impl Links {
     /// Rejects these nodes from now on, because they were removed from the cluster. Their open
     /// connections close at the next frame. Connections for `ap` operations get a short grace
     /// period.
-    pub fn refuse_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
+    pub fn reject_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
             self.shared.removed.add(node);
             // The node redials immediately, and learns from the rejections that it must stop.
@@ -306,19 +306,19 @@ impl Links {
 
     /// Rejects a peer permanently, with a message for both operators, and closes its connections
     /// (protocol T9).
-    pub fn refuse(&self, peer: NodeId, why: &str) {
+    pub fn reject(&self, peer: NodeId, why: &str) {
         if let Some(rule) = self.shared.rule.get() {
-            rule.refuse(peer, why);
+            rule.reject(peer, why);
         }
-        self.note_refusal(peer, why);
+        self.note_rejection(peer, why);
         self.shared.open.end(peer);
         // The peer redials immediately, and learns the reason.
         self.shared.incoming.close(peer, Purpose::Sync);
     }
 
     /// Logs why this node rejects a peer, and reports the reason until a dial to the peer succeeds.
-    pub fn note_refusal(&self, peer: NodeId, why: &str) {
-        self.shared.refusals.add_by_me(peer, why);
+    pub fn note_rejection(&self, peer: NodeId, why: &str) {
+        self.shared.rejections.add_by_me(peer, why);
     }
 
     /// Returns this node's info, and the info from the latest handshake with each peer.
@@ -355,7 +355,7 @@ impl Shared {
     }
 
     /// Stores the info of a member that has dialled this node, and its address for the next dial.
-    pub(super) fn set_caller_info(&self, peer: NodeId, info: NodeInfo) {
+    pub(super) fn set_dialler_info(&self, peer: NodeId, info: NodeInfo) {
         if !info.peer.is_empty() {
             self.addresses.lock().expect("no panic while held").insert(peer, info.peer.clone());
         }
@@ -382,10 +382,18 @@ impl Shared {
         reader: LinkReader,
         writer: WriteHalf,
     ) -> Link {
-        let AdmittedPeer { id: peer, run: peer_run, name: peer_name, version } = peer;
+        let AdmittedPeer { id: peer, incarnation: peer_incarnation, name: peer_name, version } =
+            peer;
         let guard = self.open.guard(peer, self.removed.for_purpose(purpose));
         let writer = LinkWriter::new(peer, writer, self.faults.clone(), guard.clone());
-        Link { peer, peer_run, peer_name, version, reader: reader.guarded_by(guard), writer }
+        Link {
+            peer,
+            peer_incarnation,
+            peer_name,
+            version,
+            reader: reader.guarded_by(guard),
+            writer,
+        }
     }
 
     /// Describes this node for use in a message.
@@ -443,12 +451,12 @@ impl Shared {
 
     /// Looks for an incarnation of a peer at the peer's known address. After an ordinary restart,
     /// the new incarnation responds there, so the check causes no delay.
-    async fn find_incarnation(&self, peer: NodeId, start: u64) -> Incarnation {
+    async fn find_incarnation(&self, peer: NodeId, start: u64) -> IncarnationState {
         let address = self.addresses.lock().expect("no panic while held").get(&peer).cloned();
-        let Some(address) = address else { return Incarnation::Gone };
+        let Some(address) = address else { return IncarnationState::Gone };
         let Ok(Ok(stream)) = timeout(INCARNATION_TIMEOUT, self.transport.connect(&address)).await
         else {
-            return Incarnation::Gone;
+            return IncarnationState::Gone;
         };
         // With any other purpose, two nodes that have both restarted would check each other
         // endlessly.
@@ -458,9 +466,9 @@ impl Shared {
         )
         .await
         {
-            Ok(Ok(link)) if link.peer_run == start => Incarnation::Running(address),
-            Ok(_) => Incarnation::Gone,
-            Err(_) => Incarnation::Unresponsive(address),
+            Ok(Ok(link)) if link.peer_incarnation == start => IncarnationState::Running(address),
+            Ok(_) => IncarnationState::Gone,
+            Err(_) => IncarnationState::Unresponsive(address),
         }
     }
 
@@ -476,15 +484,15 @@ impl Shared {
             return Err(DialError::Refused(why.clone()));
         }
         match self.find_incarnation(peer, known).await {
-            Incarnation::Gone => Ok(()),
-            Incarnation::Running(address) => {
+            IncarnationState::Gone => Ok(()),
+            IncarnationState::Running(address) => {
                 let why = running_twice(peer, &address);
                 let mut copies = copies();
                 copies.push_front((new, why.clone()));
                 copies.truncate(COPIES_MAX);
                 Err(DialError::Refused(why))
             }
-            Incarnation::Unresponsive(address) => {
+            IncarnationState::Unresponsive(address) => {
                 Err(DialError::Unreachable(io::Error::other(format!(
                     "a new process of node {peer} has to wait, because the former one may be \
                      paused: {address} accepts connections, but does not respond. If the node has \
@@ -641,7 +649,7 @@ pub fn running_twice(node: NodeId, address: &str) -> String {
 }
 
 /// Echoes every frame that arrives on a probe connection.
-async fn answer_probes(mut links: mpsc::Receiver<Link>) {
+async fn respond_to_probes(mut links: mpsc::Receiver<Link>) {
     while let Some(mut link) = links.recv().await {
         tokio::spawn(async move {
             while let Ok(payload) = link.reader.recv().await {

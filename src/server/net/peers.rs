@@ -33,7 +33,7 @@ pub trait AdmissionRule: Send + Sync {
     fn note_start(&self, peer: NodeId, known: Option<u64>, start: u64) -> bool;
 
     /// Rejects a peer from now on, with a message for both operators.
-    fn refuse(&self, peer: NodeId, why: &str);
+    fn reject(&self, peer: NodeId, why: &str);
 }
 
 /// The decision of an [`AdmissionRule`].
@@ -49,11 +49,11 @@ pub enum Admission {
 }
 
 /// Maximum number of ids for which rejections are remembered, because anybody can claim any id.
-const REFUSALS_MAX: usize = 1_024;
+const REJECTIONS_MAX: usize = 1_024;
 
 /// The reason why a peer rejected this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerRefusal {
+pub struct PeerRejection {
     pub why: String,
     /// The peer says that this node was removed from the cluster.
     pub as_removed: bool,
@@ -61,9 +61,9 @@ pub struct PeerRefusal {
 
 /// Rejected handshakes that have not been followed by a successful one.
 #[derive(Clone, Debug, Default)]
-pub struct Refusals {
+pub struct Rejections {
     /// Peers that rejected this node.
-    pub by_peers: BTreeMap<NodeId, PeerRefusal>,
+    pub by_peers: BTreeMap<NodeId, PeerRejection>,
     /// Peers that this node rejected, with the reason.
     pub by_me: BTreeMap<NodeId, String>,
     /// The last node of a running cluster that dialled this node as a fellow member, although this
@@ -71,32 +71,32 @@ pub struct Refusals {
     pub claimed: Option<(NodeId, Instant)>,
 }
 
-impl Refusals {
+impl Rejections {
     /// Returns the reason why this node rejected the peer or was rejected by it, if either
     /// happened.
     pub fn of(&self, peer: NodeId) -> Option<&str> {
-        let by_peer = self.by_peers.get(&peer).map(|refusal| refusal.why.as_str());
+        let by_peer = self.by_peers.get(&peer).map(|rejection| rejection.why.as_str());
         by_peer.or_else(|| self.by_me.get(&peer).map(String::as_str))
     }
 }
 
-/// Keeps the current [`Refusals`], and logs each once instead of at every new dial.
+/// Keeps the current [`Rejections`], and logs each once instead of at every new dial.
 #[derive(Default)]
-pub(super) struct RefusalLog(watch::Sender<Refusals>);
+pub(super) struct RejectionLog(watch::Sender<Rejections>);
 
-impl RefusalLog {
-    pub(super) fn subscribe(&self) -> watch::Receiver<Refusals> {
+impl RejectionLog {
+    pub(super) fn subscribe(&self) -> watch::Receiver<Rejections> {
         self.0.subscribe()
     }
 
-    pub(super) fn add_by_peer(&self, peer: NodeId, refusal: PeerRefusal) {
+    pub(super) fn add_by_peer(&self, peer: NodeId, rejection: PeerRejection) {
         self.0.send_if_modified(|all| {
             // A node that is contacting its seeds already logs what it is waiting for.
-            if peer == NO_ID || all.by_peers.get(&peer) == Some(&refusal) {
+            if peer == NO_ID || all.by_peers.get(&peer) == Some(&rejection) {
                 return false;
             }
-            tracing::error!(peer, "handshake rejected by the peer: {}", refusal.why);
-            all.by_peers.insert(peer, refusal);
+            tracing::error!(peer, "handshake rejected by the peer: {}", rejection.why);
+            all.by_peers.insert(peer, rejection);
             true
         });
     }
@@ -105,7 +105,7 @@ impl RefusalLog {
         self.0.send_if_modified(|all| {
             let known = all.by_me.get(&peer);
             if known.is_some_and(|known| known == why)
-                || (known.is_none() && all.by_me.len() >= REFUSALS_MAX)
+                || (known.is_none() && all.by_me.len() >= REJECTIONS_MAX)
             {
                 return false;
             }

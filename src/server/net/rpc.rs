@@ -22,12 +22,12 @@ const PAYLOAD_LEN_MAX: usize = FRAME_LEN_MAX - ID_LEN;
 /// Maximum number of requests or responses in one write.
 const BATCH_LEN_MAX: usize = 256;
 /// Maximum number of responses that are queued for one connection.
-const ANSWERS_MAX: usize = 1_024;
+const RESPONSES_MAX: usize = 1_024;
 /// Maximum bytes of responses that a peer may leave unread before its connection is closed.
 const UNREAD_BYTES_MAX: usize = 4 * FRAME_LEN_MAX;
 /// Maximum bytes of requests from one connection that are processed concurrently. Further requests
 /// wait in the socket.
-const ANSWERING_BYTES_MAX: usize = 2 * FRAME_LEN_MAX;
+const IN_PROGRESS_BYTES_MAX: usize = 2 * FRAME_LEN_MAX;
 /// The minimum size that is charged for a request, because processing it takes memory too.
 const REQUEST_COST_MIN: usize = 4 * 1_024;
 const LATE_CHECK_PERIOD: Duration = Duration::from_millis(200);
@@ -49,7 +49,7 @@ pub enum RpcError {
 
 /// The effect of an overdue response on the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LateAnswer {
+pub enum LateResponse {
     /// The connection is closed if no other response has arrived for a second.
     ClosesSilentConnection,
     /// The connection is closed, so that a request that is delayed by a partition never arrives.
@@ -76,13 +76,13 @@ struct Request {
     payload: Bytes,
     deadline: Instant,
     state: AtomicU8,
-    answer: Mutex<Option<oneshot::Sender<Result<Bytes, RpcError>>>>,
+    response: Mutex<Option<oneshot::Sender<Result<Bytes, RpcError>>>>,
 }
 
 impl Request {
     fn finish(&self, result: Result<Bytes, RpcError>) {
-        if let Some(answer) = self.answer.lock().expect("no panic while held").take() {
-            let _ = answer.send(result);
+        if let Some(response) = self.response.lock().expect("no panic while held").take() {
+            let _ = response.send(result);
         }
     }
 
@@ -116,14 +116,14 @@ impl RpcClient {
         if payload.len() > PAYLOAD_LEN_MAX {
             return Err(RpcError::Overloaded);
         }
-        let (answer, answered) = oneshot::channel();
+        let (response, responded) = oneshot::channel();
         let state = AtomicU8::new(QUEUED);
         let request =
-            Arc::new(Request { payload, deadline, state, answer: Mutex::new(Some(answer)) });
+            Arc::new(Request { payload, deadline, state, response: Mutex::new(Some(response)) });
         if self.queue.try_send(request.clone()).is_err() {
             return Err(RpcError::Overloaded);
         }
-        match timeout_at(deadline, answered).await {
+        match timeout_at(deadline, responded).await {
             Ok(Ok(result)) => result,
             // The deadline has passed, or the queue was dropped.
             Ok(Err(_)) | Err(_) if request.leave_queue(WITHDRAWN) => Err(RpcError::NotSent),
@@ -154,20 +154,20 @@ impl RpcQueue {
     }
 
     /// Sends the requests over a connection until it breaks, an overdue response closes it, or all
-    /// clients are dropped. Calls `on_answer` for each response.
+    /// clients are dropped. Calls `on_response` for each response.
     pub async fn carry(
         &mut self,
         link: Link,
-        late: LateAnswer,
-        on_answer: impl Fn() + Send + 'static,
+        late: LateResponse,
+        on_response: impl Fn() + Send + 'static,
     ) {
         let in_flight = Arc::new(Mutex::new(InFlight {
             requests: BTreeMap::new(),
-            last_answer: Instant::now(),
+            last_response: Instant::now(),
         }));
         let Link { reader, mut writer, .. } = link;
         let mut reading = JoinSet::new();
-        reading.spawn(read_answers(reader, on_answer, in_flight.clone()));
+        reading.spawn(read_responses(reader, on_response, in_flight.clone()));
         let mut batch = self.first.take().into_iter().collect::<Vec<_>>();
         let mut late_check = interval(LATE_CHECK_PERIOD);
         late_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -198,7 +198,7 @@ impl RpcQueue {
         peer: NodeId,
         addr: String,
         purpose: Purpose,
-        late: LateAnswer,
+        late: LateResponse,
     ) {
         let mut is_silent = false;
         loop {
@@ -231,12 +231,12 @@ pub struct RpcClients {
     links: Links,
     purpose: Purpose,
     queue_len_max: usize,
-    late: LateAnswer,
+    late: LateResponse,
     open: Mutex<BTreeMap<NodeId, RpcClient>>,
 }
 
 impl RpcClients {
-    pub fn new(links: Links, purpose: Purpose, queue_len_max: usize, late: LateAnswer) -> Self {
+    pub fn new(links: Links, purpose: Purpose, queue_len_max: usize, late: LateResponse) -> Self {
         Self { links, purpose, queue_len_max, late, open: Mutex::default() }
     }
 
@@ -267,18 +267,18 @@ impl RpcClients {
 struct InFlight {
     /// The requests by id, with the time at which each was sent.
     requests: BTreeMap<u64, (Arc<Request>, Instant)>,
-    last_answer: Instant,
+    last_response: Instant,
 }
 
 impl InFlight {
     /// Returns whether the connection must be closed because of an overdue response.
-    fn has_failed(&self, late: LateAnswer) -> bool {
+    fn has_failed(&self, late: LateResponse) -> bool {
         let now = Instant::now();
         let mut overdue = self.requests.values().filter(|(request, _)| request.deadline < now);
         match late {
-            LateAnswer::ClosesConnection => overdue.next().is_some(),
-            LateAnswer::ClosesSilentConnection => {
-                overdue.any(|(_, sent)| now - self.last_answer.max(*sent) > SILENCE_TIMEOUT)
+            LateResponse::ClosesConnection => overdue.next().is_some(),
+            LateResponse::ClosesSilentConnection => {
+                overdue.any(|(_, sent)| now - self.last_response.max(*sent) > SILENCE_TIMEOUT)
             }
         }
     }
@@ -304,18 +304,18 @@ async fn send(
     if payloads.is_empty() { Ok(()) } else { writer.send_all(&payloads).await }
 }
 
-async fn read_answers(
+async fn read_responses(
     mut reader: LinkReader,
-    on_answer: impl Fn(),
+    on_response: impl Fn(),
     in_flight: Arc<Mutex<InFlight>>,
 ) {
     while let Ok(bytes) = reader.recv().await {
-        on_answer();
-        let Some((id, answer)) = split_id(bytes) else { return };
+        on_response();
+        let Some((id, response)) = split_id(bytes) else { return };
         let mut in_flight = in_flight.lock().expect("no panic while held");
-        in_flight.last_answer = Instant::now();
+        in_flight.last_response = Instant::now();
         if let Some((request, _)) = in_flight.requests.remove(&id) {
-            request.finish(Ok(answer));
+            request.finish(Ok(response));
         }
     }
 }
@@ -333,30 +333,31 @@ fn split_id(bytes: Bytes) -> Option<(u64, Bytes)> {
     Some((u64::from_le_bytes(*id), bytes.slice(ID_LEN..)))
 }
 
-/// Serves the requests that peers send over these connections. Calls `answer` in request order, and
-/// awaits the returned futures concurrently. If `answer` returns `None`, the connection is closed.
-pub async fn serve<F, A>(mut links: mpsc::Receiver<Link>, answer: F)
+/// Serves the requests that peers send over these connections. Calls `respond` in request order,
+/// and awaits the returned futures concurrently. If `respond` returns `None`, the connection is
+/// closed.
+pub async fn serve<F, A>(mut links: mpsc::Receiver<Link>, respond: F)
 where
     F: Fn(NodeId, &[u8]) -> Option<A> + Clone + Send + Sync + 'static,
     A: Future<Output = Bytes> + Send + 'static,
 {
     let mut open = JoinSet::new();
     while let Some(link) = links.recv().await {
-        open.spawn(contained(serve_link(link, answer.clone())));
+        open.spawn(contained(serve_link(link, respond.clone())));
         while open.try_join_next().is_some() {}
     }
 }
 
-async fn serve_link<F, A>(link: Link, answer: F)
+async fn serve_link<F, A>(link: Link, respond: F)
 where
     F: Fn(NodeId, &[u8]) -> Option<A>,
     A: Future<Output = Bytes> + Send + 'static,
 {
     let Link { peer, mut reader, mut writer, .. } = link;
-    let (answers, mut answered) = mpsc::channel(ANSWERS_MAX);
+    let (responses, mut responded) = mpsc::channel(RESPONSES_MAX);
     let writing = async move {
         let mut batch = Vec::new();
-        while answered.recv_many(&mut batch, BATCH_LEN_MAX).await > 0 {
+        while responded.recv_many(&mut batch, BATCH_LEN_MAX).await > 0 {
             let (payloads, unread): (Vec<Bytes>, Vec<OwnedSemaphorePermit>) =
                 batch.drain(..).unzip();
             if writer.send_all(&payloads).await.is_err() {
@@ -365,25 +366,28 @@ where
             drop(unread);
         }
     };
-    let answering_bytes = byte_permits(ANSWERING_BYTES_MAX);
+    let in_progress_bytes = byte_permits(IN_PROGRESS_BYTES_MAX);
     let unread_bytes = byte_permits(UNREAD_BYTES_MAX);
     let overflow = Arc::new(Notify::new());
     let overflowing = overflow.clone();
     let reading = async move {
         while let Ok(bytes) = reader.recv().await {
             let cost = bytes.len().max(REQUEST_COST_MIN) as u32;
-            let Ok(permit) = answering_bytes.clone().acquire_many_owned(cost).await else { return };
-            let request = split_id(bytes).and_then(|(id, bytes)| Some((id, answer(peer, &bytes)?)));
-            let Some((id, answering)) = request else {
+            let Ok(permit) = in_progress_bytes.clone().acquire_many_owned(cost).await else {
+                return;
+            };
+            let request =
+                split_id(bytes).and_then(|(id, bytes)| Some((id, respond(peer, &bytes)?)));
+            let Some((id, responding)) = request else {
                 return tracing::warn!(peer, "a request cannot be read");
             };
-            let answers = answers.clone();
+            let responses = responses.clone();
             let unread_bytes = unread_bytes.clone();
             let overflow = overflow.clone();
             tokio::spawn(contained(async move {
-                let answer = with_id(id, &answering.await);
-                match unread_bytes.try_acquire_many_owned(answer.len() as u32) {
-                    Ok(unread) => drop(answers.send((answer, unread)).await),
+                let response = with_id(id, &responding.await);
+                match unread_bytes.try_acquire_many_owned(response.len() as u32) {
+                    Ok(unread) => drop(responses.send((response, unread)).await),
                     Err(_) => overflow.notify_one(),
                 }
                 drop(permit);

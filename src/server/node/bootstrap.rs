@@ -1,8 +1,10 @@
 //! How a node with an empty disk joins or bootstraps a cluster (protocol T4).
 //!
-//! The node asks its seeds until one of them has its disk on record. If they run a cluster, it asks
-//! their leader to add it. If it sees exactly the expected number of empty nodes, they bootstrap a
-//! cluster by a two-phase commit, which the first of them coordinates.
+//! The node polls its seeds until one returns a membership that includes its disk id. If a seed
+//! belongs to a cluster, the node asks that cluster's leader to add it. If it finds exactly the
+//! expected number of empty nodes instead, they bootstrap a cluster by two-phase commit. The first
+//! node in seed order is the coordinator. It makes a *proposal*, the list of initial members, and
+//! the others commit to that proposal on disk.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -26,18 +28,18 @@ use crate::world::World;
 
 /// The pause between two rounds of requests.
 const PAUSE: Duration = Duration::from_millis(50);
-const PAUSE_REFUSED: Duration = Duration::from_millis(500);
-/// The time after which this node logs that it waits: until then other nodes may still be starting.
+const PAUSE_REJECTED: Duration = Duration::from_millis(500);
+/// How long this node waits before it logs a warning, since other nodes may still be starting.
 const LOG_AFTER: Duration = Duration::from_secs(3);
-/// How long a dial from a running cluster prevents the seeds from bootstrapping another cluster.
+/// After a member of a running cluster has dialled this node, it vetoes bootstrap for this long.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node with an empty disk.
 ///
-/// - The node supports one proposal at a time, also across restarts. Otherwise changing DNS results
-///   could make it count for two clusters.
-/// - A coordinator keeps its own proposal in memory, and never returns to one that it has dropped.
-///   So a proposal that its coordinator no longer shows can never succeed.
+/// - The node commits to one proposal at a time, even across restarts. Otherwise a change in DNS
+///   could make it an initial member of two clusters.
+/// - A coordinator keeps its proposal only in memory, and never resumes an abandoned one. A
+///   proposal that is missing from its coordinator's response can therefore never succeed.
 /// - A round of requests begins after the previous round has ended, so that every response is newer
 ///   than this node's commitment.
 #[derive(Clone)]
@@ -48,7 +50,7 @@ pub struct Newcomer {
     pub identity: Arc<IdentityStore>,
     pub name: String,
     pub disk: u64,
-    /// The address of this node for its peers, unless it finds itself among the seeds.
+    /// The peer address to advertise, unless this node finds its own address through its seeds.
     pub address: String,
     /// The proposal that this node coordinates.
     pub own_proposal: watch::Sender<Option<BootstrapProposal>>,
@@ -65,8 +67,8 @@ impl Delay {
         Self { why: why.into(), pause: PAUSE }
     }
 
-    fn refused(why: impl Into<String>) -> Self {
-        Self { why: why.into(), pause: PAUSE_REFUSED }
+    fn rejected(why: impl Into<String>) -> Self {
+        Self { why: why.into(), pause: PAUSE_REJECTED }
     }
 }
 
@@ -75,7 +77,7 @@ impl Delay {
 struct Round {
     /// The distinct nodes with their addresses, in the order of the seeds and then of their names.
     nodes: Vec<(String, SeedReply)>,
-    /// The seeds that have led to no node.
+    /// The seeds at which no node responded.
     silent_seeds: Vec<String>,
     /// The reason why a handshake was rejected.
     rejection: Option<String>,
@@ -92,14 +94,14 @@ struct Sighting {
 type Sightings = BTreeMap<String, Sighting>;
 
 /// A node with an empty disk, as a member of the cluster that it would bootstrap.
-struct Founder {
+struct InitialMember {
     member: ClusterMember,
     state: EmptyNode,
 }
 
 impl Round {
     fn add(&mut self, address: String, reply: SeedReply) {
-        if self.nodes.iter().all(|(_, known)| known.run != reply.run) {
+        if self.nodes.iter().all(|(_, known)| known.incarnation != reply.incarnation) {
             self.nodes.push((address, reply));
         }
     }
@@ -108,8 +110,8 @@ impl Round {
         self.nodes.iter().any(|(_, reply)| reply.name == name)
     }
 
-    fn founders(&self) -> Vec<Founder> {
-        let founder = |(address, reply): &(String, SeedReply)| {
+    fn initial_members(&self) -> Vec<InitialMember> {
+        let initial_member = |(address, reply): &(String, SeedReply)| {
             let state = reply.answer.empty_node()?;
             let member = ClusterMember {
                 name: reply.name.clone(),
@@ -118,15 +120,15 @@ impl Round {
                 stays_learner: false,
                 version: reply.version,
             };
-            Some(Founder { member, state })
+            Some(InitialMember { member, state })
         };
-        self.nodes.iter().filter_map(founder).collect()
+        self.nodes.iter().filter_map(initial_member).collect()
     }
 }
 
 impl Newcomer {
-    /// Returns this node's response to any request over a link of this version.
-    pub fn answer(&self, version: u16) -> SeedAnswer {
+    /// Returns this node's response to another node's poll, in the given protocol version.
+    pub fn respond(&self, version: u16) -> SeedAnswer {
         let disk = self.disk;
         let seeds = self.config.seeds.clone();
         let objection = self.objection();
@@ -144,11 +146,11 @@ impl Newcomer {
         })
     }
 
-    /// Returns the reason why this node may not be in a new cluster, if there is one.
+    /// Returns the reason why this node must not bootstrap a cluster, if there is one.
     fn objection(&self) -> Option<String> {
         let name = &self.name;
         let claimed =
-            self.links.refusals().borrow().claimed.filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
+            self.links.rejections().borrow().claimed.filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
         match (&self.config.cluster_id, claimed) {
             (_, Some((peer, _))) => Some(format!(
                 "node {peer} considers node {name} a member of a running cluster, but the disk of \
@@ -196,7 +198,7 @@ impl Newcomer {
         SeedQuestion { disk, cluster, replaces: *replaces, stays_learner: *is_learner, join_at }
     }
 
-    /// Asks all seeds, and then the nodes of earlier rounds that the seeds have not led to.
+    /// Polls all seeds, and then any previously seen nodes that were not found through a seed.
     async fn ask_all(&self, sightings: &mut Sightings) -> Round {
         let question = self.question(None);
         let config = &self.config;
@@ -209,11 +211,15 @@ impl Newcomer {
             if *seed != self.address {
                 return survey(&self.links, config, seed, &question).await;
             }
-            // An address that is forwarded to this node may not work from here.
-            let run = self.links.identity().run;
+            // Do not dial this node's own address, which may be unreachable from here behind NAT.
+            let incarnation = self.links.identity().incarnation;
             let version = config.versions.max;
-            let reply =
-                SeedReply { name: self.name.clone(), run, version, answer: self.answer(version) };
+            let reply = SeedReply {
+                name: self.name.clone(),
+                incarnation,
+                version,
+                answer: self.respond(version),
+            };
             SeedSurvey { nodes: vec![(seed.clone(), reply)], failures: Vec::new() }
         };
 
@@ -240,7 +246,8 @@ impl Newcomer {
         for (address, result) in join_all(sightings.keys().map(ask_again)).await {
             match result {
                 Ok(reply) => round.add(address, reply),
-                // An empty node has been stopped, which is our advice when there are too many.
+                // Forget an empty node that was stopped. Our error message tells the operator to
+                // stop some nodes when there are too many.
                 Err(DialError::Unreachable(error))
                     if error.kind() == ErrorKind::ConnectionRefused
                         && !sightings[&address].has_cluster =>
@@ -279,32 +286,35 @@ impl Newcomer {
             }
         }
         if let Some(leader) = leader {
-            let own = round.nodes.iter().find(|(_, reply)| reply.run == self.links.identity().run);
+            let own = round
+                .nodes
+                .iter()
+                .find(|(_, reply)| reply.incarnation == self.links.identity().incarnation);
             let own = own.filter(|_| self.config.advertise_peer.is_none());
             return self
                 .join(leader, own.map_or(&self.address, |(address, _)| address).clone())
                 .await;
         }
         if let Some(why) = rejection {
-            return Err(Delay::refused(why));
+            return Err(Delay::rejected(why));
         }
 
-        let founders = round.founders();
-        self.check_founders(&round, &founders)?;
+        let initial_members = round.initial_members();
+        self.check_initial_members(&round, &initial_members)?;
         check_unreachable(&round, sightings)?;
         // The members of a cluster that has grown may not be seeds, but they dial the nodes that
         // they know about once a second.
         if began.elapsed() < self.config.found_after {
             return Err(Delay::brief("this node is looking for an existing cluster that knows it"));
         }
-        self.bootstrap(&founders).await
+        self.bootstrap(&initial_members).await
     }
 
     async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
         let question = self.question(None);
         let answer = |reply: SeedReply| reply.answer;
-        let mut answered = ask(&self.links, leader, &question).await.map(answer);
-        if let Ok(SeedAnswer::Leader { others, .. }) = &answered {
+        let mut responded = ask(&self.links, leader, &question).await.map(answer);
+        if let Ok(SeedAnswer::Leader { others, .. }) = &responded {
             // If a voter could reach only the leader, the cluster might lose its quorum when the
             // leader stops.
             let replies =
@@ -315,15 +325,15 @@ impl Newcomer {
                 let why = format!(
                     "this node will join once it also reaches the member at {member} ({why})"
                 );
-                return Err(Delay::refused(why));
+                return Err(Delay::rejected(why));
             }
-            answered = ask(&self.links, leader, &self.question(Some(address))).await.map(answer);
+            responded = ask(&self.links, leader, &self.question(Some(address))).await.map(answer);
         }
-        match answered {
+        match responded {
             Ok(SeedAnswer::Member(record)) => self.check(record),
-            Ok(SeedAnswer::Wait(why)) | Err(DialError::Refused(why)) => Err(Delay::refused(why)),
+            Ok(SeedAnswer::Wait(why)) | Err(DialError::Refused(why)) => Err(Delay::rejected(why)),
             Ok(_) => Err(Delay::brief("the leader is changing")),
-            Err(DialError::Unreachable(_)) => Err(Delay::refused(format!(
+            Err(DialError::Unreachable(_)) => Err(Delay::rejected(format!(
                 "the cluster's leader does not respond at {leader}: check that this address is \
                  reachable over TCP from here"
             ))),
@@ -331,7 +341,11 @@ impl Newcomer {
     }
 
     /// Checks that exactly the expected number of empty nodes respond, and that their flags agree.
-    fn check_founders(&self, round: &Round, founders: &[Founder]) -> Result<(), Delay> {
+    fn check_initial_members(
+        &self,
+        round: &Round,
+        initial_members: &[InitialMember],
+    ) -> Result<(), Delay> {
         if !round.silent_seeds.is_empty() {
             return Err(Delay::brief(format!(
                 "no response from {} of --seeds yet: start those nodes, or check that the seeds \
@@ -342,7 +356,7 @@ impl Newcomer {
 
         let me = &self.name;
         let mut addresses = BTreeMap::new();
-        for Founder { member: ClusterMember { name, addr, .. }, state } in founders {
+        for InitialMember { member: ClusterMember { name, addr, .. }, state } in initial_members {
             let why = if let Some(objection) = state.objection.clone().or_else(|| self.objection())
             {
                 objection
@@ -365,16 +379,16 @@ impl Newcomer {
             } else {
                 continue;
             };
-            return Err(Delay::refused(why));
+            return Err(Delay::rejected(why));
         }
 
-        let count = founders.len();
+        let count = initial_members.len();
         let expected = self.config.expected_nodes().unwrap_or_default();
         if count == expected || injected!(self.config.flaw_set(), BootstrapAnyNumber) {
             return Ok(());
         }
-        let names = list_names(founders.iter().map(|founder| &founder.member));
-        Err(Delay::refused(match count < expected {
+        let names = list_names(initial_members.iter().map(|initial_member| &initial_member.member));
+        Err(Delay::rejected(match count < expected {
             true => format!(
                 "--seeds leads to {count} of the {expected} servers that bootstrap the cluster \
                  ({names}): start the others, and check that --seeds resolves to their --peer \
@@ -389,18 +403,18 @@ impl Newcomer {
     }
 
     /// Takes the next step of the two-phase commit among the expected nodes.
-    async fn bootstrap(&self, founders: &[Founder]) -> Result<ClusterRecord, Delay> {
-        let coordinator = &founders[0];
+    async fn bootstrap(&self, initial_members: &[InitialMember]) -> Result<ClusterRecord, Delay> {
+        let coordinator = &initial_members[0];
         if coordinator.member.disk != self.disk {
             self.own_proposal.send_replace(None);
         }
-        if founders.iter().all(|founder| founder.member.disk != self.disk) {
+        if initial_members.iter().all(|initial_member| initial_member.member.disk != self.disk) {
             return Err(Delay::brief(
                 "this node is not among its seeds, and joins once they have bootstrapped a cluster",
             ));
         }
         if let Some(commitment) = self.identity.current().commitment {
-            if !is_abandoned(&commitment, founders) {
+            if !is_abandoned(&commitment, initial_members) {
                 return Err(Delay::brief(format!(
                     "this node has agreed to bootstrap a cluster of {}, and waits for the first of \
                      them. If that node is gone permanently and none of the others is in a \
@@ -411,11 +425,11 @@ impl Newcomer {
             self.commit_to(None).await?;
         }
         if coordinator.member.disk == self.disk {
-            return self.coordinate(founders);
+            return self.coordinate(initial_members);
         }
 
         if let Some(proposal) =
-            coordinator.state.proposal.clone().filter(|proposal| is_for(proposal, founders))
+            coordinator.state.proposal.clone().filter(|proposal| is_for(proposal, initial_members))
         {
             self.commit_to(Some(proposal)).await?;
         }
@@ -426,10 +440,13 @@ impl Newcomer {
     }
 
     /// Proposes a cluster of these nodes, and returns its record once all have committed to it.
-    fn coordinate(&self, founders: &[Founder]) -> Result<ClusterRecord, Delay> {
-        let members = founders.iter().map(|founder| founder.member.clone()).collect::<Vec<_>>();
+    fn coordinate(&self, initial_members: &[InitialMember]) -> Result<ClusterRecord, Delay> {
+        let members = initial_members
+            .iter()
+            .map(|initial_member| initial_member.member.clone())
+            .collect::<Vec<_>>();
         let current =
-            self.own_proposal.borrow().clone().filter(|proposal| is_for(proposal, founders));
+            self.own_proposal.borrow().clone().filter(|proposal| is_for(proposal, initial_members));
         let proposal = current.unwrap_or_else(|| BootstrapProposal {
             id: self.world.random(),
             members: members.clone(),
@@ -438,11 +455,12 @@ impl Newcomer {
 
         // A node of version 1 cannot commit. It takes part only if its seeds list all initial
         // members.
-        let agrees = |founder: &Founder| {
-            founder.member.version < PROPOSALS_SINCE_VERSION
-                || founder.state.proposal.as_ref() == Some(&proposal)
+        let agrees = |initial_member: &InitialMember| {
+            initial_member.member.version < PROPOSALS_SINCE_VERSION
+                || initial_member.state.proposal.as_ref() == Some(&proposal)
         };
-        if let Some(undecided) = founders[1..].iter().find(|founder| !agrees(founder))
+        if let Some(undecided) =
+            initial_members[1..].iter().find(|initial_member| !agrees(initial_member))
             && !injected!(self.config.flaw_set(), BootstrapUncommitted)
         {
             return Err(Delay::brief(format!(
@@ -460,15 +478,15 @@ impl Newcomer {
             .collect();
         Ok(ClusterRecord {
             cluster: format!("{:016x}", self.world.random()),
-            founders: founders.len() as u64,
+            initial_members: initial_members.len() as u64,
             members,
         })
     }
 
     async fn commit_to(&self, proposal: Option<BootstrapProposal>) -> Result<(), Delay> {
         match self.identity.on_disk(|identity| identity.set_commitment(proposal)).await {
-            Some(stored) => stored.map_err(|error| Delay::refused(error.to_string())),
-            None => Err(Delay::refused("this node is about to stop")),
+            Some(stored) => stored.map_err(|error| Delay::rejected(error.to_string())),
+            None => Err(Delay::rejected("this node is about to stop")),
         }
     }
 
@@ -480,13 +498,14 @@ impl Newcomer {
         match is_sound && self.config.cluster_id.as_ref().is_none_or(|id| *id == record.cluster) {
             true => Ok(record),
             false => {
-                Err(Delay::refused("a seed has sent the record of another cluster: check --seeds"))
+                Err(Delay::rejected("a seed has sent the record of another cluster: check --seeds"))
             }
         }
     }
 }
 
-/// Checks that the nodes which no longer respond have no cluster, and are too few to bootstrap one.
+/// Fails if previously seen nodes that no longer respond might have a cluster: either one of them
+/// had one, or there are enough of them to bootstrap one.
 fn check_unreachable(round: &Round, sightings: &Sightings) -> Result<(), Delay> {
     let unreachable = sightings
         .iter()
@@ -499,7 +518,7 @@ fn check_unreachable(round: &Round, sightings: &Sightings) -> Result<(), Delay> 
     }
     let nodes =
         unreachable.iter().map(|(address, sighting)| format!("{} at {address}", sighting.name));
-    Err(Delay::refused(format!(
+    Err(Delay::rejected(format!(
         "there may be a cluster already, among servers that no longer respond ({}): bring them \
          back. If they are gone permanently and you want a new, empty cluster, restart this node",
         nodes.collect::<Vec<_>>().join(", ")
@@ -507,25 +526,28 @@ fn check_unreachable(round: &Round, sightings: &Sightings) -> Result<(), Delay> 
 }
 
 /// Returns whether a proposal has exactly these nodes, in this order.
-fn is_for(proposal: &BootstrapProposal, founders: &[Founder]) -> bool {
+fn is_for(proposal: &BootstrapProposal, initial_members: &[InitialMember]) -> bool {
     proposal
         .members
         .iter()
         .map(|member| member.disk)
-        .eq(founders.iter().map(|founder| founder.member.disk))
+        .eq(initial_members.iter().map(|initial_member| initial_member.member.disk))
 }
 
-/// Returns whether the responses of these empty nodes prove that a proposal has left no cluster,
-/// and never will.
-fn is_abandoned(proposal: &BootstrapProposal, founders: &[Founder]) -> bool {
+/// Returns whether these nodes' responses prove that no cluster from this proposal exists, or ever
+/// will.
+fn is_abandoned(proposal: &BootstrapProposal, initial_members: &[InitialMember]) -> bool {
     let coordinator_disk = proposal.members.first().map(|member| member.disk);
-    match founders.iter().find(|founder| Some(founder.member.disk) == coordinator_disk) {
+    match initial_members
+        .iter()
+        .find(|initial_member| Some(initial_member.member.disk) == coordinator_disk)
+    {
         Some(coordinator) => coordinator.state.proposal.as_ref() != Some(proposal),
-        // The coordinator may have bootstrapped the cluster before it lost its disk.
-        None => proposal
-            .members
-            .iter()
-            .all(|member| founders.iter().any(|founder| founder.member.name == member.name)),
+        // The coordinator may have bootstrapped the cluster before it lost its disk, so all
+        // proposed members must report that they are empty.
+        None => proposal.members.iter().all(|member| {
+            initial_members.iter().any(|initial_member| initial_member.member.name == member.name)
+        }),
     }
 }
 

@@ -121,8 +121,8 @@ impl Cluster for NodeView {
         let raft = self.raft_status();
         let states = self.gossip.peer_states();
         let infos = self.links.node_infos();
-        let refusals = self.links.refusals();
-        let refusals = refusals.borrow();
+        let rejections = self.links.rejections();
+        let rejections = rejections.borrow();
         let rejected = self.links.rejected();
         let me = self.links.identity().node;
         let ap = self.gossip.status();
@@ -142,7 +142,7 @@ impl Cluster for NodeView {
             sure: if *id == me { Some(ap.sure) } else { self.gossip.is_peer_sure(*id) },
             behind: member.behind,
             disk_stalled_ms: member.disk_stall.map(|stall| stall.as_millis() as u64),
-            refused: refusals.of(*id).map(str::to_owned),
+            refused: rejections.of(*id).map(str::to_owned),
         });
         let nodes = nodes.collect::<Vec<_>>();
         let voters = nodes.iter().filter(|node| node.role != Role::Learner);
@@ -174,7 +174,7 @@ impl Cluster for NodeView {
     }
 
     fn refused(&self) -> Option<String> {
-        refused_by_majority(&self.links, self.raft_status().members.into_keys())
+        rejected_by_majority(&self.links, self.raft_status().members.into_keys())
     }
 
     fn joining(&self) -> Option<String> {
@@ -280,14 +280,14 @@ impl Cluster for NodeView {
 }
 
 /// Returns why a majority of the other members rejects this node, if so.
-fn refused_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) -> Option<String> {
+fn rejected_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) -> Option<String> {
     let me = links.identity().node;
     let peers = members.filter(|id| *id != me).collect::<Vec<_>>();
-    let refusals = links.refusals();
-    let refusals = refusals.borrow();
-    let mut refusing = peers.iter().filter_map(|peer| refusals.by_peers.get(peer));
-    let why = refusing.next()?.why.clone();
-    ((1 + refusing.count()) * 2 > peers.len()).then_some(why)
+    let rejections = links.rejections();
+    let rejections = rejections.borrow();
+    let mut rejecting = peers.iter().filter_map(|peer| rejections.by_peers.get(peer));
+    let why = rejecting.next()?.why.clone();
+    ((1 + rejecting.count()) * 2 > peers.len()).then_some(why)
 }
 
 /// The interval and the timeout for redialling a member that this node has rejected.
@@ -295,12 +295,12 @@ const REDIAL_PERIOD: Duration = Duration::from_secs(2);
 
 /// Dials the members that this node has rejected, until the task is aborted. A second process with
 /// a member's id may have caused the rejection, which is shown until a dial succeeds.
-pub async fn redial_refused(links: Links, identity: Arc<IdentityStore>) {
+pub async fn redial_rejected(links: Links, identity: Arc<IdentityStore>) {
     loop {
         sleep(REDIAL_PERIOD).await;
-        let refused = links.refusals().borrow().by_me.clone();
+        let rejected = links.rejections().borrow().by_me.clone();
         for (peer, address) in
-            identity.current().addresses().into_iter().filter(|(id, _)| refused.contains_key(id))
+            identity.current().addresses().into_iter().filter(|(id, _)| rejected.contains_key(id))
         {
             let _ = timeout(REDIAL_PERIOD, links.dial(peer, &address, Purpose::Probe)).await;
         }
@@ -323,7 +323,7 @@ pub async fn follow_budgets(links: Links, identity: Arc<IdentityStore>, budget: 
 }
 
 /// The interval at which rejections are rechecked against the voters, if no new rejection arrives.
-const REFUSALS_CHECK_PERIOD: Duration = Duration::from_secs(1);
+const REJECTIONS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// Propagates membership changes from the Raft log to gossip, the links and the data directory.
 pub struct Follower {
@@ -344,7 +344,7 @@ impl Follower {
         let Some(mut rosters) = self.cp.started().await.map(|cp| cp.roster()) else { return };
         let why = tokio::select! {
             // A node that was unreachable during its removal never sees the removal in its log.
-            why = self.refused_as_removed() => why,
+            why = self.rejected_as_removed() => why,
             why = self.follow_log(&mut rosters) => why,
         };
         self.identity.on_disk(IdentityStore::set_removed).await;
@@ -353,10 +353,10 @@ impl Follower {
 
     /// Returns when a majority of the voters in this node's log rejects the node as removed
     /// (protocol T3).
-    async fn refused_as_removed(&self) -> String {
-        let mut refusals = self.links.refusals();
+    async fn rejected_as_removed(&self) -> String {
+        let mut rejections = self.links.rejections();
         loop {
-            let by_peers = refusals.borrow_and_update().by_peers.clone();
+            let by_peers = rejections.borrow_and_update().by_peers.clone();
             let by = by_peers
                 .into_iter()
                 .filter(|(_, refusal)| refusal.as_removed)
@@ -370,7 +370,7 @@ impl Follower {
                 return refusal.why.clone();
             }
             // The first rejections may come before the log has the voters.
-            if let Ok(Err(_)) = timeout(REFUSALS_CHECK_PERIOD, refusals.changed()).await {
+            if let Ok(Err(_)) = timeout(REJECTIONS_CHECK_PERIOD, rejections.changed()).await {
                 return pending().await;
             }
         }
@@ -394,7 +394,7 @@ impl Follower {
             if !members.contains_key(&self.id) {
                 continue;
             }
-            self.links.refuse_removed(roster.removed.iter().copied());
+            self.links.reject_removed(roster.removed.iter().copied());
             self.links.require_version(roster.version());
             let stored = roster.clone();
             self.identity

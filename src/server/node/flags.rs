@@ -14,7 +14,7 @@ pub fn number<T: TryFrom<u64> + 'static>(
     move |text| {
         let number = text.parse().ok().filter(|number| bounds.contains(number));
         number.and_then(|number| T::try_from(number).ok()).ok_or_else(|| match *bounds.end() {
-            u64::MAX => format!("expected a whole number from {} up", bounds.start()),
+            u64::MAX => format!("expected a whole number of at least {}", bounds.start()),
             most => format!("expected a whole number from {} to {most}", bounds.start()),
         })
     }
@@ -26,7 +26,9 @@ pub fn memory_size(text: &str) -> Result<usize, String> {
     let mebibytes = BUDGET_MIN >> 20;
     let megabytes = BUDGET_MIN.div_ceil(1_000_000);
     bytes.filter(|bytes| *bytes >= BUDGET_MIN).ok_or_else(|| {
-        format!("expected a size from {mebibytes}MiB ({megabytes}MB) up, such as 512MiB or 2GiB")
+        format!(
+            "expected a size of at least {mebibytes}MiB ({megabytes}MB), such as 512MiB or 2GiB"
+        )
     })
 }
 

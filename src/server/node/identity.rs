@@ -41,7 +41,8 @@ pub struct StoredIdentity {
     /// The id that the cluster has given this node, or 0 until then.
     pub node: NodeId,
     /// The nodes up to this id are the cluster's initial members.
-    pub founders: NodeId,
+    #[serde(rename = "founders")]
+    pub initial_members: NodeId,
     /// The last known members.
     pub members: BTreeMap<NodeId, ClusterMember>,
     /// True while this node is joining the cluster, and does not have its final role yet.
@@ -67,7 +68,7 @@ impl StoredIdentity {
             disk,
             cluster: String::new(),
             node: NO_ID,
-            founders: 0,
+            initial_members: 0,
             members: BTreeMap::new(),
             joining: false,
             removed: BTreeSet::new(),
@@ -78,7 +79,7 @@ impl StoredIdentity {
     }
 
     /// Returns this identity as a member of a cluster.
-    fn entering(self, ClusterRecord { cluster, founders, members }: ClusterRecord) -> Self {
+    fn entering(self, ClusterRecord { cluster, initial_members, members }: ClusterRecord) -> Self {
         let node = members
             .iter()
             .find(|(_, member)| member.disk == self.disk)
@@ -87,9 +88,9 @@ impl StoredIdentity {
             version: version_of(&members),
             cluster,
             node,
-            founders,
+            initial_members,
             members,
-            joining: node > founders,
+            joining: node > initial_members,
             commitment: None,
             ..self
         }
@@ -98,7 +99,7 @@ impl StoredIdentity {
     pub fn record(&self) -> ClusterRecord {
         ClusterRecord {
             cluster: self.cluster.clone(),
-            founders: self.founders,
+            initial_members: self.initial_members,
             members: self.members.clone(),
         }
     }
@@ -184,7 +185,8 @@ pub struct ClusterRecord {
     /// The cluster's id.
     pub cluster: String,
     /// The nodes up to this id are the cluster's initial members.
-    pub founders: NodeId,
+    #[serde(rename = "founders")]
+    pub initial_members: NodeId,
     pub members: BTreeMap<NodeId, ClusterMember>,
 }
 
@@ -300,7 +302,11 @@ pub fn create(dir: &Path, cluster: String, member: ClusterMember) -> Result<(), 
     write(
         &SystemDisk,
         dir,
-        &identity.entering(ClusterRecord { cluster, founders: 1, members: [(1, member)].into() }),
+        &identity.entering(ClusterRecord {
+            cluster,
+            initial_members: 1,
+            members: [(1, member)].into(),
+        }),
     )
     .map_err(|source| IdentityError::Unusable { dir: dir.display().to_string(), source })
 }
@@ -500,7 +506,7 @@ impl AdmissionRule for IdentityStore {
         last == known || last == Some(start)
     }
 
-    fn refuse(&self, peer: NodeId, why: &str) {
+    fn reject(&self, peer: NodeId, why: &str) {
         let mut identity = self.identity();
         // Anyone who knows the cluster id can pose as an unknown node, and must not be able to get
         // that node's id banned.
@@ -544,11 +550,11 @@ mod tests {
     }
 
     /// Returns the store of node `a`, in a cluster with `b`.
-    fn founded(dir: &Path) -> IdentityStore {
+    fn bootstrapped(dir: &Path) -> IdentityStore {
         let store = reopen(dir);
         let members = [(1, member("a", store.current().disk)), (2, member("b", 77))].into();
         store
-            .set_cluster(ClusterRecord { cluster: "blue".to_owned(), founders: 2, members })
+            .set_cluster(ClusterRecord { cluster: "blue".to_owned(), initial_members: 2, members })
             .unwrap();
         store
     }
@@ -578,7 +584,7 @@ mod tests {
     #[test]
     fn a_known_id_with_another_disk_or_name_is_rejected_also_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        for store in [founded(dir.path()), reopen(dir.path())] {
+        for store in [bootstrapped(dir.path()), reopen(dir.path())] {
             assert_eq!(admission(&store, 2, "b", 77, Purpose::Election), Admission::Member);
             for (id, name, disk) in [(2, "b", 78), (2, "c", 77), (NO_ID, "b", 77)] {
                 assert!(matches!(
@@ -592,7 +598,7 @@ mod tests {
     #[test]
     fn of_two_copies_that_start_together_only_one_is_admitted() {
         let dir = tempfile::tempdir().unwrap();
-        let store = founded(dir.path());
+        let store = bootstrapped(dir.path());
         assert!(store.note_start(2, None, 10));
         // Both were asked for start 10, over two connections each.
         assert_eq!(
@@ -605,7 +611,7 @@ mod tests {
     #[test]
     fn a_hanging_write_does_not_block_handshakes() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Arc::new(founded(dir.path()));
+        let store = Arc::new(bootstrapped(dir.path()));
         // Hold the lock, as a hanging write would.
         let writing = store.writing.try_lock().unwrap();
         let hanging = store.clone();
@@ -624,7 +630,7 @@ mod tests {
     #[test]
     fn an_unknown_node_does_not_block_an_id() {
         let dir = tempfile::tempdir().unwrap();
-        let store = founded(dir.path());
+        let store = bootstrapped(dir.path());
         // This node may have been away while node 4 was added.
         assert_eq!(admission(&store, 4, "d", 66, Purpose::Election), Admission::Guest);
         assert_eq!(admission(&store, 4, "d", 66, Purpose::Forward), Admission::Later);
@@ -635,7 +641,7 @@ mod tests {
     #[test]
     fn a_removal_and_an_upgrade_are_kept_while_the_log_is_applied_again() {
         let dir = tempfile::tempdir().unwrap();
-        let store = founded(dir.path());
+        let store = bootstrapped(dir.path());
         let first = store.current().members;
         store.update(first.clone(), &[3].into());
         store.update(first.clone(), &BTreeSet::new());
@@ -664,7 +670,7 @@ mod tests {
     #[test]
     fn a_directory_of_another_node_cluster_or_release_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
-        founded(dir.path());
+        bootstrapped(dir.path());
         let path = dir.path().join(FILE);
         let before = fs::read(&path).unwrap();
         assert!(matches!(open_as(dir.path(), "b"), Err(IdentityError::AnotherNode { .. })));

@@ -494,12 +494,12 @@ mod tests {
         let mut last = LastCheck::default();
         assert_eq!(last.compare(&healthy(), 0), [Event::NewLeader { node: 2, term: 1 }]);
         assert_eq!(last.compare(&healthy(), 0), []);
-        let mut cut_off = ClusterStatus { quorum: false, leader: None, ..healthy() };
-        cut_off.nodes[1].state = PeerState::CatchingUp;
-        cut_off.nodes[2].state = PeerState::Down;
+        let mut isolated = ClusterStatus { quorum: false, leader: None, ..healthy() };
+        isolated.nodes[1].state = PeerState::CatchingUp;
+        isolated.nodes[2].state = PeerState::Down;
         let down = Event::Down { node: 3, peer: "host-3:7501".to_owned() };
-        assert_eq!(last.compare(&cut_off, 0), [down, Event::QuorumLost]);
-        assert_eq!(last.compare(&cut_off, 0), []);
+        assert_eq!(last.compare(&isolated, 0), [down, Event::QuorumLost]);
+        assert_eq!(last.compare(&isolated, 0), []);
         let healed = ClusterStatus { leader: Some(3), term: 2, ..healthy() };
         let back = [
             Event::Up { node: 3, seconds: 2 },

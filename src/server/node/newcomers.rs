@@ -13,8 +13,8 @@ use super::cp_slot::CpSlot;
 use super::flags::{node_name, peer_address};
 use super::identity::{ClusterRecord, IdentityStore};
 use super::seeds::{
-    ANSWER_TIMEOUT, JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESTORE, SeedAnswer, SeedQuestion, ask,
-    wrong_cluster_id,
+    JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESPONSE_TIMEOUT, RESTORE, SeedAnswer, SeedQuestion,
+    ask, wrong_cluster_id,
 };
 use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
 use crate::net::link::{Link, from_payload, to_payload};
@@ -33,20 +33,20 @@ const HEARD_WITHIN: Duration = Duration::from_secs(2);
 
 /// Serves seed requests until the task is aborted. The handler gets the name of the requesting
 /// node, and the highest version that both nodes support.
-pub async fn answer_all<F, A>(mut accepted: mpsc::Receiver<Link>, answer: F)
+pub async fn respond_to_all<F, A>(mut accepted: mpsc::Receiver<Link>, respond: F)
 where
     F: Fn(String, u16, SeedQuestion) -> A + Clone + Send + 'static,
     A: Future<Output = SeedAnswer> + Send,
 {
-    let mut answering = JoinSet::new();
+    let mut responding = JoinSet::new();
     while let Some(mut link) = accepted.recv().await {
-        let answer = answer.clone();
-        answering.spawn(contained(timeout(JOIN_TIMEOUT, async move {
-            let question = from_payload(&timeout(ANSWER_TIMEOUT, link.reader.recv()).await??)?;
-            let answer = answer(link.peer_name, link.version, question).await;
+        let respond = respond.clone();
+        responding.spawn(contained(timeout(JOIN_TIMEOUT, async move {
+            let question = from_payload(&timeout(RESPONSE_TIMEOUT, link.reader.recv()).await??)?;
+            let answer = respond(link.peer_name, link.version, question).await;
             link.writer.send(&to_payload(&answer)).await
         })));
-        while answering.try_join_next().is_some() {}
+        while responding.try_join_next().is_some() {}
     }
 }
 
@@ -62,7 +62,7 @@ pub struct Seed {
 
 impl Seed {
     /// Responds to a node's request. With TLS, the node's certificate proves `name`.
-    pub async fn answer(self, name: String, version: u16, question: SeedQuestion) -> SeedAnswer {
+    pub async fn respond(self, name: String, version: u16, question: SeedQuestion) -> SeedAnswer {
         self.decide(name, version, question).await.unwrap_or_else(SeedAnswer::Wait)
     }
 
@@ -93,7 +93,7 @@ impl Seed {
         if let Some(id) = known.filter(|_| !replaces) {
             let why = empty_disk(id, &name);
             if id != me.node {
-                self.links.note_refusal(id, &why);
+                self.links.note_rejection(id, &why);
             }
             return Err(why);
         }
@@ -120,7 +120,7 @@ impl Seed {
         let member =
             ClusterMember { name, addr: peer_address(&address)?, disk, stays_learner, version };
         self.dial_back(&member).await?;
-        let deadline = Instant::now() + JOIN_TIMEOUT - 2 * ANSWER_TIMEOUT;
+        let deadline = Instant::now() + JOIN_TIMEOUT - 2 * RESPONSE_TIMEOUT;
         if replaces {
             remove_predecessor(&raft, &member, deadline).await?;
         }

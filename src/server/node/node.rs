@@ -19,7 +19,7 @@ use crate::gossip::GossipNode;
 use crate::http::HttpApi;
 use crate::net::links::Links;
 use crate::raft::node::RaftInsight;
-use crate::service::RefusedCallers;
+use crate::service::RejectedClients;
 
 /// How long a stopping node waits for requests in progress.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ pub struct RunningNode {
     pub(super) stop_http: oneshot::Sender<()>,
     pub(super) serving: JoinHandle<io::Result<()>>,
     pub(super) tasks: Vec<AbortHandle>,
-    pub(super) refused_callers: RefusedCallers,
+    pub(super) rejected_clients: RejectedClients,
     /// Keeps other processes away from the data directory.
     pub(super) _starts: StartsFile,
     pub(super) is_joining: bool,
@@ -137,7 +137,7 @@ impl RunningNode {
             let _ = serving.await;
         }
         drop(self.api);
-        self.refused_callers.log();
+        self.rejected_clients.log();
         self.gossip.stop().await;
         // A stuck request may still hold a reference to Raft. The data is durable even without a
         // clean stop.

@@ -12,7 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use super::config::Config;
 use super::identity::{IdentityStore, StoredIdentity};
-use super::seeds::{ANSWER_TIMEOUT, SeedAnswer, SeedQuestion, SeedReply, SeedSurvey, ask, survey};
+use super::seeds::{
+    RESPONSE_TIMEOUT, SeedAnswer, SeedQuestion, SeedReply, SeedSurvey, ask, survey,
+};
 use crate::net::links::{DialError, Links, NodeInfo, running_twice};
 use crate::world::World;
 
@@ -124,7 +126,7 @@ impl SeedCheck {
     }
 
     fn is_me(&self, reply: &SeedReply) -> bool {
-        reply.run == self.links.identity().run
+        reply.incarnation == self.links.identity().incarnation
     }
 
     /// Returns whether a response comes from another process with this node's name and disk id.
@@ -274,8 +276,8 @@ impl SeedCheck {
         if id == self.at_start.node || reply.answer == SeedAnswer::OtherCluster {
             return;
         }
-        if !self.links.probe(id, found, Instant::now() + ANSWER_TIMEOUT).await {
-            self.links.relocate(id, reply.run, found).await;
+        if !self.links.probe(id, found, Instant::now() + RESPONSE_TIMEOUT).await {
+            self.links.relocate(id, reply.incarnation, found).await;
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::net::link::{from_payload, to_payload};
 use crate::net::links::{DialError, Links, NO_ID, Purpose};
 
 /// The time for a dial and a request, which take five round trips with TLS.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that the leader has to dial back and change the membership.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for a DNS lookup. A resolver turns to its second server after five seconds.
@@ -99,7 +99,7 @@ pub fn wrong_cluster_id(wanted: &str, seed: &str) -> String {
 pub struct SeedReply {
     pub name: String,
     /// The incarnation, which identifies a process that has several addresses.
-    pub run: u64,
+    pub incarnation: u64,
     pub version: u16,
     pub answer: SeedAnswer,
 }
@@ -114,9 +114,14 @@ pub async fn ask(
         let mut link = links.dial(NO_ID, address, Purpose::Founding).await?;
         link.writer.send(&to_payload(question)).await?;
         let answer = from_payload(&link.reader.recv().await?)?;
-        Ok(SeedReply { name: link.peer_name, run: link.peer_run, version: link.version, answer })
+        Ok(SeedReply {
+            name: link.peer_name,
+            incarnation: link.peer_incarnation,
+            version: link.version,
+            answer,
+        })
     };
-    let time = if question.join_at.is_some() { JOIN_TIMEOUT } else { ANSWER_TIMEOUT };
+    let time = if question.join_at.is_some() { JOIN_TIMEOUT } else { RESPONSE_TIMEOUT };
     timeout(time, asking).await.unwrap_or_else(|late| Err(DialError::Unreachable(late.into())))
 }
 
@@ -157,7 +162,9 @@ pub async fn survey(
     let mut survey = SeedSurvey::default();
     for (address, result) in results {
         match result {
-            Ok(reply) if survey.nodes.iter().any(|(_, known)| known.run == reply.run) => {}
+            Ok(reply)
+                if survey.nodes.iter().any(|(_, known)| known.incarnation == reply.incarnation) => {
+            }
             Ok(reply) => survey.nodes.push((address.to_string(), reply)),
             Err(_) if families.len() == 1 && !families.contains(&address.is_ipv4()) => {}
             Err(error) => survey.failures.push((address.to_string(), error)),

@@ -16,7 +16,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, timeout};
 
 use super::bootstrap::Newcomer;
-use super::cluster::{Follower, NodeView, follow_budgets, observe_usage, redial_refused};
+use super::cluster::{Follower, NodeView, follow_budgets, observe_usage, redial_rejected};
 use super::config::{Config, leads_to};
 use super::cp_slot::CpSlot;
 use super::flags::{default_name, host_name};
@@ -225,14 +225,14 @@ impl StartingNode {
         let accepting = self.peer_port.streams.clone().lock_owned().await;
         let links = self.open_links(identity);
         links.set_addresses(addresses.clone().into_iter().filter(|(id, _)| *id != identity.node));
-        links.refuse_removed(identity.removed.iter().copied());
+        links.reject_removed(identity.removed.iter().copied());
         links.set_admission_rule(self.store.clone());
         // Peers use such a handshake to see which incarnation runs here, before they admit it.
         let seed_requests = links.accept(Purpose::Founding);
         drop(accepting);
 
         self.spawn(self.store.clone().write_in_background());
-        self.spawn(redial_refused(links.clone(), self.store.clone()));
+        self.spawn(redial_rejected(links.clone(), self.store.clone()));
         let seed_check = SeedCheck::new(
             self.world.clone(),
             links.clone(),
@@ -250,7 +250,7 @@ impl StartingNode {
         let me = NodeIdentity {
             cluster: identity.cluster.clone(),
             node: identity.node,
-            run: self.incarnation,
+            incarnation: self.incarnation,
             policy: self.config.conflicts.as_str().to_owned(),
         };
         let links = Links::new(
@@ -283,7 +283,7 @@ impl StartingNode {
         peers: &ClusterLinks,
     ) -> Result<Arc<NodeView>, NodeError> {
         let raft = RaftConfig {
-            founds: identity.node == 1,
+            may_bootstrap: identity.node == 1,
             cluster_members: identity.members.clone(),
             meter: self.meter.clone(),
             ..raft_config(&self.config, identity.node, &self.world, &self.budget)
@@ -332,8 +332,8 @@ impl StartingNode {
             cp: view.cp.clone(),
             suspension: view.suspension.clone(),
         };
-        let respond = move |name, version, request| seed.clone().answer(name, version, request);
-        self.spawn(newcomers::answer_all(seed_requests, respond));
+        let respond = move |name, version, request| seed.clone().respond(name, version, request);
+        self.spawn(newcomers::respond_to_all(seed_requests, respond));
 
         let (removed, removed_seen) = watch::channel(None);
         let follower = Follower {
@@ -392,8 +392,8 @@ impl StartingNode {
         service: Service,
         removed: watch::Receiver<Option<String>>,
     ) -> RunningNode {
-        let refused_callers = service.refused_callers().clone();
-        self.spawn(refused_callers.clone().summarise());
+        let rejected_clients = service.rejected_clients().clone();
+        self.spawn(rejected_clients.clone().summarise());
 
         let config = self.config;
         let api = http::router(HttpState {
@@ -428,7 +428,7 @@ impl StartingNode {
             stop_http: self.stop_http,
             serving: self.serving,
             tasks: self.tasks,
-            refused_callers,
+            rejected_clients,
             _starts: self.starts_file,
             is_joining: identity.joining,
             removed,
@@ -479,11 +479,11 @@ fn memory_notice(config: &Config) -> Option<String> {
 /// Waits until a node with an empty disk has a cluster, and closes its links.
 async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterRecord {
     let questions = me.links.accept(Purpose::Founding);
-    let answering = me.clone();
+    let responding = me.clone();
     let record = tokio::select! {
         biased;
-        () = newcomers::answer_all(questions, move |_, version, _| {
-            ready(answering.answer(version))
+        () = newcomers::respond_to_all(questions, move |_, version, _| {
+            ready(responding.respond(version))
         }) => pending().await,
         record = me.find_cluster(waiting) => record,
     };

@@ -60,10 +60,10 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
     /// Returns the response from a batch that starts after this call. A request that is cancelled
     /// before its batch starts is skipped.
     pub async fn call(&self, request: Q) -> Result<A, CommandFailure> {
-        let (answer, answered) = oneshot::channel();
+        let (response, responded) = oneshot::channel();
         let overloaded = |_| CommandFailure::NotApplied(FailureReason::Overloaded);
-        self.queue.try_send((request, answer)).map_err(overloaded)?;
-        answered.await.map_err(|_| CommandFailure::Unknown(FailureReason::stopping()))
+        self.queue.try_send((request, response)).map_err(overloaded)?;
+        responded.await.map_err(|_| CommandFailure::Unknown(FailureReason::stopping()))
     }
 }
 
@@ -84,10 +84,10 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
     {
         while let Some(batch) = self.next().await {
             let (requests, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-            let mut answers = Box::pin(execute(requests));
-            match timeout(SLOW_BATCH, &mut answers).await {
-                Ok(answers) => deliver(callers, answers),
-                Err(_) => drop(tokio::spawn(async move { deliver(callers, answers.await) })),
+            let mut responses = Box::pin(execute(requests));
+            match timeout(SLOW_BATCH, &mut responses).await {
+                Ok(responses) => deliver(callers, responses),
+                Err(_) => drop(tokio::spawn(async move { deliver(callers, responses.await) })),
             }
         }
     }
@@ -130,7 +130,7 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
     async fn wait_for_more(&mut self) {
         let now_ms = self.now_ms();
         if let Some(pace) = &mut self.limits.pace {
-            let due_ms = pace.add_call(now_ms);
+            let due_ms = pace.add_request(now_ms);
             if due_ms > now_ms {
                 sleep_until(self.began + Duration::from_millis(due_ms)).await;
             }
@@ -151,10 +151,10 @@ impl<Q: Send + 'static, A: Send + 'static> Collector<Q, A> {
     }
 }
 
-fn deliver<A>(callers: Vec<oneshot::Sender<A>>, answers: Vec<A>) {
-    debug_assert_eq!(callers.len(), answers.len());
-    for (caller, answer) in callers.into_iter().zip(answers) {
-        let _ = caller.send(answer);
+fn deliver<A>(callers: Vec<oneshot::Sender<A>>, responses: Vec<A>) {
+    debug_assert_eq!(callers.len(), responses.len());
+    for (caller, response) in callers.into_iter().zip(responses) {
+        let _ = caller.send(response);
     }
 }
 
@@ -173,10 +173,10 @@ mod tests {
             Collector { calls, limits, left_over: None, last_len: 1, began: Instant::now() };
         let mut waiting = Vec::new();
         for number in [1, 9, 2, 1, 3, 9, 1] {
-            let (answer, answered) = oneshot::channel::<()>();
-            queue.try_send((number, answer)).unwrap();
+            let (response, responded) = oneshot::channel::<()>();
+            queue.try_send((number, response)).unwrap();
             // Requests with the number 9 are cancelled.
-            waiting.extend(Some(answered).filter(|_| number != 9));
+            waiting.extend(Some(responded).filter(|_| number != 9));
         }
         drop(queue);
         let mut batches = Vec::new();
@@ -200,8 +200,8 @@ mod tests {
             tokio::join!(batcher.call(1), batcher.call(2), batcher.call(3))
         };
         tokio::select! {
-            answer = batcher.call(0) => panic!("{answer:?}"),
-            answers = others => assert_eq!(answers, (Ok(2), Ok(4), Ok(6))),
+            response = batcher.call(0) => panic!("{response:?}"),
+            responses = others => assert_eq!(responses, (Ok(2), Ok(4), Ok(6))),
         }
     }
 }

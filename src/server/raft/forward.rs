@@ -1,9 +1,8 @@
 //! Forwards requests from a follower to the leader. There is one connection to each peer, and each
 //! RPC carries the commands or keep-alives of many clients.
 //!
-//! [`RpcError`] says what is known about a request that got no response. A request that was never
-//! written to the connection was definitely not executed. For any other request, only the leader
-//! knows.
+//! [`RpcError`] says what is known about a request that got no response. If it was never written to
+//! the connection, it was definitely not executed. Otherwise its outcome is unknown.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock, Weak};
@@ -23,7 +22,7 @@ use crate::cluster::{ChangeRefusal, MembershipOutcome};
 use crate::net::batch_timer::BatchTimer;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
-use crate::net::rpc::{self, LateAnswer, RpcClient, RpcError, RpcQueue};
+use crate::net::rpc::{self, LateResponse, RpcClient, RpcError, RpcQueue};
 use crate::raft::step::CommandResult;
 use crate::registry::{CommandFailure, KeepAlive};
 
@@ -37,9 +36,9 @@ pub const KEEP_ALIVE_SPACING_MS: u64 = 50;
 pub const IDS_MAX: usize = 10_000;
 /// The timeout of a dial, which takes four round trips with TLS.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The results of a client's batch are no larger than this many results with maximum metadata: 1
-/// MiB of metadata, and about as much for the rest. The response to one RPC therefore stays far
-/// below the frame limit.
+/// Maximum weight of the response to a client's batch, where one unit is the size of a result with
+/// the largest possible metadata. That amounts to 1 MiB of metadata and about as much other data,
+/// so the response to one RPC stays far below the frame limit.
 const BATCH_RESULTS_WEIGHT_MAX: usize = 128;
 /// Maximum total weight of the outstanding results of forwarded batches. The leader closes a
 /// connection with too many unread bytes, which would make the outcome of every request unknown.
@@ -48,12 +47,13 @@ const BATCH_RESULTS_IN_FLIGHT_MAX: usize = 16 * BATCH_RESULTS_WEIGHT_MAX;
 /// A request to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardRequest {
-    /// Applies a step.
+    /// Proposes a step: a command or a batch for one log entry.
     Command { proposal: Proposal },
     /// Asks for the read index: the log index that a node must apply to serve a linearizable read.
     ReadIndex,
-    /// Transfers the leadership to a node, or to the most up-to-date voter if `to` is `None`.
-    /// Membership changes are never forwarded, or one hostile member could remove all others.
+    /// Transfers the leadership to a node, or to the most up-to-date voter if `to` is `None`. There
+    /// is no such request for membership changes, because a compromised member could use it to
+    /// remove all others.
     TransferLead { to: Option<NodeId> },
     /// Keeps leases alive.
     KeepAlive(KeepAlive),
@@ -74,7 +74,7 @@ pub enum ForwardReply {
         leases: Vec<Result<KeepAliveReply, Refusal>>,
         revision: u64,
     },
-    /// The time that a lease has left as of this index, or none if there is no such lease.
+    /// A lease's remaining TTL, or `None` if it does not exist, along with the leader's read index.
     Lease {
         index: u64,
         left_ms: Option<u64>,
@@ -132,13 +132,13 @@ impl ForwardRequest {
 #[derive(Clone)]
 pub struct Forwarder {
     connections: Arc<Connections>,
-    commands: Arc<CallBatcher>,
-    keep_alives: Arc<CallBatcher>,
+    commands: Arc<RequestBatcher>,
+    keep_alives: Arc<RequestBatcher>,
     batch_results: Arc<Semaphore>,
 }
 
 /// Batches requests into RPCs. Each item is a peer, a request and a deadline.
-type CallBatcher = Batcher<(NodeId, ForwardRequest, Instant), Result<ForwardResult, RpcError>>;
+type RequestBatcher = Batcher<(NodeId, ForwardRequest, Instant), Result<ForwardResult, RpcError>>;
 
 struct Connections {
     links: Links,
@@ -222,18 +222,18 @@ impl Connections {
         self: Arc<Self>,
         calls: Vec<(NodeId, ForwardRequest, Instant)>,
     ) -> Vec<Result<ForwardResult, RpcError>> {
-        let mut answers = Vec::with_capacity(calls.len());
+        let mut responses = Vec::with_capacity(calls.len());
         // All requests go to the same peer, except during a leader change.
         for calls in calls.chunk_by(|(one, ..), (other, ..)| one == other) {
             let requests = calls.iter().map(|(_, request, _)| request).collect::<Vec<_>>();
             let until =
                 calls.iter().map(|(.., deadline)| *deadline).max().expect("there is a call");
             match self.ask(calls[0].0, &requests, until).await {
-                Ok(results) => answers.extend(results.into_iter().map(Ok)),
-                Err(silence) => answers.extend(calls.iter().map(|_| Err(silence))),
+                Ok(results) => responses.extend(results.into_iter().map(Ok)),
+                Err(silence) => responses.extend(calls.iter().map(|_| Err(silence))),
             }
         }
-        answers
+        responses
     }
 
     /// Sends one RPC, and returns a result for each request.
@@ -244,11 +244,14 @@ impl Connections {
         deadline: Instant,
     ) -> Result<Vec<ForwardResult>, RpcError> {
         let budget_ms = deadline.saturating_duration_since(Instant::now()).as_millis() as u64;
-        let answer = self.client(peer).ask(encode_requests(budget_ms, requests), deadline).await?;
-        decode_results(&answer).filter(|results| results.len() == requests.len()).ok_or_else(|| {
-            tracing::warn!(peer, "the response to a forwarded request cannot be read");
-            RpcError::Lost
-        })
+        let response =
+            self.client(peer).ask(encode_requests(budget_ms, requests), deadline).await?;
+        decode_results(&response).filter(|results| results.len() == requests.len()).ok_or_else(
+            || {
+                tracing::warn!(peer, "the response to a forwarded request cannot be read");
+                RpcError::Lost
+            },
+        )
     }
 
     fn client(self: &Arc<Self>, peer: NodeId) -> RpcClient {
@@ -286,7 +289,7 @@ async fn run_connection(connections: Weak<Connections>, peer: NodeId, mut reques
         match dialled {
             Ok(Ok(link)) => {
                 requests
-                    .carry(link, LateAnswer::ClosesSilentConnection, move || contacts.heard(peer))
+                    .carry(link, LateResponse::ClosesSilentConnection, move || contacts.heard(peer))
                     .await
             }
             Ok(Err(_)) | Err(_) => requests.give_up(),
@@ -318,8 +321,8 @@ pub fn ids_of(keep: &KeepAlive) -> usize {
     keep.leases.len() + keep.tokens.len()
 }
 
-/// Serves forwarded requests concurrently. `answer` executes one request.
-pub async fn serve<F, A>(links: mpsc::Receiver<Link>, contacts: Arc<Contacts>, answer: F)
+/// Serves forwarded requests concurrently. `respond` executes one request.
+pub async fn serve<F, A>(links: mpsc::Receiver<Link>, contacts: Arc<Contacts>, respond: F)
 where
     F: Fn(ForwardRequest, Instant) -> A + Clone + Send + Sync + 'static,
     A: Future<Output = ForwardResult> + Send + 'static,
@@ -328,7 +331,7 @@ where
         contacts.heard(peer);
         let (budget_ms, requests) = decode_requests(bytes)?;
         let deadline = Instant::now() + Duration::from_millis(budget_ms);
-        let results = join_all(requests.into_iter().map(|request| answer(request, deadline)));
+        let results = join_all(requests.into_iter().map(|request| respond(request, deadline)));
         Some(async move { encode_results(&results.await) })
     };
     rpc::serve(links, serve_one).await;

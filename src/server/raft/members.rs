@@ -258,9 +258,16 @@ impl RaftRegistry {
     async fn ask_versions(&self, roster: &Roster) -> BTreeMap<NodeId, Option<u16>> {
         let ask = async |(id, addr): (NodeId, String)| {
             // Use a new handshake, because the member may have been downgraded since the last one.
-            let answers = id == self.node
+            let responses = id == self.node
                 || self.links.probe(id, &addr, Instant::now() + PROBE_TIMEOUT).await;
-            (id, self.links.node_infos().get(&id).filter(|_| answers).map(|info| info.versions.max))
+            (
+                id,
+                self.links
+                    .node_infos()
+                    .get(&id)
+                    .filter(|_| responses)
+                    .map(|info| info.versions.max),
+            )
         };
         join_all(roster.members().into_iter().map(ask)).await.into_iter().collect()
     }
@@ -443,7 +450,7 @@ fn to_uniform() -> Changes {
 
 // The planning functions below get a roster from a linearizable read.
 
-fn refuse(refusal: ChangeRefusal) -> Plan {
+fn reject(refusal: ChangeRefusal) -> Plan {
     Plan::Answer(Err(refusal))
 }
 
@@ -451,14 +458,14 @@ fn refuse(refusal: ChangeRefusal) -> Plan {
 fn check_member(node: NodeId, roster: &Roster) -> Option<Plan> {
     match roster.address(node) {
         Some(_) => None,
-        None if roster.removed.contains(&node) => Some(refuse(ChangeRefusal::Removed { node })),
-        None => Some(refuse(ChangeRefusal::Unknown { node })),
+        None if roster.removed.contains(&node) => Some(reject(ChangeRefusal::Removed { node })),
+        None => Some(reject(ChangeRefusal::Unknown { node })),
     }
 }
 
 fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) -> Plan {
     let ClusterMember { name, addr, .. } = new;
-    let unfit = |why| refuse(ChangeRefusal::Unfit { why });
+    let unfit = |why| reject(ChangeRefusal::Unfit { why });
     let members = roster.records();
     let version = roster.version();
     if let Some((node, known)) = members.iter().find(|(_, known)| known.name == *name) {
@@ -512,15 +519,15 @@ fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan 
         }));
     }
     if !leader.is_caught_up(node) {
-        return refuse(ChangeRefusal::Behind { node, entries: leader.lag(node) });
+        return reject(ChangeRefusal::Behind { node, entries: leader.lag(node) });
     }
     if let Some(refusal) = quorum_risk(voters.iter().copied().chain([node]), leader) {
-        return refuse(refusal);
+        return reject(refusal);
     }
     if one_more_raises_quorum(voters.len())
         && let Some(down) = voters.iter().find(|voter| !leader.is_reachable(**voter))
     {
-        return refuse(ChangeRefusal::Unfit {
+        return reject(ChangeRefusal::Unfit {
             why: promotion_waits(node, *down, &roster.records()[down].name),
         });
     }
@@ -547,8 +554,8 @@ fn plan_removal(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
         return Plan::TransferLead(successor);
     }
     match quorum_risk(voters.into_iter().filter(|voter| *voter != node), leader) {
-        Some(refusal) => refuse(refusal),
-        None if node == leader.node => refuse(ChangeRefusal::CannotLead { node: None }),
+        Some(refusal) => reject(refusal),
+        None if node == leader.node => reject(ChangeRefusal::CannotLead { node: None }),
         None => Plan::Propose(ChangeMembers::RemoveVoters([node].into()), removed),
     }
 }
@@ -564,7 +571,7 @@ fn plan_transfer(to: Option<NodeId>, roster: &Roster, leader: &RaftRegistry) -> 
         Some(node) => to.filter(|_| roster.voters().contains(&node) && leader.is_caught_up(node)),
         None => leader.best_successor(roster),
     };
-    successor.map_or_else(|| refuse(ChangeRefusal::CannotLead { node: to }), Plan::TransferLead)
+    successor.map_or_else(|| reject(ChangeRefusal::CannotLead { node: to }), Plan::TransferLead)
 }
 
 /// Plans a cluster upgrade. `speaks` has the highest version of each member that responds.
@@ -586,13 +593,13 @@ fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan
                 MembershipOutcome::Version { version, now: true },
             )
         }
-        (Some(_), name) => refuse(ChangeRefusal::Unfit {
+        (Some(_), name) => reject(ChangeRefusal::Unfit {
             why: format!(
                 "node {name} supports no version above {present}: start it with the new release \
                  first"
             ),
         }),
-        (None, name) => refuse(ChangeRefusal::Unfit {
+        (None, name) => reject(ChangeRefusal::Unfit {
             why: format!(
                 "node {name} does not respond: start it with the new release first, or remove it"
             ),

@@ -107,12 +107,12 @@ impl PeerConnection {
         };
         match timeout(time_limit, exchange).await {
             Ok(Ok(RaftResponse::Refused(why))) => Err(failed(why)),
-            Ok(Ok(mut answer)) => {
-                rpc::check_response(&mut answer, self.peer, vote).map(|()| answer).map_err(|why| {
+            Ok(Ok(mut response)) => rpc::check_response(&mut response, self.peer, vote)
+                .map(|()| response)
+                .map_err(|why| {
                     tracing::warn!(peer = self.peer, "a Raft response was rejected: {why}");
                     failed(why)
-                })
-            }
+                }),
             Ok(Err(e)) => {
                 self.link = None;
                 Err(e)
@@ -129,11 +129,11 @@ impl PeerConnection {
         // next RPC opens a new connection.
         link.writer.send(request).await.map_err(failed)?;
         self.outstanding += 1;
-        self.answer().await
+        self.response().await
     }
 
     /// Returns the response to the last request.
-    async fn answer(&mut self) -> Result<RaftResponse, CallError> {
+    async fn response(&mut self) -> Result<RaftResponse, CallError> {
         let Some(Ok(link)) = self.link.as_mut().map(std::sync::Mutex::get_mut) else {
             return Err(failed("the connection is gone"));
         };
@@ -143,7 +143,7 @@ impl PeerConnection {
                 received = link.reader.recv() => received.map_err(failed)?,
                 // A peer that loses power does not close its connections, and the timeouts are
                 // long.
-                () = self.contacts.restarted(self.peer, link.peer_run) => {
+                () = self.contacts.restarted(self.peer, link.peer_incarnation) => {
                     return Err(failed("the peer has restarted"));
                 }
             };
@@ -183,7 +183,7 @@ impl PeerConnection {
     }
 
     fn use_link(&mut self, link: Link) {
-        self.contacts.note_incarnation(self.peer, link.peer_run);
+        self.contacts.note_incarnation(self.peer, link.peer_incarnation);
         // The peer may have been downgraded to a release that would never update its last report.
         if link.version < ROOM_SINCE_VERSION {
             self.contacts.heard_room(self.peer, DiskRoom::UNLIMITED);
@@ -451,7 +451,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             RaftResponse::Append(AppendEntriesResponse::Conflict) if was_acknowledged => {
                 self.connection
                     .links
-                    .refuse(self.connection.peer, &older_copy(self.connection.peer));
+                    .reject(self.connection.peer, &older_copy(self.connection.peer));
                 Err(failed("the peer has lost log entries that it acknowledged".to_owned()))
             }
             RaftResponse::Append(response) => {

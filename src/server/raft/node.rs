@@ -54,7 +54,7 @@ pub struct RaftConfig {
     pub cluster_members: BTreeMap<NodeId, ClusterMember>,
     /// True if this node bootstraps the cluster by writing the initial membership to an empty log.
     /// The other nodes wait for it.
-    pub founds: bool,
+    pub may_bootstrap: bool,
     /// The time after which a voter that is down is replaced by a waiting learner.
     pub remove_dead_after: Option<Duration>,
     /// Directory of `raft/`, `snap/` and the file that names their owner.
@@ -89,7 +89,7 @@ impl RaftConfig {
         Self {
             node,
             // Only one node bootstraps, because simultaneous candidates would split the vote.
-            founds: cluster_members.keys().next() == Some(&node),
+            may_bootstrap: cluster_members.keys().next() == Some(&node),
             remove_dead_after: None,
             cluster_members: cluster_members
                 .into_iter()

@@ -44,19 +44,19 @@ pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
 
 /// Proposes one log entry, and waits until it is applied.
 async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepResult {
-    let refused = |reason| match reason {
+    let rejected = |reason| match reason {
         // The majority has only just stopped responding and may be back soon, so allow a retry.
         ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
         reason => not_appended(reason),
     };
     // Without this check, openraft would keep appending for seconds, with unknown outcomes.
     if !leadership.has_majority() {
-        return Err(refused(ForwardReason::LeaseExpired));
+        return Err(rejected(ForwardReason::LeaseExpired));
     }
     match raft.client_write(step).await {
         Ok(response) => Ok(response.data),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-            Err(refused(forward.reason))
+            Err(rejected(forward.reason))
         }
         // The entry was discarded here although another leader may still have it, or this node is
         // stopping. The outcome is unknown, which is not a bug.

@@ -113,12 +113,12 @@ impl ReadContext {
                     &ForwardRequest::ReadIndex,
                     Instant::now() + self.timing.election_limit(),
                 );
-                let answer = tokio::select! {
+                let response = tokio::select! {
                     biased;
-                    answer = asking => answer,
+                    response = asking => response,
                     () = self.leader_lost(leadership) => Err(RpcError::Lost),
                 };
-                match answer {
+                match response {
                     Ok(Ok(ForwardReply::Index(index))) => index,
                     Ok(Ok(_)) => return Err(unexpected_reply().into()),
                     Ok(Err(failure)) => return Err(failure.into()),

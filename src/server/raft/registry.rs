@@ -1,5 +1,5 @@
-//! The interface of the `cp` registry. Each request is routed to the node that can serve it, and
-//! each failure says whether the command may have been applied (protocol C3).
+//! Implements the `Registry` trait for `cp`. Each request is routed to the node that can serve it,
+//! and each failure says whether the command may have been applied (protocol C3).
 //!
 //! The futures of rare paths are boxed. A future is as large as its largest path, and each request
 //! would have to allocate and copy that much.
@@ -48,9 +48,9 @@ use crate::world::World;
 const COMMANDS_MAX: usize = 16 * 1024;
 const COMMAND_UNIT: usize = 4 * 1024;
 
-/// Maximum number of times that a request is forwarded to a node that is no longer the leader.
-/// Retries are needed because other nodes may learn of a new leader sooner, and because a leader
-/// that is being removed first transfers the leadership.
+/// A forwarded request fails after this many "not leader" responses. Several can occur in a row,
+/// because this node may be late to learn of a new leader, and because a leader that is being
+/// removed first transfers the leadership.
 const FORWARDS_MAX: u32 = 10;
 /// The pause after the first forwarding attempt. Later pauses grow linearly.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -79,7 +79,8 @@ pub struct RaftRegistry {
     pub(super) commands: Semaphore,
     pub(super) budget: Budget,
     pub(super) disk: DiskBudget,
-    /// The disk capacity of a quorum as of the last heartbeat, if a quorum has working disks.
+    /// The commands that a quorum has disk space for, as of the last heartbeat (protocol S4).
+    /// `None` if no quorum has working disks.
     pub(super) quorum_room: std::sync::Mutex<Option<DiskRoom>>,
     pub(super) flaws: FlawSet,
     pub(super) watches: WatchSource,
@@ -94,7 +95,7 @@ impl RaftRegistry {
         Semaphore::new(COMMANDS_MAX)
     }
 
-    /// Stamps an action with this node and its time.
+    /// Turns an action into a command by adding this node's id and wall-clock time.
     pub(crate) fn command(&self, action: Action) -> Command {
         Command { action, node: self.node, at: UnixMillis(self.world.clock.wall_ms()) }
     }
@@ -164,8 +165,8 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns a new lease id, which is decimal like all numbers in this mode. It is random, so
-    /// that two nodes do not choose the same id.
+    /// Returns a new lease id: a decimal number that is random, so that two nodes do not choose the
+    /// same one.
     fn new_lease_id(&self) -> LeaseId {
         self.world.random().to_string().parse().expect("digits make an id")
     }
@@ -193,8 +194,8 @@ impl RaftRegistry {
         self.view.now().table.renewable(lease, None).is_ok_and(|facts| facts.is_long())
     }
 
-    /// Waits until all entries are released of a lease that was revoked or expired at or before
-    /// this revision (protocol C5). Returns the table's revision at that point.
+    /// Waits until this node has applied `revision`, by which the lease had ended, and has deleted
+    /// all of the lease's entries (protocol C5). Returns the table's revision at that point.
     async fn wait_until_released(
         &self,
         lease: &LeaseId,
@@ -239,8 +240,9 @@ impl RaftRegistry {
         }
     }
 
-    /// Returns the revision after which a watch continues. A watcher of one name has missed nothing
-    /// while the entry is unchanged, even if the history no longer goes back so far.
+    /// Returns the revision after which a watch resumes, which is normally `revision`. If that has
+    /// been compacted, a watch of a single unchanged name can skip to the current revision, because
+    /// it has missed nothing.
     fn bridge_gap(&self, revision: u64, filter: &Filter) -> u64 {
         let table = &self.view.now().table;
         let entry = filter.only_name().and_then(|name| table.name(name));
@@ -276,7 +278,7 @@ impl RaftRegistry {
         self.wait_for_revision(position, deadline).await.map(Some).map_err(WatchFailure::Failed)
     }
 
-    /// Waits until this node has applied the revision of a position, and returns its number.
+    /// Waits until this node has applied a position's revision, and returns that revision.
     async fn wait_for_revision(
         &self,
         position: &Position,
@@ -409,17 +411,17 @@ impl Registry for RaftRegistry {
         actions: Vec<Action>,
         call: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
-        let refused =
+        let rejected =
             |why: &str| CommandFailure::NotApplied(FailureReason::Internal(why.to_owned()));
         let count = actions.len();
         if count > BATCH_LEN_MAX {
-            return Err(refused("the batch has more commands than the limit allows"));
+            return Err(rejected("the batch has more commands than the limit allows"));
         }
         if actions
             .iter()
             .any(|a| matches!(a, Action::CreateLease { .. } | Action::RevokeLease { .. }))
         {
-            return Err(refused("a batch cannot create or revoke a lease"));
+            return Err(rejected("a batch cannot create or revoke a lease"));
         }
         let at = UnixMillis(self.world.clock.wall_ms());
         let is_bound = actions.iter().any(|action| action.lease_bound_to().is_some());
@@ -430,7 +432,7 @@ impl Registry for RaftRegistry {
             _ => Step::Batch(commands),
         };
         let Some(proposal) = Proposal::encode(&step) else {
-            return Err(refused("the batch is too long for the log: send it in parts"));
+            return Err(rejected("the batch is too long for the log: send it in parts"));
         };
         let applied = self.execute_step(proposal, call).await?;
         match applied.last().map(|last| last.revision) {
@@ -482,7 +484,8 @@ impl Registry for RaftRegistry {
         wants: &dyn Fn(&Name) -> bool,
     ) -> Option<HistoryCheck> {
         let table = &self.view.now().table;
-        // The entries of a large lease vanish from queries before their events exist (protocol C5).
+        // While a large lease is being deleted, reads already omit entries whose events are not in
+        // the history yet (protocol C5).
         if !table.ending().is_empty() {
             return None;
         }
@@ -578,7 +581,7 @@ impl RaftRegistry {
     ) -> Result<ForwardResult, RpcError> {
         let asking = async {
             match target {
-                KnownLeader::ThisNode => Ok(self.answer(request.clone(), deadline).await),
+                KnownLeader::ThisNode => Ok(self.respond(request.clone(), deadline).await),
                 KnownLeader::Other(leader) => self.forwarder.ask(leader, request, deadline).await,
                 KnownLeader::Nobody => Err(RpcError::NotSent),
             }
@@ -599,12 +602,12 @@ impl RaftRegistry {
         };
         tokio::select! {
             biased;
-            answer = asking => answer,
+            response = asking => response,
             () = replaced => Err(RpcError::Lost),
         }
     }
 
-    /// Executes a step, and returns the result of each of its commands.
+    /// Executes a command or a batch, and returns the result of each command.
     async fn execute_step(
         &self,
         proposal: Proposal,
@@ -618,7 +621,7 @@ impl RaftRegistry {
     }
 
     /// Executes a request at this node, which is expected to be the leader.
-    async fn answer(&self, request: ForwardRequest, deadline: Instant) -> ForwardResult {
+    async fn respond(&self, request: ForwardRequest, deadline: Instant) -> ForwardResult {
         if self.leadership.leader() != KnownLeader::ThisNode {
             return Err(NOT_LEADER);
         }
@@ -651,15 +654,15 @@ impl RaftRegistry {
     }
 
     /// Executes a request that a peer has forwarded. It is not forwarded again.
-    pub(super) async fn answer_peer(
+    pub(super) async fn respond_to_peer(
         &self,
         request: ForwardRequest,
         deadline: Instant,
     ) -> ForwardResult {
         let _permit = match &request {
             ForwardRequest::Command { proposal } => {
-                let refused = |why| CommandFailure::NotApplied(FailureReason::Internal(why));
-                proposal.check_forwarded().map_err(refused)?;
+                let rejected = |why| CommandFailure::NotApplied(FailureReason::Internal(why));
+                proposal.check_forwarded().map_err(rejected)?;
                 Some(self.admit(proposal.bytes().len())?)
             }
             ForwardRequest::KeepAlive(_) => Some(self.admit(0)?),
@@ -667,7 +670,7 @@ impl RaftRegistry {
             | ForwardRequest::ReadIndex
             | ForwardRequest::Lease(_) => None,
         };
-        self.answer(request, deadline).await
+        self.respond(request, deadline).await
     }
 }
 

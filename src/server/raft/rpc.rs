@@ -62,7 +62,7 @@ impl RpcServer {
     }
 
     async fn serve_until_closed(self, link: Link) {
-        let peer = PeerProcess { node: link.peer, incarnation: link.peer_run };
+        let peer = PeerProcess { node: link.peer, incarnation: link.peer_incarnation };
         self.serve_link(link).await;
         if self.contacts.leader().is_some_and(|leader| leader.node == peer.node) {
             self.elector.leader_disconnected(peer);
@@ -91,12 +91,12 @@ impl RpcServer {
                 Ok(()) if self.lacks_committed(&request, own) => {
                     return self
                         .links
-                        .refuse(link.peer, &lost_writes(link.peer, self.links.identity().node));
+                        .reject(link.peer, &lost_writes(link.peer, self.links.identity().node));
                 }
                 // The leader reads no response before it has sent all pieces, but it notices when
                 // the connection closes.
                 Ok(()) if self.lacks_room_for_snapshot(&request).await => return,
-                Ok(()) => self.answer(request, &mut incoming).await,
+                Ok(()) => self.respond(request, &mut incoming).await,
                 Err(why) => {
                     tracing::warn!(peer = link.peer, "a Raft message was rejected: {why}");
                     Some(RaftResponse::Refused(why))
@@ -155,7 +155,7 @@ impl RpcServer {
     }
 
     /// Handles a request. Returns `None` if no response is due yet, as in the middle of a snapshot.
-    async fn answer(
+    async fn respond(
         &self,
         request: RaftRequest,
         incoming: &mut Option<IncomingSnapshot>,
@@ -242,9 +242,10 @@ impl RpcServer {
             self.contacts.set_report(report);
             // If the disk hangs, heartbeats would pile up in openraft's queue.
             if self.log.stall() < self.timing.election_max
-                && let Ok(answer) = timeout(HEARTBEAT_WAIT, self.raft.append_entries(request)).await
+                && let Ok(response) =
+                    timeout(HEARTBEAT_WAIT, self.raft.append_entries(request)).await
             {
-                return answer
+                return response
                     .map_or_else(|e| RaftResponse::Refused(e.to_string()), RaftResponse::Append);
             }
         }
@@ -369,8 +370,8 @@ pub fn check_response(
 ) -> Result<(), String> {
     let vote = match response {
         RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => vote,
-        RaftResponse::Vote(answer) => &mut answer.vote,
-        RaftResponse::Snapshot(answer) => &mut answer.vote,
+        RaftResponse::Vote(reply) => &mut reply.vote,
+        RaftResponse::Snapshot(reply) => &mut reply.vote,
         RaftResponse::WithRoom(_, response) => return check_response(response, peer, sent),
         RaftResponse::Append(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict)
         // The decoder never produces this response.

@@ -58,7 +58,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     let (log, closed, snapshots) = open(&config, &links, disk_fault.clone()).await?;
     log.sync_times().record_in(config.meter.log_syncs.clone());
     let snapshots_closed = snapshots.when_closed();
-    let bootstraps = config.founds && log.is_pristine();
+    let bootstraps = config.may_bootstrap && log.is_pristine();
 
     let consensus = start_consensus(&config, &links, log, &snapshots).await?;
     let slow_followers = consensus.slow_followers.clone();
@@ -267,7 +267,7 @@ fn serve_peers(
     let responder = registry.clone();
     let respond = move |request, deadline| {
         let registry = responder.clone();
-        async move { registry.answer_peer(request, deadline).await }
+        async move { registry.respond_to_peer(request, deadline).await }
     };
 
     let mut tasks = incoming.map(|links| spawn(server.clone().serve(links))).to_vec();

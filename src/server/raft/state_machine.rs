@@ -189,7 +189,7 @@ impl StateMachine {
             let gone = |_| io::Error::other("the Raft log is closed");
             durable.wait_for(|next| *next > last).await.map_err(gone)?;
         }
-        let mut answers = Vec::with_capacity(batch.len());
+        let mut responses = Vec::with_capacity(batch.len());
         let mut events = Events::default();
         let mut memberships = Vec::new();
         let apply_all = || {
@@ -198,7 +198,7 @@ impl StateMachine {
                 if let EntryPayload::Membership(membership) = entry.payload {
                     memberships.push(StoredMembership::new(Some(entry.log_id), membership));
                 }
-                answers.extend(responder.map(|responder| (responder, results)));
+                responses.extend(responder.map(|responder| (responder, results)));
             }
             Ok(())
         };
@@ -214,7 +214,7 @@ impl StateMachine {
         self.events.append(events.change_sets);
         self.events.publish();
         self.leases.apply(&events.leases);
-        answers.into_iter().for_each(|(responder, results)| responder.send(results));
+        responses.into_iter().for_each(|(responder, results)| responder.send(results));
         Ok(())
     }
 

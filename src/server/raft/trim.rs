@@ -22,12 +22,13 @@ use crate::flaws::{FlawSet, injected};
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// How often the log is checked while writes wait for a purge.
 const PURGE_POLL_PERIOD: Duration = Duration::from_millis(20);
-/// Shortest time between two snapshots, unless the log is too long.
+/// Minimum time between two snapshots, unless the log exceeds its size limit.
 const SNAPSHOT_PERIOD_MIN: Duration = Duration::from_secs(10);
-/// Bytes of log after which a snapshot is due. A restart applies this much in about a second.
+/// A snapshot is due when the log has grown by this many bytes since the last one. A restart
+/// replays this much in about a second.
 const UNCOVERED_BYTES: u64 = 8 * 1024 * 1024;
-/// A snapshot may be this many times as long as the log since the last one. With a higher value,
-/// a restart applies less log, but snapshots of a large table dominate the bytes that are written.
+/// A due snapshot is postponed until the log has grown by the last snapshot's size divided by this
+/// number. A higher value shortens the replay after a restart, but increases write amplification.
 const SNAPSHOT_SHARE: u64 = 2;
 
 /// Decides which followers get a snapshot instead of log entries.
@@ -43,13 +44,14 @@ pub struct SlowFollowers {
 }
 
 impl SlowFollowers {
-    /// Returns whether a follower with this last entry needs entries that are not sent any more.
+    /// Returns whether a follower whose log ends at `last` is too far behind to be sent entries.
     pub fn includes(&self, last: Option<LogId>) -> bool {
         last.map_or(0, |last| last.index() + 1) < *self.send_from.borrow()
     }
 
-    /// Waits until a purge gives up on a follower with this last entry. A request to that follower
-    /// would otherwise delay the purge, and with it all writes, for as long as its disk hangs.
+    /// Waits until a follower whose log ends at `last` is too far behind to be sent entries. The
+    /// caller then cancels its request, which would otherwise block the purge, and with it all
+    /// writes, for as long as the follower's disk hangs.
     pub async fn give_up_on(&self, last: Option<LogId>) {
         let mut changes = self.send_from.subscribe();
         while changes.changed().await.is_ok() && !self.includes(last) {}
@@ -70,7 +72,7 @@ pub struct Trimmer {
     pub raft: Raft,
     pub log: LogStore,
     pub snapshots: Arc<SnapshotStore>,
-    /// Number of entries after which a snapshot is due, however short they are.
+    /// Number of new log entries after which a snapshot is due, regardless of their size.
     pub snapshot_every: u64,
     /// The number of entries that are kept although a snapshot covers them, subject to `bytes_max`.
     pub entries_kept: u64,
@@ -88,7 +90,8 @@ impl Trimmer {
     pub async fn run(self) {
         let began = Instant::now();
         let mut ticks = interval(CHECK_PERIOD);
-        // A pending purge: its index, and the bytes written and the time when it was requested.
+        // A pending purge: (index, total bytes written at its request, time of its request). Slow
+        // followers have a grace period, until another `bytes_max` bytes are written.
         let mut overdue: Option<(u64, u64, Instant)> = None;
         let mut snapshots = 0;
         let mut next_snapshot = began;
@@ -96,7 +99,7 @@ impl Trimmer {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
-                // Between two ticks a fast writer would fill a small disk.
+                // Also wake on growth, or a fast writer could fill a small disk between two ticks.
                 () = self.log.grown() => {}
                 () = sleep(PURGE_POLL_PERIOD), if self.disk.state().awaits_purge => {}
                 Ok(()) = last_in_snapshot.changed() => {}
@@ -150,11 +153,12 @@ impl Trimmer {
         }
     }
 
-    /// Purges all that the snapshot covers, unless this node leads.
+    /// Restarts a stuck purge on a node that is no longer the leader, up to the snapshot's index.
     ///
-    /// A leader postpones a purge while it sends the entries. If it steps down meanwhile, openraft
-    /// neither resumes that purge nor accepts the same request again, and a log at its limit would
-    /// never take another entry. openraft does accept an index beyond the snapshot, and lowers it.
+    /// A leader postpones a purge while it replicates the entries. If it steps down meanwhile,
+    /// openraft neither resumes that purge nor accepts the same index again, so a full log would
+    /// stay full. As a workaround, request an index beyond the snapshot, which openraft accepts and
+    /// clamps.
     async fn resume_purge(&self, covered: u64) {
         let leads = self.raft.server_metrics().borrow_watched().state.is_leader();
         if !leads && !self.log.is_purged(covered) {
@@ -178,8 +182,8 @@ impl Trimmer {
         };
         let room = usage.room(data);
         let log_limit = usage.log_limit(data);
-        // Block writes only for a purge that is possible now. Committing the unapplied entries may
-        // require appending further entries.
+        // Block writes only if the entries to purge are already applied. Otherwise this could
+        // deadlock, because committing them may require appending further entries.
         let can_purge = |upto| room.fits_snapshot() && upto < state.next_index();
         let awaits_purge = self.log.purge_point(log_limit).is_some_and(can_purge);
         self.log.set_full(room == DiskRoom::Full);
@@ -194,7 +198,7 @@ impl Trimmer {
         let covered = next(metrics.snapshot);
         let applied = next(metrics.last_applied);
         let bytes = self.log.bytes_from(covered).unwrap_or(0);
-        // The last piece may be nearly empty.
+        // The size counts whole pieces of the snapshot, but the last may be nearly empty.
         let snapshot_bytes = self.snapshots.size().saturating_sub(PIECE_LEN_MAX as u64);
         let is_long =
             applied.saturating_sub(covered) >= self.snapshot_every || bytes >= UNCOVERED_BYTES;

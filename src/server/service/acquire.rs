@@ -11,8 +11,8 @@ use quorate_api::{
 use tokio::time::{Instant, timeout_at};
 
 use super::Service;
-use super::calls::{CommandResult, WriteOptions};
 use super::principal::{Forbidden, Principal};
+use super::requests::{CommandResult, WriteOptions};
 use crate::registry::{CommandFailure, CommandOptions, QueryFailure, QueryOptions};
 
 const TOO_LATE: CommandFailure = CommandFailure::NotApplied(FailureReason::Timeout);

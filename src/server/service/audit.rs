@@ -26,11 +26,11 @@ pub const AUDIT_WRITES: &str = "audit::writes";
 /// The minimum interval between two summaries of rejected requests.
 const SUMMARY_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of clients in one summary, because an attacker can use many addresses.
-const CALLERS_MAX: usize = 20;
+const CLIENTS_MAX: usize = 20;
 
 /// A request in progress. It is logged on drop, so that it is recorded even if the client
 /// disconnects.
-pub struct AuditedCall<'a> {
+pub struct AuditedRequest<'a> {
     caller: &'a Principal,
     call: &'static str,
     target: String,
@@ -39,7 +39,7 @@ pub struct AuditedCall<'a> {
     result: String,
 }
 
-impl<'a> AuditedCall<'a> {
+impl<'a> AuditedRequest<'a> {
     /// Starts the audit record of an admin request.
     pub fn of_admin(caller: &'a Principal, call: &'static str, target: impl Display) -> Self {
         Self {
@@ -142,7 +142,7 @@ pub fn result_of(failure: &CommandFailure) -> &'static str {
     }
 }
 
-impl Drop for AuditedCall<'_> {
+impl Drop for AuditedRequest<'_> {
     fn drop(&mut self) {
         let name = self.caller.name();
         let address = self.caller.address().map(tracing::field::display);
@@ -163,28 +163,28 @@ impl Drop for AuditedCall<'_> {
 /// The clients whose access token was missing, unknown or insufficient since the last summary.
 /// Clones share this state.
 #[derive(Clone, Default)]
-pub struct RefusedCallers {
-    counts: Arc<Mutex<BTreeMap<RefusedCaller, u64>>>,
+pub struct RejectedClients {
+    counts: Arc<Mutex<BTreeMap<RejectedClient, u64>>>,
     added: Arc<Notify>,
 }
 
 /// The default stands for all clients that did not fit into a summary.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
-struct RefusedCaller {
+struct RejectedClient {
     address: Option<IpAddr>,
     /// `None` if the client presented no valid access token.
     credential: Option<String>,
 }
 
-impl RefusedCallers {
+impl RejectedClients {
     pub fn add(&self, caller: &Principal) {
-        let caller = RefusedCaller {
+        let caller = RejectedClient {
             address: caller.address(),
             credential: caller.name().map(String::from),
         };
         let mut counts = self.counts.lock().expect("no panic while held");
-        let has_room = counts.len() < CALLERS_MAX || counts.contains_key(&caller);
-        *counts.entry(if has_room { caller } else { RefusedCaller::default() }).or_default() += 1;
+        let has_room = counts.len() < CLIENTS_MAX || counts.contains_key(&caller);
+        *counts.entry(if has_room { caller } else { RejectedClient::default() }).or_default() += 1;
         self.added.notify_one();
     }
 
@@ -201,7 +201,7 @@ impl RefusedCallers {
     /// Logs the rejections since the last summary.
     pub fn log(&self) {
         let counts = std::mem::take(&mut *self.counts.lock().expect("no panic while held"));
-        for (RefusedCaller { address, credential }, calls) in counts {
+        for (RejectedClient { address, credential }, calls) in counts {
             let why = match (address, &credential) {
                 (None, None) => "rejected requests from other clients",
                 (_, None) => "rejected requests without a valid access token",

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId};
 use tokio::time::Instant;
 
-use super::audit::{AuditedCall, result_of};
+use super::audit::{AuditedRequest, result_of};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
 use crate::cluster::{Backup, ChangeRefusal, MembershipChange, MembershipOutcome};
@@ -35,13 +35,13 @@ impl Service {
 
     /// Returns the reason if a majority of the peers rejects this node. Like [`Service::ready`],
     /// this needs no authentication.
-    pub fn refused_by_peers(&self) -> Option<String> {
+    pub fn rejected_by_peers(&self) -> Option<String> {
         self.backends.cluster.refused()
     }
 
     /// Returns the reason if this node and some member reject each other. This needs no
     /// authentication.
-    pub fn any_refusal(&self) -> Option<String> {
+    pub fn any_rejection(&self) -> Option<String> {
         self.backends.cluster.status().nodes.into_iter().find_map(|node| node.refused)
     }
 
@@ -73,7 +73,7 @@ impl Service {
             MembershipChange::Lead { node } => ("transfer", *node),
             MembershipChange::Upgrade => ("upgrade", None),
         };
-        let audited = AuditedCall::of_admin(
+        let audited = AuditedRequest::of_admin(
             caller,
             call,
             node.map_or("cluster".to_owned(), |id| self.describe(id)),
@@ -101,7 +101,7 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<u64, FailureReason>, Forbidden> {
         caller.check_admin()?;
-        let audited = AuditedCall::of_admin(caller, "snapshot", "this node");
+        let audited = AuditedRequest::of_admin(caller, "snapshot", "this node");
         let result = by_deadline(
             deadline,
             FailureReason::Timeout,
@@ -118,7 +118,7 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<Backup, FailureReason>, Forbidden> {
         caller.check_admin()?;
-        let audited = AuditedCall::of_admin(caller, "backup", "cp");
+        let audited = AuditedRequest::of_admin(caller, "backup", "cp");
         let result =
             by_deadline(deadline, FailureReason::Timeout, self.backends.cluster.backup(deadline))
                 .await;
@@ -183,7 +183,7 @@ impl Service {
     /// Replaces the injected faults. Returns false if the node was started without fault injection.
     pub fn set_faults(&self, caller: &Principal, faults: Faults) -> Result<bool, Forbidden> {
         caller.check_admin()?;
-        let audited = AuditedCall::of_admin(caller, "set faults", "this node");
+        let audited = AuditedRequest::of_admin(caller, "set faults", "this node");
         let is_set = self.backends.cluster.set_faults(faults);
         audited.end(if is_set { "done" } else { "refused" });
         Ok(is_set)

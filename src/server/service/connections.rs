@@ -290,7 +290,7 @@ impl ConnectionTicket {
         let mut tables = self.all.tables();
         if place.party.is_none() && tables.admitted.len() >= tables.limits.admitted {
             let Some(victim) = tables.admitted.victim_for(&party, place.bytes) else {
-                self.all.meter.connections_refused.inc();
+                self.all.meter.connections_rejected.inc();
                 return false;
             };
             self.all.evict(&mut tables.admitted, victim);

@@ -8,9 +8,9 @@ use quorate_api::{
     Group, Holder, Mode, Outcome, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, Reply,
 };
 
-use super::audit::AuditedCall;
-use super::calls::WriteOptions;
+use super::audit::AuditedRequest;
 use super::principal::{Forbidden, Principal};
+use super::requests::WriteOptions;
 use super::{Service, by_deadline};
 use crate::registry::{CommandFailure, QueryFailure, QueryOptions, Registry};
 
@@ -63,7 +63,7 @@ impl Service {
             return Ok(Ok(Reply { value: count(leased, next), revision, provenance }));
         }
 
-        let audited = AuditedCall::of_deletion(caller, mode, request, actions.len());
+        let audited = AuditedRequest::of_deletion(caller, mode, request, actions.len());
         let result = self.batch(caller, mode, actions, options).await?.map(|reply| {
             let deleted = reply
                 .value

@@ -9,7 +9,7 @@
 //! - [`credentials`]: credentials and their access tokens
 //! - [`connections`]: the connections and streams that clients hold
 //! - [`audit`]: the log of who did what
-//! - [`calls`]: commands, queries, keep-alives, watches and messages
+//! - [`requests`]: commands, queries, keep-alives, watches and messages
 //! - [`acquire`]: a name or membership together with a new lease
 //! - [`changed`]: the change check
 //! - [`deletion`]: deletion by prefix
@@ -19,13 +19,13 @@
 
 mod acquire;
 mod audit;
-mod calls;
 mod changed;
 mod cluster;
 mod connections;
 mod credentials;
 mod deletion;
 mod principal;
+mod requests;
 mod tenants;
 mod visibility;
 
@@ -35,11 +35,11 @@ use std::time::Duration;
 use quorate_api::Mode;
 use tokio::time::{Instant, sleep_until};
 
-pub use self::audit::{AUDIT, AUDIT_WRITES, RefusedCallers};
-pub use self::calls::WriteOptions;
+pub use self::audit::{AUDIT, AUDIT_WRITES, RejectedClients};
 pub use self::connections::{ConnectionTicket, OpenConnections, StreamTicket};
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
 pub use self::principal::{Forbidden, Principal, Rights, Usage};
+pub use self::requests::WriteOptions;
 pub use self::visibility::VisibleWatch;
 use crate::cluster::Cluster;
 use crate::messages::Messaging;
@@ -65,7 +65,7 @@ pub struct Backends {
 pub struct Service {
     backends: Backends,
     credentials: Option<CurrentCredentials>,
-    refused: RefusedCallers,
+    rejected: RejectedClients,
     connections: Arc<OpenConnections>,
 }
 
@@ -73,7 +73,7 @@ impl Service {
     /// Returns a service without credentials, at which anybody may do everything.
     pub fn new(backends: Backends) -> Self {
         let connections = OpenConnections::new(backends.meter.clone());
-        Self { backends, credentials: None, refused: RefusedCallers::default(), connections }
+        Self { backends, credentials: None, rejected: RejectedClients::default(), connections }
     }
 
     /// Takes over the connections that the node has accepted while it was starting.
@@ -110,8 +110,8 @@ impl Service {
         Revocation { credentials: self.credentials.clone(), caller: caller.clone() }
     }
 
-    pub fn refused_callers(&self) -> &RefusedCallers {
-        &self.refused
+    pub fn rejected_clients(&self) -> &RejectedClients {
+        &self.rejected
     }
 
     pub fn meter(&self) -> &Meter {

@@ -7,7 +7,7 @@ use quorate_api::{
 };
 use tokio::time::Instant;
 
-use super::audit::{AuditedCall, result_of};
+use super::audit::{AuditedRequest, result_of};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions, Registry};
@@ -48,8 +48,11 @@ impl Service {
         deadline: Instant,
     ) -> Result<Result<Reply<RevokedLeasesBody>, CommandFailure>, Forbidden> {
         caller.check_admin_for("revoke all leases of a credential")?;
-        let audited =
-            AuditedCall::of_admin(caller, "revoke all", format!("{mode} leases of {credential}"));
+        let audited = AuditedRequest::of_admin(
+            caller,
+            "revoke all",
+            format!("{mode} leases of {credential}"),
+        );
         let page = Page { after, limit: REVOKE_LEN_MAX, ..Page::default() };
         let revoking = revoke_page(self.registry(mode), credential, page, deadline);
         let result =

@@ -60,8 +60,12 @@ impl Node {
 type Members = BTreeMap<NodeId, String>;
 
 async fn links(node: NodeId, at: &str) -> std::io::Result<Links> {
-    let me =
-        NodeIdentity { cluster: "test".into(), node, run: rand::random(), policy: "oldest".into() };
+    let me = NodeIdentity {
+        cluster: "test".into(),
+        node,
+        incarnation: rand::random(),
+        policy: "oldest".into(),
+    };
     Links::bind(test_world().network, me, at.parse().unwrap(), FaultTable::new(node)).await
 }
 
@@ -267,7 +271,7 @@ async fn a_message_is_not_sent_if_the_lookup_of_its_receivers_fails() {
     let name = Recipient::Name("n".parse().unwrap());
     nodes[0].execute(register("n", "a")).await;
     let mut inbox = nodes[0].router.open(Mode::Cp, "a");
-    nodes[0].registry.cut_off.store(true, Ordering::Relaxed);
+    nodes[0].registry.isolated.store(true, Ordering::Relaxed);
     let sent = nodes[0].router.send(Mode::Cp, name, "1".into(), Instant::now() + SOON).await;
     assert_eq!(sent, Err(CommandFailure::NotApplied(FailureReason::NoQuorum)));
     assert!(is_silent(&mut inbox).await);

@@ -26,7 +26,7 @@ pub struct Reference {
     table: Mutex<Table>,
     feed: Feed<ChangeSet>,
     /// Whether it rejects all queries, like a node without a majority.
-    pub cut_off: AtomicBool,
+    pub isolated: AtomicBool,
 }
 
 impl Default for Reference {
@@ -34,7 +34,7 @@ impl Default for Reference {
         Self {
             table: Mutex::default(),
             feed: Feed::new(1, HISTORY_LEN),
-            cut_off: AtomicBool::new(false),
+            isolated: AtomicBool::new(false),
         }
     }
 }
@@ -99,7 +99,7 @@ impl Registry for Reference {
         query: Query,
         call: &QueryOptions,
     ) -> Result<Reply<Answer>, QueryFailure> {
-        if self.cut_off.load(Ordering::Relaxed) {
+        if self.isolated.load(Ordering::Relaxed) {
             return Err(QueryFailure(FailureReason::NoQuorum));
         }
         let table = self.table();

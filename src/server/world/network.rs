@@ -21,7 +21,7 @@ pub type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
     /// Listens for HTTP clients. Port 0 picks a free port.
-    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn CallerListener>>;
+    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn ClientListener>>;
     /// Listens for peers. Port 0 picks a free port.
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress>;
     /// Returns the addresses of a HOST:PORT, at least one.
@@ -54,16 +54,16 @@ pub trait StreamListener: Send {
 }
 
 /// The port of the HTTP API.
-pub trait CallerListener: Send {
+pub trait ClientListener: Send {
     fn address(&self) -> io::Result<SocketAddr>;
     fn poll_accept(&mut self, context: &mut Context<'_>)
-    -> Poll<io::Result<Box<dyn CallerStream>>>;
+    -> Poll<io::Result<Box<dyn ClientStream>>>;
 }
 
 /// A connection from an HTTP client.
-pub trait CallerStream: AsyncRead + AsyncWrite + Send + Unpin {
+pub trait ClientStream: AsyncRead + AsyncWrite + Send + Unpin {
     /// Returns the client's address, unless the connection has broken.
-    fn caller(&self) -> Option<IpAddr>;
+    fn client_ip(&self) -> Option<IpAddr>;
     /// Reads bytes, and leaves them in the stream.
     fn poll_peek(
         &mut self,
@@ -74,7 +74,7 @@ pub trait CallerStream: AsyncRead + AsyncWrite + Send + Unpin {
     fn reset(self: Box<Self>);
 }
 
-impl CallerListener for TcpListener {
+impl ClientListener for TcpListener {
     fn address(&self) -> io::Result<SocketAddr> {
         self.local_addr()
     }
@@ -82,7 +82,7 @@ impl CallerListener for TcpListener {
     fn poll_accept(
         &mut self,
         context: &mut Context<'_>,
-    ) -> Poll<io::Result<Box<dyn CallerStream>>> {
+    ) -> Poll<io::Result<Box<dyn ClientStream>>> {
         TcpListener::poll_accept(self, context).map_ok(|(stream, _)| {
             // Responses are written whole, so Nagle's algorithm would only delay them.
             let _ = stream.set_nodelay(true);
@@ -90,19 +90,19 @@ impl CallerListener for TcpListener {
             // charge them to this node's cgroup.
             #[cfg(target_os = "linux")]
             let _ = SockRef::from(&stream).set_tcp_notsent_lowat(16 * 1024);
-            Box::new(stream) as Box<dyn CallerStream>
+            Box::new(stream) as Box<dyn ClientStream>
         })
     }
 }
 
-impl From<TcpListener> for Box<dyn CallerListener> {
+impl From<TcpListener> for Box<dyn ClientListener> {
     fn from(listener: TcpListener) -> Self {
         Box::new(listener)
     }
 }
 
-impl CallerStream for TcpStream {
-    fn caller(&self) -> Option<IpAddr> {
+impl ClientStream for TcpStream {
+    fn client_ip(&self) -> Option<IpAddr> {
         self.peer_addr().ok().map(|address| address.ip().to_canonical())
     }
 
@@ -148,7 +148,7 @@ const BACKLOG_LEN: u32 = 1_024;
 
 #[async_trait]
 impl Transport for SystemTransport {
-    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn CallerListener>> {
+    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn ClientListener>> {
         let socket = bound_socket(at)?;
         socket.set_recv_buffer_size(RECEIVE_BUFFER_LEN)?;
         Ok(socket.listen(BACKLOG_LEN)?.into())

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::relay::{Relay, RelayFault};
 use super::support::{
-    ANSWER_TIMEOUT, Agent, at_server, index, join, leave, member_ids, node_and_agent,
+    Agent, RESPONSE_TIMEOUT, at_server, index, join, leave, member_ids, node_and_agent,
 };
 use crate::nodes::Nodes;
 
@@ -30,11 +30,11 @@ fn the_catalog_lists_members_as_instances_that_pass_their_check() {
         agent.get("/v1/catalog/services").json(),
         json!({ "team/db": [], "web": ["blue", "v2"] })
     );
-    let answer = agent.get("/v1/health/service/web?passing&stale&dc=dc1");
-    assert_eq!(member_ids(&answer), ["10.0.0.1:80", "10.0.0.2:81"]);
-    assert_eq!(answer.header("X-Consul-Knownleader"), Some("true"));
-    assert_eq!(answer.header("X-Consul-Lastcontact"), Some("0"));
-    let health = &answer.json()[0];
+    let response = agent.get("/v1/health/service/web?passing&stale&dc=dc1");
+    assert_eq!(member_ids(&response), ["10.0.0.1:80", "10.0.0.2:81"]);
+    assert_eq!(response.header("X-Consul-Knownleader"), Some("true"));
+    assert_eq!(response.header("X-Consul-Lastcontact"), Some("0"));
+    let health = &response.json()[0];
     let entry = &agent.get("/v1/catalog/service/web").json()[0];
     for (field, expected) in [
         ("Address", json!("10.0.0.1")),
@@ -77,13 +77,13 @@ fn a_blocking_query_returns_when_its_service_changes_or_it_times_out() {
     let all = agent.block("/v1/catalog/services", "5m");
     agent.wait_blocking(2);
     join(port, "cp", "db", &["10.0.0.9:5432"], &[]);
-    assert_eq!(all.answer().json(), json!({ "db": [] }));
+    assert_eq!(all.response().json(), json!({ "db": [] }));
     join(port, "cp", "web", &["10.0.0.1:80"], &[]);
-    let joined = absent.answer();
+    let joined = absent.response();
     assert_eq!(member_ids(&joined), ["10.0.0.1:80"]);
 
     let began = Instant::now();
-    assert_eq!(index(&agent.block(web, "300ms").answer()), index(&joined));
+    assert_eq!(index(&agent.block(web, "300ms").response()), index(&joined));
     assert!(began.elapsed() >= Duration::from_millis(300));
     // An index from another agent may be greater than this one's.
     for other in [0, 1, u64::MAX] {
@@ -104,7 +104,7 @@ fn a_blocking_query_returns_when_its_service_changes_or_it_times_out() {
     agent.wait_members("db", &[]);
     assert_eq!(agent.metric("blocking_queries"), Some(1));
     leave(port, "cp", "web", "10.0.0.1:80");
-    let left = present.answer();
+    let left = present.response();
     assert!(member_ids(&left).is_empty() && index(&left) > index(&joined));
 }
 
@@ -126,13 +126,13 @@ fn blocking_queries_leave_room_for_other_requests_and_end_when_clients_disconnec
     assert!(began.elapsed() >= Duration::from_secs(1));
     // A query of another kind takes the slot of the oldest one.
     let of_key = agent.block("/v1/kv/a", "5m");
-    assert_eq!(index(&oldest.answer()), unchanged);
+    assert_eq!(index(&oldest.response()), unchanged);
 
     // Connections beyond the limit evict each other, but never a blocking query.
     let idle =
         (0..CONNECTIONS_MAX).map(|_| TcpStream::connect(agent.consul).unwrap()).collect::<Vec<_>>();
     let mut first = &idle[0];
-    first.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
+    first.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     assert_eq!(first.read(&mut [0]).unwrap(), 0);
     assert_eq!(agent.metric("blocking_queries"), Some(BLOCKING_QUERIES_MAX));
     assert_eq!(agent.code("web.service.quorate", RecordType::A), ResponseCode::NXDomain);
@@ -144,7 +144,7 @@ fn blocking_queries_leave_room_for_other_requests_and_end_when_clients_disconnec
         200
     );
     assert!(agent.write("PUT /v1/kv/a", "written"));
-    assert_eq!(of_key.answer().status, 200);
+    assert_eq!(of_key.response().status, 200);
 
     drop((waiting, idle));
     agent.wait_blocking(0);
@@ -191,6 +191,6 @@ fn concurrent_watchers_of_a_large_service_each_get_the_whole_response_to_their_o
     leave(nodes.http_port(0), "cp", "web", members[0]);
 
     for (watcher, expected) in watchers {
-        assert_eq!(member_ids(&watcher.answer()), expected);
+        assert_eq!(member_ids(&watcher.response()), expected);
     }
 }

@@ -102,12 +102,12 @@ fn an_agent_lists_no_services_until_it_has_loaded_a_complete_state() {
     join(port, "ap", "web", &WEB[..1], &[]);
     let agent = Agent::start(&[port], &["--mode", "ap"]);
     until("the agent has the unsure server's state", || agent.metric("instances") == Some(1));
-    let answers =
+    let responses =
         ["/readyz", "/v1/health/service/web", "/v1/catalog/services"].map(|path| agent.get(path));
     let code = agent.code("web.service.quorate", RecordType::A);
     assert!(is_unsure(port), "the test was too slow");
-    for (answer, status) in answers.iter().zip([503, 500, 500]) {
-        assert_error(answer, status, "no copy of the registry yet: the server is unsure");
+    for (response, status) in responses.iter().zip([503, 500, 500]) {
+        assert_error(response, status, "no copy of the registry yet: the server is unsure");
     }
     assert_eq!(code, ResponseCode::ServFail);
 }
@@ -178,7 +178,7 @@ fn the_copy_follows_the_majority_and_a_minority_returns_no_empty_list() {
     moves.wait_members("web", &WEB[..1]);
     stays.wait_members("web", &WEB[..1]);
 
-    nodes.cut_off(0);
+    nodes.isolate(0);
     join(ports[2], "cp", "web", &WEB[1..2], &[]);
     moves.wait_members("web", &WEB[..2]);
     stays.wait_current(false);
@@ -187,7 +187,7 @@ fn the_copy_follows_the_majority_and_a_minority_returns_no_empty_list() {
 
     // The agent picks its first server at random, so a second partition guarantees a failover.
     nodes.heal(0);
-    nodes.cut_off(1);
+    nodes.isolate(1);
     join(ports[2], "cp", "web", &WEB[2..], &[]);
     for agent in [moves, stays] {
         agent.wait_members("web", &WEB);

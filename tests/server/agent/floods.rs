@@ -8,7 +8,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 use test_support::{skipped, until};
 
-use super::support::{ANSWER_TIMEOUT, Agent, apply_all, command, index, join, put_keys, query};
+use super::support::{Agent, RESPONSE_TIMEOUT, apply_all, command, index, join, put_keys, query};
 use crate::memory::mebibytes;
 use crate::nodes::Nodes;
 
@@ -89,7 +89,7 @@ fn survive_floods(connections: usize, unread_responses: usize) {
             "{name}"
         );
         assert!(agent.write("PUT /v1/kv/honest", name));
-        assert_eq!(waiting.answer().body, name);
+        assert_eq!(waiting.response().body, name);
         if name.starts_with("unread") {
             assert_eq!(
                 agent.get("/v1/kv/big/?recurse").json().as_array().unwrap().len(),
@@ -111,7 +111,7 @@ fn survive_floods(connections: usize, unread_responses: usize) {
 /// Opens a connection and sends bytes, unless the agent closes it first.
 fn send(address: SocketAddr, bytes: &str) -> TcpStream {
     let mut socket = TcpStream::connect(address).unwrap();
-    socket.set_write_timeout(Some(ANSWER_TIMEOUT)).unwrap();
+    socket.set_write_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     let _ = socket.write_all(bytes.as_bytes());
     socket
 }

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::support::{ANSWER_TIMEOUT, Agent, framed, join, node_and_agent, query};
+use super::support::{Agent, RESPONSE_TIMEOUT, framed, join, node_and_agent, query};
 
 /// Fragments that are likely to hit edge cases in the parsers.
 const PIECES: [&str; 20] = [
@@ -66,17 +66,17 @@ fn mutate(random: &mut StdRng, valid: &[u8]) -> Vec<u8> {
 /// Sends bytes, and returns all that comes back before the agent closes the connection.
 fn exchange(address: SocketAddr, bytes: &[u8], hangs_up: bool) -> Vec<u8> {
     let mut socket = TcpStream::connect(address).unwrap();
-    let mut answer = Vec::new();
-    socket.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
+    let mut response = Vec::new();
+    socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     // The agent may have closed the connection already.
     let _ = socket.write_all(bytes);
     if hangs_up {
         let _ = socket.shutdown(Shutdown::Write);
     }
-    if let Err(error) = socket.read_to_end(&mut answer) {
+    if let Err(error) = socket.read_to_end(&mut response) {
         assert_eq!(error.kind(), ErrorKind::ConnectionReset, "after {}", bytes.escape_ascii());
     }
-    answer
+    response
 }
 
 /// Also checks the log, because a panic would affect only one connection or query.
@@ -118,22 +118,22 @@ fn the_agent_survives_fuzzing_of_its_dns_port() {
         // is still to come.
         socket.send(&bytes).unwrap();
         socket.send(&marker).unwrap();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         loop {
             let len = socket.recv(&mut buffer).unwrap();
             if buffer.starts_with(&marker[..2]) {
                 break;
             }
-            answers.push(
+            responses.push(
                 Message::from_vec(&buffer[..len]).unwrap_or_else(|why| panic!("{why}: {bytes:?}")),
             );
         }
         // Responding to a response could start a loop between two servers.
         let is_query = bytes.len() >= 12 && bytes[2] & 0x80 == 0;
-        assert_eq!(answers.len(), usize::from(is_query), "{bytes:?}");
-        for answer in answers {
-            assert_eq!(answer.metadata.message_type, MessageType::Response);
-            codes.insert(u16::from(answer.metadata.response_code));
+        assert_eq!(responses.len(), usize::from(is_query), "{bytes:?}");
+        for response in responses {
+            assert_eq!(response.metadata.message_type, MessageType::Response);
+            codes.insert(u16::from(response.metadata.response_code));
         }
         if round % 20 == 0 {
             exchange(
@@ -196,11 +196,11 @@ fn the_agent_survives_fuzzing_of_its_consul_port() {
             request = mutate(&mut random, &request);
         }
         // The agent would wait for the rest of a broken request.
-        let answer =
+        let response =
             String::from_utf8_lossy(&exchange(agent.consul, &request, breaks_frame)).into_owned();
         if !breaks_frame {
-            let context = format!("{} gets {answer:?}", request.escape_ascii());
-            let (head, body) = answer.split_once("\r\n\r\n").expect(&context);
+            let context = format!("{} gets {response:?}", request.escape_ascii());
+            let (head, body) = response.split_once("\r\n\r\n").expect(&context);
             let status = head[9..12].parse::<u16>().unwrap();
             assert!(status == 200 || !body.contains('\n'), "{context}");
             // Programs retry after a 500, so invalid input must get another status.

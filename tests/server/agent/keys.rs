@@ -21,9 +21,9 @@ const FAILS_WITHIN: Duration = Duration::from_secs(8);
 /// Returns the `ModifyIndex` of a key. Patroni requires it to equal the index of the response.
 #[track_caller]
 fn modify_index(agent: &Agent, key: &str) -> u64 {
-    let answer = agent.get(&format!("/v1/kv/{key}"));
-    assert_eq!(answer.json()[0]["ModifyIndex"], index(&answer));
-    index(&answer)
+    let response = agent.get(&format!("/v1/kv/{key}"));
+    assert_eq!(response.json()[0]["ModifyIndex"], index(&response));
+    index(&response)
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn a_key_keeps_its_bytes_and_flags_and_cas_compares_its_index() {
         assert!(absent.status == 404 && index(&absent) > 0);
         for value in [&b""[..], b"\xff\0\n", "ä\"".as_bytes(), &[b'x'; 16_000], &[0; 12_000]] {
             let put =
-                agent.send(&format!("PUT /v1/kv/a%20b/c?flags={}", u64::MAX), "", value).answer();
+                agent.send(&format!("PUT /v1/kv/a%20b/c?flags={}", u64::MAX), "", value).response();
             assert_eq!(put.body, "true");
             let pair = &agent.get("/v1/kv/a%20b/c").json()[0];
             let expected =
@@ -127,7 +127,7 @@ fn a_cas_that_loses_a_race_after_its_read_changes_nothing() {
             relay.wait_for(RelayFault::Holding);
             assert!(values.iter().all(|value| fast.write("PUT /v1/kv/a", value)));
             relay.set(RelayFault::None);
-            assert_eq!(stale.answer().body, "false", "{mode} {method} {values:?}");
+            assert_eq!(stale.response().body, "false", "{mode} {method} {values:?}");
             assert_eq!(fast.value("a").as_deref(), values.last().copied());
         }
         // An unconditional write is retried, and succeeds.
@@ -137,7 +137,7 @@ fn a_cas_that_loses_a_race_after_its_read_changes_nothing() {
         assert!(fast.write("PUT /v1/kv/a", "new"));
         relay.set(RelayFault::None);
         assert_eq!(
-            (plain.answer().body, fast.value("a").unwrap()),
+            (plain.response().body, fast.value("a").unwrap()),
             ("true".to_owned(), "last".to_owned())
         );
     }
@@ -151,7 +151,7 @@ fn a_write_whose_response_is_lost_returns_an_error_and_never_false() {
         // Two endpoints, so that the agent has a server to which it could send the write again.
         let agent = Agent::start(&[relay.port, relay.port], &["--mode", mode]);
         let lose = |call: &str, value: Option<&str>| {
-            relay.set(RelayFault::LoseNextAnswer);
+            relay.set(RelayFault::LoseNextResponse);
             assert_error(&agent.call(call, value.unwrap_or_default()), 500, "perhaps applied");
             assert_eq!(agent.value("a").as_deref(), value, "{mode} {call}");
         };
@@ -179,16 +179,20 @@ fn a_blocking_read_returns_when_its_own_keys_change() {
             agent.wait_blocking(2);
             assert!(agent.write("PUT /v1/kv/other", value));
             for (path, before) in paths.iter().zip(before) {
-                assert_eq!(index(&agent.block(path, "50ms").answer()), before, "{flags:?} {path}");
+                assert_eq!(
+                    index(&agent.block(path, "50ms").response()),
+                    before,
+                    "{flags:?} {path}"
+                );
             }
             assert!(agent.write(&format!("{call} /v1/kv/app/a"), value));
             for (pending, before) in waiting.into_iter().zip(before) {
-                let answer = pending.answer();
+                let response = pending.response();
                 assert!(
-                    answer.status == status && index(&answer) > before,
-                    "{flags:?} {before}: {answer:?}"
+                    response.status == status && index(&response) > before,
+                    "{flags:?} {before}: {response:?}"
                 );
-                assert!(answer.body.contains(&BASE64.encode(value.as_bytes())));
+                assert!(response.body.contains(&BASE64.encode(value.as_bytes())));
             }
         }
     }
@@ -210,12 +214,12 @@ fn a_blocking_read_fails_when_its_agent_is_cut_off_unless_it_is_stale() {
     relay.set(RelayFault::Silence);
     let cut = Instant::now();
     for pending in waiting {
-        assert_error(&pending.answer(), 500, "no server has confirmed this read for 5 s");
+        assert_error(&pending.response(), 500, "no server has confirmed this read for 5 s");
         assert!(cut.elapsed() < FAILS_WITHIN, "{:?}", cut.elapsed());
     }
     relay.set(RelayFault::None);
     assert!(healthy.write("PUT /v1/kv/a", "written"));
-    assert_eq!((confirmed.answer().status, stale.answer().status), (200, 200));
+    assert_eq!((confirmed.response().status, stale.response().status), (200, 200));
 }
 
 #[test]
@@ -224,11 +228,11 @@ fn a_blocking_read_fails_when_its_server_is_paused_or_in_a_minority() {
     let agents = [0, 1].map(|at| Agent::start(&[nodes.http_port(at)], &[]));
     let waiting = agents.each_ref().map(|agent| agent.block("/v1/kv/a", "5m"));
     agents.iter().for_each(|agent| agent.wait_blocking(1));
-    nodes.cut_off(0);
+    nodes.isolate(0);
     kill_process(Pid::from_raw(nodes.pid(1) as i32).unwrap(), Signal::STOP).unwrap();
     let began = Instant::now();
     for pending in waiting {
-        assert_error(&pending.answer(), 500, "no server has confirmed this read for 5 s");
+        assert_error(&pending.response(), 500, "no server has confirmed this read for 5 s");
         assert!(began.elapsed() < FAILS_WITHIN, "{:?}", began.elapsed());
     }
     assert_error(&agents[0].get("/v1/kv/a"), 500, "");
@@ -245,7 +249,7 @@ fn keys_and_sessions_use_the_permissions_of_the_client_and_never_of_the_agent() 
         let body = if call.contains("create") { r#"{"TTL":"1m"}"# } else { "value" };
         agent
             .send(call, &format!("X-Consul-Token: {}\r\n", credential.token), body.as_bytes())
-            .answer()
+            .response()
     };
     for key in ["secret", "shared/a"] {
         assert_eq!(by(&own, &format!("PUT /v1/kv/{key}")).body, "true");
@@ -266,10 +270,10 @@ fn keys_and_sessions_use_the_permissions_of_the_client_and_never_of_the_agent() 
         format!("GET /v1/session/info/{session}?pretty"),
     ];
     for call in &foreign {
-        for answer in
+        for response in
             [agent.call(call, ""), agent.call(&format!("{call}&token=wrong"), ""), by(&team, call)]
         {
-            assert_error(&answer, 403, "Permission denied");
+            assert_error(&response, 403, "Permission denied");
         }
     }
     assert_error(&agent.get("/v1/kv/?recurse"), 403, "Permission denied");
@@ -282,7 +286,7 @@ fn keys_and_sessions_use_the_permissions_of_the_client_and_never_of_the_agent() 
     assert!(agent.write(&format!("PUT /v1/kv/team/a?token={}", team.token), ""));
     let bearer = format!("Authorization: Bearer {}\r\n", team.token);
     assert_eq!(
-        agent.send("GET /v1/kv/?keys", &bearer, b"").answer().json(),
+        agent.send("GET /v1/kv/?keys", &bearer, b"").response().json(),
         json!(["shared/a", "team/a"])
     );
     assert!(!agent.log().contains(&team.token) && !agent.log().contains(&own.token));

@@ -47,7 +47,7 @@ fn an_idle_blocking_query_transfers_no_value_while_other_keys_change() {
         writer.join().unwrap();
 
         at_server(port, "DELETE", &format!("{mode}/names/app%2F0"), &Value::Null);
-        assert_eq!(waiting.map(|pending| pending.answer().status), [404, 404, 200, 200, 200]);
+        assert_eq!(waiting.map(|pending| pending.response().status), [404, 404, 200, 200, 200]);
     }
 }
 
@@ -64,11 +64,11 @@ fn a_blocking_list_notices_a_change_of_its_clients_permissions() {
 
     let waiting = agent.block(&path, "5m");
     node.rewrite(&[&own.line, &team.line.replace("app/a", "app/")]);
-    assert_eq!(waiting.answer().json(), json!(["app/a", "app/b"]));
+    assert_eq!(waiting.response().json(), json!(["app/a", "app/b"]));
 
     let waiting = agent.block(&path, "5m");
     node.rewrite(&[&own.line]);
-    assert_error(&waiting.answer(), 403, "Permission denied");
+    assert_error(&waiting.response(), 403, "Permission denied");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn list_and_delete(count: usize, value_len: usize) {
         assert_eq!(folders.body, format!("{:#}", json!(["big/0/", "big/1/"])));
         // The second list has to wait for the first one, and starts over.
         for pending in [(); 2].map(|()| agent.send("GET /v1/kv/big/?keys", "", b"")) {
-            let names = pending.answer();
+            let names = pending.response();
             assert_eq!((names.json(), index(&names)), (json!(keys), index(&folders)));
         }
         assert_error(&agent.get("/v1/kv/big/?recurse"), 413, "--memory");

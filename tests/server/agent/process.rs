@@ -60,7 +60,7 @@ fn unsupported_requests_get_a_one_line_error_and_no_parameter_is_ignored() {
         assert_eq!((response.status, response.header("Location")), (status, Some(location)));
     }
     let with = |header: &str| {
-        agent.send("GET /v1/catalog/services", &format!("{header}\r\n"), b"").answer()
+        agent.send("GET /v1/catalog/services", &format!("{header}\r\n"), b"").response()
     };
     assert_error(&with("X-Consul-Namespace: team"), 400, "X-Consul-Namespace");
     assert_error(&with("Host: evil.example.com:8500"), 403, "--allow-host evil.example.com");
@@ -99,7 +99,7 @@ fn an_agent_is_live_without_servers_and_ready_once_it_has_a_copy() {
     // Probes and scrapes may know the machine by any name.
     for path in ["/livez", "/readyz", "/metrics"] {
         assert_eq!(
-            agent.send(&format!("GET {path}"), "Host: a.example.com\r\n", b"").answer().status,
+            agent.send(&format!("GET {path}"), "Host: a.example.com\r\n", b"").response().status,
             200
         );
     }
@@ -118,7 +118,7 @@ fn an_agent_that_cannot_start_says_which_flag_to_change() {
         (&["--dns", "off", "--consul", "off"], 64, "nothing to serve"),
         (&["--dns", "off,127.0.0.1:0"], 64, "both an address and off"),
         (&["--dns", "8600"], 64, "IP:PORT"),
-        (&["--memory", "32MiB"], 64, "from 64MiB up"),
+        (&["--memory", "32MiB"], 64, "at least 64MiB"),
         (&["--domain", "a..b"], 64, "such as consul"),
         (&["--credential-file", "/no/such/file"], 64, "/no/such/file"),
     ] {

@@ -90,7 +90,7 @@ fn a_service_is_a_member_while_no_check_is_critical() {
         );
         agent.wait_blocking(1);
         agent.put("service/deregister/shop/a:1", &Value::Null);
-        assert_eq!(blocked.answer().status, 404);
+        assert_eq!(blocked.response().status, 404);
         assert_eq!(agent.members("web"), Ok(vec![]));
         assert_error(
             &agent.call("PUT /v1/agent/check/pass/service:shop/a:1", ""),

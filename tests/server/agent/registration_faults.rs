@@ -299,7 +299,7 @@ fn a_minority_registers_services_but_grants_no_lock() {
         [0, 1].map(|at| Agent::start(&[nodes.http_port(at)], &["--service-mode", "ap"]));
     minority.wait_current(true);
     majority.wait_current(true);
-    nodes.cut_off(0);
+    nodes.isolate(0);
     minority.wait_current(false);
     minority.put("service/register", &web("a", 80, json!({})));
     minority.wait_members("web", &["a"]);

@@ -15,7 +15,7 @@ pub enum RelayFault {
     /// Connections stay open, and nothing passes.
     Silence,
     /// The next command reaches the server, but its connection is closed before the response.
-    LoseNextAnswer,
+    LoseNextResponse,
     /// The relay holds back the next command, and changes the fault to `Holding`.
     HoldNextCommand,
     Holding,
@@ -80,15 +80,15 @@ impl Relay {
 
 impl RelayState {
     fn serve(&self, agent: &TcpStream, server: &TcpStream) {
-        let loses_answer = AtomicBool::new(false);
+        let loses_response = AtomicBool::new(false);
         thread::scope(|scope| {
-            scope.spawn(|| self.copy(server, agent, |_| !loses_answer.load(Ordering::SeqCst)));
+            scope.spawn(|| self.copy(server, agent, |_| !loses_response.load(Ordering::SeqCst)));
             self.copy(agent, server, |bytes| {
                 if ["PUT ", "POST ", "DELETE "]
                     .iter()
                     .any(|method| bytes.starts_with(method.as_bytes()))
                 {
-                    loses_answer.store(self.on_command(), Ordering::SeqCst);
+                    loses_response.store(self.on_command(), Ordering::SeqCst);
                 }
                 true
             });
@@ -121,7 +121,7 @@ impl RelayState {
     fn on_command(&self) -> bool {
         let mut fault = self.fault.lock().unwrap();
         match *fault {
-            RelayFault::LoseNextAnswer => {
+            RelayFault::LoseNextResponse => {
                 *fault = RelayFault::None;
                 true
             }

@@ -44,10 +44,10 @@ fn a_lock_has_one_holder_at_all_agents_until_it_is_released_or_its_session_is_de
 
         // Patroni creates a new session only if it gets exactly these two responses.
         assert_error(&other.call(&format!("PUT /v1/session/renew/{second}"), ""), 404, "not found");
-        let refused = other.call(&format!("PUT /v1/kv/lock?acquire={second}"), "");
+        let rejected = other.call(&format!("PUT /v1/kv/lock?acquire={second}"), "");
         assert!(
-            refused.status == 500 && refused.body.starts_with("invalid session"),
-            "{refused:?}"
+            rejected.status == 500 && rejected.body.starts_with("invalid session"),
+            "{rejected:?}"
         );
         assert_eq!(other.get(&format!("/v1/session/info/{second}")).json(), json!([]));
         assert!(other.write(&format!("PUT /v1/session/destroy/{second}"), ""));
@@ -99,7 +99,7 @@ fn during_the_lock_delay_a_lock_is_shown_as_lost_and_nobody_can_take_it() {
     let lapsing = create(&agent, &json!({ "TTL": "2s", "LockDelay": "5s" }));
     assert!(acquire(&agent, &lapsing));
 
-    let lost = agent.block("/v1/kv/lock", "5m").answer();
+    let lost = agent.block("/v1/kv/lock", "5m").response();
     assert_eq!(lost.status, 200, "the key is still there");
     assert_eq!(lost.json()[0].get("Session"), None);
     assert!(began.elapsed() >= Duration::from_secs(4), "{:?}", began.elapsed());

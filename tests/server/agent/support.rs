@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use test_support::{temporary, until};
 
-use crate::nodes::{Answer, Nodes, QUORATE, http};
+use crate::nodes::{HttpResponse, Nodes, QUORATE, http};
 
 /// The timeout for a response that a test expects.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 pub const MODES: [&str; 2] = ["cp", "ap"];
 
 /// A running `quorate agent`, which ends with the test.
@@ -103,27 +103,27 @@ impl Agent {
 /// The Consul port.
 impl Agent {
     /// Sends a request. `call` is its method and path, and each header must end with CRLF.
-    pub fn send(&self, call: &str, headers: &str, body: &[u8]) -> PendingAnswer {
+    pub fn send(&self, call: &str, headers: &str, body: &[u8]) -> PendingResponse {
         let mut socket = TcpStream::connect(self.consul).unwrap();
-        socket.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         let head = format!(
             "{call} HTTP/1.1\r\n{headers}Connection: close\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
         socket.write_all(&[head.as_bytes(), body].concat()).unwrap();
-        PendingAnswer(socket)
+        PendingResponse(socket)
     }
 
-    pub fn call(&self, call: &str, body: &str) -> Answer {
-        self.send(call, "", body.as_bytes()).answer()
+    pub fn call(&self, call: &str, body: &str) -> HttpResponse {
+        self.send(call, "", body.as_bytes()).response()
     }
 
-    pub fn get(&self, path: &str) -> Answer {
+    pub fn get(&self, path: &str) -> HttpResponse {
         self.call(&format!("GET {path}"), "")
     }
 
     /// Starts a blocking query at the current index of the path.
-    pub fn block(&self, path: &str, wait: &str) -> PendingAnswer {
+    pub fn block(&self, path: &str, wait: &str) -> PendingResponse {
         let separator = if path.contains('?') { '&' } else { '?' };
         self.send(
             &format!("GET {path}{separator}index={}&wait={wait}", index(&self.get(path))),
@@ -135,9 +135,9 @@ impl Agent {
     /// Sends a request whose response is `true` or `false`.
     #[track_caller]
     pub fn write(&self, call: &str, body: &str) -> bool {
-        let answer = self.call(call, body);
-        assert_eq!(answer.status, 200, "{call}: {}", answer.body);
-        answer.json().as_bool().unwrap()
+        let response = self.call(call, body);
+        assert_eq!(response.status, 200, "{call}: {}", response.body);
+        response.json().as_bool().unwrap()
     }
 
     /// Sends a PUT below `/v1/agent/` that has to succeed.
@@ -155,17 +155,17 @@ impl Agent {
     /// Returns the value of a key, unless the key is absent.
     #[track_caller]
     pub fn value(&self, key: &str) -> Option<String> {
-        let answer = self.get(&format!("/v1/kv/{key}?raw"));
-        assert!([200, 404].contains(&answer.status), "{key}: {answer:?}");
-        (answer.status == 200).then_some(answer.body)
+        let response = self.get(&format!("/v1/kv/{key}?raw"));
+        assert!([200, 404].contains(&response.status), "{key}: {response:?}");
+        (response.status == 200).then_some(response.body)
     }
 
     /// Returns the members that the catalog lists for a service, or the error message of a 500.
     #[track_caller]
     pub fn members(&self, service: &str) -> Result<Vec<String>, String> {
-        let answer = self.get(&format!("/v1/health/service/{service}"));
-        assert!([200, 500].contains(&answer.status), "{service}: {answer:?}");
-        if answer.status == 200 { Ok(member_ids(&answer)) } else { Err(answer.body) }
+        let response = self.get(&format!("/v1/health/service/{service}"));
+        assert!([200, 500].contains(&response.status), "{service}: {response:?}");
+        if response.status == 200 { Ok(member_ids(&response)) } else { Err(response.body) }
     }
 
     #[track_caller]
@@ -198,7 +198,7 @@ impl Agent {
     pub fn udp_socket(&self) -> UdpSocket {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.connect(self.dns).unwrap();
-        socket.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         socket
     }
 
@@ -214,7 +214,7 @@ impl Agent {
     /// Sends all queries over one connection, and then reads their answers.
     pub fn by_tcp(&self, queries: &[Message]) -> Vec<Message> {
         let mut socket = TcpStream::connect(self.dns).unwrap();
-        socket.set_read_timeout(Some(ANSWER_TIMEOUT)).unwrap();
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         for query in queries {
             socket.write_all(&framed(&query.to_vec().unwrap())).unwrap();
         }
@@ -240,17 +240,17 @@ impl Drop for Agent {
 }
 
 /// A request that has been sent. Dropping it hangs up.
-pub struct PendingAnswer(TcpStream);
+pub struct PendingResponse(TcpStream);
 
-impl PendingAnswer {
-    pub fn answer(mut self) -> Answer {
+impl PendingResponse {
+    pub fn response(mut self) -> HttpResponse {
         let mut bytes = Vec::new();
         // If the agent has not read the whole body, it resets the connection after responding.
         let ended = self.0.read_to_end(&mut bytes);
         let text = String::from_utf8_lossy(&bytes);
         let (head, body) =
             text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer: {ended:?}"));
-        Answer {
+        HttpResponse {
             status: head[9..12].parse().unwrap(),
             head: head.to_owned(),
             body: body.to_owned(),
@@ -259,17 +259,17 @@ impl PendingAnswer {
 }
 
 #[track_caller]
-pub fn index(answer: &Answer) -> u64 {
-    answer
+pub fn index(response: &HttpResponse) -> u64 {
+    response
         .header("X-Consul-Index")
-        .unwrap_or_else(|| panic!("no index: {answer:?}"))
+        .unwrap_or_else(|| panic!("no index: {response:?}"))
         .parse()
         .unwrap()
 }
 
 /// Returns the members in a response from `health/service`.
-pub fn member_ids(answer: &Answer) -> Vec<String> {
-    answer
+pub fn member_ids(response: &HttpResponse) -> Vec<String> {
+    response
         .json()
         .as_array()
         .unwrap()
@@ -280,10 +280,10 @@ pub fn member_ids(answer: &Answer) -> Vec<String> {
 
 /// Asserts that a response is a one-line error that contains this text.
 #[track_caller]
-pub fn assert_error(answer: &Answer, status: u16, text: &str) {
+pub fn assert_error(response: &HttpResponse, status: u16, text: &str) {
     assert!(
-        answer.status == status && answer.body.contains(text) && !answer.body.contains('\n'),
-        "{answer:?}"
+        response.status == status && response.body.contains(text) && !response.body.contains('\n'),
+        "{response:?}"
     );
 }
 
@@ -318,9 +318,9 @@ pub fn data(records: &[Record]) -> Vec<String> {
 #[track_caller]
 pub fn at_server(port: u16, method: &str, path: &str, body: &Value) -> Value {
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    let answer = http(port, method, &format!("/v1/{path}"), &body).unwrap();
-    assert_eq!(answer.status / 100, 2, "{method} {path}: {}", answer.body);
-    answer.json()
+    let response = http(port, method, &format!("/v1/{path}"), &body).unwrap();
+    assert_eq!(response.status / 100, 2, "{method} {path}: {}", response.body);
+    response.json()
 }
 
 /// Applies commands at a server, in batches of this length.
@@ -363,7 +363,7 @@ pub fn join(port: u16, mode: &str, group: &str, members: &[&str], tags: &[&str])
     let body = json!({ "commands": members.iter().map(join).collect::<Vec<_>>() }).to_string();
     until(&format!("{members:?} have joined {group}"), || {
         http(port, "POST", &format!("/v1/{mode}/batch"), &body)
-            .is_ok_and(|answer| answer.status == 200)
+            .is_ok_and(|response| response.status == 200)
     });
 }
 

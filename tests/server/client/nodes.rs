@@ -156,9 +156,9 @@ async fn only_servers_with_a_certificate_from_the_roots_are_trusted() {
         build(format!("https://localhost:{port}"), &other_authority),
         build(format!("https://127.0.0.1:{port}"), &authority),
     ] {
-        let refused =
+        let rejected =
             untrusted.with_timeout(Duration::from_secs(1)).register("y", "a").send().await;
-        assert!(is_unreachable(&refused.unwrap_err()));
+        assert!(is_unreachable(&rejected.unwrap_err()));
     }
 
     let port = tls_proxy(&authority, nodes.http_port(0), true).await;

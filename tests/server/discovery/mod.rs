@@ -73,9 +73,10 @@ impl Site {
 
     /// Returns a server's `http_sd` targets, or `None` if it does not respond with 200.
     fn targets(&self, at: usize) -> Option<BTreeSet<String>> {
-        let answer = http(self.nodes.http_port(at), "GET", "/v1/ap/groups/web/http_sd", "").ok()?;
-        assert!([200, 503].contains(&answer.status), "{answer:?}");
-        let groups = (answer.status == 200).then(|| answer.json())?;
+        let response =
+            http(self.nodes.http_port(at), "GET", "/v1/ap/groups/web/http_sd", "").ok()?;
+        assert!([200, 503].contains(&response.status), "{response:?}");
+        let groups = (response.status == 200).then(|| response.json())?;
         let targets = groups
             .as_array()
             .unwrap()
@@ -86,9 +87,9 @@ impl Site {
 
     /// Returns one field of each entry in a list of the plain API.
     fn list(&self, at: usize, path: &str, field: &str) -> BTreeSet<String> {
-        let answer =
+        let response =
             http(self.nodes.http_port(at), "GET", &format!("/v1/ap/{path}"), "").unwrap().json();
-        let entries = answer[path.rsplit('/').next().unwrap()].as_array().unwrap().iter();
+        let entries = response[path.rsplit('/').next().unwrap()].as_array().unwrap().iter();
         entries.map(|entry| entry[field].as_str().unwrap().to_owned()).collect()
     }
 
@@ -96,8 +97,8 @@ impl Site {
     /// Returns the servers that responded successfully.
     fn poll(&self) -> Vec<usize> {
         sleep(POLL_PERIOD);
-        let answers = (0..SERVERS).filter_map(|at| Some((at, self.targets(at)?)));
-        answers
+        let responses = (0..SERVERS).filter_map(|at| Some((at, self.targets(at)?)));
+        responses
             .inspect(|(at, all)| assert_eq!(*all, self.members(), "at node {}", at + 1))
             .map(|(at, _)| at)
             .collect()
@@ -119,7 +120,7 @@ impl Site {
     }
 
     /// Polls until every server responds with 200.
-    fn wait_until_all_answer(&self) {
+    fn wait_until_all_respond(&self) {
         until("every server responds", || self.poll().len() == SERVERS);
     }
 
@@ -140,14 +141,14 @@ impl Site {
 fn services_stay_listed_while_a_server_is_isolated() {
     let Some(mut site) = Site::with_services(10) else { return };
     // The first endpoint of every service.
-    site.nodes.cut_off(0);
+    site.nodes.isolate(0);
     let cut = Instant::now();
     let mut polls = 0;
     while cut.elapsed() < Duration::from_secs(60) {
-        let answering = site.poll();
+        let responding = site.poll();
         assert!(
-            answering.ends_with(&[1, 2, 3, 4]),
-            "only {answering:?} answer after {:?}",
+            responding.ends_with(&[1, 2, 3, 4]),
+            "only {responding:?} answer after {:?}",
             cut.elapsed()
         );
         polls += 1;
@@ -159,7 +160,7 @@ fn services_stay_listed_while_a_server_is_isolated() {
         "the services have moved away"
     );
     site.heal();
-    site.wait_until_all_answer();
+    site.wait_until_all_respond();
     site.assert_nobody_left();
 }
 
@@ -170,7 +171,7 @@ fn services_stay_listed_through_a_restart_of_all_servers() {
     site.nodes.kill_all();
     (0..SERVERS).for_each(|at| site.nodes.restart(at));
     let restart = Instant::now();
-    site.wait_until_all_answer();
+    site.wait_until_all_respond();
     println!("every server lists all services after {:?}", restart.elapsed());
     assert!(restart.elapsed() < Duration::from_secs(15));
     // Keep polling until the old leases would have expired.
@@ -190,9 +191,9 @@ fn a_new_majority_learns_the_services_of_an_isolated_server_before_it_is_sure() 
     site.nodes.wait_all_sure();
     site.add(PROGRAMS.len(), &[0, 3, 4].map(|at| site.nodes.http_port(at)));
     site.wait_until_all_are_everywhere();
-    (3..SERVERS).for_each(|at| site.nodes.cut_off(at));
+    (3..SERVERS).for_each(|at| site.nodes.isolate(at));
     until("two servers are unsure", || site.poll() == [0, 1, 2]);
-    (0..3).for_each(|at| site.nodes.cut_off(at));
+    (0..3).for_each(|at| site.nodes.isolate(at));
     let members = |at| site.list(at, "groups/web/members", "member");
     until("the other servers have hidden all services", || {
         site.poll();
@@ -208,7 +209,7 @@ fn a_new_majority_learns_the_services_of_an_isolated_server_before_it_is_sure() 
     println!("the majority has all services after {:?}", heal.elapsed());
     until("the majority responds", || site.poll() == [1, 2, 3, 4]);
     site.heal();
-    site.wait_until_all_answer();
+    site.wait_until_all_respond();
     site.assert_nobody_left();
 }
 

@@ -147,15 +147,15 @@ impl Run {
     /// Sends a request to one server after the other, until it succeeds.
     fn call(&self, method: &str, path: &str, body: &str) -> serde_json::Value {
         let mut servers = (0..SERVERS).cycle();
-        let mut answer = None;
+        let mut response = None;
         until(&format!("{method} {path} succeeds"), || {
             let port = self.nodes.http_port(servers.next().unwrap());
-            answer = http(port, method, path, body)
+            response = http(port, method, path, body)
                 .ok()
-                .filter(|answer| answer.status < 300 || answer.status == 404);
-            answer.is_some()
+                .filter(|response| response.status < 300 || response.status == 404);
+            response.is_some()
         });
-        answer.unwrap().json()
+        response.unwrap().json()
     }
 
     /// Injects the next fault for the holder's program, so that the holder loses the name.
@@ -229,12 +229,12 @@ impl Run {
             kill_process(Pid::from_raw(nodes.pid(leader) as i32).unwrap(), signal)
         };
         let set_faults = |at, body: &str| {
-            let answer = http(self.nodes.http_port(at), "PUT", "/v1/faults", body).unwrap();
-            assert_eq!(answer.status, 200, "{}", answer.body);
+            let response = http(self.nodes.http_port(at), "PUT", "/v1/faults", body).unwrap();
+            assert_eq!(response.status, 200, "{}", response.body);
         };
         match fault {
             ServerFault::Kill => self.nodes.kill(leader),
-            ServerFault::Cut => self.nodes.cut_off(leader),
+            ServerFault::Cut => self.nodes.isolate(leader),
             ServerFault::PauseWithFullLogs => {
                 self.logs.iter().for_each(LogPipe::block);
                 signal(&self.nodes, Signal::STOP).unwrap();
@@ -271,7 +271,7 @@ impl Run {
         for at in 0..SERVERS {
             let port = self.nodes.http_port(at);
             until("the faults end", || {
-                http(port, "DELETE", "/v1/faults", "").is_ok_and(|answer| answer.status < 300)
+                http(port, "DELETE", "/v1/faults", "").is_ok_and(|response| response.status < 300)
             });
         }
         (0..SERVERS).for_each(|at| self.nodes.wait_ready(at));

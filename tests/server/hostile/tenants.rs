@@ -18,7 +18,7 @@ use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
 use super::cgroups::ConfinedNodes;
-use super::{Caller, call, setting};
+use super::{HostileClient, call, setting};
 use crate::security::new_credential;
 
 const MODES: [&str; 2] = ["cp", "ap"];
@@ -254,7 +254,7 @@ fn greedy_clients_cannot_starve_an_honest_tenant() {
     let (rejected, tenants) = scope(|threads| {
         let rng = StdRng::seed_from_u64(seed);
         threads.spawn(|| {
-            Caller { rng, token: search.to_owned(), ports: ports.clone(), seen: Vec::new() }
+            HostileClient { rng, token: search.to_owned(), ports: ports.clone(), seen: Vec::new() }
                 .run(until)
         });
         threads.spawn(|| hoard_leases(powerless, ports, until));

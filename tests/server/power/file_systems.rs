@@ -110,7 +110,7 @@ impl Cluster {
         })?;
 
         blocked().for_each(|kind| coverage.add(kind));
-        self.disks.iter().for_each(|disk| disk.cut_power().unwrap());
+        self.disks.iter().for_each(|disk| disk.fail_power().unwrap());
         Ok(())
     }
 

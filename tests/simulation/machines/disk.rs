@@ -148,7 +148,7 @@ impl Drive {
         lock(&self.files).space(*self.state.borrow())
     }
 
-    pub fn cut_power(&self) {
+    pub fn fail_power(&self) {
         let files = &mut *lock(&self.files);
         let random = &mut *lock(&self.random);
         let kept_share = [0.0, 0.5, 0.9][random.random_range(0..3)];

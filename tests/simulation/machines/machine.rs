@@ -140,11 +140,11 @@ impl Machine {
 
     /// Simulates a power failure, which can lose unsynced data. The machine drops all packets until
     /// it is started again.
-    pub fn cut_power(&self) {
+    pub fn fail_power(&self) {
         lock(&self.0.network).silent.insert(self.0.ip);
         self.end("killed");
         self.note("LOSES POWER");
-        self.0.drive.cut_power();
+        self.0.drive.fail_power();
     }
 
     fn end(&self, why: &str) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_server::internals::world::{
-    BoundAddress, CallerListener, CallerStream, IncomingStream, ReadHalf, StreamListener,
+    BoundAddress, ClientListener, ClientStream, IncomingStream, ReadHalf, StreamListener,
     Transport, WriteHalf,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -70,7 +70,7 @@ impl Sockets {
 
 #[async_trait]
 impl Transport for Sockets {
-    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn CallerListener>> {
+    async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn ClientListener>> {
         Ok(Box::new(self.port(at)?))
     }
 
@@ -106,7 +106,7 @@ struct Port {
     at: SocketAddr,
 }
 
-impl CallerListener for Port {
+impl ClientListener for Port {
     fn address(&self) -> io::Result<SocketAddr> {
         Ok(self.at)
     }
@@ -114,7 +114,7 @@ impl CallerListener for Port {
     fn poll_accept(
         &mut self,
         context: &mut Context<'_>,
-    ) -> Poll<io::Result<Box<dyn CallerStream>>> {
+    ) -> Poll<io::Result<Box<dyn ClientStream>>> {
         let (end, _) = ready!(lock(&self.sockets.network).poll_accept(self.at, context));
         Poll::Ready(Ok(Box::new(self.sockets.socket(end))))
     }
@@ -216,8 +216,8 @@ macro_rules! impl_stream {
 
 impl_stream!(Socket, Half);
 
-impl CallerStream for Socket {
-    fn caller(&self) -> Option<IpAddr> {
+impl ClientStream for Socket {
+    fn client_ip(&self) -> Option<IpAddr> {
         None
     }
 

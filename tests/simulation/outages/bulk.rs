@@ -10,7 +10,7 @@ use rand::RngExt;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::{CALL_TIMEOUT, Cluster, POLL_PERIOD};
+use crate::cluster::{Cluster, POLL_PERIOD, REQUEST_TIMEOUT};
 
 /// The table grows to this many batches of names (20 MiB in memory), unless a budget stops it.
 const BATCHES: usize = 64;
@@ -42,7 +42,7 @@ impl BulkWriter {
     /// Stops writing, and deletes all that was written. The cluster must be healthy.
     pub async fn delete_all(mut self) -> anyhow::Result<()> {
         self.task.shutdown().await;
-        sleep(CALL_TIMEOUT).await;
+        sleep(REQUEST_TIMEOUT).await;
         let deleting = async {
             for batch in 0..BATCHES {
                 let deletes = Vec::from_iter(
@@ -77,7 +77,10 @@ async fn write(cluster: Arc<Cluster>) {
             (
                 batch,
                 caller
-                    .call(Call::batch(Mode::Cp, &actions), &CallOptions::with_timeout(CALL_TIMEOUT))
+                    .call(
+                        Call::batch(Mode::Cp, &actions),
+                        &CallOptions::with_timeout(REQUEST_TIMEOUT),
+                    )
                     .await,
             )
         });

@@ -13,7 +13,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::faults::ClusterHealth;
-use crate::cluster::{CALL_TIMEOUT, Cluster, POLL_PERIOD};
+use crate::cluster::{Cluster, POLL_PERIOD, REQUEST_TIMEOUT};
 
 /// The time within which a healthy quorum must accept a `cp` write, and any running node an `ap`
 /// write.
@@ -32,7 +32,7 @@ fn registration(name: &Name) -> Action {
 pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> anyhow::Result<()> {
     let name: Name = format!("probe-{}", cluster.simulation.fork().random::<u32>()).parse()?;
     let caller = &cluster.nodes[&id].caller;
-    let options = CallOptions::with_timeout(CALL_TIMEOUT);
+    let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
     let mut action = registration(&name);
     let mut last = None;
     let writing = async {
@@ -56,7 +56,7 @@ pub async fn write_in_time(cluster: &Cluster, id: NodeId, may_be_full: bool) -> 
 pub async fn watch_ap(cluster: Arc<Cluster>, id: NodeId, health: ClusterHealth) -> anyhow::Error {
     let action = registration(&format!("probe-{id}").parse().unwrap());
     let caller = &cluster.nodes[&id].caller;
-    let options = CallOptions::with_timeout(CALL_TIMEOUT);
+    let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
     let mut served = Instant::now();
     let mut had_majority = Instant::now();
     // The last process that was seen to serve in a minority, and when.

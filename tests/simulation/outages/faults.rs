@@ -26,7 +26,7 @@ pub struct Outage {
 pub enum Disruption {
     Kill,
     /// A power failure just before a sync.
-    CutPower,
+    PowerFailure,
     Pause,
     /// Partitions the target nodes from the others. If all nodes are targeted, each is isolated.
     Partition,
@@ -46,13 +46,13 @@ pub enum Target {
 
 impl Disruption {
     pub fn draw(random: &mut Random) -> Self {
-        use Disruption::{CutPower, FillDisk, HangDisk, Kill, Partition, Pause};
+        use Disruption::{FillDisk, HangDisk, Kill, Partition, Pause, PowerFailure};
         let fill = FillDisk(pick(random, &[0, 0, 4, 20]));
-        pick(random, &[Kill, CutPower, Pause, Partition, Partition, HangDisk, HangDisk, fill])
+        pick(random, &[Kill, PowerFailure, Pause, Partition, Partition, HangDisk, HangDisk, fill])
     }
 
     fn ends_process(self) -> bool {
-        matches!(self, Self::Kill | Self::CutPower)
+        matches!(self, Self::Kill | Self::PowerFailure)
     }
 }
 
@@ -118,10 +118,10 @@ impl ActiveFaults {
         self.cluster.simulation.note(&format!("FAULT BEGINS: {disruption:?} of {nodes:?}"));
         let machines = nodes.iter().map(|id| &self.cluster.nodes[id].machine);
         match disruption {
-            Disruption::CutPower => {
+            Disruption::PowerFailure => {
                 let syncs = self.random.random_range(0..SYNCS_BEFORE_CRASH_MAX);
                 join_all(machines.clone().map(|machine| machine.block_syncs_after(syncs))).await;
-                machines.for_each(|machine| machine.cut_power());
+                machines.for_each(|machine| machine.fail_power());
             }
             Disruption::FillDisk(leaves_mib) => {
                 machines.for_each(|machine| machine.fill_disk(leaves_mib << 20))

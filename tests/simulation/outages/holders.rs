@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::faults::ClusterHealth;
-use crate::cluster::{CALL_TIMEOUT, Cluster};
+use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::machines::Random;
 
 const TTL: Duration = Duration::from_secs(3);
@@ -44,15 +44,15 @@ pub async fn hold_in_cp(cluster: Arc<Cluster>, lease: LeaseId) -> anyhow::Error 
                 caller
                     .call(
                         Call::keep_alive(Mode::Cp, &lease, &[], &[]),
-                        &CallOptions::with_timeout(CALL_TIMEOUT),
+                        &CallOptions::with_timeout(REQUEST_TIMEOUT),
                     )
                     .await
             });
         }
         sleep(KEEP_ALIVE_PERIOD).await;
         while let Some(result) = keep_alives.try_join_next() {
-            if let Ok(Ok(Err(refusal))) = result {
-                return anyhow!("a live lease of cp has expired: {refusal:?}");
+            if let Ok(Ok(Err(rejection))) = result {
+                return anyhow!("a live lease of cp has expired: {rejection:?}");
             }
         }
     }

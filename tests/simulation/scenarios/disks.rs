@@ -7,19 +7,19 @@ use quorate_api::NodeId;
 use quorate_server::internals::world::Thresholds;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::nodes::{Answer, Nodes, until};
+use super::nodes::{HttpResponse, Nodes, until};
 use super::simulated;
 
 const MIB: u64 = 1 << 20;
 /// Enough time for a node to measure its disk, and for the leader to receive the result.
 const NOTICED_AFTER: Duration = Duration::from_millis(1_500);
 
-async fn register(nodes: &Nodes, id: NodeId, name: &str) -> Answer {
+async fn register(nodes: &Nodes, id: NodeId, name: &str) -> HttpResponse {
     nodes.call(id, "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#).await
 }
 
 /// Registers or overwrites 32 names, with half a megabyte of metadata in total.
-async fn write_batch(nodes: &Nodes, id: NodeId, batch: usize, fill: char) -> Answer {
+async fn write_batch(nodes: &Nodes, id: NodeId, batch: usize, fill: char) -> HttpResponse {
     let meta = fill.to_string().repeat(16_000);
     let command = |at| {
         format!(r#"{{"register":{{"name":"{batch}/{at}","owner":"o","meta":{{"x":"{meta}"}}}}}}"#)
@@ -27,11 +27,11 @@ async fn write_batch(nodes: &Nodes, id: NodeId, batch: usize, fill: char) -> Ans
     send_batch(nodes, id, command).await
 }
 
-async fn delete_batch(nodes: &Nodes, id: NodeId, batch: usize) -> Answer {
+async fn delete_batch(nodes: &Nodes, id: NodeId, batch: usize) -> HttpResponse {
     send_batch(nodes, id, |at| format!(r#"{{"unregister":{{"name":"{batch}/{at}"}}}}"#)).await
 }
 
-async fn send_batch(nodes: &Nodes, id: NodeId, command: impl Fn(usize) -> String) -> Answer {
+async fn send_batch(nodes: &Nodes, id: NodeId, command: impl Fn(usize) -> String) -> HttpResponse {
     let commands = (0..32).map(command).collect::<Vec<_>>().join(",");
     nodes
         .call(
@@ -54,11 +54,11 @@ fn make_room(nodes: &Nodes, id: NodeId) {
 }
 
 #[track_caller]
-fn assert_not_applied(answer: &Answer, status: u16) {
+fn assert_not_applied(response: &HttpResponse, status: u16) {
     assert_eq!(
-        (answer.status, answer.json()["outcome"].as_str()),
+        (response.status, response.json()["outcome"].as_str()),
         (status, Some("not_applied")),
-        "{answer:?}"
+        "{response:?}"
     );
 }
 
@@ -91,10 +91,10 @@ fn s4_a_leader_with_a_full_disk_hands_over_and_rejects_nothing() {
         let [full, other, _] = roles(&nodes).await;
         nodes.machine(full).fill_disk(0);
         for at in 0..100 {
-            let answer = nodes
+            let response = nodes
                 .retry_until_known(other, "PUT", &format!("/v1/cp/names/{at}"), r#"{"owner":"o"}"#)
                 .await;
-            assert!(answer.status < 300, "{answer:?}");
+            assert!(response.status < 300, "{response:?}");
             sleep(Duration::from_millis(100)).await;
         }
         assert_ne!(nodes.leader(), Some(full));
@@ -214,8 +214,8 @@ fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
         let set_hanging =
             |hangs| followers.map(|id| nodes.machine(id).change_disk(|disk| disk.hangs = hangs));
         set_hanging(true);
-        let answers = join_all((0..8).map(|batch| write_batch(&nodes, leader, batch, 'a'))).await;
-        let unknown = answers.iter().filter(|answer| answer.status == 504).count();
+        let responses = join_all((0..8).map(|batch| write_batch(&nodes, leader, batch, 'a'))).await;
+        let unknown = responses.iter().filter(|response| response.status == 504).count();
         assert_eq!(unknown, 4);
         // The requests that timed out still count towards the backlog.
         assert_not_applied(&write_batch(&nodes, leader, 8, 'a').await, 429);
@@ -234,7 +234,7 @@ fn a_leader_stops_cleanly_while_its_writes_wait_for_hanging_disks() {
         let [leader, ..] = roles(&nodes).await;
         (1..=3).for_each(|id| nodes.machine(id).change_disk(|disk| disk.hangs = true));
         let pending = join_all(["a", "b"].map(|name| register(&nodes, leader, name))).await;
-        assert!(pending.iter().all(|answer| answer.status == 504), "{pending:?}");
+        assert!(pending.iter().all(|response| response.status == 504), "{pending:?}");
         sleep(Duration::from_secs(6)).await;
 
         nodes.nodes[&leader].terminate().await;
@@ -249,7 +249,7 @@ fn s4_the_copy_of_the_log_does_not_return_after_a_power_failure() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         for _ in 0..8 {
-            nodes.machine(3).cut_power();
+            nodes.machine(3).fail_power();
             assert!(nodes.machine(3).copy_disk().read("/data/raft/db.before".as_ref()).is_err());
             nodes.start(3);
             nodes.wait_ready(3).await;
@@ -314,7 +314,7 @@ fn a_follower_that_loses_power_while_it_installs_a_snapshot_soon_gets_another() 
             sleep(Duration::from_secs(3)).await;
             nodes.start(follower);
             nodes.machine(follower).block_syncs_after(syncs).await;
-            nodes.machine(follower).cut_power();
+            nodes.machine(follower).fail_power();
 
             nodes.start(follower);
             let ready = timeout(Duration::from_secs(10), nodes.wait_ready(follower)).await;
@@ -337,7 +337,7 @@ fn a_follower_that_loses_power_while_it_appends_entries_catches_up_immediately()
             tokio::join!(nodes.machine(follower).block_syncs_after(0), register("before"));
         assert!(is_blocked);
         sleep(Duration::from_millis(50)).await;
-        nodes.machine(follower).cut_power();
+        nodes.machine(follower).fail_power();
         assert_eq!(register("after").await.status, 201);
 
         let began = Instant::now();

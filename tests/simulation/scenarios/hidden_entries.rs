@@ -13,7 +13,7 @@ fn a_hidden_lease_is_rejected_and_reusing_its_id_creates_an_empty_lease() {
             201
         );
         assert_eq!(nodes.call(1, "PUT", "/v1/ap/names/x?w=3", BOUND).await.status, 201);
-        nodes.cut_off(1);
+        nodes.isolate(1);
         let ask = async |method, path, body| nodes.call(2, method, path, body).await;
         until("the name is hidden", async || ask("GET", "/v1/ap/names/x", "").await.status == 404)
             .await;
@@ -24,9 +24,9 @@ fn a_hidden_lease_is_rejected_and_reusing_its_id_creates_an_empty_lease() {
             ("PUT", "/v1/ap/names/y", BOUND),
         ];
         for (method, path, body) in calls {
-            let refused = ask(method, path, body).await;
+            let rejected = ask(method, path, body).await;
             assert_eq!(
-                (refused.status, refused.json()["code"].as_str()),
+                (rejected.status, rejected.json()["code"].as_str()),
                 (404, Some("lease_unknown")),
                 "{path}"
             );
@@ -47,10 +47,10 @@ fn a_read_from_more_nodes_than_the_cluster_has_is_malformed() {
             nodes.call(1, "GET", &format!("/v1/ap/names?consistency=quorum&r={r}"), "").await
         };
         until("all three can be asked", async || read(3).await.status == 200).await;
-        let refused = read(4).await;
-        assert_eq!(refused.status, 400, "{refused:?}");
+        let rejected = read(4).await;
+        assert_eq!(rejected.status, 400, "{rejected:?}");
         assert_eq!(
-            refused.json()["detail"],
+            rejected.json()["detail"],
             "r=4 is more than the cluster's size: use r=3 at most"
         );
     });

@@ -68,9 +68,9 @@ fn a_lease_outlives_a_node_that_stops_if_it_is_kept_alive_elsewhere() {
         let shown_by = async |name: &str| {
             let mut count = 0;
             for id in [2, 3] {
-                let answer = nodes.call(id, "GET", &format!("/v1/ap/names/{name}"), "").await;
-                assert!(matches!(answer.status, 200 | 404), "{answer:?}");
-                count += usize::from(answer.status == 200);
+                let response = nodes.call(id, "GET", &format!("/v1/ap/names/{name}"), "").await;
+                assert!(matches!(response.status, 200 | 404), "{response:?}");
+                count += usize::from(response.status == 200);
             }
             count
         };
@@ -85,8 +85,8 @@ fn a_lease_outlives_a_node_that_stops_if_it_is_kept_alive_elsewhere() {
             nodes.nodes[&1].terminate().await;
             for round in 0..8 {
                 sleep(TTL / 4).await;
-                let answer = nodes.retry_until_known(2 + round % 2, "POST", &keep, "").await;
-                assert_eq!(answer.status, 200, "{answer:?}");
+                let response = nodes.retry_until_known(2 + round % 2, "POST", &keep, "").await;
+                assert_eq!(response.status, 200, "{response:?}");
             }
         };
         let looking = async {
@@ -137,9 +137,9 @@ fn the_election_of_the_docs_works_in_both_modes() {
                     )
                     .await
             };
-            let refused = register().await;
-            assert_eq!(refused.status, 409, "{refused:?}");
-            let revision = refused.json()["current"]["revision"].as_str().unwrap().to_owned();
+            let rejected = register().await;
+            assert_eq!(rejected.status, 409, "{rejected:?}");
+            let revision = rejected.json()["current"]["revision"].as_str().unwrap().to_owned();
             let watch = format!("/v1/{mode}/watch?name=scheduler&after={revision}");
             let mut early = nodes.open(2, &watch, &[]).await;
             assert_eq!(early.status(), 200, "{mode}: {}", early.head);

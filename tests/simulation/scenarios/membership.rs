@@ -9,7 +9,7 @@ use quorate_api::{Mode, NodeId};
 use quorate_check::Budget;
 use quorate_check::models::check_names;
 use quorate_client::Caller;
-use quorate_referee::internals::systems::{Guarantees, RegistryClient};
+use quorate_referee::internals::systems::{ConsistencyOptions, RegistryClient};
 use quorate_referee::internals::{Recorder, formats};
 use quorate_referee::{CheckResult, Completion, Operation, Process, Side, SystemClient};
 use tokio::time::{Instant, sleep};
@@ -51,7 +51,7 @@ impl Load {
                 let callers = self.callers.borrow();
                 callers[number as usize % callers.len()].clone()
             };
-            let mut system = RegistryClient::new(caller, Mode::Cp, Guarantees::default());
+            let mut system = RegistryClient::new(caller, Mode::Cp, ConsistencyOptions::default());
             let invoked = self.recorder.invoke(process, id, Side::Whole, &operation);
             let completion = system.call(&operation, Instant::now() + Duration::from_secs(1)).await;
             self.succeeded
@@ -88,9 +88,9 @@ async fn remove(nodes: &Nodes, through: NodeId, id: NodeId) {
     let path = format!("/v1/cluster/nodes/{id}?timeout_ms=5000");
     until(&format!("node {id} is removed"), async || {
         // The leader may just have been killed.
-        let Some(answer) = nodes.change(through, "DELETE", &path, "").await else { return false };
-        assert!(matches!(answer.status, 200 | 409 | 503 | 504), "{answer:?}");
-        answer.status == 200
+        let Some(response) = nodes.change(through, "DELETE", &path, "").await else { return false };
+        assert!(matches!(response.status, 200 | 409 | 503 | 504), "{response:?}");
+        response.status == 200
     })
     .await;
 }

@@ -7,10 +7,16 @@ use quorate_api::NodeId;
 use quorate_server::internals::world::Thresholds;
 use tokio::time::sleep;
 
-use super::nodes::{Answer, Nodes, until};
+use super::nodes::{HttpResponse, Nodes, until};
 use super::simulated;
 
-async fn register(nodes: &Nodes, id: NodeId, mode: &str, name: &str, meta_len: usize) -> Answer {
+async fn register(
+    nodes: &Nodes,
+    id: NodeId,
+    mode: &str,
+    name: &str,
+    meta_len: usize,
+) -> HttpResponse {
     let body = format!(r#"{{"owner":"o","meta":{{"x":"{}"}}}}"#, "x".repeat(meta_len));
     nodes.retry_until_known(id, "PUT", &format!("/v1/{mode}/names/{name}"), &body).await
 }
@@ -18,9 +24,9 @@ async fn register(nodes: &Nodes, id: NodeId, mode: &str, name: &str, meta_len: u
 /// Registers names with large metadata until the node rejects one. Returns how many it accepted.
 async fn fill(nodes: &Nodes, id: NodeId, mode: &str, prefix: &str) -> usize {
     for at in 0..500 {
-        let answer = register(nodes, id, mode, &format!("{prefix}{at}"), 16_000).await;
-        if answer.status != 201 {
-            assert_full(&answer);
+        let response = register(nodes, id, mode, &format!("{prefix}{at}"), 16_000).await;
+        if response.status != 201 {
+            assert_full(&response);
             return at;
         }
     }
@@ -28,10 +34,10 @@ async fn fill(nodes: &Nodes, id: NodeId, mode: &str, prefix: &str) -> usize {
 }
 
 #[track_caller]
-fn assert_full(answer: &Answer) {
-    let problem = answer.json();
-    let found = (answer.status, problem["code"].as_str(), problem["outcome"].as_str());
-    assert_eq!(found, (507, Some("registry_full"), Some("not_applied")), "{answer:?}");
+fn assert_full(response: &HttpResponse) {
+    let problem = response.json();
+    let found = (response.status, problem["code"].as_str(), problem["outcome"].as_str());
+    assert_eq!(found, (507, Some("registry_full"), Some("not_applied")), "{response:?}");
 }
 
 /// Creates a lease and joins members of 16 KB each. Returns the first unsuccessful response.
@@ -41,7 +47,7 @@ async fn join_under_lease(
     mode: &str,
     ttl_ms: u64,
     count: usize,
-) -> Option<Answer> {
+) -> Option<HttpResponse> {
     let created = nodes
         .retry_until_known(
             id,
@@ -122,7 +128,7 @@ fn m3_merging_two_full_sides_of_a_partition_loses_nothing() {
     simulated(async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, 2, |config| config.memory = 192 << 20);
         nodes.start_and_wait().await;
-        nodes.cut_off(1);
+        nodes.isolate(1);
         let count = fill(&nodes, 1, "ap", "left").await + fill(&nodes, 2, "ap", "right").await;
         nodes.heal();
         for id in [1, 2] {
@@ -201,7 +207,7 @@ fn m1_conflict_records_keep_to_their_own_share() {
                 assert_eq!(response.status, 200, "{response:?}");
             }
         };
-        nodes.cut_off(1);
+        nodes.isolate(1);
         for id in [1, 2] {
             send_all(id, &|at| format!(r#"{{"register":{{"name":"{at}","owner":"{id:0200}"}}}}"#))
                 .await;

@@ -3,23 +3,22 @@
 //!
 //! - [`raft`], [`gossip`]: the nodes of one mode in the test's own process, called directly
 //! - [`nodes`]: the fixture for the other tests, with complete nodes that are accessed over HTTP
-//! - [`founding`], [`old_copies`], [`starts`]: lost disks, old disks, and nodes that cannot start
-//! - [`ill_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and
+//! - [`bootstrap`], [`old_copies`], [`starts`]: lost disks, old disks, and nodes that cannot start
+//! - [`degraded_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and
 //!   partitions
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
 //! - [`one_cluster`]: bootstrap by DNS, stray single-node clusters, and joins while voters are down
 //! - [`memory`]: full tables, and watch histories that are trimmed by age
 //! - [`disks`], [`lease_outages`]: small, full and hanging disks, and leases without a quorum
-//! - [`calls`], [`elections`], [`recovery`], [`recipes`]: the real client
+//! - [`requests`], [`elections`], [`recovery`], [`recipes`]: the real client
 
-mod calls;
+mod bootstrap;
+mod degraded_nodes;
 mod disks;
 mod elections;
-mod founding;
 mod gossip;
 mod hidden_entries;
-mod ill_nodes;
 mod lease_nodes;
 mod lease_outages;
 mod membership;
@@ -31,6 +30,7 @@ mod raft;
 mod recipes;
 mod recovery;
 mod replacing;
+mod requests;
 mod starts;
 mod upgrades;
 mod watches;

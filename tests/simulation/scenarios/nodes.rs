@@ -32,14 +32,14 @@ pub struct Nodes {
 
 /// An HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     /// The status line and the headers.
     pub head: String,
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
     }
@@ -98,12 +98,13 @@ impl Nodes {
     }
 
     pub async fn reports_unready(&self, id: NodeId, why: &str) -> bool {
-        let Some(answer) = self.try_call(id, "GET", "/readyz?mode=cp&timeout_ms=300", "").await
+        let Some(response) =
+            self.try_request(id, "GET", "/readyz?mode=cp&timeout_ms=300", "").await
         else {
             return false;
         };
-        answer.status == 503
-            && answer.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
+        response.status == 503
+            && response.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
     }
 
     /// Starts one more node, which joins through the others. Returns its id.
@@ -124,7 +125,7 @@ impl Nodes {
     }
 
     /// Partitions a node from the other nodes, but not from clients.
-    pub fn cut_off(&self, id: NodeId) {
+    pub fn isolate(&self, id: NodeId) {
         let cut = self
             .nodes
             .keys()
@@ -150,13 +151,13 @@ impl Nodes {
     }
 
     /// Sends one request over a new connection. Returns `None` if that is refused or closed early.
-    pub async fn try_call(
+    pub async fn try_request(
         &self,
         id: NodeId,
         method: &str,
         path: &str,
         body: &str,
-    ) -> Option<Answer> {
+    ) -> Option<HttpResponse> {
         let address = SocketAddr::new(self.machine(id).ip(), HTTP_PORT);
         let mut stream = self.test.client_world().connect(address).await.ok()?;
         let headers =
@@ -165,21 +166,21 @@ impl Nodes {
             .write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes())
             .await
             .ok()?;
-        let mut answer = String::new();
-        timeout(Duration::from_secs(10), stream.read_to_string(&mut answer))
+        let mut response = String::new();
+        timeout(Duration::from_secs(10), stream.read_to_string(&mut response))
             .await
             .expect("a response in time")
             .ok()?;
-        let (head, body) = answer.split_once("\r\n\r\n")?;
-        Some(Answer {
+        let (head, body) = response.split_once("\r\n\r\n")?;
+        Some(HttpResponse {
             status: head[9..12].parse().unwrap(),
             head: head.to_owned(),
             body: body.to_owned(),
         })
     }
 
-    pub async fn call(&self, id: NodeId, method: &str, path: &str, body: &str) -> Answer {
-        self.try_call(id, method, path, body)
+    pub async fn call(&self, id: NodeId, method: &str, path: &str, body: &str) -> HttpResponse {
+        self.try_request(id, method, path, body)
             .await
             .unwrap_or_else(|| panic!("no response to {method} {path}"))
     }
@@ -191,12 +192,12 @@ impl Nodes {
         method: &str,
         path: &str,
         body: &str,
-    ) -> Answer {
+    ) -> HttpResponse {
         let begun = Instant::now();
         loop {
-            match self.try_call(id, method, path, body).await {
-                Some(answer) if !matches!(answer.status, 503 | 504) => return answer,
-                answer => assert!(begun.elapsed() < SOON, "{method} {path}: {answer:?}"),
+            match self.try_request(id, method, path, body).await {
+                Some(response) if !matches!(response.status, 503 | 504) => return response,
+                response => assert!(begun.elapsed() < SOON, "{method} {path}: {response:?}"),
             }
             sleep(POLL_PERIOD).await;
         }
@@ -209,12 +210,12 @@ impl Nodes {
         method: &str,
         path: &str,
         body: &str,
-    ) -> Option<Answer> {
+    ) -> Option<HttpResponse> {
         loop {
-            let answer = self.try_call(through, method, path, body).await?;
-            match answer.json()["leader"].as_u64() {
-                Some(leader) if answer.json()["code"] == "not_leader" => through = leader,
-                _ => return Some(answer),
+            let response = self.try_request(through, method, path, body).await?;
+            match response.json()["leader"].as_u64() {
+                Some(leader) if response.json()["code"] == "not_leader" => through = leader,
+                _ => return Some(response),
             }
         }
     }

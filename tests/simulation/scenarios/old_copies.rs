@@ -40,9 +40,9 @@ async fn wait_incarnation_stored(nodes: &Nodes, by: NodeId, of: NodeId) {
 }
 
 async fn register(nodes: &Nodes, id: NodeId) {
-    let answer =
+    let response =
         nodes.retry_until_known(id, "PUT", "/v1/cp/names/lock", r#"{"owner":"alice"}"#).await;
-    assert!(matches!(answer.status, 200 | 201), "{answer:?}");
+    assert!(matches!(response.status, 200 | 201), "{response:?}");
 }
 
 /// Waits until two nodes report and log that they reject each other.
@@ -50,9 +50,9 @@ async fn wait_rejected(nodes: &Nodes, one: NodeId, other: NodeId) {
     for (id, peer) in [(one, other), (other, one)] {
         until(&format!("node {id} rejects node {peer}"), async || {
             let status = nodes
-                .try_call(id, "GET", "/v1/cluster", "")
+                .try_request(id, "GET", "/v1/cluster", "")
                 .await
-                .map_or(Value::Null, |answer| answer.json());
+                .map_or(Value::Null, |response| response.json());
             let line = status["nodes"][peer as usize - 1]["refused"].as_str();
             line.is_some_and(|line| line.contains(OLDER_COPY))
                 && nodes.machine(id).has_logged(OLDER_COPY)

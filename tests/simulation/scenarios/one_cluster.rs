@@ -95,7 +95,7 @@ fn t4_a_commitment_survives_a_power_failure_and_keeps_a_node_out_of_a_second_clu
         nodes.machine(2).set_dns(Vec::new());
         (1..=3).for_each(|id| nodes.start(id));
         nodes.wait_unready(3, "has agreed to bootstrap").await;
-        nodes.machine(3).cut_power();
+        nodes.machine(3).fail_power();
         nodes.set_dns(3..=5);
         (1..=2).for_each(|id| nodes.machine(id).set_paused(true));
         (3..=5).for_each(|id| nodes.start(id));
@@ -114,7 +114,7 @@ fn t8_all_nodes_find_each_other_by_dns_after_their_ip_addresses_have_changed() {
         wait_for_one_cluster(&nodes, &[1, 2, 3]).await;
         nodes.disable_raft_checks();
         for id in 1..=3 {
-            nodes.machine(id).cut_power();
+            nodes.machine(id).fail_power();
             nodes.replace_disk(id + 3, Some(nodes.machine(id).copy_disk()));
             nodes.start_with(id + 3, |config| {
                 config.name = None;

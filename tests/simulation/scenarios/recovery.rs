@@ -54,10 +54,10 @@ fn after_a_full_restart_entries_are_restored_and_a_watch_drops_only_dead_members
         let held = election("holder").campaign().await.unwrap();
         let first_token = held.token();
         let attempts = Arc::new(AtomicUsize::new(0));
-        let rival = election("rival");
+        let competitor = election("rival");
         let counter = attempts.clone();
-        let rival = tokio::spawn(async move {
-            rival.campaign_reporting(|_| _ = counter.fetch_add(1, Ordering::Relaxed)).await
+        let competitor = tokio::spawn(async move {
+            competitor.campaign_reporting(|_| _ = counter.fetch_add(1, Ordering::Relaxed)).await
         });
         let mut watch = web.watch();
         changes_until(&mut watch, |update| *update == WatchUpdate::Synced).await;
@@ -76,10 +76,10 @@ fn after_a_full_restart_entries_are_restored_and_a_watch_drops_only_dead_members
         for _ in ["alive", "job"] {
             events.wait_for(is_restored).await;
         }
-        assert!(held.is_held() && held.token() != first_token && !rival.is_finished());
+        assert!(held.is_held() && held.token() != first_token && !competitor.is_finished());
         assert_eq!(client.is_current("job", held.token()).await, Ok(true));
         held.resign().await.unwrap();
-        let _held = timeout(SOON, rival).await.unwrap().unwrap().unwrap();
+        let _held = timeout(SOON, competitor).await.unwrap().unwrap().unwrap();
     });
 }
 
@@ -200,7 +200,7 @@ fn readers_inboxes_and_new_leases_fail_over_from_a_partitioned_server() {
         inbox.opened().await.unwrap();
         let mut watch = alone.watch(Filter::default());
         changes_until(&mut watch, |update| matches!(update, WatchUpdate::Progress { .. })).await;
-        nodes.cut_off(1);
+        nodes.isolate(1);
         changes_until(&mut watch, |update| *update == WatchUpdate::Unsure).await;
         majority.register("job", "a").send().await.unwrap();
         assert_eq!(alone.whereis("job").await, Ok(None));
@@ -245,7 +245,7 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
             .await
             .unwrap();
         let former = first.lease().id();
-        nodes.cut_off(1);
+        nodes.isolate(1);
         let second = Election::new(&majority, "job", "b").unwrap().ttl(LONG_TTL);
         let second = timeout(SOON, second.campaign()).await.unwrap().unwrap();
         assert!(first.is_held());
@@ -290,7 +290,7 @@ fn release_and_close_delete_the_grants_of_former_leases_but_not_those_of_twins()
         let minority = client(&nodes, &[nodes.url(1)]);
         let majority = client(&nodes, &[nodes.url(2)]).with_acks(2);
         let to_majority = nodes.cut_proxy(2).await;
-        nodes.cut_off(1);
+        nodes.isolate(1);
         let (client, mut events) =
             nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
         let lease = client.lease(LONG_TTL).await.unwrap();
@@ -339,7 +339,7 @@ fn after_a_failover_a_member_replaces_its_predecessor_which_does_not_rejoin() {
         let ttl = Duration::from_secs(6);
         let _earlier = web(&majority.with_acks(3)).join("a", "{}", ttl).await.unwrap();
         let to_majority = nodes.cut_proxy(2).await;
-        nodes.cut_off(1);
+        nodes.isolate(1);
         let (client, mut events) =
             nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
         let later = web(&client).join("a", "{}", LONG_TTL).await.unwrap();

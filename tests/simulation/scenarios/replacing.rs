@@ -92,17 +92,17 @@ fn crash_at_each_step(crash: fn(&Nodes, NodeId, NodeId)) {
 
 #[test]
 fn t10_a_replacement_survives_a_power_failure_of_the_newcomer_at_each_step() {
-    crash_at_each_step(|nodes, id, _| nodes.machine(id).cut_power());
+    crash_at_each_step(|nodes, id, _| nodes.machine(id).fail_power());
 }
 
 #[test]
 fn t10_a_replacement_survives_a_power_failure_of_the_leader_at_each_step() {
-    crash_at_each_step(|nodes, _, leader| nodes.machine(leader).cut_power());
+    crash_at_each_step(|nodes, _, leader| nodes.machine(leader).fail_power());
 }
 
 #[test]
 fn t10_a_replacement_survives_a_power_failure_of_all_nodes_at_each_step() {
-    crash_at_each_step(|nodes, _, _| (1..=3).for_each(|id| nodes.machine(id).cut_power()));
+    crash_at_each_step(|nodes, _, _| (1..=3).for_each(|id| nodes.machine(id).fail_power()));
 }
 
 #[test]

@@ -58,7 +58,8 @@ fn a_joining_node_serves_ap_only_once_it_is_admitted_and_has_the_whole_state() {
         nodes.kill(2);
         nodes.kill(3);
         let four = nodes.join();
-        until("it lives", async || nodes.try_call(four, "GET", "/livez", "").await.is_some()).await;
+        until("it lives", async || nodes.try_request(four, "GET", "/livez", "").await.is_some())
+            .await;
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(4) {
             for (method, path, body) in [
@@ -67,9 +68,9 @@ fn a_joining_node_serves_ap_only_once_it_is_admitted_and_has_the_whole_state() {
                 ("PUT", "/v1/ap/names/other", r#"{"owner":"a"}"#),
                 ("POST", "/v1/ap/leases", r#"{"ttl_ms":5000}"#),
             ] {
-                let answer = nodes.call(four, method, path, body).await;
+                let response = nodes.call(four, method, path, body).await;
                 assert_eq!(
-                    (answer.status, answer.json()["code"].as_str()),
+                    (response.status, response.json()["code"].as_str()),
                     (503, Some("starting")),
                     "{method} {path}"
                 );

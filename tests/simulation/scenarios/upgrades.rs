@@ -4,7 +4,7 @@
 use quorate_api::NodeId;
 use quorate_server::internals::raft::PROTOCOL_VERSION;
 
-use super::nodes::{Answer, Nodes, until};
+use super::nodes::{HttpResponse, Nodes, until};
 use super::simulated;
 
 async fn restart(nodes: &Nodes, id: NodeId, version: u16) {
@@ -32,7 +32,7 @@ async fn roll(nodes: &Nodes, version: u16, names: &mut Vec<String>) {
     }
 }
 
-async fn upgrade(nodes: &Nodes) -> Answer {
+async fn upgrade(nodes: &Nodes) -> HttpResponse {
     nodes.change(1, "POST", "/v1/cluster/upgrade?timeout_ms=5000", "").await.unwrap()
 }
 

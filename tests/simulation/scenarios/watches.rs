@@ -18,7 +18,7 @@ async fn open(nodes: &Nodes, id: NodeId, path: &str, headers: &[(&str, &str)]) -
 
 /// Registers a name at one node, however long that takes.
 async fn register(nodes: &Nodes, id: NodeId, name: &str) {
-    let answer = nodes
+    let response = nodes
         .retry_until_known(
             id,
             "PUT",
@@ -26,7 +26,7 @@ async fn register(nodes: &Nodes, id: NodeId, name: &str) {
             r#"{"owner":"a"}"#,
         )
         .await;
-    assert!(matches!(answer.status, 200 | 201), "{answer:?}");
+    assert!(matches!(response.status, 200 | 201), "{response:?}");
 }
 
 /// A reader's state across connections.

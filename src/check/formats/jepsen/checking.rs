@@ -127,7 +127,7 @@ impl JepsenHistory {
     }
 
     fn check_reading(&self, initial: Option<&InitialValue>, budget: &Budget) -> CheckedHistory {
-        let (calls, answered) = match &self.objects {
+        let (calls, responded) = match &self.objects {
             ObjectCalls::Register(calls, _) => count(calls),
             ObjectCalls::MultiRegister(calls) => count(calls),
             ObjectCalls::Kv(calls) => count(calls),
@@ -140,7 +140,7 @@ impl JepsenHistory {
         if calls == 0 {
             return noted("every operation failed, so this history says nothing about the system");
         }
-        if answered == 0 {
+        if responded == 0 {
             let line = self.first_line;
             let why = format!(
                 "line {line}: no operation from here on ends with :ok, so nothing was checked"

@@ -291,22 +291,22 @@ impl<'l, 'a> CallReader<'l, 'a> {
                     "only some operations have a :key. Give a key to all operations or to none",
                 ));
             }
-            let answer = match ok {
+            let response = match ok {
                 // Some clients complete a write with nil.
                 Some((_, event)) if event.value == Edn::Nil && !is_read(event.f) => {
                     Some(Operand { event, ..asked })
                 }
                 Some((_, event)) => match self.split(event)? {
-                    (Some(other), answer)
+                    (Some(other), response)
                         if self.keys != KeyPlace::Value && Some(&other) != key.as_ref() =>
                     {
-                        return Err(answer.expected("the key of the invocation"));
+                        return Err(response.expected("the key of the invocation"));
                     }
-                    (_, answer) => Some(answer),
+                    (_, response) => Some(response),
                 },
                 None => None,
             };
-            let (op, result) = convert(asked, answer)?;
+            let (op, result) = convert(asked, response)?;
             let (complete, result) = match mismatch {
                 Some(at) => (Some(at), R::MISMATCH),
                 None => (ok.map(|(at, _)| at), result),
@@ -366,14 +366,14 @@ fn is_read(f: &str) -> bool {
 /// as in Knossos.
 fn written<'e, 'a>(
     asked: Operand<'e, 'a>,
-    answer: Option<Operand<'e, 'a>>,
+    response: Option<Operand<'e, 'a>>,
 ) -> Result<Operand<'e, 'a>, FormatError> {
-    match answer {
-        Some(answer) if *asked.element == Edn::Nil => Ok(answer),
-        Some(answer)
-            if *answer.element != Edn::Nil && value(answer.element) != value(asked.element) =>
+    match response {
+        Some(response) if *asked.element == Edn::Nil => Ok(response),
+        Some(response)
+            if *response.element != Edn::Nil && value(response.element) != value(asked.element) =>
         {
-            Err(answer.expected("the value of the invocation"))
+            Err(response.expected("the value of the invocation"))
         }
         Some(_) | None => Ok(asked),
     }
@@ -381,25 +381,25 @@ fn written<'e, 'a>(
 
 fn register<'e, 'a>(
     asked: Operand<'e, 'a>,
-    answer: Option<Operand<'e, 'a>>,
+    response: Option<Operand<'e, 'a>>,
 ) -> Converted<RegisterOp, RegisterRet> {
     if asked.event.f == "read" {
-        let read = answer.map(|answer| answer.value(answer.element)).transpose()?;
+        let read = response.map(|response| response.value(response.element)).transpose()?;
         return Ok((RegisterOp::Read, read.map(RegisterRet::Read)));
     }
-    let operand = written(asked, answer)?;
+    let operand = written(asked, response)?;
     let op = if asked.event.f == "cas" {
         let (old, new) = tuple(operand.element).ok_or_else(|| operand.expected("[old new]"))?;
         RegisterOp::Cas(operand.value(old)?, operand.value(new)?)
     } else {
         RegisterOp::Write(operand.value(operand.element)?)
     };
-    Ok((op, answer.map(|_| RegisterRet::Done)))
+    Ok((op, response.map(|_| RegisterRet::Done)))
 }
 
-fn txn<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Converted<Txn, ()> {
+fn txn<'e, 'a>(asked: Operand<'e, 'a>, response: Option<Operand<'e, 'a>>) -> Converted<Txn, ()> {
     // The completion has the results of reads.
-    let operand = answer.unwrap_or(asked);
+    let operand = response.unwrap_or(asked);
     let expected = || operand.expected("a vector of [:r key value] and [:w key value]");
     let Edn::Sequence(parts) = operand.element else { return Err(expected()) };
     let parts = parts.iter().map(|part| {
@@ -407,7 +407,7 @@ fn txn<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Conve
         match &part[..] {
             [Edn::Keyword("read" | "r"), key, read] => Ok(TxnPart::Read(
                 operand.value(key)?,
-                answer.map(|_| operand.value(read)).transpose()?,
+                response.map(|_| operand.value(read)).transpose()?,
             )),
             [Edn::Keyword("write" | "w"), key, new] => {
                 Ok(TxnPart::Write(operand.value(key)?, operand.value(new)?))
@@ -422,10 +422,10 @@ fn txn<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Conve
     if matches!(asked.element, Edn::Sequence(invoked) if invoked.len() > parts.len()) {
         return Err(operand.expected("all parts of the invocation"));
     }
-    Ok((Txn(parts), answer.map(|_| ())))
+    Ok((Txn(parts), response.map(|_| ())))
 }
 
-fn kv<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Converted<KvOp, KvRet> {
+fn kv<'e, 'a>(asked: Operand<'e, 'a>, response: Option<Operand<'e, 'a>>) -> Converted<KvOp, KvRet> {
     let text = |operand: Operand| match operand.element {
         Edn::Text(text) if !operand.element.is_opaque() => Ok(Arc::<str>::from(&**text)),
         Edn::Nil => Ok(Arc::from("")),
@@ -436,21 +436,21 @@ fn kv<'e, 'a>(asked: Operand<'e, 'a>, answer: Option<Operand<'e, 'a>>) -> Conver
         "get" => {
             return Ok((
                 KvOp::Get,
-                answer.map(text).transpose()?.map(|got| KvRet::Got(Text::new(&got))),
+                response.map(text).transpose()?.map(|got| KvRet::Got(Text::new(&got))),
             ));
         }
-        "put" => KvOp::Put(text(written(asked, answer)?)?),
-        _ => KvOp::Append(text(written(asked, answer)?)?),
+        "put" => KvOp::Put(text(written(asked, response)?)?),
+        _ => KvOp::Append(text(written(asked, response)?)?),
     };
-    Ok((op, answer.map(|_| KvRet::Done)))
+    Ok((op, response.map(|_| KvRet::Done)))
 }
 
 fn mutex<'e, 'a>(
     asked: Operand<'e, 'a>,
-    answer: Option<Operand<'e, 'a>>,
+    response: Option<Operand<'e, 'a>>,
 ) -> Converted<MutexOp, ()> {
     Ok((
         if asked.event.f == "acquire" { MutexOp::Acquire } else { MutexOp::Release },
-        answer.map(|_| ()),
+        response.map(|_| ()),
     ))
 }

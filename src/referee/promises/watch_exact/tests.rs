@@ -65,12 +65,12 @@ fn next_of<'a>(real: &Timeline<'a>, event: &HistoryEvent) -> Option<&'a HistoryE
 /// Withholds a change of the given kind from all watchers.
 fn withhold(real: &Timeline, edit: &mut Edit, kind: ChangeKind, of_group: bool) -> Option<String> {
     // A deletion without a response may not have happened.
-    let is_answered = |key: &str| {
+    let has_response = |key: &str| {
         real.ops.iter().all(|op| op.key().as_str() != key || !op.possible() || op.acked().is_some())
     };
     let fits = |change: &WatchedChange| change.kind == kind && change.of_group == of_group;
     let (_, change) = pick_change(real, edit, |change| {
-        fits(change) && (change.lease.is_some() || is_answered(&change.key))
+        fits(change) && (change.lease.is_some() || has_response(&change.key))
     })?;
     drop_changes(edit, None, |other| other == change);
     Some(change.key.clone())
@@ -128,25 +128,25 @@ fn resync(
 }
 
 pub const MUTATIONS: &[Mutation] = &[
-    Mutation::convicted("cp", "no watcher gets a registration", |real, edit| {
+    Mutation::detected("cp", "no watcher gets a registration", |real, edit| {
         withhold(real, edit, ChangeKind::Granted, false)
     }),
-    Mutation::convicted("cp", "no watcher gets a join", |real, edit| {
+    Mutation::detected("cp", "no watcher gets a join", |real, edit| {
         withhold(real, edit, ChangeKind::Granted, true)
     }),
-    Mutation::convicted("cp", "no watcher gets the deletion of a name", |real, edit| {
+    Mutation::detected("cp", "no watcher gets the deletion of a name", |real, edit| {
         withhold(real, edit, ChangeKind::Ended, false)
     }),
-    Mutation::convicted("cp", "no watcher gets a leave", |real, edit| {
+    Mutation::detected("cp", "no watcher gets a leave", |real, edit| {
         withhold(real, edit, ChangeKind::Ended, true)
     }),
-    Mutation::convicted("cp", "an expiry lacks one of its entries", |real, edit| {
+    Mutation::detected("cp", "an expiry lacks one of its entries", |real, edit| {
         withhold(real, edit, ChangeKind::Expired, true)
     }),
-    Mutation::convicted("cp", "no watcher gets a revocation", |real, edit| {
+    Mutation::detected("cp", "no watcher gets a revocation", |real, edit| {
         withhold(real, edit, ChangeKind::Revoked, true)
     }),
-    Mutation::convicted("cp", "no watcher gets any expiry", |real, edit| {
+    Mutation::detected("cp", "no watcher gets any expiry", |real, edit| {
         // Only a later grant proves that the expiry event should have arrived.
         let last = real.names.all().map(|grant| grant.invoked).max()?;
         let is_early = |lease: &str| real.leases[lease].due() + 3 * SECOND < last;
@@ -158,37 +158,37 @@ pub const MUTATIONS: &[Mutation] = &[
         drop_changes(edit, None, |change| change.kind.is_expiry());
         Some(change.key.clone())
     }),
-    Mutation::convicted("cp", "one watcher misses a revision", |real, edit| {
+    Mutation::detected("cp", "one watcher misses a revision", |real, edit| {
         let (event, change) = pick_change(real, edit, |_| true)?;
         edit.remove(|other| other.index == event.index);
         Some(change.key.clone())
     }),
-    Mutation::convicted("cp", "a revision comes twice", |real, edit| {
+    Mutation::detected("cp", "a revision comes twice", |real, edit| {
         let (event, change) = pick_change(real, edit, |_| true)?;
         edit.add(event.time + 1, event.process, event.node, event.operation.clone());
         Some(change.key.clone())
     }),
-    Mutation::convicted("cp", "two revisions change places", |real, edit| {
+    Mutation::detected("cp", "two revisions change places", |real, edit| {
         let (event, change) = pick_change(real, edit, |_| true)?;
         edit.events[event.index as usize].time = next_of(real, event)?.time + 1;
         Some(change.key.clone())
     }),
-    Mutation::convicted("cp", "progress is reported too early", |real, edit| {
+    Mutation::detected("cp", "progress is reported too early", |real, edit| {
         let (event, _) = pick_change(real, edit, |_| true)?;
         let next = next_of(real, event)?;
         tell(edit, event, 1, WatcherEvent::Progress { revision: revision_of(next) });
         changes_of(next).last().map(|change| super::key_of(change).into())
     }),
-    Mutation::convicted("cp", "a grant has another owner", |real, edit| {
+    Mutation::detected("cp", "a grant has another owner", |real, edit| {
         falsify(real, edit, ChangeKind::Granted, |change| change.owner.push('x'))
     }),
-    Mutation::convicted("cp", "a deletion has another fencing token", |real, edit| {
+    Mutation::detected("cp", "a deletion has another fencing token", |real, edit| {
         falsify(real, edit, ChangeKind::Ended, |change| change.token.push('0'))
     }),
-    Mutation::convicted("cp", "a revocation is called an expiry", |real, edit| {
+    Mutation::detected("cp", "a revocation is called an expiry", |real, edit| {
         falsify(real, edit, ChangeKind::Revoked, |change| change.kind = ChangeKind::Expired)
     }),
-    Mutation::convicted(
+    Mutation::detected(
         "cp",
         "all watchers get a deletion that nobody has requested",
         |real, edit| {
@@ -206,7 +206,7 @@ pub const MUTATIONS: &[Mutation] = &[
             Some(granted.key.clone())
         },
     ),
-    Mutation::convicted("cp", "a watcher gets keys that it has not requested", |real, edit| {
+    Mutation::detected("cp", "a watcher gets keys that it has not requested", |real, edit| {
         let (event, change) = pick_change(real, edit, |_| true)?;
         for other in edit.events.iter_mut().filter(|other| other.process == event.process) {
             if let Operation::Watched(WatcherEvent::Begun { prefix, .. }) = &mut other.operation {
@@ -215,10 +215,10 @@ pub const MUTATIONS: &[Mutation] = &[
         }
         Some(change.key.clone())
     }),
-    Mutation::convicted("cp", "the state after a resync lacks a grant", |real, edit| {
+    Mutation::detected("cp", "the state after a resync lacks a grant", |real, edit| {
         resync(real, edit, |entries, granted| entries.retain(|entry| entry != granted))
     }),
-    Mutation::convicted(
+    Mutation::detected(
         "cp",
         "the state after a resync has a grant that nobody made",
         |real, edit| {
@@ -242,7 +242,7 @@ pub const MUTATIONS: &[Mutation] = &[
             .iter()
             .filter(|op| op.key().as_str() == change.key && op.writes() && op.acked().is_some())
         {
-            edit.unanswer(op, EventKind::Info);
+            edit.remove_response(op, EventKind::Info);
         }
         Some(change.key.clone())
     }),

@@ -109,7 +109,7 @@ impl ActiveFaults {
     }
 
     /// Returns the percentage of a node's responses that never reach the client.
-    pub fn answers_lost(&self, node: NodeId) -> u8 {
+    pub fn responses_lost(&self, node: NodeId) -> u8 {
         let lost = self.actions().filter_map(|action| match action {
             FaultAction::DropAnswers(DropAnswers { nodes, percent }) if nodes.contains(&node) => {
                 Some(*percent)

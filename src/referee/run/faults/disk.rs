@@ -7,7 +7,7 @@ use super::target::Target::{ByLeader, BySeed};
 
 /// The power fails under heavy writes and just before a sync, which can damage files. Every second
 /// time it fails at an arbitrary instant, so that a loss of writes is not hidden by such damage.
-pub(super) const POWER_CUT: FaultSpec = FaultSpec::new(
+pub(super) const POWER_FAILURE: FaultSpec = FaultSpec::new(
     "power-cut",
     "all losing power",
     Alternate([

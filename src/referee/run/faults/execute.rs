@@ -50,7 +50,7 @@ pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
         FaultAction::DropAnswers(_) => {
             // The referee's clients drop the responses themselves, so only the counter is reset
             // here.
-            run.answers_dropped();
+            run.responses_dropped();
             installed("")
         }
         FaultAction::Kill(action) => kill(run, &action.nodes).await,
@@ -65,7 +65,7 @@ pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
                 Err(error) => uncertain(format!("{error:#}")),
             }
         }
-        FaultAction::CutPower(action) => cut_power(run, &action.nodes, action.before_sync).await,
+        FaultAction::CutPower(action) => fail_power(run, &action.nodes, action.before_sync).await,
         FaultAction::FillDisk(action) => {
             on_all(&action.nodes, "filling the disk of", TIMEOUT, |node| {
                 run.running.fill_disk(node)
@@ -93,7 +93,7 @@ pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
         FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
             heal_links(run, fault).await
         }
-        FaultAction::DropAnswers(_) => match run.answers_dropped() {
+        FaultAction::DropAnswers(_) => match run.responses_dropped() {
             0 => uncertain("there was no response to drop"),
             _ => installed(""),
         },
@@ -196,14 +196,14 @@ async fn remove_members(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
     }
 }
 
-async fn cut_power(run: &RunContext, nodes: &[NodeId], before_sync: bool) -> ActionResult {
+async fn fail_power(run: &RunContext, nodes: &[NodeId], before_sync: bool) -> ActionResult {
     let blocked = match before_sync {
         true => within(RESTART_TIMEOUT, run.running.block_syncs(nodes)).await,
         false => Ok(0),
     };
     let blocked = blocked.map_err(|error| NemesisError::new("blocking syncs", error))?;
     kill(run, nodes).await?;
-    on_all(nodes, "cutting the power of", TIMEOUT, |node| run.running.cut_power(node)).await?;
+    on_all(nodes, "cutting the power of", TIMEOUT, |node| run.running.fail_power(node)).await?;
     match blocked {
         0 => installed(""),
         _ => installed(format!("{blocked} of {} servers were just about to sync", nodes.len())),

@@ -11,7 +11,7 @@ const LOSS_PERCENT: u8 = 20;
 const DELAY_MS: u32 = 60;
 /// This is low because each lost response to a write leaves an operation open until the end of the
 /// history.
-const LOST_ANSWERS_PERCENT: u8 = 10;
+const LOST_RESPONSES_PERCENT: u8 = 10;
 
 pub(super) const LOSE: Target =
     BySeed(|nodes| Lose { links: nodes.links(|_| true), percent: LOSS_PERCENT }.into());
@@ -29,6 +29,6 @@ pub(super) const DROP_RESPONSE: FaultSpec = FaultSpec::new(
     "drop-response",
     "with lost responses",
     One(BySeed(|nodes| {
-        DropAnswers { nodes: nodes.all.clone(), percent: LOST_ANSWERS_PERCENT }.into()
+        DropAnswers { nodes: nodes.all.clone(), percent: LOST_RESPONSES_PERCENT }.into()
     })),
 );

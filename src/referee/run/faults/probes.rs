@@ -44,8 +44,8 @@ pub async fn probe(
         let try_links = |run: Arc<RunContext>, node| async move {
             run.running.reached(node, Instant::now() + PROBE_TIMEOUT).await
         };
-        let answers = at_all(run, try_links).await;
-        if answers
+        let responses = at_all(run, try_links).await;
+        if responses
             .iter()
             .any(|(node, reach)| reach.as_ref().is_ok_and(|reach| crosses(cut, *node, reach)))
         {
@@ -58,13 +58,13 @@ pub async fn probe(
             }
             continue;
         }
-        let differences = answers.iter().filter_map(|(node, reach)| match reach {
+        let differences = responses.iter().filter_map(|(node, reach)| match reach {
             Ok(reach) => difference(&active, *node, reach),
             Err(error) => Some(format!("node {node} did not probe its links: {error:#}")),
         });
         let differences = differences.collect::<Vec<_>>();
         if differences.is_empty() || Instant::now() >= end {
-            let reached = answers.into_iter().filter_map(|(node, reach)| {
+            let reached = responses.into_iter().filter_map(|(node, reach)| {
                 let reach = reach.ok()?;
                 Some((node, reach.fully.union(&reach.partly).copied().collect()))
             });

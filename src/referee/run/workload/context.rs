@@ -15,7 +15,7 @@ use super::recorder::Recorder;
 use super::resources::Resources;
 use super::throttle::Throttle;
 use crate::run::faults::active::ActiveFaults;
-use crate::run::history::{ANSWER_DROPPED, Operation, Process, Side};
+use crate::run::history::{Operation, Process, RESPONSE_DROPPED, Side};
 use crate::run::system::{Completion, Running, SystemClient};
 
 /// How long the referee waits beyond an operation's deadline for the client to return.
@@ -139,13 +139,13 @@ impl RunContext {
     }
 
     /// Returns the number of dropped responses, and resets the counter.
-    pub fn answers_dropped(&self) -> u64 {
+    pub fn responses_dropped(&self) -> u64 {
         self.dropped.swap(0, Ordering::Relaxed)
     }
 
     /// Decides whether a fault drops the next response from this node.
-    fn drops_answer(&self, node: NodeId) -> bool {
-        let percent = self.active_faults().answers_lost(node);
+    fn drops_response(&self, node: NodeId) -> bool {
+        let percent = self.active_faults().responses_lost(node);
         percent > 0
             && self
                 .rng
@@ -180,7 +180,7 @@ impl RunContext {
         let process = Process::Client(caller.process);
         let invoked = self.recorder.invoke(process, caller.node, self.side(caller.node), operation);
         let deadline = Instant::now() + self.settings.timeout;
-        let answer =
+        let response =
             tokio::time::timeout_at(deadline + MARGIN, caller.client.call(operation, deadline))
                 .await;
         let nothing_known = |why: &str| match operation.is_read() {
@@ -188,10 +188,10 @@ impl RunContext {
             false => Completion::Info(why.to_owned()),
         };
         let mut completion =
-            answer.unwrap_or_else(|_| nothing_known("timed out: the client never returned"));
-        if matches!(completion, Completion::Ok(_)) && self.drops_answer(caller.node) {
+            response.unwrap_or_else(|_| nothing_known("timed out: the client never returned"));
+        if matches!(completion, Completion::Ok(_)) && self.drops_response(caller.node) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
-            completion = nothing_known(ANSWER_DROPPED);
+            completion = nothing_known(RESPONSE_DROPPED);
         }
         if let Completion::Info(_) = completion {
             // The operation may take effect at any later time, so its process number is retired.

@@ -283,12 +283,12 @@ mod tests {
     fn run(
         seed: u64,
         calls: usize,
-        answer: impl Fn(&Operation) -> Completion,
+        respond: impl Fn(&Operation) -> Completion,
     ) -> (Vec<Operation>, Generator) {
         let mut generator = Generator::new(seed, Abilities::ALL);
         let made = (0..calls).map(|_| {
             let operation = generator.next_call();
-            generator.learn(&operation, &answer(&operation));
+            generator.learn(&operation, &respond(&operation));
             operation
         });
         (made.collect(), generator)

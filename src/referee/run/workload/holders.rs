@@ -372,8 +372,8 @@ impl HoldingClient {
         let is_about =
             |held: &&mut HeldLease| operation.lease().is_none_or(|lease| lease == held.lease);
         let Some(held) = self.held.as_mut().filter(is_about) else { return };
-        let answer = match completion {
-            Completion::Ok(answer) => answer,
+        let response = match completion {
+            Completion::Ok(response) => response,
             // The operation may have created an entry. Abandon the lease, so that the entry
             // expires.
             Completion::Info(_)
@@ -389,7 +389,7 @@ impl HoldingClient {
                 return;
             }
         };
-        match answer {
+        match response {
             Operation::CreateLease { result: Some(CreateLeaseResult::Made), .. } => {
                 held.made = true;
                 held.certain_until = sent + held.ttl;
@@ -493,7 +493,7 @@ mod tests {
     use super::*;
 
     /// Runs a holder for `ms` milliseconds, and returns its steps with their times.
-    fn run_holder(ms: u64, answer: impl Fn(&Operation) -> Completion) -> Vec<(u64, HolderStep)> {
+    fn run_holder(ms: u64, respond: impl Fn(&Operation) -> Completion) -> Vec<(u64, HolderStep)> {
         let mut holder = HoldingClient::new(1, 1, vec![1, 2, 3], Abilities::ALL, 9);
         let mut at = 0;
         let mut done = Vec::new();
@@ -502,7 +502,7 @@ mod tests {
             let step = holder.next(now);
             match &step {
                 HolderStep::Call { operation, .. } => {
-                    holder.learn(operation, &answer(operation), now, now);
+                    holder.learn(operation, &respond(operation), now, now);
                     at += 1;
                 }
                 HolderStep::Write { .. } => {}

@@ -139,7 +139,7 @@ impl AdapterClient {
     }
 
     /// Performs an operation, and returns it with its result.
-    pub async fn answer(
+    pub async fn respond(
         &self,
         mut operation: Operation,
         deadline: Instant,
@@ -229,6 +229,6 @@ impl AdapterClient {
 #[async_trait]
 impl SystemClient for AdapterClient {
     async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
-        completion(operation, self.answer(operation.clone(), deadline).await)
+        completion(operation, self.respond(operation.clone(), deadline).await)
     }
 }

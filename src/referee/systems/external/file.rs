@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::run::system::{Abilities, Pace, Promises};
+use crate::run::system::{Abilities, Guarantees, Pace};
 
 /// The placeholders that are valid everywhere, in addition to the ports, and those that are valid
 /// only in commands.
@@ -24,7 +24,8 @@ const BOUND_MS: Range<u64> = 100..60_001;
 pub struct SystemFile {
     pub about: Option<String>,
     has: Spanned<Vec<Feature>>,
-    promises: Spanned<Vec<PromiseName>>,
+    #[serde(rename = "promises")]
+    guarantees: Spanned<Vec<GuaranteeName>>,
     election_ms: Option<Spanned<u64>>,
     convergence_ms: Option<Spanned<u64>>,
     /// Number of nodes that run a server. By default, all nodes do.
@@ -60,7 +61,7 @@ enum Feature {
 
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum PromiseName {
+enum GuaranteeName {
     Linearizable,
     LinearizableWrites,
     Majority,
@@ -101,26 +102,26 @@ impl SystemFile {
         let require =
             |holds: bool, span, why: &str| if holds { Ok(()) } else { Err((span, why.to_owned())) };
         let has = self.abilities();
-        let promises = self.promises();
-        let promised = || self.promises.span();
+        let guarantees = self.guarantees();
+        let guaranteed = || self.guarantees.span();
         require(
             has.names || has.groups,
             self.has.span(),
             "`has` needs \"names\", \"groups\" or both",
         )?;
         require(
-            promises != Promises::NONE,
-            promised(),
+            guarantees != Guarantees::NONE,
+            guaranteed(),
             "list at least one guarantee in `promises`, such as \"linearizable\"",
         )?;
         require(
-            has.views || !promises.converges,
-            promised(),
+            has.views || !guarantees.converges,
+            guaranteed(),
             "\"converges\" needs \"views\" in `has`",
         )?;
         let why = "\"majority\" rejects requests in a minority, but \"available\" serves them: \
             choose one";
-        require(!(promises.majority && promises.available), promised(), why)?;
+        require(!(guarantees.majority && guarantees.available), guaranteed(), why)?;
         for bound in self.election_ms.iter().chain(&self.convergence_ms) {
             require(
                 BOUND_MS.contains(bound.get_ref()),
@@ -181,15 +182,15 @@ impl SystemFile {
         self.servers == Some(NonZeroUsize::MIN)
     }
 
-    pub fn promises(&self) -> Promises {
-        let has = |promise| self.promises.get_ref().contains(&promise);
-        Promises {
-            linearizable: has(PromiseName::Linearizable),
-            one_order: has(PromiseName::Linearizable) || has(PromiseName::LinearizableWrites),
-            majority: has(PromiseName::Majority),
-            available: has(PromiseName::Available),
-            converges: has(PromiseName::Converges),
-            ..Promises::NONE
+    pub fn guarantees(&self) -> Guarantees {
+        let has = |guarantee| self.guarantees.get_ref().contains(&guarantee);
+        Guarantees {
+            linearizable: has(GuaranteeName::Linearizable),
+            one_order: has(GuaranteeName::Linearizable) || has(GuaranteeName::LinearizableWrites),
+            majority: has(GuaranteeName::Majority),
+            available: has(GuaranteeName::Available),
+            converges: has(GuaranteeName::Converges),
+            ..Guarantees::NONE
         }
     }
 

@@ -42,7 +42,7 @@ use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    ABOUT, ADAPTER_TIME, Abilities, CorruptionOutcome, NOT_DONE, Pace, Promises, Reach, Running,
+    ABOUT, ADAPTER_TIME, Abilities, CorruptionOutcome, Guarantees, NOT_DONE, Pace, Reach, Running,
     SERVERS, StartFailure, System, SystemClient, WARNING,
 };
 
@@ -192,8 +192,8 @@ impl System for ExternalSystem {
         &self.name
     }
 
-    fn promises(&self) -> Promises {
-        self.file.promises()
+    fn guarantees(&self) -> Guarantees {
+        self.file.guarantees()
     }
 
     fn abilities(&self) -> Abilities {
@@ -272,7 +272,7 @@ impl ExternalCluster {
         let first = &self.nodes[&1];
         let file = &self.system.file;
         first.echo_time().await?;
-        first.try_all_calls(file.abilities().leader && !file.has_one_server()).await?;
+        first.try_all_requests(file.abilities().leader && !file.has_one_server()).await?;
 
         // The commands may have initialised the servers without a sync, and that setup is not under
         // test.
@@ -413,8 +413,8 @@ impl Running for ExternalCluster {
         let mut servers = self.running();
         servers.retain(|node| node.server.is_some());
         if !self.system.file.has_one_server() {
-            let mut answers = join_all(servers.iter().map(|node| node.leads())).await.into_iter();
-            servers.retain(|_| matches!(answers.next(), Some(Ok(true))));
+            let mut responses = join_all(servers.iter().map(|node| node.leads())).await.into_iter();
+            servers.retain(|_| matches!(responses.next(), Some(Ok(true))));
         }
         servers.first().filter(|_| servers.len() == 1).map(|node| node.id)
     }
@@ -465,8 +465,8 @@ impl Running for ExternalCluster {
         clock.skew(server.process().id()?, offset_ms)
     }
 
-    async fn cut_power(&self, node: NodeId) -> anyhow::Result<()> {
-        self.begin_disk_fault(node).with_disk(NodeDisk::cut_power)
+    async fn fail_power(&self, node: NodeId) -> anyhow::Result<()> {
+        self.begin_disk_fault(node).with_disk(NodeDisk::fail_power)
     }
 
     async fn fill_disk(&self, node: NodeId) -> anyhow::Result<()> {

@@ -28,7 +28,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// includes the logs.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 /// Timeout of requests that are not part of the workload.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time in which a server has to read its wall clock, so that clock skew counts as a fault.
 const CLOCK_READ_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
@@ -75,10 +75,10 @@ impl ExternalNode {
         };
         self.server.iter().try_for_each(|server| server.start(spawner, prepare_server, None))?;
         let requests = self.requests.clone();
-        let answer = move |line| {
-            Envelope::parse(&line).map_or((), |message| requests.answer(&message, line))
+        let response = move |line| {
+            Envelope::parse(&line).map_or((), |message| requests.respond(&message, line))
         };
-        self.adapter.start(spawner, &prepare, Some(Box::new(answer)))
+        self.adapter.start(spawner, &prepare, Some(Box::new(response)))
     }
 
     /// Waits until the node serves its clients.
@@ -155,8 +155,8 @@ impl ExternalNode {
     ) -> anyhow::Result<T> {
         let deadline = Instant::now() + timeout;
         loop {
-            match request(Instant::now() + ANSWER_TIMEOUT).await {
-                Ok(answer) => return Ok(answer),
+            match request(Instant::now() + RESPONSE_TIMEOUT).await {
+                Ok(response) => return Ok(response),
                 Err(why) if Instant::now() >= deadline => {
                     let why = format!(
                         "{kind:?} has failed for {} s. The last error: {why}",
@@ -174,7 +174,7 @@ impl ExternalNode {
 
     /// Tries each type of request. Otherwise an adapter that fails on one type would look like an
     /// unavailable system.
-    pub async fn try_all_calls(&self, has_leader: bool) -> anyhow::Result<()> {
+    pub async fn try_all_requests(&self, has_leader: bool) -> anyhow::Result<()> {
         let client = &self.client();
         let trial = || TRIAL.to_owned();
         // This value matches neither a fencing token nor an owner.
@@ -210,7 +210,7 @@ impl ExternalNode {
             calls.extend([members(), leave(), join(), join(), members(), leave()]);
         }
         for (kind, call) in calls {
-            self.retry(kind, SETUP_TIMEOUT, |deadline| client.answer(call.clone(), deadline))
+            self.retry(kind, SETUP_TIMEOUT, |deadline| client.respond(call.clone(), deadline))
                 .await?;
             if self.abilities.views {
                 self.retry("view", SETUP_TIMEOUT, |deadline| client.view(self.id, deadline))
@@ -228,7 +228,7 @@ impl ExternalNode {
         struct LeaderOk {
             leads: bool,
         }
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         self.client()
             .request(json!({"type": "leader"}), deadline, |LeaderOk { leads }| Ok(leads))
             .await
@@ -264,7 +264,7 @@ impl ExternalNode {
             facts: BTreeMap<String, Value>,
         }
         let client = self.client();
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         client
             .request(json!({"type": "facts"}), deadline, |FactsOk { facts }| Ok(facts))
             .await

@@ -76,7 +76,7 @@ impl BroadcastClient {
         Ok(messages.into_iter().flatten().map(joined).collect())
     }
 
-    async fn answer(&self, mut operation: Operation, deadline: Instant) -> CallResult<Operation> {
+    async fn respond(&self, mut operation: Operation, deadline: Instant) -> CallResult<Operation> {
         match &mut operation {
             Operation::Join { group, member, result, .. } => {
                 let number = member
@@ -111,6 +111,6 @@ impl BroadcastClient {
 #[async_trait]
 impl SystemClient for BroadcastClient {
     async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
-        completion(operation, self.answer(operation.clone(), deadline).await)
+        completion(operation, self.respond(operation.clone(), deadline).await)
     }
 }

@@ -32,7 +32,7 @@ use crate::run::faults::active::BrokenLinks;
 use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds};
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    ABOUT, Abilities, NOT_DONE, Pace, Promises, Reach, Running, System, SystemClient, WARNING,
+    ABOUT, Abilities, Guarantees, NOT_DONE, Pace, Reach, Running, System, SystemClient, WARNING,
 };
 
 /// Clients on each node for `lin-kv`: enough that some are free while others time out.
@@ -40,7 +40,7 @@ const LIN_KV_CLIENTS: usize = 20;
 /// Requests per second, except under `stress`. Many nodes log their state with each message.
 const RATE: u32 = 20;
 /// Long enough for a deposed leader to respond after a short partition has healed.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The Raft nodes of Maelstrom's tutorial campaign after 2 to 4 s. This allows for one split vote.
 const ELECTION: Duration = Duration::from_secs(9);
 /// The same time that Maelstrom waits before its final reads.
@@ -73,12 +73,12 @@ impl System for Maelstrom {
         &self.name
     }
 
-    fn promises(&self) -> Promises {
+    fn guarantees(&self) -> Guarantees {
         match self.workload {
             MaelstromWorkload::LinKv => {
-                Promises { converges: false, leader_only: true, ..Promises::LINEARIZABLE }
+                Guarantees { converges: false, leader_only: true, ..Guarantees::LINEARIZABLE }
             }
-            MaelstromWorkload::Broadcast => Promises { converges: true, ..Promises::NONE },
+            MaelstromWorkload::Broadcast => Guarantees { converges: true, ..Guarantees::NONE },
         }
     }
 
@@ -90,7 +90,7 @@ impl System for Maelstrom {
     }
 
     fn pace(&self) -> Pace {
-        let pace = Pace { rate: Some(RATE), timeout: Some(CALL_TIMEOUT), ..Pace::default() };
+        let pace = Pace { rate: Some(RATE), timeout: Some(REQUEST_TIMEOUT), ..Pace::default() };
         match self.workload {
             MaelstromWorkload::LinKv => {
                 Pace { election: Some(ELECTION), clients_per_node: Some(LIN_KV_CLIENTS), ..pace }

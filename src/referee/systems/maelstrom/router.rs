@@ -158,7 +158,7 @@ impl LineRouter {
         if let Some(to) = number('n').and_then(|index| self.nodes.keys().nth(index)) {
             self.send((from, *to), message);
         } else if number('c').is_some() {
-            self.requests.answer(&message, line);
+            self.requests.respond(&message, line);
         } else if message.dest == SERVICE {
             self.serve(from, &message);
         } else {
@@ -279,9 +279,10 @@ impl LineRouter {
     fn serve(&self, node: NodeId, message: &Envelope) {
         if (self.reached(node).len() + 1) * 2 > self.nodes.len() {
             let request: Value = serde_json::from_str(message.body.get()).unwrap_or_default();
-            let mut answer = apply(&mut lock(&self.table), &request);
-            answer["in_reply_to"] = request["msg_id"].clone();
-            Envelope::new(SERVICE.to_owned(), node_name(node), &answer).send_to(&self.nodes[&node]);
+            let mut response = apply(&mut lock(&self.table), &request);
+            response["in_reply_to"] = request["msg_id"].clone();
+            Envelope::new(SERVICE.to_owned(), node_name(node), &response)
+                .send_to(&self.nodes[&node]);
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::systems::calls::members_result;
 
 /// The guarantees that a client asks for instead of the mode's defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Guarantees {
+pub struct ConsistencyOptions {
     /// The consistency of reads.
     pub consistency: Option<Consistency>,
     /// In `ap`, the number of nodes that must acknowledge a write.
@@ -37,12 +37,12 @@ pub struct Guarantees {
 pub struct RegistryClient {
     caller: Arc<Caller>,
     mode: Mode,
-    guarantees: Guarantees,
+    consistency_options: ConsistencyOptions,
 }
 
 impl RegistryClient {
-    pub fn new(caller: Arc<Caller>, mode: Mode, guarantees: Guarantees) -> Self {
-        Self { caller, mode, guarantees }
+    pub fn new(caller: Arc<Caller>, mode: Mode, consistency_options: ConsistencyOptions) -> Self {
+        Self { caller, mode, consistency_options }
     }
 
     async fn command(
@@ -69,7 +69,7 @@ impl RegistryClient {
             {
                 Completion::Fail("the group has more members than one page holds".to_owned())
             }
-            Ok(reply) => match with_answer(operation, &reply) {
+            Ok(reply) => match with_response(operation, &reply) {
                 Some(operation) => Completion::Ok(operation),
                 None => Completion::Fail(misfit(&reply.value)),
             },
@@ -108,7 +108,7 @@ impl RegistryClient {
 
 fn to_completion(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
     // An unexpected outcome does not prove that the command had no effect.
-    let Some(answered) = with_outcome(operation, reply) else {
+    let Some(responded) = with_outcome(operation, reply) else {
         return Completion::Info(misfit(&reply.value));
     };
     // Such a command wrote nothing that others could confirm, so it always has one ack.
@@ -119,7 +119,7 @@ fn to_completion(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
         Some((have, wanted)) if have < wanted && !wrote_nothing => {
             Completion::Info(format!("{have} of {wanted} servers have it"))
         }
-        _ => Completion::Ok(answered),
+        _ => Completion::Ok(responded),
     }
 }
 
@@ -130,8 +130,8 @@ fn without_outcome(error: CommandError) -> Completion {
     }
 }
 
-fn misfit(answer: impl Serialize) -> String {
-    format!("{MISFIT}: {}", serde_json::to_string(&answer).unwrap_or_default())
+fn misfit(response: impl Serialize) -> String {
+    format!("{MISFIT}: {}", serde_json::to_string(&response).unwrap_or_default())
 }
 
 fn describe(cause: Cause) -> String {
@@ -185,7 +185,7 @@ fn is_about(outcome: &Outcome, operation: &Operation) -> bool {
 impl SystemClient for RegistryClient {
     async fn call(&mut self, operation: &Operation, deadline: Instant) -> Completion {
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let Guarantees { consistency, acks } = self.guarantees;
+        let ConsistencyOptions { consistency, acks } = self.consistency_options;
         let options = CallOptions { timeout, consistency, acks, ..CallOptions::default() };
         if let Operation::KeepAlive { lease, seen, .. } = operation {
             return self.keep_alive(lease, seen, &options).await;
@@ -364,7 +364,7 @@ fn ended(outcome: &Outcome) -> Option<EndResult> {
 }
 
 /// Returns the read with its result, or `None` if the response does not match the query.
-fn with_answer(operation: &Operation, reply: &Reply<Answer>) -> Option<Operation> {
+fn with_response(operation: &Operation, reply: &Reply<Answer>) -> Option<Operation> {
     let mut operation = operation.clone();
     match (&mut operation, &reply.value) {
         (Operation::Whereis { name, result }, Answer::Entry(entry)) if has_name(entry, name) => {
@@ -415,8 +415,8 @@ pub async fn read_view(
     for group in reader.groups().await? {
         let members = |page| Query::Members { group: group.clone(), page, node: None };
         let members = reader.entries(members).await?;
-        if let Some(stranger) = members.iter().find(|entry| !has_group(entry, group.as_str())) {
-            bail!(misfit(stranger));
+        if let Some(outsider) = members.iter().find(|entry| !has_group(entry, group.as_str())) {
+            bail!(misfit(outsider));
         }
         let members =
             members.iter().map(|entry| entry.holder_text().to_owned()).collect::<BTreeSet<_>>();
@@ -597,8 +597,8 @@ mod tests {
         let whereis = |name: &str| Operation::Whereis { name: name.to_owned(), result: None };
         let found = reply(Answer::Entry(entry()), None);
         assert!(
-            with_answer(&whereis("job"), &found).is_some()
-                && with_answer(&whereis("other"), &found).is_none()
+            with_response(&whereis("job"), &found).is_some()
+                && with_response(&whereis("other"), &found).is_none()
         );
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::Cluster;
 use super::node::Node;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// Number of attempts to remove a member through each of the other nodes.
 const REMOVE_TRIES: usize = 10;
@@ -25,7 +25,7 @@ impl Cluster {
         let leaders = self
             .call_all(|_, caller| async move {
                 caller
-                    .call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT))
+                    .call(Call::cluster(), &CallOptions::with_timeout(REQUEST_TIMEOUT))
                     .await
                     .ok()?
                     .leader
@@ -55,7 +55,10 @@ impl Cluster {
         for node in self.running_except(to) {
             match node
                 .caller
-                .call(Call::transfer_leader(Some(member)), &CallOptions::with_timeout(CALL_TIMEOUT))
+                .call(
+                    Call::transfer_leader(Some(member)),
+                    &CallOptions::with_timeout(REQUEST_TIMEOUT),
+                )
                 .await
             {
                 Ok(_) => {
@@ -81,7 +84,7 @@ impl Cluster {
         let mut error = String::new();
         for other in others.iter().cycle().take(others.len() * REMOVE_TRIES) {
             match other
-                .call(Call::remove_node(member), &CallOptions::with_timeout(CALL_TIMEOUT))
+                .call(Call::remove_node(member), &CallOptions::with_timeout(REQUEST_TIMEOUT))
                 .await
             {
                 Ok(_) => return Ok(()),
@@ -121,7 +124,7 @@ impl Cluster {
 /// Returns whether the member at a node sees itself as a voter.
 async fn is_voter(node: &Node) -> bool {
     let Ok(cluster) =
-        node.caller.call(Call::cluster(), &CallOptions::with_timeout(CALL_TIMEOUT)).await
+        node.caller.call(Call::cluster(), &CallOptions::with_timeout(REQUEST_TIMEOUT)).await
     else {
         return false;
     };

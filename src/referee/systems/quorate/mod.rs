@@ -25,7 +25,7 @@ use quorate_client::{Call, CallOptions, Caller};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use self::client::{Guarantees, RegistryClient};
+use self::client::{ConsistencyOptions, RegistryClient};
 use self::node::Node;
 use super::environment::create_dir;
 use super::process::stop_all;
@@ -34,7 +34,7 @@ use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    Abilities, CorruptionOutcome, Promises, Reach, Running, StartFailure, System, SystemClient,
+    Abilities, CorruptionOutcome, Guarantees, Reach, Running, StartFailure, System, SystemClient,
     Watcher,
 };
 
@@ -44,7 +44,7 @@ const STARTS_MAX: usize = 3;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of requests that are not part of the workload.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the round trip of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -63,35 +63,40 @@ pub(super) enum ClientSetting {
 }
 
 impl ClientSetting {
-    fn guarantees(self, nodes: usize) -> Guarantees {
+    fn consistency_options(self, nodes: usize) -> ConsistencyOptions {
         let majority = nodes / 2 + 1;
         match self {
-            Self::Default => Guarantees::default(),
-            Self::StaleReads => Guarantees { consistency: Some(Consistency::Stale), acks: None },
-            Self::Quorums => Guarantees {
+            Self::Default => ConsistencyOptions::default(),
+            Self::StaleReads => {
+                ConsistencyOptions { consistency: Some(Consistency::Stale), acks: None }
+            }
+            Self::Quorums => ConsistencyOptions {
                 consistency: Some(Consistency::Quorum(majority)),
                 acks: Some(majority),
             },
         }
     }
 
-    fn promises(self, mode: Mode) -> Promises {
-        let with_leases = |promises| Promises { lease_lives: true, lease_ends: true, ..promises };
-        let gossip = with_leases(Promises { converges: true, records: true, ..Promises::NONE });
-        let raft = |promises| with_leases(Promises { monotonic_reads: true, ..promises });
+    fn guarantees(self, mode: Mode) -> Guarantees {
+        let with_leases =
+            |guarantees| Guarantees { lease_lives: true, lease_ends: true, ..guarantees };
+        let gossip = with_leases(Guarantees { converges: true, records: true, ..Guarantees::NONE });
+        let raft = |guarantees| with_leases(Guarantees { monotonic_reads: true, ..guarantees });
         match (mode, self) {
-            (Mode::Cp, Self::Default | Self::Quorums) => raft(Promises::LINEARIZABLE),
-            (Mode::Cp, Self::StaleReads) => raft(Promises::CONSENSUS),
+            (Mode::Cp, Self::Default | Self::Quorums) => raft(Guarantees::LINEARIZABLE),
+            (Mode::Cp, Self::StaleReads) => raft(Guarantees::CONSENSUS),
             // Requests that need a majority are not available in a minority.
-            (Mode::Ap, Self::Quorums) => Promises { quorum_writes: true, ..gossip },
-            (Mode::Ap, Self::Default | Self::StaleReads) => Promises { available: true, ..gossip },
+            (Mode::Ap, Self::Quorums) => Guarantees { quorum_writes: true, ..gossip },
+            (Mode::Ap, Self::Default | Self::StaleReads) => {
+                Guarantees { available: true, ..gossip }
+            }
         }
     }
 }
 
 /// Returns what a mode guarantees to clients with the default settings.
-pub fn default_promises(mode: Mode) -> Promises {
-    ClientSetting::Default.promises(mode)
+pub fn default_guarantees(mode: Mode) -> Guarantees {
+    ClientSetting::Default.guarantees(mode)
 }
 
 /// The systems `cp` and `ap` and their variants, including those with an injected bug.
@@ -114,7 +119,7 @@ impl Quorate {
         flags.push("--enable-faults".to_owned());
         let mut cluster = Cluster {
             mode: self.mode,
-            guarantees: self.setting.guarantees(count),
+            consistency_options: self.setting.consistency_options(count),
             nodes: BTreeMap::new(),
             environment: self.environment.clone(),
             next_member: AtomicU64::new(count as NodeId + 1),
@@ -137,8 +142,8 @@ impl System for Quorate {
 
     /// Returns the guarantees of the mode. An injected bug does not change them, or it could not be
     /// detected.
-    fn promises(&self) -> Promises {
-        self.setting.promises(self.mode)
+    fn guarantees(&self) -> Guarantees {
+        self.setting.guarantees(self.mode)
     }
 
     fn abilities(&self) -> Abilities {
@@ -172,7 +177,7 @@ impl System for Quorate {
 /// A running cluster. Dropping it kills the nodes and removes their data, but keeps their logs.
 struct Cluster {
     mode: Mode,
-    guarantees: Guarantees,
+    consistency_options: ConsistencyOptions,
     nodes: BTreeMap<NodeId, Node>,
     environment: TestEnvironment,
     /// The id of the next new member. Ids are never used again.
@@ -213,9 +218,9 @@ impl Cluster {
     /// Returns whether a node is ready to serve clients.
     async fn is_ready(&self, node: &Node) -> bool {
         node.caller
-            .call(Call::ready(Some(self.mode)), &CallOptions::with_timeout(ANSWER_TIMEOUT))
+            .call(Call::ready(Some(self.mode)), &CallOptions::with_timeout(RESPONSE_TIMEOUT))
             .await
-            .is_ok_and(|answer| answer.ready)
+            .is_ok_and(|response| response.ready)
     }
 
     /// Applies `call` concurrently to all running nodes, and returns the results by node.
@@ -264,7 +269,7 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
     for mode in Mode::ALL {
         if !node
             .caller
-            .call(Call::ready(Some(mode)), &CallOptions::with_timeout(ANSWER_TIMEOUT))
+            .call(Call::ready(Some(mode)), &CallOptions::with_timeout(RESPONSE_TIMEOUT))
             .await?
             .ready
         {
@@ -272,7 +277,7 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
         }
     }
     let cluster =
-        node.caller.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await?;
+        node.caller.call(Call::cluster(), &CallOptions::with_timeout(RESPONSE_TIMEOUT)).await?;
     match cluster
         .nodes
         .iter()
@@ -287,7 +292,7 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
 /// Returns whether a node rejects one of its peers, or is rejected by one.
 async fn is_refused(node: &Node) -> bool {
     let status =
-        node.caller.call(Call::cluster(), &CallOptions::with_timeout(ANSWER_TIMEOUT)).await;
+        node.caller.call(Call::cluster(), &CallOptions::with_timeout(RESPONSE_TIMEOUT)).await;
     status.is_ok_and(|status| status.nodes.iter().any(|peer| peer.refused.is_some()))
 }
 
@@ -298,7 +303,11 @@ impl Running for Cluster {
     }
 
     fn client(&self, node: NodeId) -> Box<dyn SystemClient> {
-        Box::new(RegistryClient::new(self.nodes[&node].caller.clone(), self.mode, self.guarantees))
+        Box::new(RegistryClient::new(
+            self.nodes[&node].caller.clone(),
+            self.mode,
+            self.consistency_options,
+        ))
     }
 
     async fn leader(&self) -> Option<NodeId> {
@@ -322,7 +331,10 @@ impl Running for Cluster {
             async move {
                 (
                     caller
-                        .call(Call::set_faults(&wanted), &CallOptions::with_timeout(ANSWER_TIMEOUT))
+                        .call(
+                            Call::set_faults(&wanted),
+                            &CallOptions::with_timeout(RESPONSE_TIMEOUT),
+                        )
                         .await,
                     wanted,
                 )
@@ -348,9 +360,9 @@ impl Running for Cluster {
             .caller
             .call(Call::probe(PROBE_TIMEOUT), &CallOptions::with_timeout(timeout))
             .await?;
-        let answered = probes.into_iter().filter(|(_, has_answered)| *has_answered);
+        let responded = probes.into_iter().filter(|(_, has_responded)| *has_responded);
         Ok(Reach {
-            fully: answered.filter_map(|(member, _)| self.node_of(member)).collect(),
+            fully: responded.filter_map(|(member, _)| self.node_of(member)).collect(),
             ..Reach::default()
         })
     }
@@ -388,11 +400,11 @@ impl Running for Cluster {
         }
     }
 
-    async fn cut_power(&self, node: NodeId) -> anyhow::Result<()> {
+    async fn fail_power(&self, node: NodeId) -> anyhow::Result<()> {
         let node = self.node(node)?;
         node.sync_blocker()?.reset();
         let disk = node.disk()?;
-        tokio::task::block_in_place(|| disk.cut_power())
+        tokio::task::block_in_place(|| disk.fail_power())
     }
 
     async fn pause(&self, node: NodeId) -> anyhow::Result<()> {
@@ -438,7 +450,7 @@ impl Running for Cluster {
     async fn set_disk(&self, node: NodeId, fault: DiskFault) -> anyhow::Result<()> {
         lock(&self.disk_faults).insert(node, fault);
         let caller = &self.node(node)?.caller;
-        let options = CallOptions::with_timeout(ANSWER_TIMEOUT);
+        let options = CallOptions::with_timeout(RESPONSE_TIMEOUT);
         let wanted = Faults { disk: fault, ..caller.call(Call::faults(), &options).await? };
         let in_force = caller.call(Call::set_faults(&wanted), &options).await?;
         if in_force != wanted {

@@ -9,7 +9,7 @@ use quorate_api::{Action, Condition, Meta, Mode, NodeId};
 use quorate_client::{Call, CallOptions};
 use tokio::time::{sleep, timeout};
 
-use super::{ANSWER_TIMEOUT, Cluster, POLL_PERIOD};
+use super::{Cluster, POLL_PERIOD, RESPONSE_TIMEOUT};
 
 /// Number of commands in one batch of the heavy writes, and bytes of metadata in each command.
 const BATCH_LEN: usize = 32;
@@ -31,7 +31,7 @@ impl Cluster {
         let caller = &self.node(self.cp_leader().await.unwrap_or(1))?.caller;
         let batch = filler_batch()?;
         let write = async || {
-            let options = CallOptions::with_timeout(ANSWER_TIMEOUT);
+            let options = CallOptions::with_timeout(RESPONSE_TIMEOUT);
             if caller.call(Call::batch(Mode::Cp, &batch), &options).await.is_err() {
                 sleep(POLL_PERIOD).await;
             }

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::protocol::{Answer, CallId, Outbox, Protocol};
+use super::protocol::{CallId, ClientResponse, Outbox, Protocol};
 use crate::systems::calls::{Change, Holder};
 
 /// Ticks after which a proposer gives up.
@@ -189,7 +189,7 @@ impl CasPaxos {
         if accepted.len() < majority {
             return;
         }
-        out.answer(call, Answer::Done(found.clone()));
+        out.respond(call, ClientResponse::Done(found.clone()));
         let chosen = (proposal.name.clone(), (proposal.ballot, value.clone()));
         out.send_all(&self.nodes, call, &Message::Chosen(BTreeMap::from([chosen])));
         self.proposals.remove(&call);
@@ -217,7 +217,7 @@ impl CasPaxos {
             // Some acceptors may have the value, and the proposer of the higher ballot may have
             // adopted it. A retry could therefore register a name again that has since been
             // released.
-            out.answer(call, Answer::Unknown("preempted by a higher ballot".to_owned()));
+            out.respond(call, ClientResponse::Unknown("preempted by a higher ballot".to_owned()));
         }
     }
 
@@ -283,9 +283,13 @@ impl Protocol for CasPaxos {
             self.proposals.extract_if(.., |_, proposal| proposal.age >= PROPOSAL_TIMEOUT_TICKS)
         {
             let why = "no majority of acceptors responded".to_owned();
-            out.answer(
+            out.respond(
                 call,
-                if late.is_harmless() { Answer::NotDone(why) } else { Answer::Unknown(why) },
+                if late.is_harmless() {
+                    ClientResponse::NotDone(why)
+                } else {
+                    ClientResponse::Unknown(why)
+                },
             );
         }
         self.ticks += 1;

@@ -17,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 
-use super::protocol::{Answer, CallId, Outbox, Protocol, TICK};
+use super::protocol::{CallId, ClientResponse, Outbox, Protocol, TICK};
 use crate::run::faults::actions::DirectedLink;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, Operation, View};
@@ -38,7 +38,7 @@ enum Input<M> {
         call: CallId,
         name: String,
         change: Change,
-        answer: oneshot::Sender<Answer>,
+        response: oneshot::Sender<ClientResponse>,
     },
     Message {
         from: NodeId,
@@ -68,16 +68,22 @@ struct Network<M> {
 type SharedNetwork<M> = Arc<Mutex<Network<M>>>;
 
 impl<M> Network<M> {
-    fn call(&mut self, node: NodeId, name: &str, change: Change, answer: oneshot::Sender<Answer>) {
+    fn call(
+        &mut self,
+        node: NodeId,
+        name: &str,
+        change: Change,
+        response: oneshot::Sender<ClientResponse>,
+    ) {
         self.calls += 1;
         if let Change::Register(owner) = &change {
             self.registrations.insert(self.calls, interruption_fact(name, owner));
         }
         let _ = match self.inboxes.get(&node) {
             Some(inbox) => inbox
-                .send(Input::Call { call: self.calls, name: name.to_owned(), change, answer })
+                .send(Input::Call { call: self.calls, name: name.to_owned(), change, response })
                 .is_ok(),
-            None => answer.send(Answer::NotDone("the node is down".to_owned())).is_ok(),
+            None => response.send(ClientResponse::NotDone("the node is down".to_owned())).is_ok(),
         };
     }
 
@@ -176,7 +182,7 @@ async fn serve<P: Protocol>(
     network: SharedNetwork<P::Message>,
 ) {
     let me = lock(&core).id();
-    let mut callers = BTreeMap::<CallId, oneshot::Sender<Answer>>::new();
+    let mut callers = BTreeMap::<CallId, oneshot::Sender<ClientResponse>>::new();
     let mut ticks = interval(TICK);
     // Time during which a node was paused does not count towards its timeouts.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -189,8 +195,8 @@ async fn serve<P: Protocol>(
             return;
         }
         let (place, out) = match input {
-            Some(Input::Call { call, name, change, answer }) => {
-                callers.insert(call, answer);
+            Some(Input::Call { call, name, change, response }) => {
+                callers.insert(call, response);
                 (1, lock(&core).step(|core, out| core.call(call, &name, change, out)))
             }
             Some(Input::Message { from, call, place, message }) => (
@@ -200,15 +206,15 @@ async fn serve<P: Protocol>(
             // A timeout fires long after the partition began, so its messages never get through.
             None => (u32::MAX, lock(&core).step(P::tick)),
         };
-        let Outbox { messages, answers } = out;
+        let Outbox { messages, responses } = out;
         for (to, call, message) in messages {
             let kind = P::message_name(&message);
             lock(&network).send((me, to), call, place, message, kind);
         }
-        for (call, answer) in answers {
+        for (call, response) in responses {
             if let Some(caller) = callers.remove(&call) {
                 // The client may have timed out.
-                let _ = caller.send(answer);
+                let _ = caller.send(response);
             }
         }
     }
@@ -326,15 +332,15 @@ impl<M: Send + 'static> SystemClient for NodeClient<M> {
         let Some((name, change)) = Change::of(operation) else {
             return Completion::Fail("the model supports only names".to_owned());
         };
-        let (sender, answer) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         lock(&self.network).call(self.node, name, change, sender);
         let unknown = |why: String| {
             if operation.is_read() { Completion::Fail(why) } else { Completion::Info(why) }
         };
-        match timeout_at(deadline, answer).await {
-            Ok(Ok(Answer::Done(holder))) => Completion::Ok(answered(operation, holder)),
-            Ok(Ok(Answer::NotDone(why))) => Completion::Fail(why),
-            Ok(Ok(Answer::Unknown(why))) => unknown(why),
+        match timeout_at(deadline, response).await {
+            Ok(Ok(ClientResponse::Done(holder))) => Completion::Ok(answered(operation, holder)),
+            Ok(Ok(ClientResponse::NotDone(why))) => Completion::Fail(why),
+            Ok(Ok(ClientResponse::Unknown(why))) => unknown(why),
             Ok(Err(_)) => unknown("connection lost: the node was killed".to_owned()),
             Err(_) => unknown("timed out".to_owned()),
         }

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::protocol::{Answer, CallId, Outbox, Protocol};
+use super::protocol::{CallId, ClientResponse, Outbox, Protocol};
 use crate::run::system::LOCKED;
 use crate::systems::calls::{Change, Holder};
 
@@ -205,10 +205,11 @@ impl Site {
         }
         self.log.insert(call, outcome);
         if let Some(found) = self.rounds.remove(&call).and_then(|round| round.found) {
-            let aborted = || Answer::NotDone("aborted: not every site voted yes".to_owned());
-            out.answer(
+            let aborted =
+                || ClientResponse::NotDone("aborted: not every site voted yes".to_owned());
+            out.respond(
                 call,
-                if outcome == Outcome::Commit { Answer::Done(found) } else { aborted() },
+                if outcome == Outcome::Commit { ClientResponse::Done(found) } else { aborted() },
             );
         }
         for read in std::mem::take(&mut self.reads) {
@@ -218,9 +219,11 @@ impl Site {
 
     fn read(&mut self, read: Read, out: &mut Outbox<Message>) {
         match self.lock(&read.name) {
-            None => out.answer(read.call, Answer::Done(self.names.get(&read.name).cloned())),
+            None => {
+                out.respond(read.call, ClientResponse::Done(self.names.get(&read.name).cloned()))
+            }
             Some(_) if read.age < READ_WAITS => self.reads.push(read),
-            Some(_) => out.answer(read.call, Answer::NotDone(locked(&read.name))),
+            Some(_) => out.respond(read.call, ClientResponse::NotDone(locked(&read.name))),
         }
     }
 
@@ -273,9 +276,9 @@ impl Protocol for Site {
         if change == Change::Whereis {
             self.read(Read { call, name: name.to_owned(), age: 0 }, out);
         } else if self.lock(name).is_some() {
-            out.answer(call, Answer::NotDone(locked(name)));
+            out.respond(call, ClientResponse::NotDone(locked(name)));
         } else if value == found {
-            out.answer(call, Answer::Done(found));
+            out.respond(call, ClientResponse::Done(found));
         } else {
             let request =
                 Message::VoteRequest { name: name.to_owned(), found: found.clone(), value };

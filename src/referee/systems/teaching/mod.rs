@@ -22,7 +22,7 @@ use quorate_api::NodeId;
 use self::caspaxos::CasPaxos;
 use self::cluster::Cluster;
 use self::commit::{Phases, Site};
-use crate::run::system::{Abilities, Promises, Running, System};
+use crate::run::system::{Abilities, Guarantees, Running, System};
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {
@@ -67,8 +67,8 @@ impl System for Model {
 
     /// All models claim linearizability, but the commit protocols claim no progress during a
     /// partition.
-    fn promises(&self) -> Promises {
-        Promises { majority: !matches!(self.kind, Kind::Commit(_)), ..Promises::LINEARIZABLE }
+    fn guarantees(&self) -> Guarantees {
+        Guarantees { majority: !matches!(self.kind, Kind::Commit(_)), ..Guarantees::LINEARIZABLE }
     }
 
     fn abilities(&self) -> Abilities {

@@ -16,7 +16,7 @@ pub(super) type CallId = u64;
 
 /// The outcome of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum ClientResponse {
     /// The change was applied. This is the previous holder.
     Done(Holder),
     /// The operation has no effect, now or later.
@@ -29,7 +29,7 @@ pub(super) enum Answer {
 #[derive(Debug)]
 pub(super) struct Outbox<M> {
     pub messages: Vec<(NodeId, CallId, M)>,
-    pub answers: Vec<(CallId, Answer)>,
+    pub responses: Vec<(CallId, ClientResponse)>,
 }
 
 impl<M: Clone> Outbox<M> {
@@ -41,8 +41,8 @@ impl<M: Clone> Outbox<M> {
         self.messages.extend(nodes.iter().map(|node| (*node, call, message.clone())));
     }
 
-    pub fn answer(&mut self, call: CallId, answer: Answer) {
-        self.answers.push((call, answer));
+    pub fn respond(&mut self, call: CallId, response: ClientResponse) {
+        self.responses.push((call, response));
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) trait Protocol: Send + Sized + 'static {
         &mut self,
         act: impl FnOnce(&mut Self, &mut Outbox<Self::Message>),
     ) -> Outbox<Self::Message> {
-        let mut out = Outbox { messages: Vec::new(), answers: Vec::new() };
+        let mut out = Outbox { messages: Vec::new(), responses: Vec::new() };
         act(self, &mut out);
         while let Some(at) = out.messages.iter().position(|(to, ..)| *to == self.id()) {
             let (from, call, message) = out.messages.remove(at);

@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 use super::caspaxos::CasPaxos;
 use super::commit::{Phases, Site};
 use super::flaws::Flaws;
-use super::protocol::{Answer, CallId, Outbox, Protocol};
+use super::protocol::{CallId, ClientResponse, Outbox, Protocol};
 use crate::formats::own;
 use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
 use crate::systems::calls::{Change, answered};
@@ -27,7 +27,7 @@ struct Simulation<P: Protocol> {
     nodes: Vec<P>,
     down: BTreeSet<NodeId>,
     /// Nodes that are partitioned from the others.
-    cut_off: BTreeSet<NodeId>,
+    isolated: BTreeSet<NodeId>,
     messages: Vec<(NodeId, NodeId, CallId, P::Message)>,
     /// All operations, indexed by id.
     calls: Vec<Operation>,
@@ -40,7 +40,7 @@ impl<P: Protocol> Simulation<P> {
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             nodes: NODES.map(node).into(),
             down: BTreeSet::new(),
-            cut_off: BTreeSet::new(),
+            isolated: BTreeSet::new(),
             messages: Vec::new(),
             calls: Vec::new(),
             events: Vec::new(),
@@ -55,15 +55,15 @@ impl<P: Protocol> Simulation<P> {
         if self.down.contains(&node) {
             return;
         }
-        let Outbox { messages, answers } = self.nodes[node as usize - 1].step(act);
+        let Outbox { messages, responses } = self.nodes[node as usize - 1].step(act);
         self.messages
             .extend(messages.into_iter().map(|(to, call, message)| (node, to, call, message)));
-        for (call, answer) in answers {
+        for (call, response) in responses {
             let operation = &self.calls[call as usize];
-            let (kind, operation) = match answer {
-                Answer::Done(holder) => (EventKind::Ok, answered(operation, holder)),
-                Answer::NotDone(_) => (EventKind::Fail, operation.clone()),
-                Answer::Unknown(_) => (EventKind::Info, operation.clone()),
+            let (kind, operation) = match response {
+                ClientResponse::Done(holder) => (EventKind::Ok, answered(operation, holder)),
+                ClientResponse::NotDone(_) => (EventKind::Fail, operation.clone()),
+                ClientResponse::Unknown(_) => (EventKind::Info, operation.clone()),
             };
             self.note(call, kind, operation);
         }
@@ -116,7 +116,7 @@ impl<P: Protocol> Simulation<P> {
         }
         let at = self.rng.random_range(0..self.messages.len());
         let (from, to, call, message) = self.messages.swap_remove(at);
-        if self.cut_off.contains(&from) == self.cut_off.contains(&to) {
+        if self.isolated.contains(&from) == self.isolated.contains(&to) {
             self.step(to, |core, out| core.receive(from, call, message, out));
         }
     }
@@ -152,12 +152,12 @@ impl<P: Protocol> Simulation<P> {
                     self.crash(node);
                     self.down.clear();
                 }
-                998 => self.cut_off = BTreeSet::from([self.any_node()]),
-                999 => self.cut_off.clear(),
+                998 => self.isolated = BTreeSet::from([self.any_node()]),
+                999 => self.isolated.clear(),
                 _ => {}
             }
         }
-        self.cut_off.clear();
+        self.isolated.clear();
         self.order(100, |_| {})
     }
 
@@ -179,7 +179,7 @@ impl<P: Protocol> Simulation<P> {
 
     /// Ends all faults, and gives the nodes time to agree.
     fn heal(self) -> Self {
-        Self { down: BTreeSet::new(), cut_off: BTreeSet::new(), ..self }.order(40, |_| {})
+        Self { down: BTreeSet::new(), isolated: BTreeSet::new(), ..self }.order(40, |_| {})
     }
 
     /// Returns the distinct states of the nodes.
@@ -257,8 +257,8 @@ fn three_phase_commit_diverges_in_a_partition() {
     let split = |seed: &u64| {
         let cut = |simulation: &mut Simulation<Site>| {
             failures(simulation);
-            let cut_off = simulation.rng.random_ratio(1, 2).then_some(1);
-            simulation.cut_off = cut_off.into_iter().collect();
+            let isolated = simulation.rng.random_ratio(1, 2).then_some(1);
+            simulation.isolated = isolated.into_iter().collect();
         };
         let run = Simulation::new(*seed, |me| Site::new(me, &NODES, Phases::Three)).order(150, cut);
         run.heal().views().len() > 1

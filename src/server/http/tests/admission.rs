@@ -74,9 +74,9 @@ async fn without_a_credential_only_health_and_the_description_are_served() {
         "/nowhere",
         "/livez/x",
     ] {
-        let answer = get(path, &[]).await;
-        assert_eq!((answer.status, answer.code().as_str()), (401, "unauthorized"), "{path}");
-        assert_eq!(answer.header("www-authenticate"), Some("Bearer"));
+        let response = get(path, &[]).await;
+        assert_eq!((response.status, response.code().as_str()), (401, "unauthorized"), "{path}");
+        assert_eq!(response.header("www-authenticate"), Some("Bearer"));
         assert_ne!(get(path, &[("Authorization", &bearer)]).await.status, 401, "{path}");
     }
     for wrong in [
@@ -88,9 +88,9 @@ async fn without_a_credential_only_health_and_the_description_are_served() {
         &token,
         "Bearer \u{e9}",
     ] {
-        let answer = get("/v1/cp/names", &[("Authorization", wrong)]).await;
-        assert_eq!(answer.code(), "unauthorized", "{wrong}");
-        assert_eq!(answer.header("www-authenticate"), Some("Bearer error=\"invalid_token\""));
+        let response = get("/v1/cp/names", &[("Authorization", wrong)]).await;
+        assert_eq!(response.code(), "unauthorized", "{wrong}");
+        assert_eq!(response.header("www-authenticate"), Some("Bearer error=\"invalid_token\""));
     }
     let twice =
         get("/v1/cp/names", &[("Authorization", &bearer), ("Authorization", &bearer)]).await;
@@ -125,7 +125,7 @@ fn short_timeouts() -> ServeOptions {
     ServeOptions {
         handshake_timeout: timeout,
         head_timeout: timeout,
-        answer_timeout: timeout,
+        response_timeout: timeout,
         ..ServeOptions::default()
     }
 }
@@ -194,10 +194,10 @@ async fn connections_beyond_the_limit_get_429() {
         assert_eq!(timeout(SOON, stream.read_u8()).await.unwrap().unwrap(), b'H');
         held.push(stream);
     }
-    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/x", &[], br#"{"owner":"o"}"#).await;
-    assert_eq!((answer.status, answer.code().as_str()), (429, "overloaded"));
+    let response = raw::send(server.addr, "PUT", "/v1/cp/names/x", &[], br#"{"owner":"o"}"#).await;
+    assert_eq!((response.status, response.code().as_str()), (429, "overloaded"));
     assert_eq!(
-        (answer.header("retry-after"), answer.header("connection")),
+        (response.header("retry-after"), response.header("connection")),
         (Some("1"), Some("close"))
     );
     // If `/livez` also returned 429, a supervisor would kill a healthy node.
@@ -301,14 +301,14 @@ async fn malformed_headers_are_rejected_and_do_not_affect_other_clients() {
     for head in heads {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
         let _ = stream.write_all(&head).await;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let mut piece = [0; 4096];
         // The server must respond or close the connection, but never hang.
         if let Ok(read) = timeout(SOON, stream.read(&mut piece)).await.expect("a response") {
-            answer.extend_from_slice(&piece[..read]);
+            response.extend_from_slice(&piece[..read]);
         }
         let status =
-            String::from_utf8_lossy(&answer).get(9..12).unwrap_or("400").parse::<u16>().unwrap();
+            String::from_utf8_lossy(&response).get(9..12).unwrap_or("400").parse::<u16>().unwrap();
         assert!(
             (400..500).contains(&status),
             "{}: {status}",

@@ -69,23 +69,23 @@ async fn oversized_input_is_rejected() {
     let server = Server::start(reference()).await;
     let too_long = "\u{1F600}".repeat(128) + "x";
     let path = format!("/v1/cp/names/{}", quote(&too_long));
-    let answer = raw::send(server.addr, "PUT", &path, &[], br#"{"owner":"x"}"#).await;
-    assert_eq!((answer.status, answer.code().as_str()), (400, "malformed"));
+    let response = raw::send(server.addr, "PUT", &path, &[], br#"{"owner":"x"}"#).await;
+    assert_eq!((response.status, response.code().as_str()), (400, "malformed"));
     let body = format!(r#"{{"owner":"{too_long}"}}"#);
-    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
-    assert_eq!((answer.status, answer.code().as_str()), (400, "malformed"));
+    let response = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
+    assert_eq!((response.status, response.code().as_str()), (400, "malformed"));
     let body = format!(r#"{{"owner":"x","meta":{{"m":"{}"}}}}"#, "m".repeat(16 * 1024));
-    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
-    assert_eq!((answer.status, answer.code().as_str()), (413, "too_large"));
+    let response = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
+    assert_eq!((response.status, response.code().as_str()), (413, "too_large"));
     let body = format!(r#"{{"owner":"x"{}}}"#, " ".repeat(1 << 20));
-    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
-    assert_eq!((answer.status, answer.code().as_str()), (413, "too_large"));
-    assert_eq!(answer.header("connection"), Some("close"));
+    let response = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body.as_bytes()).await;
+    assert_eq!((response.status, response.code().as_str()), (413, "too_large"));
+    assert_eq!(response.header("connection"), Some("close"));
     // A client that writes the whole body before it reads gets a response, not a connection reset.
     let body = vec![b' '; 4 << 20];
     for _ in 0..10 {
-        let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], &body).await;
-        assert_eq!((answer.status, answer.code().as_str()), (413, "too_large"));
+        let response = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], &body).await;
+        assert_eq!((response.status, response.code().as_str()), (413, "too_large"));
     }
     // Without an announced length, too.
     let chunk = format!("{:x}\r\n{}\r\n", 1 << 19, " ".repeat(1 << 19));
@@ -93,17 +93,17 @@ async fn oversized_input_is_rejected() {
         "PUT /v1/cp/names/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n\
          {chunk}{chunk}{chunk}0\r\n\r\n"
     );
-    let answer = raw::exchange(server.addr, request.as_bytes()).await;
-    assert_eq!((answer.status, answer.code().as_str()), (413, "too_large"));
+    let response = raw::exchange(server.addr, request.as_bytes()).await;
+    assert_eq!((response.status, response.code().as_str()), (413, "too_large"));
 }
 
 #[tokio::test]
 async fn invalid_utf8_is_rejected() {
     let server = Server::start(reference()).await;
-    let answer =
+    let response =
         raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], b"{\"owner\":\"\xff\"}").await;
-    assert_eq!((answer.status, answer.code().as_str()), (400, "malformed"));
-    let answer = raw::send(
+    assert_eq!((response.status, response.code().as_str()), (400, "malformed"));
+    let response = raw::send(
         server.addr,
         "PUT",
         "/v1/cp/names/a",
@@ -111,11 +111,11 @@ async fn invalid_utf8_is_rejected() {
         br#"{"owner":"x","meta":{"a":"\ud800"}}"#,
     )
     .await;
-    assert_eq!(answer.status, 422, "{}", answer.code());
+    assert_eq!(response.status, 422, "{}", response.code());
     let deep =
         format!(r#"{{"owner":"x","meta":{{"a":{}{}}}}}"#, "[".repeat(5_000), "]".repeat(5_000));
-    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], deep.as_bytes()).await;
-    assert_eq!(answer.status, 422, "{}", answer.code());
+    let response = raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], deep.as_bytes()).await;
+    assert_eq!(response.status, 422, "{}", response.code());
 }
 
 #[tokio::test]
@@ -137,9 +137,9 @@ async fn fault_routes_do_not_exist_unless_faults_are_enabled() {
         ("DELETE", "/v1/faults"),
         ("GET", "/v1/faults/probe"),
     ] {
-        let answer = raw::send(server.addr, method, path, &[], b"").await;
+        let response = raw::send(server.addr, method, path, &[], b"").await;
         assert_eq!(
-            (answer.status, answer.code().as_str()),
+            (response.status, response.code().as_str()),
             (404, "no_such_route"),
             "{method} {path}"
         );
@@ -167,9 +167,9 @@ async fn a_client_that_disables_forwarding_is_redirected_to_the_leader() {
             Err(CommandError::NotApplied(Cause::Server(FailureReason::NotLeader { leader })))
         );
         let path = "/v1/cp/names/a%20b?forward=redirect";
-        let answer = raw::send(server.addr, "PUT", path, &[], br#"{"owner":"x"}"#).await;
-        assert_eq!(answer.header("location"), location);
-        assert_eq!(answer.status, if location.is_some() { 307 } else { 503 });
+        let response = raw::send(server.addr, "PUT", path, &[], br#"{"owner":"x"}"#).await;
+        assert_eq!(response.header("location"), location);
+        assert_eq!(response.status, if location.is_some() { 307 } else { 503 });
     }
 }
 
@@ -199,7 +199,7 @@ async fn two_writers_cannot_silently_overwrite_each_others_metadata() {
 }
 
 #[tokio::test]
-async fn the_plain_calls_work() {
+async fn the_plain_requests_work() {
     use std::time::Duration;
     let server = Server::start(reference()).await;
     let caller = Caller::new(&server.url()).unwrap();
@@ -271,13 +271,13 @@ async fn every_route_is_described_with_the_parameters_that_it_takes() {
                 let name = parameter["name"].as_str().unwrap();
                 // Make sure that the request is rejected, because a stream would never end.
                 let late = if name == "timeout_ms" { "" } else { "&timeout_ms=0" };
-                let answer =
+                let response =
                     raw::send(server.addr, &method, &format!("{at}?{name}=%00{late}"), &[], b"")
                         .await;
                 assert!(
-                    !answer.body.contains("unknown parameter"),
+                    !response.body.contains("unknown parameter"),
                     "{method} {at}: {}",
-                    answer.body
+                    response.body
                 );
             }
         }

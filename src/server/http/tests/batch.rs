@@ -23,9 +23,9 @@ async fn each_command_has_its_own_status_and_a_rejection_does_not_stop_the_other
         {"join":{"group":"g","member":"m"}},
         {"leave":{"group":"g","member":"m"}}
     ]}"#;
-    let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
-    assert_eq!(answer.status, 200);
-    let batch = answer.json();
+    let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
+    assert_eq!(response.status, 200);
+    let batch = response.json();
     let results = batch["results"].as_array().unwrap();
     let statuses =
         results.iter().map(|result| result["status"].as_u64().unwrap()).collect::<Vec<_>>();
@@ -38,9 +38,9 @@ async fn each_command_has_its_own_status_and_a_rejection_does_not_stop_the_other
     assert_eq!(results[1]["outcome"], "not_applied");
     assert_eq!(results[4]["ended"], "before");
     assert_eq!(results[7]["ended"], "now");
-    assert_eq!(answer.header("quorate-revision"), batch["revision"].as_str());
-    let answer = raw::send(server.addr, "GET", "/v1/cp/names/a", &[], b"").await;
-    assert_eq!(answer.json()["owner"], "y");
+    assert_eq!(response.header("quorate-revision"), batch["revision"].as_str());
+    let response = raw::send(server.addr, "GET", "/v1/cp/names/a", &[], b"").await;
+    assert_eq!(response.json()["owner"], "y");
 }
 
 #[tokio::test]
@@ -64,14 +64,14 @@ async fn one_malformed_command_fails_the_whole_batch() {
         "7",
     ] {
         let body = format!(r#"{{"commands":[{good},{bad},{good}]}}"#);
-        let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
-        assert_eq!((answer.status, answer.code().as_str()), (400, "malformed"), "{bad}");
+        let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
+        assert_eq!((response.status, response.code().as_str()), (400, "malformed"), "{bad}");
         assert!(
-            answer.json()["detail"].as_str().unwrap().starts_with("commands[1]: "),
+            response.json()["detail"].as_str().unwrap().starts_with("commands[1]: "),
             "{}",
-            answer.body
+            response.body
         );
-        assert_eq!(answer.json()["outcome"], "not_applied");
+        assert_eq!(response.json()["outcome"], "not_applied");
     }
     let many = |n: usize| format!(r#"{{"commands":[{}]}}"#, vec![good; n].join(","));
     for (body, status, code) in [
@@ -83,24 +83,25 @@ async fn one_malformed_command_fails_the_whole_batch() {
         ("{}".to_owned(), 422, "wrong_shape"),
         (format!(r#"{{"commands":["{}"]}}"#, "x".repeat(1 << 20)), 413, "too_large"),
     ] {
-        let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
-        assert_eq!((answer.status, answer.code().as_str()), (status, code));
+        let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
+        assert_eq!((response.status, response.code().as_str()), (status, code));
     }
     assert_eq!(cp.asked.lock().unwrap().take(), None);
     // A batch of the maximum length reaches the registry. If its outcome is unknown, it must not be
     // retried.
     *cp.batched.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
-    let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], many(1_000).as_bytes()).await;
-    assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(false)));
+    let response =
+        raw::send(server.addr, "POST", "/v1/cp/batch", &[], many(1_000).as_bytes()).await;
+    assert_eq!((response.status, response.json()["retryable"].as_bool()), (504, Some(false)));
     let Some(Asked::Batch(actions)) = cp.asked.lock().unwrap().take() else {
         panic!("nothing was asked")
     };
     assert_eq!(actions.len(), 1_000);
     *cp.batched.lock().unwrap() = Err(CommandFailure::NotApplied(FailureReason::NoLeader));
-    let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], many(1).as_bytes()).await;
-    assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (503, Some(true)));
-    let answer = raw::send(server.addr, "GET", "/v1/cp/batch", &[], b"").await;
-    assert_eq!((answer.status, answer.header("allow")), (405, Some("POST")));
+    let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], many(1).as_bytes()).await;
+    assert_eq!((response.status, response.json()["retryable"].as_bool()), (503, Some(true)));
+    let response = raw::send(server.addr, "GET", "/v1/cp/batch", &[], b"").await;
+    assert_eq!((response.status, response.header("allow")), (405, Some("POST")));
 }
 
 #[test]
@@ -138,8 +139,8 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
                     Mode::Cp => quorate_api::Revision::Cp(1),
                     Mode::Ap => quorate_api::Revision::Ap("x".into()),
                 };
-                let answer = batch::results(&outcomes, &revision);
-                prop_assert_eq!(batch::read_results(mode, &actions, &answer).unwrap(), outcomes);
+                let response = batch::results(&outcomes, &revision);
+                prop_assert_eq!(batch::read_results(mode, &actions, &response).unwrap(), outcomes);
                 Ok(())
             };
             runner.run(&commands, check).unwrap();

@@ -24,20 +24,20 @@ fn unregister() -> Action {
 async fn a_hanging_registry_makes_commands_unknown_and_queries_time_out() {
     let server = Server::start(silent()).await;
     let began = Instant::now();
-    let answer =
+    let response =
         raw::send(server.addr, "PUT", "/v1/cp/names/a?timeout_ms=100", &[], br#"{"owner":"x"}"#)
             .await;
-    assert_eq!((answer.status, answer.code().as_str()), (504, "timeout"));
-    assert_eq!(answer.json()["outcome"], "unknown");
-    assert_eq!(answer.json()["retryable"], false);
-    let answer =
+    assert_eq!((response.status, response.code().as_str()), (504, "timeout"));
+    assert_eq!(response.json()["outcome"], "unknown");
+    assert_eq!(response.json()["retryable"], false);
+    let response =
         raw::send(server.addr, "DELETE", "/v1/cp/names/a?token=1&timeout_ms=100", &[], b"").await;
-    assert_eq!(answer.json()["retryable"], true);
-    let answer = raw::send(server.addr, "GET", "/v1/ap/names/a?timeout_ms=100", &[], b"").await;
-    assert_eq!((answer.status, answer.code().as_str()), (504, "timeout"));
-    assert_eq!(answer.json().get("outcome"), None);
-    let answer = raw::send(server.addr, "GET", "/readyz?mode=cp&timeout_ms=100", &[], b"").await;
-    assert_eq!(answer.status, 504);
+    assert_eq!(response.json()["retryable"], true);
+    let response = raw::send(server.addr, "GET", "/v1/ap/names/a?timeout_ms=100", &[], b"").await;
+    assert_eq!((response.status, response.code().as_str()), (504, "timeout"));
+    assert_eq!(response.json().get("outcome"), None);
+    let response = raw::send(server.addr, "GET", "/readyz?mode=cp&timeout_ms=100", &[], b"").await;
+    assert_eq!(response.status, 504);
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
 }
 
@@ -46,10 +46,10 @@ async fn a_stalled_body_times_out() {
     let server = Server::start(reference()).await;
     let head = "PUT /v1/cp/names/a?timeout_ms=100 HTTP/1.1\r\nHost: x\r\nContent-Length: 50\r\n\r\n\
         {\"owner\"";
-    let answer = raw::exchange(server.addr, head.as_bytes()).await;
-    assert_eq!((answer.status, answer.code().as_str()), (408, "body_late"));
-    assert_eq!(answer.json()["outcome"], "not_applied");
-    assert_eq!(answer.header("connection"), Some("close"));
+    let response = raw::exchange(server.addr, head.as_bytes()).await;
+    assert_eq!((response.status, response.code().as_str()), (408, "body_late"));
+    assert_eq!(response.json()["outcome"], "not_applied");
+    assert_eq!(response.header("connection"), Some("close"));
 }
 
 #[tokio::test]
@@ -80,7 +80,7 @@ async fn a_server_that_dies_during_a_command_leaves_it_unknown() {
     let options = CallOptions::default();
     // The server dies after reading the request, then in the middle of its response, and then sends
     // garbage.
-    for answer in [
+    for response in [
         "",
         "HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{\"ended\"",
         "HTTP/1.1 503 No\r\nContent-Length: 4\r\n\r\noops",
@@ -91,12 +91,12 @@ async fn a_server_that_dies_during_a_command_leaves_it_unknown() {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut piece = [0; 1024];
             assert!(stream.read(&mut piece).await.unwrap() > 0);
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
         };
         let (result, ()) = tokio::join!(call, die);
         assert!(
             matches!(result, Err(CommandError::Unknown(Cause::Lost(_) | Cause::Garbled(_)))),
-            "{answer:?}: {result:?}"
+            "{response:?}: {result:?}"
         );
     }
 }
@@ -128,13 +128,13 @@ async fn requests_beyond_the_limit_are_rejected_except_health_checks_and_heals()
     let action = unregister();
     let late = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let refused = caller.call(Call::execute(Mode::Cp, &action), &options).await;
+        let rejected = caller.call(Call::execute(Mode::Cp, &action), &options).await;
         assert_eq!(
-            refused,
+            rejected,
             Err(CommandError::NotApplied(Cause::Server(FailureReason::Overloaded)))
         );
-        let answer = raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await;
-        assert_eq!((answer.status, answer.header("retry-after")), (429, Some("1")));
+        let response = raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await;
+        assert_eq!((response.status, response.header("retry-after")), (429, Some("1")));
         assert_eq!(raw::send(server.addr, "GET", "/livez", &[], b"").await.status, 200);
         assert_eq!(raw::send(server.addr, "DELETE", "/v1/faults", &[], b"").await.status, 200);
     };
@@ -168,8 +168,8 @@ async fn a_stopping_server_finishes_requests_in_progress() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         drop(stop);
     };
-    let (answer, ()) = tokio::join!(call, stopping);
-    assert_eq!(answer.status, 504);
+    let (response, ()) = tokio::join!(call, stopping);
+    assert_eq!(response.status, 504);
     serving.await.unwrap().unwrap();
     assert_eq!(idle.read(&mut [0; 1]).await.unwrap(), 0);
     assert!(TcpStream::connect(addr).await.is_err());

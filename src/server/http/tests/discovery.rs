@@ -23,8 +23,8 @@ async fn join(server: &Server, count: usize, meta: impl Fn(usize) -> serde_json:
         };
         let commands = (first + 1..=count.min(first + 1_000)).map(member).collect::<Vec<_>>();
         let body = json!({ "commands": commands }).to_string();
-        let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
-        assert_eq!(answer.status, 200, "{}", answer.body);
+        let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
+        assert_eq!(response.status, 200, "{}", response.body);
     }
 }
 
@@ -32,10 +32,10 @@ async fn join(server: &Server, count: usize, meta: impl Fn(usize) -> serde_json:
 async fn prometheus_gets_all_members_of_a_group_in_one_response() {
     let server = Server::start(reference()).await;
     join(&server, 2_500, |at| json!({"rack": at % 2})).await;
-    let answer = raw::send(server.addr, "GET", PATH, &[], b"").await;
+    let response = raw::send(server.addr, "GET", PATH, &[], b"").await;
     // Prometheus reads no other type.
-    assert_eq!((answer.status, answer.header("content-type")), (200, Some("application/json")));
-    let groups = answer.json();
+    assert_eq!((response.status, response.header("content-type")), (200, Some("application/json")));
+    let groups = response.json();
     let groups = groups.as_array().unwrap();
     assert_eq!(groups.len(), 2, "one for each rack");
     let targets = groups.iter().flat_map(|group| group["targets"].as_array().unwrap());
@@ -57,10 +57,10 @@ async fn an_incomplete_list_is_an_error() {
     let api =
         router(HttpState { max_body_bytes: 100_000, ..state(table, Scripted::new(Mode::Ap)) });
     let server = Server::start_with(ServeOptions::default(), api).await;
-    let answer = raw::send(server.addr, "GET", PATH, &[], b"").await;
-    assert_eq!((answer.status, answer.code().as_str()), (429, "overloaded"));
-    let answer = raw::send(server.addr, "GET", "/v1/ap/groups/web/http_sd", &[], b"").await;
-    assert_eq!((answer.status, answer.code().as_str()), (503, "starting"));
+    let response = raw::send(server.addr, "GET", PATH, &[], b"").await;
+    assert_eq!((response.status, response.code().as_str()), (429, "overloaded"));
+    let response = raw::send(server.addr, "GET", "/v1/ap/groups/web/http_sd", &[], b"").await;
+    assert_eq!((response.status, response.code().as_str()), (503, "starting"));
 }
 
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn a_list_is_rejected_if_any_of_its_pages_is_unsure() {
     for (unsure_page, query, status) in
         [(9, "", 200), (0, "", 503), (1, "", 503), (2, "", 503), (1, "?allow_unsure=true", 200)]
     {
-        *ap.first_answers.lock().unwrap() = (0..3)
+        *ap.first_responses.lock().unwrap() = (0..3)
             .map(|page| Reply {
                 value: Answer::Entries {
                     entries: Vec::new(),

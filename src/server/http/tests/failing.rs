@@ -258,7 +258,7 @@ async fn no_route_passes_a_failure_off_as_an_empty_response_or_a_success() {
     for (reason, status, code) in reasons {
         let server = Server::start(broken(Some(reason))).await;
         for (method, path, asked) in &routes {
-            let answer =
+            let response =
                 raw::send(server.addr, method, asked, &[], valid_body(method, path).as_bytes())
                     .await;
             let status = match path.as_str() {
@@ -273,11 +273,11 @@ async fn no_route_passes_a_failure_off_as_an_empty_response_or_a_success() {
                 _ => status,
             };
             assert_eq!(
-                (answer.status, answer.code().as_str()),
+                (response.status, response.code().as_str()),
                 (status, code),
-                "{method} {asked}: {answer:?}"
+                "{method} {asked}: {response:?}"
             );
-            assert_eq!(answer.header("location"), None, "{method} {asked}");
+            assert_eq!(response.header("location"), None, "{method} {asked}");
         }
     }
 }
@@ -292,14 +292,14 @@ async fn no_route_waits_beyond_its_deadline_for_a_silent_registry() {
         let addr = server.addr;
         let asked = format!("{asked}{}timeout_ms=100", if asked.contains('?') { '&' } else { '?' });
         async move {
-            let answer = raw::send(addr, &method, &asked, &[], body);
-            let answer = tokio::time::timeout(Duration::from_secs(5), answer).await;
-            let answer = answer.unwrap_or_else(|_| panic!("{method} {asked} is still waiting"));
+            let response = raw::send(addr, &method, &asked, &[], body);
+            let response = tokio::time::timeout(Duration::from_secs(5), response).await;
+            let response = response.unwrap_or_else(|_| panic!("{method} {asked} is still waiting"));
             let at_once = asked.contains("/conflicts");
             assert_eq!(
-                answer.code(),
+                response.code(),
                 if at_once { "starting" } else { "timeout" },
-                "{method} {asked}: {answer:?}"
+                "{method} {asked}: {response:?}"
             );
         }
     };

@@ -7,7 +7,7 @@ use quorate_api::{
     LeaseStatus, Mode, Outcome, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token,
     UnixMillis, lease,
 };
-use test_support::raw::{self, Answer as Http};
+use test_support::raw::{self, HttpResponse};
 
 use super::support::{Asked, Scripted, Server, state};
 use crate::registry::{CommandFailure, KeepAlive};
@@ -21,7 +21,7 @@ async fn scripted() -> (Server, Arc<Scripted>) {
     (Server::start(state(cp.clone(), Scripted::new(Mode::Ap))).await, cp)
 }
 
-async fn send(server: &Server, method: &str, path: &str, body: &str) -> Http {
+async fn send(server: &Server, method: &str, path: &str, body: &str) -> HttpResponse {
     raw::send(server.addr, method, path, &[], body.as_bytes()).await
 }
 
@@ -50,10 +50,10 @@ async fn creating_the_same_lease_again_keeps_it_alive() {
     let (server, cp) = scripted().await;
     let created = Outcome::LeaseCreated { lease: "l".parse().unwrap(), ttl_ms: 5_000 };
     *cp.outcome.lock().unwrap() = Ok(reply(created));
-    let answer = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
-    assert_eq!(answer.status, 201);
-    assert_eq!(answer.body, r#"{"lease":"l","ttl_ms":5000,"expires_in_ms":5000}"#);
-    assert_eq!(answer.header("quorate-revision"), Some("9"));
+    let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
+    assert_eq!(response.status, 201);
+    assert_eq!(response.body, r#"{"lease":"l","ttl_ms":5000,"expires_in_ms":5000}"#);
+    assert_eq!(response.header("quorate-revision"), Some("9"));
     let action =
         Action::CreateLease { lease: Some("l".parse().unwrap()), ttl_ms: 5_000, credential: None };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Command(action)));
@@ -61,18 +61,18 @@ async fn creating_the_same_lease_again_keeps_it_alive() {
     let held = Outcome::LeaseHeld { lease: "l".parse().unwrap(), ttl_ms: 5_000 };
     *cp.outcome.lock().unwrap() = Ok(reply(held));
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(kept(4_321))]));
-    let answer = send(&server, "POST", "/v1/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
-    assert_eq!((answer.status, answer.json()["expires_in_ms"].as_u64()), (200, Some(4_321)));
+    let response = send(&server, "POST", "/v1/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
+    assert_eq!((response.status, response.json()["expires_in_ms"].as_u64()), (200, Some(4_321)));
     let keep = KeepAlive { leases: vec!["l".parse().unwrap()], ..KeepAlive::default() };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
     // The lease expires between the two steps. In the next case, the keep-alive's outcome is
     // unknown.
     *cp.kept.lock().unwrap() = Ok(reply(vec![Err(Refusal::LeaseExpired)]));
-    let answer = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
-    assert_eq!((answer.status, answer.code().as_str()), (410, "lease_expired"));
+    let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
+    assert_eq!((response.status, response.code().as_str()), (410, "lease_expired"));
     *cp.kept.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
-    let answer = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
-    assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(true)));
+    let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
+    assert_eq!((response.status, response.json()["retryable"].as_bool()), (504, Some(true)));
 }
 
 #[tokio::test]
@@ -88,25 +88,29 @@ async fn an_invalid_lease_is_rejected_with_the_reason() {
         (r#"{"ttl_ms":5000,"ttl":1}"#, 422, "wrong_shape"),
         (r#"{"lease":"l"}"#, 422, "wrong_shape"),
     ] {
-        let answer = send(&server, "POST", "/v1/cp/leases", body).await;
-        assert_eq!((answer.status, answer.code().as_str()), (status, code), "{body}");
-        assert_eq!(answer.json()["outcome"], "not_applied");
+        let response = send(&server, "POST", "/v1/cp/leases", body).await;
+        assert_eq!((response.status, response.code().as_str()), (status, code), "{body}");
+        assert_eq!(response.json()["outcome"], "not_applied");
     }
     assert_eq!(cp.asked.lock().unwrap().take(), None);
     // Without an id from the client, a retry might create a second lease.
     *cp.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
-    let answer = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await;
-    assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(false)));
+    let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await;
+    assert_eq!((response.status, response.json()["retryable"].as_bool()), (504, Some(false)));
     *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Refused(Refusal::LeaseTaken)));
-    let answer = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
-    assert_eq!((answer.status, answer.code().as_str()), (409, "lease_taken"));
+    let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
+    assert_eq!((response.status, response.code().as_str()), (409, "lease_taken"));
     for (method, path, allow) in [
         ("PUT", "/v1/cp/leases", "GET,HEAD,POST"),
         ("POST", "/v1/cp/leases/l", "GET,HEAD,DELETE"),
         ("GET", "/v1/cp/leases/l/keepalive", "POST"),
     ] {
-        let answer = send(&server, method, path, "").await;
-        assert_eq!((answer.status, answer.header("allow")), (405, Some(allow)), "{method} {path}");
+        let response = send(&server, method, path, "").await;
+        assert_eq!(
+            (response.status, response.header("allow")),
+            (405, Some(allow)),
+            "{method} {path}"
+        );
     }
 }
 
@@ -121,17 +125,17 @@ async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
         lost: vec![record("c1"), record("c2")],
     };
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(lost.clone())]));
-    let answer = send(
+    let response = send(
         &server,
         "POST",
         "/v1/cp/leases/a%2Fb/keepalive",
         r#"{"tokens":["8"],"seen":["c0","c9"]}"#,
     )
     .await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(lease::read_kept_alive(Mode::Cp, answer.body.as_bytes()).unwrap(), lost);
-    assert_eq!(answer.json()["digest"], "7902699be42c8a8e");
-    assert_eq!(answer.json()["lost"][0]["winner"]["token"], "2");
+    assert_eq!(response.status, 200);
+    assert_eq!(lease::read_kept_alive(Mode::Cp, response.body.as_bytes()).unwrap(), lost);
+    assert_eq!(response.json()["digest"], "7902699be42c8a8e");
+    assert_eq!(response.json()["lost"][0]["winner"]["token"], "2");
     let seen: Vec<RecordId> = vec!["c0".parse().unwrap(), "c9".parse().unwrap()];
     assert_eq!(
         lease::keep_alive(&[Token::Cp(8)], &seen),
@@ -146,15 +150,15 @@ async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
     // A script passes its fencing token, and needs only the status.
     for (token, status) in [("7", 200), ("8", 412), ("9", 412), ("x", 400)] {
-        let answer =
+        let response =
             send(&server, "POST", &format!("/v1/cp/leases/l/keepalive?token={token}"), "").await;
-        assert_eq!(answer.status, status, "{token}");
+        assert_eq!(response.status, status, "{token}");
     }
     // A keep-alive needs no body, and its response omits empty fields.
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(kept(7))]));
-    let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
+    let response = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
     assert_eq!(
-        (answer.status, answer.body.as_str()),
+        (response.status, response.body.as_str()),
         (200, r#"{"expires_in_ms":7,"digest":"0000000000000000"}"#)
     );
 
@@ -164,19 +168,19 @@ async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
         (Refusal::LeaseForeign, 403, "lease_foreign"),
     ] {
         *cp.kept.lock().unwrap() = Ok(reply(vec![Err(refusal)]));
-        let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
-        assert_eq!((answer.status, answer.code().as_str()), (status, code));
-        assert_eq!(answer.json()["retryable"], false);
+        let response = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
+        assert_eq!((response.status, response.code().as_str()), (status, code));
+        assert_eq!(response.json()["retryable"], false);
     }
     *cp.kept.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::NoQuorum));
-    let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
-    assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(true)));
+    let response = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
+    assert_eq!((response.status, response.json()["retryable"].as_bool()), (504, Some(true)));
     for (body, status) in
         [(r#"{"seen":["a b"]}"#, 400), (r#"{"seen":"c"}"#, 422), ("[]", 422), ("{", 400)]
     {
-        let answer = send(&server, "POST", "/v1/cp/leases/l/keepalive", body).await;
+        let response = send(&server, "POST", "/v1/cp/leases/l/keepalive", body).await;
         assert_eq!(
-            (answer.status, answer.json()["outcome"].as_str()),
+            (response.status, response.json()["outcome"].as_str()),
             (status, Some("not_applied")),
             "{body}"
         );
@@ -198,14 +202,14 @@ async fn a_bulk_keep_alive_has_one_result_per_lease() {
     *cp.kept.lock().unwrap() = Ok(reply(results.clone()));
     let leases = ["a", "b", "c"].map(|id| id.parse().unwrap());
     let sent = lease::keep_alive_each(&leases, &[]);
-    let answer = raw::send(server.addr, "POST", "/v1/cp/leases/keepalive", &[], &sent).await;
-    assert_eq!(answer.status, 200);
+    let response = raw::send(server.addr, "POST", "/v1/cp/leases/keepalive", &[], &sent).await;
+    assert_eq!(response.status, 200);
     assert_eq!(
-        lease::read_kept_alive_each(Mode::Cp, &leases, answer.body.as_bytes()).unwrap(),
+        lease::read_kept_alive_each(Mode::Cp, &leases, response.body.as_bytes()).unwrap(),
         results
     );
-    assert!(lease::read_kept_alive_each(Mode::Cp, &leases[..2], answer.body.as_bytes()).is_err());
-    let results = &answer.json()["results"];
+    assert!(lease::read_kept_alive_each(Mode::Cp, &leases[..2], response.body.as_bytes()).is_err());
+    let results = &response.json()["results"];
     assert_eq!(
         (
             results[0]["status"].as_u64(),
@@ -229,8 +233,8 @@ async fn a_bulk_keep_alive_has_one_result_per_lease() {
         (r#"{"seen":[]}"#.to_owned(), 422),
         (String::new(), 400),
     ] {
-        let answer = send(&server, "POST", "/v1/cp/leases/keepalive", &body).await;
-        assert_eq!(answer.status, status);
+        let response = send(&server, "POST", "/v1/cp/leases/keepalive", &body).await;
+        assert_eq!(response.status, status);
     }
     assert_eq!(cp.asked.lock().unwrap().take(), None);
     *cp.kept.lock().unwrap() = Ok(reply(vec![Ok(kept(1)); 1_000]));
@@ -289,11 +293,14 @@ async fn a_node_of_ap_may_not_have_heard_of_a_lease_yet() {
     *ap.kept.lock().unwrap() =
         Ok(Reply { revision: Revision::Ap("x".into()), ..reply(vec![Err(Refusal::LeaseUnknown)]) });
     for (mode, retryable) in [("cp", false), ("ap", true)] {
-        let answer = send(&server, "POST", &format!("/v1/{mode}/leases/l/keepalive"), "").await;
-        assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (404, Some(retryable)));
-        let answer =
+        let response = send(&server, "POST", &format!("/v1/{mode}/leases/l/keepalive"), "").await;
+        assert_eq!(
+            (response.status, response.json()["retryable"].as_bool()),
+            (404, Some(retryable))
+        );
+        let response =
             send(&server, "POST", &format!("/v1/{mode}/leases/keepalive"), r#"{"leases":["l"]}"#)
                 .await;
-        assert_eq!(answer.json()["results"][0]["retryable"].as_bool(), Some(retryable));
+        assert_eq!(response.json()["results"][0]["retryable"].as_bool(), Some(retryable));
     }
 }

@@ -97,9 +97,9 @@ async fn only_received_body_bytes_count_against_the_limit() {
     assert_eq!(put().await.status, 201);
     let slow = begun(server.addr, "Content-Length: 1048576", &vec![b' '; (1 << 20) - 1]).await;
     until(async || put().await.status, 429).await;
-    let refused = put().await;
+    let rejected = put().await;
     assert_eq!(
-        (refused.code().as_str(), refused.json()["outcome"].as_str()),
+        (rejected.code().as_str(), rejected.json()["outcome"].as_str()),
         ("overloaded", Some("not_applied"))
     );
     // Requests without a body pass.
@@ -165,9 +165,9 @@ async fn a_forbidden_write_is_rejected_before_its_body_arrives() {
             created.token
         );
         let silent = format!("{head}\r\nContent-Length: 10\r\n\r\n");
-        let answer =
+        let response =
             timeout(SOON, raw::exchange(server.addr, silent.as_bytes())).await.expect(path);
-        assert_eq!((answer.status, answer.code().as_str()), (403, "forbidden"), "{path}");
+        assert_eq!((response.status, response.code().as_str()), (403, "forbidden"), "{path}");
     }
 }
 
@@ -179,8 +179,8 @@ async fn queries_are_rejected_while_unread_responses_fill_the_limit() {
     let server = Server::start_with(ServeOptions::default(), api).await;
     let list = async || raw::send(server.addr, "GET", "/v1/cp/names", &[], b"").await;
     let held = unread(server.addr).await;
-    let refused = list().await;
-    assert_eq!((refused.status, refused.code().as_str()), (429, "overloaded"));
+    let rejected = list().await;
+    assert_eq!((rejected.status, rejected.code().as_str()), (429, "overloaded"));
     // A batch's response may be long, so room for it is reserved before anything is applied.
     let batch = async |len: usize| {
         let body = format!(
@@ -190,9 +190,9 @@ async fn queries_are_rejected_while_unread_responses_fill_the_limit() {
         raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await
     };
     cp.asked.lock().unwrap().take();
-    let refused = batch(1_000).await;
+    let rejected = batch(1_000).await;
     assert_eq!(
-        (refused.code().as_str(), refused.json()["outcome"].as_str()),
+        (rejected.code().as_str(), rejected.json()["outcome"].as_str()),
         ("overloaded", Some("not_applied"))
     );
     assert_eq!(cp.asked.lock().unwrap().take(), None);
@@ -208,8 +208,8 @@ async fn a_command_gets_its_response_even_over_the_response_limit() {
     let state = HttpState { max_body_bytes: 10_000, ..state(cp, Scripted::new(Mode::Ap)) };
     let server = Server::start(state).await;
     assert_eq!(raw::send(server.addr, "GET", "/v1/cp/names", &[], b"").await.status, 429);
-    let answer = raw::send(server.addr, "PUT", "/v1/cp/names/n0", &[], OWNER).await;
-    assert_eq!((answer.status, answer.body.len() > 16_000), (200, true));
+    let response = raw::send(server.addr, "PUT", "/v1/cp/names/n0", &[], OWNER).await;
+    assert_eq!((response.status, response.body.len() > 16_000), (200, true));
 }
 
 #[tokio::test]
@@ -223,8 +223,8 @@ async fn the_rejections_of_a_batch_contain_at_most_a_mebibyte_of_metadata() {
         r#"{{"commands":[{}]}}"#,
         vec![r#"{"register":{"name":"a","owner":"o"}}"#; 100].join(",")
     );
-    let answer = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
-    let body = answer.json();
+    let response = raw::send(server.addr, "POST", "/v1/cp/batch", &[], body.as_bytes()).await;
+    let body = response.json();
     let metas = body["results"].as_array().unwrap().iter().map(|result| &result["current"]["meta"]);
     assert_eq!(
         metas.map(|meta| meta["m"].is_string()).collect::<Vec<_>>(),

@@ -8,7 +8,7 @@ use test_support::stream::Stream;
 use super::support::{Server, reference, reference_backends, state_of};
 use crate::http::HttpState;
 
-async fn send(server: &Server, path: &str, body: &str) -> raw::Answer {
+async fn send(server: &Server, path: &str, body: &str) -> raw::HttpResponse {
     raw::send(server.addr, "POST", path, &[], body.as_bytes()).await
 }
 
@@ -26,16 +26,16 @@ async fn a_message_goes_from_its_sender_to_every_inbox() {
         assert!(one.head.contains(header), "{}", one.head);
     }
     let text = "{\"message\": [1.50, \"a\\nb\",\n null] }";
-    let answer = send(&server, "/v1/cp/names/n/messages", text).await;
-    assert_eq!((answer.status, answer.body.as_str()), (200, r#"{"receivers":2}"#));
+    let response = send(&server, "/v1/cp/names/n/messages", text).await;
+    assert_eq!((response.status, response.body.as_str()), (200, r#"{"receivers":2}"#));
     for inbox in [&mut one, &mut two] {
         let event = inbox.next().await.unwrap();
         // Exactly as it was sent, except for white space.
         let data = r#"{"name":"n","token":"7","message":[1.50,"a\nb",null]}"#;
         assert_eq!((event.event.as_str(), event.data.as_str(), event.id), ("message", data, None));
     }
-    let answer = send(&server, "/v1/ap/groups/n/messages", r#"{"message":"x"}"#).await;
-    assert_eq!((answer.status, answer.body.as_str()), (200, r#"{"receivers":2}"#));
+    let response = send(&server, "/v1/ap/groups/n/messages", r#"{"message":"x"}"#).await;
+    assert_eq!((response.status, response.body.as_str()), (200, r#"{"receivers":2}"#));
     assert_eq!(one.next().await.unwrap().data, r#"{"group":"n","token":"7.1.2.3","message":"x"}"#);
 }
 
@@ -55,19 +55,19 @@ async fn a_message_without_a_recipient_or_with_a_malformed_body_is_rejected() {
         ("/v1/ap/groups/../messages", r#"{"message":1}"#, 400, "malformed"),
     ];
     for (path, body, status, code) in cases {
-        let answer = send(&server, path, body).await;
-        assert_eq!(answer.status, status, "{path} {body:.40}: {}", answer.body);
-        let problem = answer.json();
+        let response = send(&server, path, body).await;
+        assert_eq!(response.status, status, "{path} {body:.40}: {}", response.body);
+        let problem = response.json();
         assert_eq!(problem["code"], code);
         // The message may be on its way, so a retry could deliver it twice.
         assert_eq!(problem["outcome"], "not_applied", "{problem}");
     }
     for path in ["/v1/cp/inbox/", "/v1/cp/inbox/a%00b", "/v1/cp/inbox/n?after=1"] {
-        let answer = raw::send(server.addr, "GET", path, &[], b"").await;
-        assert!(matches!(answer.status, 400 | 404), "{path}: {}", answer.status);
+        let response = raw::send(server.addr, "GET", path, &[], b"").await;
+        assert!(matches!(response.status, 400 | 404), "{path}: {}", response.status);
     }
-    let answer = raw::send(server.addr, "GET", "/v1/cp/names/n/messages", &[], b"").await;
-    assert_eq!(answer.status, 405);
+    let response = raw::send(server.addr, "GET", "/v1/cp/names/n/messages", &[], b"").await;
+    assert_eq!(response.status, 405);
 }
 
 #[tokio::test]
@@ -77,8 +77,8 @@ async fn an_inbox_counts_against_the_stream_limit() {
     let server = Server::start(HttpState { max_streams: 1, ..state_of(backends) }).await;
     let first = Stream::open(server.addr, "/v1/cp/inbox/a", &[]).await;
     assert_eq!(first.status(), 200);
-    let refused = raw::send(server.addr, "GET", "/v1/cp/inbox/b", &[], b"").await;
-    assert_eq!((refused.status, refused.json()["code"].as_str()), (429, Some("overloaded")));
+    let rejected = raw::send(server.addr, "GET", "/v1/cp/inbox/b", &[], b"").await;
+    assert_eq!((rejected.status, rejected.json()["code"].as_str()), (429, Some("overloaded")));
     // A reader that does not read blocks nobody, and is notified of the gap.
     for _ in 0..2_000 {
         let text = format!("\"{}\"", "x".repeat(60_000)).into();
@@ -130,7 +130,7 @@ async fn metadata_and_messages_that_would_break_a_reader_are_rejected() {
     for (value, status) in cases {
         for (method, path, key) in [("PUT", "members/m", "meta"), ("POST", "messages", "message")] {
             let body = format!(r#"{{"{key}":{{"a":{value}}}}}"#);
-            let answer = raw::send(
+            let response = raw::send(
                 server.addr,
                 method,
                 &format!("/v1/cp/groups/g/{path}"),
@@ -138,7 +138,7 @@ async fn metadata_and_messages_that_would_break_a_reader_are_rejected() {
                 body.as_bytes(),
             )
             .await;
-            assert_eq!(answer.status, status, "{key} {value}: {}", answer.body);
+            assert_eq!(response.status, status, "{key} {value}: {}", response.body);
         }
     }
 }

@@ -34,14 +34,14 @@ async fn send(
     body: &str,
 ) -> (u16, Value) {
     let request = Request::builder().method(method).uri(path).extension(caller.clone());
-    let response = api.answer(request.body(Body::from(body.to_owned())).unwrap()).await;
+    let response = api.respond(request.body(Body::from(body.to_owned())).unwrap()).await;
     let status = response.status().as_u16();
     let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
     (status, serde_json::from_slice(&body).unwrap())
 }
 
-fn code(answer: &(u16, Value)) -> (u16, &str) {
-    (answer.0, answer.1["code"].as_str().unwrap_or_default())
+fn code(response: &(u16, Value)) -> (u16, &str) {
+    (response.0, response.1["code"].as_str().unwrap_or_default())
 }
 
 #[tokio::test]
@@ -71,9 +71,9 @@ async fn names_and_groups_outside_a_credentials_prefixes_are_forbidden() {
         (Method::DELETE, "/v1/faults", ""),
         (Method::POST, "/v1/ap/conflicts/c1/ack", ""),
     ] {
-        let answer = send(&api, &team, method.clone(), path, body).await;
-        assert_eq!(code(&answer), (403, "forbidden"), "{method} {path}");
-        assert_eq!(answer.1["retryable"], false);
+        let response = send(&api, &team, method.clone(), path, body).await;
+        assert_eq!(code(&response), (403, "forbidden"), "{method} {path}");
+        assert_eq!(response.1["retryable"], false);
     }
     assert_eq!(send(&api, &team, Method::GET, "/v1/faults", "").await.0, 200);
     let (_, conflicts) = send(&api, &team, Method::GET, "/v1/ap/conflicts?limit=1", "").await;
@@ -101,10 +101,10 @@ async fn a_client_can_ask_for_its_own_permissions() {
         ("nobody", &[], &[], false, &[], &[]),
         ("root", &["shared/"], &[], true, &[""], &[""]),
     ] {
-        let answer =
+        let response =
             send(&api, &caller(name, read, write, admin), Method::GET, "/v1/credential", "").await;
         assert_eq!(
-            answer,
+            response,
             (200, json!({ "name": name, "admin": admin, "read": may_read, "write": may_write }))
         );
     }
@@ -180,8 +180,8 @@ async fn leases_of_other_credentials_cannot_be_listed_or_used() {
         ("/v1/cp/names/team%2Fa", register("a"), register("b")),
         ("/v1/cp/groups/team%2Fg/members/m", join("a"), join("b")),
     ] {
-        let refused = send(&api, &team, Method::PUT, path, &foreign).await;
-        assert_eq!(code(&refused), (403, "lease_foreign"), "{path}");
+        let rejected = send(&api, &team, Method::PUT, path, &foreign).await;
+        assert_eq!(code(&rejected), (403, "lease_foreign"), "{path}");
         assert_eq!(send(&api, &team, Method::PUT, path, &own).await.0, 201);
         assert!(
             send(&api, &admin, Method::PUT, path, &foreign).await.0 < 500,
@@ -189,8 +189,8 @@ async fn leases_of_other_credentials_cannot_be_listed_or_used() {
         );
     }
     let batch = r#"{"commands":[{"register":{"name":"team/b","owner":"x","lease":"a"}}]}"#;
-    let (_, refused) = send(&api, &team, Method::POST, "/v1/cp/batch", batch).await;
-    assert!(refused.to_string().contains("lease_foreign"), "{refused}");
+    let (_, rejected) = send(&api, &team, Method::POST, "/v1/cp/batch", batch).await;
+    assert!(rejected.to_string().contains("lease_foreign"), "{rejected}");
 }
 
 #[tokio::test]

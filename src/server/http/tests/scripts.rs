@@ -38,14 +38,14 @@ impl Runner for Api {
         }
         arguments.reject_next()?;
         let sending = raw::send(self.server.addr, &command.name, path, &headers, body.as_bytes());
-        let answer = self.runtime.block_on(sending);
-        if answer.status >= 400 {
-            answer.code();
+        let response = self.runtime.block_on(sending);
+        if response.status >= 400 {
+            response.code();
         }
-        assert_eq!(answer.header("quorate-node"), Some("1"));
+        assert_eq!(response.header("quorate-node"), Some("1"));
         let shown =
-            SHOWN.iter().filter_map(|name| Some(format!(" {name}={}", answer.header(name)?)));
-        Ok(format!("{}{}\n{}", answer.status, shown.collect::<String>(), answer.body))
+            SHOWN.iter().filter_map(|name| Some(format!(" {name}={}", response.header(name)?)));
+        Ok(format!("{}{}\n{}", response.status, shown.collect::<String>(), response.body))
     }
 }
 
@@ -68,7 +68,7 @@ fn groups_are_joined_listed_and_left() {
 
 #[test]
 fn bad_input_of_every_kind_gets_an_error_that_says_what_is_wrong() {
-    run("refusals.txt");
+    run("rejections.txt");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The registries that the suite in `promises` tests, called directly or through HTTP.
+//! The registries that the suite in `guarantees` tests, called directly or through HTTP.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -42,7 +42,7 @@ pub struct Scripted {
     pub first_outcomes: Mutex<VecDeque<Option<CommandResult>>>,
     pub answer: Mutex<Result<Reply<Answer>, QueryFailure>>,
     /// The responses to the next queries. Any further query gets `answer`.
-    pub first_answers: Mutex<VecDeque<Reply<Answer>>>,
+    pub first_responses: Mutex<VecDeque<Reply<Answer>>>,
     pub batched: Mutex<Result<Reply<Vec<Outcome>>, CommandFailure>>,
     pub kept: Mutex<Result<Reply<Vec<KeepAliveResult>>, CommandFailure>>,
     /// The messages of each of the next watches. Any further watch fails.
@@ -84,7 +84,7 @@ impl Scripted {
             outcome: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
             answer: Mutex::new(Err(QueryFailure(FailureReason::Starting))),
             first_outcomes: Mutex::default(),
-            first_answers: Mutex::default(),
+            first_responses: Mutex::default(),
             batched: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
             kept: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
             watches: Mutex::default(),
@@ -115,7 +115,7 @@ impl Registry for Scripted {
 
     async fn query(&self, query: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Query(query));
-        self.first_answers
+        self.first_responses
             .lock()
             .unwrap()
             .pop_front()

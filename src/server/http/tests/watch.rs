@@ -189,9 +189,9 @@ async fn a_watch_that_cannot_begin_is_rejected_before_the_stream() {
         ("", &[("Last-Event-ID", "7b")]),
     ];
     for (query, headers) in bad {
-        let answer =
+        let response =
             raw::send(server.addr, "GET", &format!("/v1/cp/watch{query}"), headers, b"").await;
-        assert_eq!((answer.status, answer.code().as_str()), (400, "malformed"), "{query}");
+        assert_eq!((response.status, response.code().as_str()), (400, "malformed"), "{query}");
     }
     assert_eq!(cp.asked.lock().unwrap().take(), None);
     let failures = [
@@ -201,21 +201,21 @@ async fn a_watch_that_cannot_begin_is_rejected_before_the_stream() {
     ];
     for (failure, status, code, retryable) in failures {
         cp.watches.lock().unwrap().push_back(Err(failure));
-        let answer = raw::send(server.addr, "GET", "/v1/cp/watch?after=1", &[], b"").await;
-        assert_eq!((answer.status, answer.code().as_str()), (status, code));
-        assert_eq!(answer.json()["retryable"], retryable);
-        assert_eq!(answer.json().get("outcome"), None);
-        assert_eq!(answer.json().get("oldest").is_some(), code == "revision_compacted");
+        let response = raw::send(server.addr, "GET", "/v1/cp/watch?after=1", &[], b"").await;
+        assert_eq!((response.status, response.code().as_str()), (status, code));
+        assert_eq!(response.json()["retryable"], retryable);
+        assert_eq!(response.json().get("outcome"), None);
+        assert_eq!(response.json().get("oldest").is_some(), code == "revision_compacted");
     }
-    let answer = raw::send(server.addr, "POST", "/v1/cp/watch", &[], b"").await;
-    assert_eq!((answer.status, answer.header("allow")), (405, Some("GET,HEAD")));
+    let response = raw::send(server.addr, "POST", "/v1/cp/watch", &[], b"").await;
+    assert_eq!((response.status, response.header("allow")), (405, Some("GET,HEAD")));
 }
 
 #[tokio::test]
 async fn the_deadline_applies_to_opening_a_watch_but_not_to_its_stream() {
     let silent = Server::start(state(Arc::new(Silent(Mode::Cp)), Arc::new(Silent(Mode::Ap)))).await;
-    let answer = raw::send(silent.addr, "GET", "/v1/ap/watch?timeout_ms=100", &[], b"").await;
-    assert_eq!((answer.status, answer.code().as_str()), (504, "timeout"));
+    let response = raw::send(silent.addr, "GET", "/v1/ap/watch?timeout_ms=100", &[], b"").await;
+    assert_eq!((response.status, response.code().as_str()), (504, "timeout"));
     let (server, _, senders) = scripted(1).await;
     let mut stream = Stream::open(server.addr, "/v1/cp/watch?timeout_ms=1", &[]).await;
     tokio::time::sleep(Duration::from_millis(400)).await;
@@ -234,19 +234,19 @@ async fn streams_have_permits_of_their_own() {
     let _first = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     let second = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     assert_eq!(second.status(), 200);
-    let answer = raw::send(server.addr, "GET", "/v1/cp/watch", &[], b"").await;
-    assert_eq!((answer.status, answer.code().as_str()), (429, "overloaded"));
-    assert_eq!(answer.header("retry-after"), Some("1"));
+    let response = raw::send(server.addr, "GET", "/v1/cp/watch", &[], b"").await;
+    assert_eq!((response.status, response.code().as_str()), (429, "overloaded"));
+    assert_eq!(response.header("retry-after"), Some("1"));
     // Streams do not use the permits of requests.
     assert_eq!(raw::send(server.addr, "GET", "/v1/cluster", &[], b"").await.status, 200);
     // HEAD asks whether one could watch, and holds nothing.
     drop(second);
     let began = Instant::now();
     loop {
-        let answer = raw::send(server.addr, "HEAD", "/v1/cp/watch", &[], b"").await;
-        if answer.status == 200 {
+        let response = raw::send(server.addr, "HEAD", "/v1/cp/watch", &[], b"").await;
+        if response.status == 200 {
             assert_eq!(
-                (answer.header("content-type"), answer.body.as_str()),
+                (response.header("content-type"), response.body.as_str()),
                 (Some("text/event-stream"), "")
             );
             break;
@@ -263,13 +263,13 @@ async fn a_reader_that_stops_reading_blocks_nobody() {
     let lazy = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     let mut eager = Stream::open(server.addr, "/v1/cp/watch", &[]).await;
     // Like a real feed, this does not wait for the slow reader.
-    let mut refused = 0;
+    let mut rejected = 0;
     let long = |revision| {
         let meta = format!(r#"{{"long":"{}"}}"#, "x".repeat(8_000)).parse().unwrap();
         message(WatchEvent::State(vec![Entry { meta, ..entry("n", revision) }]), None)
     };
     for revision in 1..=3_000 {
-        refused += usize::from(senders[0].try_send(long(revision)).is_err());
+        rejected += usize::from(senders[0].try_send(long(revision)).is_err());
         senders[1].send(registered("n", revision)).await.unwrap();
         if revision % 10 == 0 {
             for _ in 0..10 {
@@ -278,7 +278,7 @@ async fn a_reader_that_stops_reading_blocks_nobody() {
         }
     }
     // The server takes only what fits in its own and the sockets' buffers: a few of these 24 MiB.
-    assert!(refused > 500, "only {refused} were not taken");
+    assert!(rejected > 500, "only {rejected} were not taken");
     drop(lazy);
 }
 

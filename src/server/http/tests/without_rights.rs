@@ -66,7 +66,7 @@ async fn call(api: &HttpApi, token: Option<&str>, method: &str, path: &str, pref
         request = request.header("authorization", format!("Bearer {token}"));
     }
     let body = if path == "/v1/faults" { "{}" } else { valid_body(method, path) };
-    api.answer(request.body(Body::from(body)).unwrap()).await.status().as_u16()
+    api.respond(request.body(Body::from(body)).unwrap()).await.status().as_u16()
 }
 
 #[tokio::test]
@@ -84,10 +84,10 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
     let state = state(registries[0].clone(), registries[1].clone());
     let api = router(with_credentials(state, Arc::new(ArcSwap::from_pointee(credentials))));
     let document =
-        api.answer(Request::get("/openapi.json").body(Body::empty()).unwrap()).await.into_body();
+        api.respond(Request::get("/openapi.json").body(Body::empty()).unwrap()).await.into_body();
     let document: Value =
         serde_json::from_slice(&to_bytes(document, usize::MAX).await.unwrap()).unwrap();
-    let mut refused = 0;
+    let mut rejected = 0;
     let mut reached_by_admin = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
         for (method, operation) in item.as_object().unwrap() {
@@ -106,7 +106,7 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
                 let expected = open_route(&method, path);
                 assert_eq!(status == 403, expected.is_none(), "{route}: {status}");
                 assert_eq!(asked(), Vec::from_iter(expected.flatten()), "{route}");
-                refused += usize::from(status == 403);
+                rejected += usize::from(status == 403);
 
                 // The control: the request is valid, and only the credential has stopped it.
                 let admin_status = call(&api, Some(&admin.token), &method, path, prefix).await;
@@ -115,7 +115,7 @@ async fn no_route_reaches_a_name_or_a_group_for_a_credential_without_permissions
             }
         }
     }
-    assert!(refused >= 3 * 21 && reached_by_admin >= 3 * 10, "{refused} {reached_by_admin}");
+    assert!(rejected >= 3 * 21 && reached_by_admin >= 3 * 10, "{rejected} {reached_by_admin}");
 }
 
 /// Some routes check permissions early, which would mask a missing check in the service. Another

@@ -16,7 +16,8 @@ use crate::raft::types::ClusterMember;
 #[test]
 fn the_handshake_has_its_golden_bytes() {
     let mut golden = Golden::new("net/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
-    let from = NodeIdentity { cluster: "blue".into(), node: 1, run: 300, policy: "oldest".into() };
+    let from =
+        NodeIdentity { cluster: "blue".into(), node: 1, incarnation: 300, policy: "oldest".into() };
     let info = NodeInfo {
         name: "db-1".into(),
         release: "0.2.0".into(),
@@ -32,7 +33,7 @@ fn the_handshake_has_its_golden_bytes() {
     hello.proof = Some([8; 32]);
     golden.parts(vec![("Hello", hello)]);
     golden.parts(variants!(HelloReply {
-        Accepted => HelloReply::Accepted { run: 300, info, proof: Some([9; 32]), has_start: false },
+        Accepted => HelloReply::Accepted { incarnation: 300, info, proof: Some([9; 32]), has_start: false },
         Refused => HelloReply::Refused { why: "why".into(), removed: true },
         HasStart => HelloReply::HasStart(500),
     }));
@@ -77,7 +78,7 @@ fn the_handshake_has_its_golden_bytes() {
         },
         Member => SeedAnswer::Member(ClusterRecord {
             cluster: "blue".into(),
-            founders: 3,
+            initial_members: 3,
             members: [(4, member)].into(),
         }),
         Leader => SeedAnswer::Leader { address: "h:2".into(), others: vec!["h:3".into()] },

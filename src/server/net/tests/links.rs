@@ -19,7 +19,7 @@ const SOON: Duration = Duration::from_secs(5);
 const BRIEFLY: Duration = Duration::from_millis(150);
 
 fn identity(node: u64) -> NodeIdentity {
-    NodeIdentity { cluster: "test".into(), node, run: node * 100, policy: "oldest".into() }
+    NodeIdentity { cluster: "test".into(), node, incarnation: node * 100, policy: "oldest".into() }
 }
 
 async fn links(identity: NodeIdentity) -> Links {
@@ -45,7 +45,7 @@ async fn frames_arrive_whole_and_in_order() {
     let one = links(identity(1)).await;
     let two = links(identity(2)).await;
     let (mut a, mut b) = pair(&one, &two).await;
-    assert_eq!((a.peer, a.peer_run, b.peer, b.peer_run), (2, 200, 1, 100));
+    assert_eq!((a.peer, a.peer_incarnation, b.peer, b.peer_incarnation), (2, 200, 1, 100));
     let large = vec![7u8; 3_000_000];
     let sender = tokio::spawn(async move {
         a.writer.send(b"first").await.unwrap();
@@ -81,13 +81,13 @@ async fn incompatible_nodes_reject_each_other_with_a_reason() {
                     !why.contains(&two.identity().cluster),
                     "an outsider learns the cluster's id: {why}"
                 );
-                assert_eq!(misfit.refusals().borrow().of(to), Some(why.as_str()));
+                assert_eq!(misfit.rejections().borrow().of(to), Some(why.as_str()));
             }
             Err(e) => panic!("{e}"),
             Ok(_) => panic!("node {to} has accepted"),
         }
     }
-    assert!(!two.refusals().borrow().by_me.is_empty());
+    assert!(!two.rejections().borrow().by_me.is_empty());
 }
 
 #[tokio::test]
@@ -105,15 +105,15 @@ async fn a_link_has_the_highest_common_version_and_without_one_the_older_node_is
     }
     for (version, older) in [(1, 2), (4, 1)] {
         speak(&two, version, version);
-        let refused = one
+        let rejected = one
             .dial(2, &two.local_addr().to_string(), Purpose::Forward)
             .await
             .err()
             .unwrap()
             .to_string();
         assert!(
-            refused.ends_with(&format!("start node {older} with a newer release")),
-            "{refused}"
+            rejected.ends_with(&format!("start node {older} with a newer release")),
+            "{rejected}"
         );
     }
 }
@@ -233,16 +233,17 @@ async fn the_delays_of_incoming_frames_do_not_add_up() {
 #[tokio::test]
 async fn garbage_on_a_stream_is_dropped_without_taking_memory_or_time() {
     let two = links(identity(2)).await;
-    for (garbage, answered) in
+    for (garbage, responded) in
         [(&[0xff_u8; 4096][..], ""), (b"GET / HTTP/1.1\r\n\r\n", "HTTP/1.1 400 Bad Request\r\n")]
     {
         let mut stream = tokio::net::TcpStream::connect(two.local_addr()).await.unwrap();
         stream.write_all(garbage).await.unwrap();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         // The connection is closed or reset immediately, and only an HTTP client gets a response.
-        let _ = timeout(SOON, stream.read_to_end(&mut answer)).await.unwrap();
+        let _ = timeout(SOON, stream.read_to_end(&mut response)).await.unwrap();
         assert!(
-            answer.starts_with(answered.as_bytes()) && answer.is_empty() == answered.is_empty()
+            response.starts_with(responded.as_bytes())
+                && response.is_empty() == responded.is_empty()
         );
     }
 }
@@ -268,8 +269,8 @@ async fn a_megabyte_frame_on_a_vote_connection_is_rejected() {
     let mut dialled = one.dial(2, &two.local_addr().to_string(), Purpose::Election).await.unwrap();
     let mut accepted = accepted.recv().await.unwrap();
     dialled.writer.send(&vec![0; 1 << 20]).await.unwrap();
-    let refused = timeout(SOON, accepted.reader.recv()).await.unwrap().unwrap_err();
-    assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
+    let rejected = timeout(SOON, accepted.reader.recv()).await.unwrap().unwrap_err();
+    assert_eq!(rejected.kind(), io::ErrorKind::InvalidData);
 }
 
 /// With a node's disk id, an outsider could impersonate that node.
@@ -278,8 +279,8 @@ async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
     let one = links(identity(1)).await;
     let two = links(identity(2)).await;
     two.set_own_info(NodeInfo { disk: 7, ..NodeInfo::default() });
-    let stranger = links(NodeIdentity { cluster: String::new(), ..identity(1) }).await;
-    for (from, purpose, disk) in [(&stranger, Purpose::Founding, 0), (&one, Purpose::Forward, 7)] {
+    let outsider = links(NodeIdentity { cluster: String::new(), ..identity(1) }).await;
+    for (from, purpose, disk) in [(&outsider, Purpose::Founding, 0), (&one, Purpose::Forward, 7)] {
         let _accepted = two.accept(purpose);
         from.dial(2, &two.local_addr().to_string(), purpose).await.unwrap();
         assert_eq!(from.node_infos()[&2].disk, disk, "{purpose:?}");
@@ -330,7 +331,8 @@ async fn a_peer_that_responds_late_gets_pings_and_pongs_over_the_other_connectio
     timeout(SOON, async { while !matches!(next().await, Message::Ping(_)) {} })
         .await
         .expect("a ping");
-    let ping = Envelope { relay: None, message: Message::Ping(Ping { run: 200, sent_ms: 0 }) };
+    let ping =
+        Envelope { relay: None, message: Message::Ping(Ping { incarnation: 200, sent_ms: 0 }) };
     to_one.writer.send(&ping.encode()).await.unwrap();
     timeout(SOON, async { while !matches!(next().await, Message::Pong { .. }) {} })
         .await

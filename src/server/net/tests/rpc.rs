@@ -10,15 +10,19 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
 use crate::net::link::{FRAME_LEN_MAX, Link};
 use crate::net::links::{Links, NodeIdentity, Purpose};
-use crate::net::rpc::{self, LateAnswer, RpcClient, RpcError};
+use crate::net::rpc::{self, LateResponse, RpcClient, RpcError};
 use crate::tests::clusters::test_world;
 
 const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);
 
 pub async fn links(node: u64) -> Links {
-    let identity =
-        NodeIdentity { cluster: "test".into(), node, run: node * 100, policy: "oldest".into() };
+    let identity = NodeIdentity {
+        cluster: "test".into(),
+        node,
+        incarnation: node * 100,
+        policy: "oldest".into(),
+    };
     Links::bind(test_world().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1))
         .await
         .unwrap()
@@ -35,15 +39,15 @@ async fn pair() -> (Link, Link, [Links; 2]) {
 }
 
 /// Returns a client that uses this connection.
-fn connected(link: Link, late: LateAnswer) -> RpcClient {
+fn connected(link: Link, late: LateResponse) -> RpcClient {
     let (client, mut queue) = rpc::client(8);
     tokio::spawn(async move { queue.carry(link, late, || {}).await });
     client
 }
 
 async fn ask(client: &RpcClient, text: &'static str, time: Duration) -> Result<Bytes, RpcError> {
-    let answer = client.ask(Bytes::from_static(text.as_bytes()), Instant::now() + time);
-    timeout(SOON + SOON, answer).await.expect("the call ends at its deadline")
+    let response = client.ask(Bytes::from_static(text.as_bytes()), Instant::now() + time);
+    timeout(SOON + SOON, response).await.expect("the call ends at its deadline")
 }
 
 #[tokio::test]
@@ -61,7 +65,7 @@ async fn responses_are_matched_to_their_requests_in_any_order() {
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), echo));
     let dial = async || one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
-    let client = connected(dial().await, LateAnswer::ClosesSilentConnection);
+    let client = connected(dial().await, LateResponse::ClosesSilentConnection);
     let (slow, fast, none) = tokio::join!(
         ask(&client, "a slow request", SOON),
         ask(&client, "f", SOON),
@@ -98,7 +102,9 @@ async fn a_request_that_never_reached_a_connection_was_not_sent() {
     assert_eq!(answer, Err(RpcError::NotSent));
     // A connection that comes later does not send the withdrawn request.
     let (link, mut other, _links) = pair().await;
-    tokio::spawn(async move { queue.carry(link, LateAnswer::ClosesSilentConnection, || {}).await });
+    tokio::spawn(
+        async move { queue.carry(link, LateResponse::ClosesSilentConnection, || {}).await },
+    );
     assert!(
         timeout(BRIEFLY, other.reader.recv()).await.is_err(),
         "a withdrawn request has arrived"
@@ -108,7 +114,7 @@ async fn a_request_that_never_reached_a_connection_was_not_sent() {
 #[tokio::test]
 async fn a_request_that_is_longer_than_a_frame_fails_alone() {
     let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let client = connected(link, LateResponse::ClosesSilentConnection);
     let long = Bytes::from(vec![0; FRAME_LEN_MAX]);
     assert_eq!(client.ask(long, Instant::now() + SOON).await, Err(RpcError::Overloaded));
     let (_, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
@@ -119,12 +125,12 @@ async fn a_request_that_is_longer_than_a_frame_fails_alone() {
 async fn a_request_that_reached_a_connection_may_have_arrived() {
     // The peer reads the request and never responds.
     let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let client = connected(link, LateResponse::ClosesSilentConnection);
     let (answer, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
     assert_eq!((answer, read.unwrap().len()), (Err(RpcError::Lost), 8 + 1));
     // The peer reads the request, and then the connection breaks.
     let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let client = connected(link, LateResponse::ClosesSilentConnection);
     let begun = Instant::now();
     let (answer, ()) = tokio::join!(ask(&client, "x", SOON), async {
         other.reader.recv().await.unwrap();
@@ -138,26 +144,26 @@ async fn a_request_that_reached_a_connection_may_have_arrived() {
 #[tokio::test]
 async fn a_caller_with_a_short_deadline_does_not_fail_the_others() {
     let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let client = connected(link, LateResponse::ClosesSilentConnection);
     let hurried = async {
         for _ in 0..5 {
             assert_eq!(ask(&client, "now", Duration::from_millis(1)).await, Err(RpcError::Lost));
             sleep(BRIEFLY / 2).await;
         }
     };
-    let answering = async {
+    let responding = async {
         let first = other.reader.recv().await.unwrap();
         sleep(BRIEFLY * 4).await;
         other.writer.send(&first).await.unwrap();
     };
-    let (patient, (), ()) = tokio::join!(ask(&client, "x", SOON), hurried, answering);
+    let (patient, (), ()) = tokio::join!(ask(&client, "x", SOON), hurried, responding);
     assert_eq!(&patient.unwrap()[..], b"x");
 }
 
 #[tokio::test]
 async fn a_connection_that_is_silent_for_long_is_closed() {
     let (link, mut other, _links) = pair().await;
-    let client = connected(link, LateAnswer::ClosesSilentConnection);
+    let client = connected(link, LateResponse::ClosesSilentConnection);
     let (late, patient, read) =
         tokio::join!(ask(&client, "a", BRIEFLY), ask(&client, "b", SOON + SOON), async {
             while other.reader.recv().await.is_ok() {}
@@ -168,7 +174,7 @@ async fn a_connection_that_is_silent_for_long_is_closed() {
 #[tokio::test]
 async fn an_overdue_request_that_a_partition_delays_never_arrives() {
     let (link, mut other, [one, _two]) = pair().await;
-    let client = connected(link, LateAnswer::ClosesConnection);
+    let client = connected(link, LateResponse::ClosesConnection);
     one.faults().set([(
         (2, Direction::Outgoing),
         InjectedFault { drop: true, ..InjectedFault::default() },
@@ -194,11 +200,11 @@ async fn requests_wait_in_the_connection_while_many_bytes_are_being_processed() 
     let two = links(2).await;
     let begun = Arc::new(AtomicUsize::new(0));
     let counter = begun.clone();
-    let answer = move |_: u64, _: &[u8]| {
+    let response = move |_: u64, _: &[u8]| {
         counter.fetch_add(1, Ordering::Relaxed);
         Some(std::future::pending::<Bytes>())
     };
-    tokio::spawn(rpc::serve(two.accept(Purpose::Forward), answer));
+    tokio::spawn(rpc::serve(two.accept(Purpose::Forward), response));
     let mut link = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let sending = async {
         for id in 0..10 {
@@ -215,11 +221,11 @@ async fn a_peer_that_does_not_read_its_responses_loses_its_connection() {
     let two = links(2).await;
     let made = Arc::new(AtomicUsize::new(0));
     let counter = made.clone();
-    let answer = move |_: u64, _: &[u8]| {
+    let response = move |_: u64, _: &[u8]| {
         counter.fetch_add(1, Ordering::Relaxed);
         Some(std::future::ready(Bytes::from(vec![0; FRAME_LEN_MAX / 4])))
     };
-    tokio::spawn(rpc::serve(two.accept(Purpose::Forward), answer));
+    tokio::spawn(rpc::serve(two.accept(Purpose::Forward), response));
     let mut link = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let begun = Instant::now();
     for id in 0.. {

@@ -19,8 +19,8 @@ use crate::tests::clusters::test_world;
 const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);
 
-fn identity(node: u64, run: u64) -> NodeIdentity {
-    NodeIdentity { cluster: "test".into(), node, run, policy: "oldest".into() }
+fn identity(node: u64, incarnation: u64) -> NodeIdentity {
+    NodeIdentity { cluster: "test".into(), node, incarnation, policy: "oldest".into() }
 }
 
 fn key(byte: u8) -> String {
@@ -67,8 +67,8 @@ impl Cluster {
         tls(&self.authority, self.dir.path(), named)
     }
 
-    async fn node(&self, node: u64, run: u64) -> Links {
-        bind(identity(node, run), Some(security(self.tls(node), &key(1)))).await
+    async fn node(&self, node: u64, incarnation: u64) -> Links {
+        bind(identity(node, incarnation), Some(security(self.tls(node), &key(1)))).await
     }
 }
 
@@ -91,7 +91,7 @@ async fn frames_and_faults_are_the_same_through_tls() {
     let mut accepted = two.accept(Purpose::Forward);
     let mut a = one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
     let mut b = accepted.recv().await.unwrap();
-    assert_eq!((a.peer, a.peer_run, b.peer, b.peer_run), (2, 200, 1, 100));
+    assert_eq!((a.peer, a.peer_incarnation, b.peer, b.peer_incarnation), (2, 200, 1, 100));
     let large = vec![7u8; 3_000_000];
     let sender = tokio::spawn(async move {
         a.writer.send(b"first").await.unwrap();
@@ -128,7 +128,7 @@ async fn refusal(from: &Links, at: &Links) -> String {
     {
         Err(DialError::Refused(why)) => {
             assert!(!why.contains('\n'), "{why}");
-            assert_eq!(from.refusals().borrow().of(to), Some(why.as_str()));
+            assert_eq!(from.rejections().borrow().of(to), Some(why.as_str()));
             why
         }
         Err(e) => panic!("{e}"),
@@ -158,7 +158,7 @@ async fn a_certificate_must_name_the_node_that_presents_it() {
     let thief = bind(identity(1, 100), Some(security(cluster.tls(9), &key(1)))).await;
     let why = refusal(&thief, &two).await;
     assert!(why.contains("node-1.quorate"), "{why}");
-    assert_eq!(two.refusals().borrow().of(1), Some(why.as_str()));
+    assert_eq!(two.rejections().borrow().of(1), Some(why.as_str()));
     // A node responds as node 2, but presents node 9's certificate.
     let impostor = bind(identity(2, 200), Some(security(cluster.tls(9), &key(1)))).await;
     let _taken = impostor.accept(Purpose::Forward);

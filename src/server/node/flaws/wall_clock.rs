@@ -11,7 +11,7 @@ use crate::registry::{CommandOptions, QueryOptions, Registry};
 use crate::world::clock::Clock;
 
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Revokes the leases that would have expired according to the wall clock, if it has jumped
 /// forward. Runs until the node stops.
@@ -31,7 +31,7 @@ pub async fn end_leases(registry: Weak<RaftRegistry>, clock: Arc<dyn Clock>) {
 
 /// Revokes the leases that expire within this time. Stops at the first failure.
 async fn end_within(registry: &RaftRegistry, time: Duration) -> Option<()> {
-    let deadline = Instant::now() + CALL_TIMEOUT;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     let options = QueryOptions::new(deadline, Consistency::Linearizable);
     let listed =
         registry.query(Query::Leases { page: Page::default(), of: None }, &options).await.ok()?;

@@ -134,7 +134,7 @@ impl Elector {
             timeout_at(deadline, links.dial(leader, &address, Purpose::Probe)).await
         {
             match dialled {
-                Ok(link) => return ProbeResult::Accepted { incarnation: link.peer_run },
+                Ok(link) => return ProbeResult::Accepted { incarnation: link.peer_incarnation },
                 Err(DialError::Refused(_)) => return ProbeResult::Inconclusive,
                 Err(DialError::Unreachable(e)) if e.kind() == ErrorKind::ConnectionRefused => {
                     return ProbeResult::PortClosed;

@@ -46,7 +46,7 @@ impl LeaseExpiry {
                 self.clock.load();
                 if self.applied_first_entry(leadership, &mut metrics).await {
                     let table = self.view.now().table.clone();
-                    // A million leases take a second, which is too long to block this thread.
+                    // Building timers for a million leases takes a second, so use another thread.
                     let begin =
                         move || LeaseTimers::begin(leadership, table.leases(), Instant::now());
                     let Ok(timers) = self.world.spawn_blocking(begin).await else { return };
@@ -89,7 +89,8 @@ impl LeaseExpiry {
             let Some(next_due) = self.clock.timers(|timers| timers.next_check(checked_at)) else {
                 return;
             };
-            // Check the quorum at every heartbeat, so that any longer gap indicates an outage.
+            // Check the quorum once per heartbeat interval, even if no lease is due. A long gap
+            // between successful checks then means an outage.
             let next_heartbeat = checked_at + self.timing.heartbeat;
             let check_at = if has_quorum && expiring.is_none() {
                 next_due.min(next_heartbeat)
@@ -147,7 +148,7 @@ impl LeaseExpiry {
             _ => Step::Expire { leases: leases.clone() },
         };
         match propose_internal(&self.raft, leadership, &step).await {
-            // The state machine has already notified the lease clock that these leases are gone.
+            // The state machine has already removed the timers of these leases.
             Ok(()) => {
                 self.expired.inc_by(leases.len() as u64);
             }
@@ -163,8 +164,8 @@ impl LeaseExpiry {
         }
     }
 
-    /// Releases the remaining entries of large leases that have expired or were revoked, regardless
-    /// of whether this leader, a former leader or a client started the release.
+    /// Deletes the remaining entries of expired or revoked leases that are too large for one log
+    /// entry. This includes deletions that began under a former leader.
     async fn release_rest(&self, leadership: u64) -> Infallible {
         let mut clock_changed = self.clock.subscribe();
         loop {

@@ -1,12 +1,12 @@
-//! Handles keep-alives at the leader, which acknowledges one only when the renewal is certain to
-//! hold (protocol C4).
+//! Handles keep-alives at the leader. A keep-alive is acknowledged only when no leader, old or new,
+//! can expire the lease within its renewed TTL (protocol C4).
 //!
 //! One round serves all keep-alives that arrived together:
 //!
 //! 1. Extend the deadlines when the requests arrive.
 //! 2. Wait for any expiry of these leases that is in progress.
-//! 3. Confirm the leadership with a majority, in a read round that starts after the arrival, and
-//!    apply the log up to the read index.
+//! 3. Confirm the leadership in a quorum round (ReadIndex) that starts after the requests arrived,
+//!    and apply the log up to the read index.
 //! 4. Check that the leases still exist, and that this node still leads in the same term.
 
 use std::collections::BTreeSet;
@@ -29,10 +29,10 @@ use crate::raft::reads::Reads;
 use crate::raft::state_machine::StateView;
 use crate::registry::{CommandFailure, KeepAlive};
 
-/// The longest time before a waiting request checks again.
+/// How often a waiting request retries if no change to the lease timers wakes it.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// Batches the keep-alives that this node handles as the leader, each with its deadline.
+/// Batches keep-alives at the leader. The `Instant` is the time at which a request times out.
 pub type KeepAliveBatcher = Batcher<(KeepAlive, Instant), ForwardResult>;
 
 /// Renews leases while this node leads.
@@ -87,7 +87,7 @@ impl LeaseRenewer {
         loop {
             clock_changed.borrow_and_update();
             let Some(round) = self.begin_round(callers) else {
-                // The timers may be about to start.
+                // A new leader may not have started its timers yet.
                 if self.leadership.leader() != KnownLeader::ThisNode {
                     return Err(NOT_LEADER);
                 }
@@ -155,7 +155,7 @@ impl LeaseRenewer {
             let renewed = |(id, tokens): (&LeaseId, &[Token]), caller: &KeepAlive| {
                 let facts = match state.table.renewable(id, caller.by.as_ref()) {
                     Ok(facts) => facts,
-                    Err(refusal) => return Some(Err(refusal)),
+                    Err(rejection) => return Some(Err(rejection)),
                 };
                 let is_running = timers.state(facts.number) == TimerState::Running;
                 if !round.moved.contains(&facts.number)
@@ -192,7 +192,7 @@ impl LeaseRenewer {
                     let left_ms = left.map(|left| left.as_millis() as u64);
                     return Ok(ForwardReply::Lease { index: read.index, left_ms });
                 }
-                // The timers may be about to start.
+                // A new leader may not have started its timers yet.
                 None if self.leadership.leader() == KnownLeader::ThisNode => {
                     wait(&mut clock_changed).await
                 }

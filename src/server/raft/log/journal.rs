@@ -14,7 +14,8 @@
 //! - If sled has the current generation's id, it can only be missing entries, and the WAL has them.
 //! - If sled has the next id, it has all entries of this generation, and the WAL is ignored.
 //!
-//! The first record of a generation is written only after the generation's id is durable in sled.
+//! The first record of a generation is written only after the generation's id is durable in sled,
+//! because it overwrites records that recovery would otherwise still need.
 
 use std::io;
 use std::path::Path;
@@ -39,8 +40,9 @@ const CRC_LEN: usize = 4;
 pub struct Journal {
     file: Box<dyn DiskFile>,
     len: usize,
-    /// The generation id, which is random and secret. Stale entries follow the last record, and
-    /// clients control their content, so a client that knew the id could forge a record.
+    /// The generation id, which is random and secret. Beyond the last record, the file still has
+    /// client data from earlier generations. A client that could predict the id could plant a
+    /// forged record there, which recovery would accept.
     generation: u64,
     /// Position of the next record, or none before the generation begins.
     end: Option<usize>,
@@ -49,8 +51,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens or creates the file, of which `len` bytes are used. Its content stays until the next
-    /// generation begins.
+    /// Opens or creates the file, and pads it with zeros to `len` bytes. Existing records are kept
+    /// until the next generation overwrites them.
     pub fn open(disk: &dyn Disk, path: &Path, len: usize) -> io::Result<Self> {
         let file = disk.open(path)?;
         let filled = disk.len(path).unwrap_or(0) as usize;
@@ -213,19 +215,19 @@ mod tests {
 
         let whole = fs::read(&path).unwrap()[..journal.end.unwrap()].to_vec();
         let last = whole.len() - 3 * RECORD_ALIGN;
-        let mut refused = 0;
+        let mut rejected = 0;
         let mut hidden = 0;
         for bit in 0..whole.len() * 8 {
             let mut flipped = whole.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &flipped).unwrap();
             match read(&SystemDisk, &path, &generation) {
-                Err(_) => refused += 1,
+                Err(_) => rejected += 1,
                 Ok(found) if bit / 8 >= last && found == entries[..3] => hidden += 1,
-                // The bit is between two records.
+                // The flipped bit is in the padding between two records.
                 Ok(found) => assert_eq!(found, entries, "bit {bit}"),
             }
         }
-        assert!(refused > 0 && hidden > 0, "{refused} refused, {hidden} hidden");
+        assert!(rejected > 0 && hidden > 0, "{rejected} refused, {hidden} hidden");
     }
 }

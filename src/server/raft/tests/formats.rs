@@ -202,7 +202,7 @@ fn messages_have_their_golden_bytes() {
     let mut golden = Golden::new("cp/protocol", "PROTOCOL_VERSION", PROTOCOL_VERSION);
     add_raft_requests(&mut golden);
     add_raft_responses(&mut golden);
-    add_forwarded_calls(&mut golden);
+    add_forwarded_requests(&mut golden);
     add_outcomes(&mut golden);
     add_failures(&mut golden);
     add_membership_results(&mut golden);
@@ -294,7 +294,7 @@ fn add_raft_responses(golden: &mut Golden) {
         .values(responses, message::encode_response, |bytes| message::decode_response(bytes).ok());
 }
 
-fn add_forwarded_calls(golden: &mut Golden) {
+fn add_forwarded_requests(golden: &mut Golden) {
     let keep = KeepAlive {
         leases: vec![text("w1")],
         tokens: vec![Token::Cp(4)],

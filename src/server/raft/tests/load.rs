@@ -110,8 +110,8 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     println!("{COUNT} names were free {:?} after the time of their leases", due.elapsed());
-    let promised = Duration::from_secs(if IS_OPTIMISED { 1 } else { 5 });
-    assert!(due.elapsed() < promised, "{:?}", due.elapsed());
+    let guaranteed = Duration::from_secs(if IS_OPTIMISED { 1 } else { 5 });
+    assert!(due.elapsed() < guaranteed, "{:?}", due.elapsed());
 }
 
 /// Registers names until it is stopped, this many a second, and counts them.

@@ -31,17 +31,17 @@ async fn client(links: Links, peer: &Links, purpose: Purpose) -> PeerClient {
 }
 
 /// Responds to up to `count` requests on the next connection, and then closes the connection.
-async fn answer(
+async fn respond(
     accepted: &mut tokio::sync::mpsc::Receiver<Link>,
     count: usize,
-    answer: RaftResponse,
+    response: RaftResponse,
 ) {
     let mut link = accepted.recv().await.unwrap();
     for _ in 0..count {
         if link.reader.recv().await.is_err() {
             return;
         }
-        link.writer.send(&message::encode_response(&answer)).await.unwrap();
+        link.writer.send(&message::encode_response(&response)).await.unwrap();
     }
 }
 
@@ -54,14 +54,14 @@ async fn a_leadership_transfer_reaches_a_restarted_peer() {
     let mut accepted = two.accept(Purpose::Election);
     tokio::spawn(async move {
         for _ in 0..3 {
-            answer(&mut accepted, 1, RaftResponse::Transfer(Ok(()))).await;
+            respond(&mut accepted, 1, RaftResponse::Transfer(Ok(()))).await;
         }
     });
     let mut client = client(one, &two, Purpose::Election).await;
     for round in 0..3 {
         let request = TransferLeaderRequest::new(Vote::new_committed(1, 1), 2, None);
-        let answered = client.transfer_leader(request, RPCOption::new(SOON)).await;
-        assert!(matches!(answered, Ok(Ok(()))), "{round}: {answered:?}");
+        let responded = client.transfer_leader(request, RPCOption::new(SOON)).await;
+        assert!(matches!(responded, Ok(Ok(()))), "{round}: {responded:?}");
     }
 }
 
@@ -76,7 +76,7 @@ async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
     one.faults().set([((2, Direction::Incoming), late)]);
     let mut accepted = two.accept(Purpose::Heartbeat);
     tokio::spawn(async move {
-        answer(&mut accepted, usize::MAX, RaftResponse::Append(AppendEntriesResponse::Success))
+        respond(&mut accepted, usize::MAX, RaftResponse::Append(AppendEntriesResponse::Success))
             .await
     });
     let mut client = client(one, &two, Purpose::Heartbeat).await;
@@ -89,10 +89,10 @@ async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
             leader_commit: None,
         };
         // openraft also drops the whole call.
-        let answered =
+        let responded =
             tokio::time::timeout(HEARTBEAT, client.append_entries(beat, RPCOption::new(HEARTBEAT)))
                 .await;
-        if matches!(answered, Ok(Ok(AppendEntriesResponse::Success))) {
+        if matches!(responded, Ok(Ok(AppendEntriesResponse::Success))) {
             return;
         }
     }
@@ -123,7 +123,7 @@ async fn commit_indexes_piggyback_on_the_next_entry_and_the_last_is_sent_alone()
     let two = links(2).await;
     let mut accepted = two.accept(Purpose::Replication);
     let mut client = client(one, &two, Purpose::Replication).await;
-    let answers = client.stream_append(requests, RPCOption::new(SOON)).await.unwrap();
+    let responses = client.stream_append(requests, RPCOption::new(SOON)).await.unwrap();
     let follower = async {
         let mut link = accepted.recv().await.unwrap();
         let mut entries = Vec::new();
@@ -152,8 +152,8 @@ async fn commit_indexes_piggyback_on_the_next_entry_and_the_last_is_sent_alone()
         received = tokio::time::timeout(SOON, follower) => {
             received.expect("the last commit arrives")
         }
-        answers = answers.collect::<Vec<_>>() => {
-            panic!("replication ended with {:?}", answers.last())
+        responses = responses.collect::<Vec<_>>() => {
+            panic!("replication ended with {:?}", responses.last())
         }
     };
     assert_eq!(entries, (1..=WRITES).collect::<Vec<_>>());

@@ -41,7 +41,7 @@ async fn node(data: &TempDir) -> (Raft, LogStore) {
 
 async fn network() -> NetworkFactory {
     let identity =
-        NodeIdentity { cluster: "test".into(), node: 1, run: 1, policy: "oldest".into() };
+        NodeIdentity { cluster: "test".into(), node: 1, incarnation: 1, policy: "oldest".into() };
     let links = Links::bind(
         test_world().network,
         identity,
@@ -338,8 +338,9 @@ async fn a_panic_in_openrafts_task_stops_the_node() {
         raft.clone(),
         test_world().on_fatal(move |line| said.send(line.to_owned()).unwrap()),
     ));
-    let founded = raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await;
-    assert!(founded.is_err(), "the log took an entry");
+    let bootstrapped =
+        raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await;
+    assert!(bootstrapped.is_err(), "the log took an entry");
     let line = tokio::time::timeout(std::time::Duration::from_secs(20), heard.recv())
         .await
         .unwrap()

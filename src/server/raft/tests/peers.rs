@@ -120,13 +120,13 @@ fn a_response_with_an_absurd_term_is_rejected() {
     let later = Vote::new(9, 2);
     let absurd = Vote::new(u64::MAX, 2);
     for (vote, fits) in [(later, true), (absurd, false)] {
-        let mut answers = [
+        let mut responses = [
             RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)),
             RaftResponse::Vote(VoteResponse::new(vote, None, false)),
             RaftResponse::Snapshot(openraft::raft::SnapshotResponse::new(vote)),
         ];
         assert!(
-            answers.iter_mut().all(|answer| check_response(answer, 2, &sent).is_ok() == fits),
+            responses.iter_mut().all(|response| check_response(response, 2, &sent).is_ok() == fits),
             "{vote}"
         );
     }
@@ -145,10 +145,10 @@ fn a_vote_for_the_asking_node_in_a_later_term_only_raises_the_term() {
         (for_other, for_other),
         (sent, sent),
     ] {
-        let mut answer = RaftResponse::Append(AppendEntriesResponse::HigherVote(shown));
-        check_response(&mut answer, 2, &sent).unwrap();
+        let mut response = RaftResponse::Append(AppendEntriesResponse::HigherVote(shown));
+        check_response(&mut response, 2, &sent).unwrap();
         assert!(matches!(
-            answer,
+            response,
             RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) if vote == taken
         ));
     }
@@ -166,8 +166,8 @@ async fn say(
     for frame in frames {
         link.writer.send(frame).await.unwrap();
     }
-    let answer = tokio::time::timeout(SOON, link.reader.recv()).await.unwrap().unwrap();
-    message::decode_response(&answer).unwrap()
+    let response = tokio::time::timeout(SOON, link.reader.recv()).await.unwrap().unwrap();
+    message::decode_response(&response).unwrap()
 }
 
 /// Each of these messages once crashed a node, and most of them did so again at every restart.
@@ -179,7 +179,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let hostile = leader % 3 + 1;
     let victim = (leader + 1) % 3 + 1;
     cluster.stop(hostile).await;
-    let links = cluster.stranger(hostile).await;
+    let links = cluster.outsider(hostile).await;
     let at = cluster.address(victim);
 
     let term = cluster.nodes[&victim].status().term;
@@ -206,8 +206,8 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
         (Purpose::Snapshot, vec![announced(1), message::encode_piece(&[0; 100_000])]),
     ];
     for (at_which, (purpose, frames)) in said.iter().enumerate() {
-        let answer = say(&links, victim, &at, *purpose, frames).await;
-        assert!(matches!(answer, RaftResponse::Refused(_)), "{at_which} was taken in");
+        let response = say(&links, victim, &at, *purpose, frames).await;
+        assert!(matches!(response, RaftResponse::Refused(_)), "{at_which} was taken in");
     }
     let contacts = Arc::new(Contacts::default());
     let address = cluster.address(leader);
@@ -239,7 +239,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
 async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_requests() {
     let one = links(1).await;
     let two = links(2).await;
-    let answer = |ask: ForwardRequest, _| {
+    let response = |ask: ForwardRequest, _| {
         let ForwardRequest::KeepAlive(keep) = ask else { panic!("{ask:?}") };
         std::future::ready(Ok(ForwardReply::KeptAlive {
             leases: Vec::new(),
@@ -247,7 +247,7 @@ async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_req
         }))
     };
     let contacts = Arc::new(Contacts::default());
-    tokio::spawn(forward::serve(two.accept(Purpose::Forward), contacts.clone(), answer));
+    tokio::spawn(forward::serve(two.accept(Purpose::Forward), contacts.clone(), response));
     let at = two.local_addr().to_string();
     let forwarder = Forwarder::new(one, contacts, move |_| Some(at.clone()));
 
@@ -256,10 +256,10 @@ async fn keep_alives_that_name_very_many_records_go_to_the_leader_in_several_req
     let until = tokio::time::Instant::now() + SOON;
     let ask = ForwardRequest::KeepAlive(KeepAlive { leases, ..KeepAlive::default() });
     let calls = (0..FRAME_LEN_MAX / 120_000 + 20).map(|_| forwarder.ask(2, &ask, until));
-    for answered in futures_util::future::join_all(calls).await {
+    for responded in futures_util::future::join_all(calls).await {
         assert!(
-            matches!(answered, Ok(Ok(ForwardReply::KeptAlive { revision: 1_000, .. }))),
-            "{answered:?}"
+            matches!(responded, Ok(Ok(ForwardReply::KeptAlive { revision: 1_000, .. }))),
+            "{responded:?}"
         );
     }
 }

@@ -106,7 +106,7 @@ fn an_inconsistent_backup_is_rejected() {
     ] {
         let mut table = whole.clone();
         *table.pointer_mut(at).unwrap() = wrong.clone();
-        let refused = read(serde_json::from_value(table).unwrap());
-        assert!(matches!(refused, Err(BackupError::Damaged { .. })), "{at} = {wrong}");
+        let rejected = read(serde_json::from_value(table).unwrap());
+        assert!(matches!(rejected, Err(BackupError::Damaged { .. })), "{at} = {wrong}");
     }
 }

@@ -425,7 +425,7 @@ async fn a_node_without_the_entries_between_its_snapshot_and_its_log_does_not_st
     let owner = DataOwner { cluster: "test".into(), node: 1 };
     let unread = read_survivor(&copy, &owner).await.map(|_| ()).unwrap_err();
     let unstarted = cluster.try_restart(1).await.unwrap_err();
-    for refused in [unread, unstarted].map(|e| e.to_string()) {
-        assert!(refused.contains("the snapshot ends before entry 5"), "{refused}");
+    for rejected in [unread, unstarted].map(|e| e.to_string()) {
+        assert!(rejected.contains("the snapshot ends before entry 5"), "{rejected}");
     }
 }

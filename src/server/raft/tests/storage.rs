@@ -410,8 +410,8 @@ async fn t9_committed_entries_are_never_truncated() {
     let (mut store, _closed) = open(data.path()).unwrap();
     store.blocking_append(entries(1, 0..10)).await.unwrap();
     store.save_committed(Some(LogId::new_term_index(1, 6))).await.unwrap();
-    let refused = store.truncate_after(Some(LogId::new_term_index(1, 5))).await.unwrap_err();
-    assert!(refused.to_string().contains("the leader lacks committed entries"), "{refused}");
+    let rejected = store.truncate_after(Some(LogId::new_term_index(1, 5))).await.unwrap_err();
+    assert!(rejected.to_string().contains("the leader lacks committed entries"), "{rejected}");
     store.truncate_after(Some(LogId::new_term_index(1, 6))).await.unwrap();
     assert_eq!(all(&mut store).await, entries(1, 0..7));
 }

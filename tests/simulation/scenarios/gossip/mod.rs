@@ -1,5 +1,5 @@
 //! `ap` nodes that run in the test's own process, and whose registries are called directly.
 
-mod calls;
 mod nodes;
+mod requests;
 mod watches;

@@ -80,8 +80,8 @@ fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
         assert_eq!(cluster.owner(1, "contested-0").await.as_deref(), Some("left"));
         assert_eq!(cluster.owner(2, "contested-0").await.as_deref(), Some("right"));
         let call = QueryOptions::new(soon(), Consistency::Quorum(2));
-        let refused = cluster.nodes[&1].gossip.registry.query(whereis("old"), &call).await;
-        assert_eq!(refused, Err(QueryFailure(FailureReason::NoQuorum)));
+        let rejected = cluster.nodes[&1].gossip.registry.query(whereis("old"), &call).await;
+        assert_eq!(rejected, Err(QueryFailure(FailureReason::NoQuorum)));
         assert!(cluster.nodes[&2].gossip.registry.query(whereis("old"), &call).await.is_ok());
         tokio::time::sleep(Duration::from_secs(1)).await;
 

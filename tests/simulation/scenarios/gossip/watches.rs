@@ -202,8 +202,8 @@ fn a_watch_that_drops_events_on_resume_is_detected() {
 
 /// Checks that `after=` is rejected, and that a resumed watch sends `resync` and then continues.
 async fn cannot_resume(cluster: &Cluster, node: u64, from: &Position, name: &str) {
-    let refused = watch(cluster, node, WatchFrom::After(from.clone())).await;
-    assert!(matches!(refused, Err(WatchFailure::Compacted { .. })), "{name}");
+    let rejected = watch(cluster, node, WatchFrom::After(from.clone())).await;
+    assert!(matches!(rejected, Err(WatchFailure::Compacted { .. })), "{name}");
     let mut reader = watch(cluster, node, WatchFrom::Resume(from.clone())).await.unwrap();
     let first = next(&mut reader).await;
     assert_eq!(first.event, WatchEvent::Resync, "{name}");
@@ -226,8 +226,8 @@ fn a10_a_position_of_another_process_or_beyond_the_history_gets_a_resync() {
         let of_one = position(&mut watch(&cluster, 1, WatchFrom::Now).await.unwrap()).await;
         let of_two = position(&mut watch(&cluster, 2, WatchFrom::Now).await.unwrap()).await;
         cannot_resume(&cluster, 2, &of_one, "another-node").await;
-        let answer = cluster.execute(1, register("x", "o"), 2).await.revision;
-        cannot_resume(&cluster, 2, &answer.into(), "an-answer-of-another-node").await;
+        let response = cluster.execute(1, register("x", "o"), 2).await.revision;
+        cannot_resume(&cluster, 2, &response.into(), "an-answer-of-another-node").await;
         for nonsense in ["nonsense", "1.2.3.4", &format!("{of_one}ffff")] {
             cannot_resume(&cluster, 1, &Revision::Ap(nonsense.into()).into(), nonsense).await;
         }

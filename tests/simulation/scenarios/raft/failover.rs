@@ -119,8 +119,8 @@ fn one_follower_that_suspects_the_leader_cannot_depose_it() {
                 leader_commit: None,
             };
             link.writer.send(&rpc::encode_append(&beat)).await.unwrap();
-            let answer = rpc::decode_response(&link.reader.recv().await.unwrap()).unwrap();
-            assert!(matches!(answer, RaftResponse::Append(_)));
+            let response = rpc::decode_response(&link.reader.recv().await.unwrap()).unwrap();
+            assert!(matches!(response, RaftResponse::Append(_)));
         };
         let one = leader % 3 + 1;
         let other = (leader + 1) % 3 + 1;

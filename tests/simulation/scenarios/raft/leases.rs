@@ -239,7 +239,7 @@ fn a_forwarded_expiry_is_rejected_and_the_lease_survives() {
         // Stop a node, and impersonate it with its address and id.
         let deposed = leader % 3 + 1;
         cluster.stop(deposed).await;
-        let links = cluster.stranger(deposed).await;
+        let links = cluster.outsider(deposed).await;
         let addresses =
             (1..=3).map(|node| (node, cluster.address(node))).collect::<BTreeMap<_, _>>();
         let contacts = Arc::new(Contacts::default());
@@ -286,7 +286,7 @@ fn nothing_is_bound_to_the_lease_of_another_credential() {
 }
 
 /// Returns a leader's response to a keep-alive just after the leader was partitioned.
-async fn cut_off(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, CommandFailure> {
+async fn isolate(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, CommandFailure> {
     let flawed = |config: &mut RaftConfig| {
         config.flaws = [Flaw::KeepAliveWithoutRound].into_iter().collect()
     };
@@ -307,7 +307,7 @@ async fn cut_off(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, Com
 
 #[test]
 fn a_partitioned_leader_does_not_acknowledge_keep_alives() {
-    simulated(async |_, test| match cut_off(&test, false).await {
+    simulated(async |_, test| match isolate(&test, false).await {
         Err(
             CommandFailure::NotApplied(FailureReason::NoLeader | FailureReason::NoQuorum)
             | CommandFailure::Unknown(_),
@@ -319,7 +319,7 @@ fn a_partitioned_leader_does_not_acknowledge_keep_alives() {
 #[test]
 fn the_injected_keep_alive_without_a_round_succeeds_at_a_partitioned_leader() {
     simulated(async |_, test| {
-        assert!(matches!(cut_off(&test, true).await, Ok(Ok(_))));
+        assert!(matches!(isolate(&test, true).await, Ok(Ok(_))));
     });
 }
 

@@ -149,7 +149,7 @@ fn a_read_at_a_partitioned_leader_never_misses_a_write_acknowledged_elsewhere() 
         cluster.cut(&[old]);
         let cut_at = Instant::now();
         let mut acknowledged = None;
-        let mut answered = 0;
+        let mut responded = 0;
         while cut_at.elapsed() < timing().election_max * 6 {
             let wanted = acknowledged.clone().unwrap_or_else(|| "before".to_owned());
             let query = Query::Whereis { name: wanted.parse().unwrap(), token: None };
@@ -163,7 +163,7 @@ fn a_read_at_a_partitioned_leader_never_misses_a_write_acknowledged_elsewhere() 
                         matches!(reply.value, Answer::Entry(_)),
                         "{wanted} was acknowledged, and is not found"
                     );
-                    answered += 1;
+                    responded += 1;
                 }
                 Err(_) => {
                     let name = format!("n{}", cut_at.elapsed().as_millis());
@@ -180,7 +180,7 @@ fn a_read_at_a_partitioned_leader_never_misses_a_write_acknowledged_elsewhere() 
         }
         assert!(
             acknowledged.is_some(),
-            "the majority wrote nothing; the old leader answered {answered} times"
+            "the majority wrote nothing; the old leader answered {responded} times"
         );
         let late = whereis(&cluster.nodes[&old], "before", Consistency::Linearizable).await;
         assert!(

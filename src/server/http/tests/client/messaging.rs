@@ -22,7 +22,7 @@ const LIVES: &[u8] = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0
 
 /// Starts a server that passes `/livez`, and sends this response to all other requests. Returns its
 /// address and a request counter.
-async fn answering(answer: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
+async fn responding(response: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let asked = Arc::new(AtomicUsize::new(0));
@@ -36,7 +36,7 @@ async fn answering(answer: &'static str) -> (SocketAddr, Arc<AtomicUsize>) {
                 continue;
             }
             count.fetch_add(1, Ordering::Relaxed);
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     });
     (addr, asked)
@@ -88,7 +88,7 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
         "HTTP/1.1 200 OK\r\nContent-Length: 20\r\n\r\n{\"rec",
         "HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n",
     ] {
-        let (first, asked) = answering(lost).await;
+        let (first, asked) = responding(lost).await;
         let sent = send_through(first).await;
         assert!(matches!(sent, Err(Error::Unknown(_))), "{lost:?}: {sent:?}");
         assert_eq!(asked.load(Ordering::Relaxed), 1);
@@ -103,7 +103,7 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
         r#"{"title":"x","status":503,"code":"no_leader","outcome":"not_applied","#,
         r#""retryable":true, "detail":"x"}"#
     );
-    let (first, _) = answering(refused).await;
+    let (first, _) = responding(refused).await;
     assert_eq!(send_through(first).await, Ok(1));
     // No message arrived twice.
     assert_eq!(client([url.as_str()]).send("n", "last").await, Ok(1));
@@ -141,7 +141,7 @@ async fn gaps_are_reported_and_events_of_later_versions_are_ignored() {
         "event: gap\ndata: {\"lost\":3}\n\n",
         "event: message\ndata: {\"token\":\"7\",\"message\":1}\n\n",
     );
-    let (addr, asked) = answering(stream).await;
+    let (addr, asked) = responding(stream).await;
     let mut inbox = client([format!("http://{addr}").as_str()]).inbox("o").unwrap();
     assert_eq!(text(next(&mut inbox).await), "1");
     assert_eq!(next(&mut inbox).await, InboxUpdate::Gap { lost: Some(3) });
@@ -153,17 +153,17 @@ async fn gaps_are_reported_and_events_of_later_versions_are_ignored() {
 
 #[tokio::test]
 async fn a_rejected_inbox_is_an_error() {
-    let refused = concat!(
+    let rejected = concat!(
         "HTTP/1.1 401 Unauthorized\r\nContent-Type: application/problem+json\r\n\
          Content-Length: 82\r\n\r\n",
         r#"{"title":"x","status":401,"code":"unauthorized","detail":"show","retryable":false}"#
     );
-    let (addr, _) = answering(refused).await;
+    let (addr, _) = responding(rejected).await;
     let mut inbox = client([format!("http://{addr}").as_str()]).inbox("o").unwrap();
     let opened = timeout(SOON, inbox.opened()).await.unwrap();
-    let refused = opened.unwrap_err();
+    let rejected = opened.unwrap_err();
     assert!(
-        matches!(refused.cause(), Some(Cause::Rejected { code: Code::Unauthorized, .. })),
-        "{refused}"
+        matches!(rejected.cause(), Some(Cause::Rejected { code: Code::Unauthorized, .. })),
+        "{rejected}"
     );
 }

@@ -41,7 +41,7 @@ impl TwoServers {
         self.registries[server].watches.lock().unwrap().push_back(Ok(receiver));
     }
 
-    fn refuses(&self, server: usize, failure: WatchFailure) {
+    fn rejects(&self, server: usize, failure: WatchFailure) {
         self.registries[server].watches.lock().unwrap().push_back(Err(failure));
     }
 
@@ -185,7 +185,7 @@ async fn a_watch_leaves_a_server_without_a_leader() {
 #[tokio::test]
 async fn a_watch_after_a_compacted_revision_fails() {
     let two = TwoServers::start().await;
-    two.refuses(0, WatchFailure::Compacted { oldest: Revision::Cp(7) });
+    two.rejects(0, WatchFailure::Compacted { oldest: Revision::Cp(7) });
     let mut watch = two.client.watch(Filter::default()).after(Revision::Cp(3));
     let ended = timeout(SOON, watch.next()).await.unwrap();
     assert_eq!(ended, Err(WatchError::Compacted { after: Revision::Cp(3).into() }));

@@ -7,19 +7,19 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use test_support::until;
 
-use super::nodes::{Answer, Nodes, http, quorate, stderr};
+use super::nodes::{HttpResponse, Nodes, http, quorate, stderr};
 
 const FAULTS: [&str; 1] = ["--enable-faults"];
 const OWNER: &str = r#"{"owner":"a"}"#;
 const KEEP_ALIVE: &str = "/v1/cp/leases/l/keepalive?timeout_ms=9000";
 
-fn call(nodes: &Nodes, at: usize, method: &str, path: &str, body: &str) -> Answer {
+fn call(nodes: &Nodes, at: usize, method: &str, path: &str, body: &str) -> HttpResponse {
     http(nodes.http_port(at), method, path, body).unwrap()
 }
 
 fn set_faults(nodes: &Nodes, at: usize, faults: Value) {
-    let answer = call(nodes, at, "PUT", "/v1/faults", &faults.to_string());
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let response = call(nodes, at, "PUT", "/v1/faults", &faults.to_string());
+    assert_eq!(response.status, 200, "{response:?}");
 }
 
 fn hang_disk(nodes: &Nodes, at: usize) {
@@ -40,7 +40,7 @@ fn leader(nodes: &Nodes, at: usize, but: Option<usize>) -> usize {
     leader.unwrap()
 }
 
-fn register(nodes: &Nodes, at: usize, name: &str, timeout_ms: u64) -> Answer {
+fn register(nodes: &Nodes, at: usize, name: &str, timeout_ms: u64) -> HttpResponse {
     call(nodes, at, "PUT", &format!("/v1/cp/names/{name}?timeout_ms={timeout_ms}"), OWNER)
 }
 
@@ -90,8 +90,11 @@ fn c15_a_leader_whose_disk_hangs_resigns_and_still_forwards_writes_and_keep_aliv
         assert!(cluster_command(&nodes, at, &["status"]).contains("disk stalled for"));
     }
     for path in ["/readyz?mode=cp", "/v1/cp/names/first"] {
-        let answer = call(&nodes, ill, "GET", path, "");
-        assert!(answer.status == 500 && answer.body.contains("disk hangs"), "{path}: {answer:?}");
+        let response = call(&nodes, ill, "GET", path, "");
+        assert!(
+            response.status == 500 && response.body.contains("disk hangs"),
+            "{path}: {response:?}"
+        );
     }
     assert_eq!(call(&nodes, ill, "PUT", "/v1/ap/names/x", OWNER).status, 201);
     let to_ill = nodes.change(
@@ -149,14 +152,15 @@ fn rejected_batches_with_large_metadata_do_not_make_other_writes_unknown() {
             let batch = &batch;
             for at in 0..batches {
                 threads.spawn(move || {
-                    let answer =
+                    let response =
                         call(nodes, through, "POST", "/v1/cp/batch?timeout_ms=9000", batch);
-                    assert!(matches!(answer.status, 200 | 429), "{}", answer.body);
+                    assert!(matches!(response.status, 200 | 429), "{}", response.body);
                 });
                 if at % 2 == 1 {
                     threads.spawn(move || {
-                        let answer = register(nodes, through, &format!("plain-{len}-{at}"), 9_000);
-                        assert_eq!(answer.status, 201, "{answer:?}");
+                        let response =
+                            register(nodes, through, &format!("plain-{len}-{at}"), 9_000);
+                        assert_eq!(response.status, 201, "{response:?}");
                     });
                 }
             }

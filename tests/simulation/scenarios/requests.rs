@@ -41,7 +41,7 @@ fn every_request_respects_its_deadline_and_a_silent_server_does_not_block_it() {
         let freezing =
             test.world().network.bind(SocketAddr::new(test.machine().ip(), 7401)).await.unwrap();
         let unsafe_both = client(&[&format!("http://{}", freezing.at), nodes.url(1)], 2_000);
-        let answer_once = async {
+        let respond_once = async {
             let mut stream = freezing.streams.lock().await.accept().await.unwrap();
             assert!(stream.reader.read(&mut [0; 1_024]).await.unwrap() > 0);
             let lives = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
@@ -49,7 +49,7 @@ fn every_request_respects_its_deadline_and_a_silent_server_does_not_block_it() {
         };
         let takeover = Action::register(text("z"), text("a"), Meta::empty(), None)
             .with_condition(Condition::Takeover);
-        let (unknown, ()) = tokio::join!(unsafe_both.execute(&takeover), answer_once);
+        let (unknown, ()) = tokio::join!(unsafe_both.execute(&takeover), respond_once);
         assert!(matches!(unknown, Err(Error::Unknown(_))), "{unknown:?}");
         assert_eq!(both.whereis("z").await, Ok(None));
         let nobody = client(&[&format!("http://{}:9", nodes.machine(1).ip())], 600);
@@ -69,13 +69,13 @@ fn every_request_respects_its_deadline_and_a_silent_server_does_not_block_it() {
 fn a_client_of_a_partitioned_cluster_finds_the_majority() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        nodes.cut_off(1);
+        nodes.isolate(1);
         let client = nodes.client_of(&[1, 2, 3].map(|id| nodes.url(id)), Mode::Cp);
         // A join is idempotent, so it is retried even after an unknown outcome at the first server.
         client.join("workers", "w1").send().await.unwrap();
         let first = nodes.client_of(&[nodes.url(1)], Mode::Cp);
-        let refused = first.join("workers", "w2").send().await.unwrap_err();
-        assert!(matches!(refused, Error::NotApplied(_) | Error::Unknown(_)), "{refused}");
+        let rejected = first.join("workers", "w2").send().await.unwrap_err();
+        assert!(matches!(rejected, Error::NotApplied(_) | Error::Unknown(_)), "{rejected}");
         assert_eq!(first.with_consistency(Consistency::Stale).whereis("x").await, Ok(None));
     });
 }

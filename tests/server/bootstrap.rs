@@ -13,7 +13,7 @@ fn register(nodes: &Nodes, at: usize, name: &str) {
     let path = format!("/v1/cp/names/{name}");
     until("it is registered", || {
         http(nodes.http_port(at), "PUT", &path, r#"{"owner":"o"}"#)
-            .is_ok_and(|answer| matches!(answer.status, 200 | 201))
+            .is_ok_and(|response| matches!(response.status, 200 | 201))
     });
 }
 
@@ -26,9 +26,9 @@ fn owner(nodes: &Nodes, at: usize, name: &str, level: &str) -> u16 {
 /// Waits until a node reports that it is not ready for this reason.
 fn waits(nodes: &Nodes, at: usize, why: &str) {
     until(&format!("node {} does not say {why:?}; its log:\n{}", at + 1, nodes.log(at)), || {
-        http(nodes.http_port(at), "GET", "/readyz", "").is_ok_and(|answer| {
-            answer.status == 503
-                && answer.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
+        http(nodes.http_port(at), "GET", "/readyz", "").is_ok_and(|response| {
+            response.status == 503
+                && response.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
         })
     });
 }
@@ -107,9 +107,9 @@ fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
         register(&nodes, at % 3, &format!("kept-{at}"));
     }
     let token = |port: u16, name: &str| {
-        let answer =
+        let response =
             http(port, "PUT", &format!("/v1/cp/names/{name}"), r#"{"owner":"o"}"#).unwrap();
-        answer.json()["token"].as_str().unwrap().parse::<u64>().unwrap()
+        response.json()["token"].as_str().unwrap().parse::<u64>().unwrap()
     };
     let last = token(nodes.http_port(0), "last");
     until("the survivor has it", || owner(&nodes, 1, "last", "stale") == 200);
@@ -152,7 +152,8 @@ fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
     // The survivor's own directory still works, and the directory of a running node is not read.
     nodes.restart(1);
     until("it lives", || {
-        http(nodes.http_port(1), "GET", "/v1/cluster", "").is_ok_and(|answer| answer.status == 200)
+        http(nodes.http_port(1), "GET", "/v1/cluster", "")
+            .is_ok_and(|response| response.status == 200)
     });
     let done = quorate(&[
         "restore",

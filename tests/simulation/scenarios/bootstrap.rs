@@ -48,9 +48,9 @@ fn a_majority_with_empty_disks_does_not_bootstrap_while_a_member_survives() {
             for id in lost {
                 assert!(nodes.reports_unready(id, EMPTY).await);
                 for path in [KEPT, "/v1/ap/names/kept"] {
-                    let answer = nodes.call(id, "GET", path, "").await;
+                    let response = nodes.call(id, "GET", path, "").await;
                     assert_eq!(
-                        (answer.status, answer.json()["code"].as_str()),
+                        (response.status, response.json()["code"].as_str()),
                         (503, Some("starting")),
                         "{path}"
                     );
@@ -93,13 +93,13 @@ fn lose_disk(nodes: &Nodes, id: NodeId) {
 }
 
 async fn register_kept(nodes: &Nodes) {
-    let answer = nodes.retry_until_known(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await;
-    assert!(matches!(answer.status, 200 | 201), "{answer:?}");
+    let response = nodes.retry_until_known(1, "PUT", "/v1/cp/names/kept", r#"{"owner":"o"}"#).await;
+    assert!(matches!(response.status, 200 | 201), "{response:?}");
 }
 
 /// Starts a cluster whose nodes wait for two seconds before bootstrapping, and adds two more nodes.
-async fn grown_cluster(simulation: &Simulation, test: &Process, founders: usize) -> Nodes {
-    let mut nodes = Nodes::unstarted(simulation, test, founders, |config| {
+async fn grown_cluster(simulation: &Simulation, test: &Process, initial_members: usize) -> Nodes {
+    let mut nodes = Nodes::unstarted(simulation, test, initial_members, |config| {
         config.found_after = Duration::from_secs(2)
     });
     nodes.start_and_wait().await;
@@ -220,11 +220,11 @@ async fn lie(process: Process, at: SocketAddr) -> String {
     loop {
         let mut stream = port.streams.lock().await.accept().await.unwrap();
         let why = "you were removed from this cluster permanently".to_owned();
-        let mut answer = BytesMut::new();
-        encode_frame(&to_payload(&HelloReply::Refused { why, removed: true }), &mut answer)
+        let mut response = BytesMut::new();
+        encode_frame(&to_payload(&HelloReply::Refused { why, removed: true }), &mut response)
             .unwrap();
         tokio::spawn(async move {
-            stream.writer.write_all(&answer).await?;
+            stream.writer.write_all(&response).await?;
             // Read until EOF, because closing early could discard the response.
             tokio::io::copy(&mut stream.reader, &mut tokio::io::sink()).await
         });
@@ -233,7 +233,7 @@ async fn lie(process: Process, at: SocketAddr) -> String {
 
 /// Starts a fake node that only responds to handshakes.
 async fn bind(process: &Process, cluster: String, node: NodeId) -> Links {
-    let me = NodeIdentity { cluster, node, run: 1, policy: "oldest".into() };
+    let me = NodeIdentity { cluster, node, incarnation: 1, policy: "oldest".into() };
     let at = SocketAddr::new(process.machine().ip(), 7501);
     Links::bind(process.world().network, me, at, FaultTable::new(1)).await.unwrap()
 }
@@ -280,17 +280,17 @@ fn one_peer_cannot_convince_a_node_that_it_was_removed() {
 fn an_outsiders_handshake_does_not_block_a_node_id() {
     simulated(async |simulation, test| {
         let mut nodes = Nodes::new(&simulation, &test, 3).await;
-        let stranger = bind(&test, cluster_of(&nodes).await, 4).await;
-        stranger.set_own_info(NodeInfo { disk: 66, ..NodeInfo::default() });
+        let outsider = bind(&test, cluster_of(&nodes).await, 4).await;
+        outsider.set_own_info(NodeInfo { disk: 66, ..NodeInfo::default() });
         for (id, node) in &nodes.nodes {
             let address = node.peer_address().to_string();
-            let dial = stranger.dial(*id, &address, Purpose::Election).await;
+            let dial = outsider.dial(*id, &address, Purpose::Election).await;
             assert!(!matches!(dial, Err(DialError::Refused(_))));
             // Only members may send commands.
-            let dial = stranger.dial(*id, &address, Purpose::Forward);
+            let dial = outsider.dial(*id, &address, Purpose::Forward);
             assert!(!matches!(timeout(Duration::from_millis(300), dial).await, Ok(Ok(_))));
         }
-        stranger.close();
+        outsider.close();
         let four = nodes.join();
         nodes.wait_ready(four).await;
     });

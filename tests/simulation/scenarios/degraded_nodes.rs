@@ -8,12 +8,12 @@ use quorate_api::NodeId;
 use quorate_referee::BrokenLinks;
 use tokio::time::{Instant, sleep};
 
-use super::nodes::{Answer, Nodes, until};
+use super::nodes::{HttpResponse, Nodes, until};
 use super::simulated;
 
 const KEEP_ALIVE: &str = "/v1/cp/leases/l/keepalive?timeout_ms=9000";
 
-async fn register(nodes: &Nodes, id: NodeId, name: &str) -> Answer {
+async fn register(nodes: &Nodes, id: NodeId, name: &str) -> HttpResponse {
     nodes.call(id, "PUT", &format!("/v1/cp/names/{name}?timeout_ms=9000"), r#"{"owner":"a"}"#).await
 }
 
@@ -48,8 +48,8 @@ fn c13_with_syncs_of_a_second_a_leader_is_elected_and_stays_and_acknowledges_wri
         write(&nodes, through, "after").await;
         let term = nodes.status(through).await["term"].clone();
         for id in [through, through % 3 + 1] {
-            let answer = register(&nodes, id, &format!("through-{id}")).await;
-            assert_eq!(answer.status, 201, "{answer:?}");
+            let response = register(&nodes, id, &format!("through-{id}")).await;
+            assert_eq!(response.status, 201, "{response:?}");
         }
         assert_eq!(nodes.status(through).await["term"], term);
     });
@@ -66,8 +66,8 @@ fn c15_leadership_does_not_keep_moving_when_all_disks_are_slow() {
             // Each write comes in the middle of another one's sync.
             sleep(Duration::from_millis(300 * id)).await;
             for round in 0..5 {
-                let answer = register(&nodes, id, &format!("n{id}-{round}")).await;
-                assert_eq!(answer.status, 201, "{answer:?}");
+                let response = register(&nodes, id, &format!("n{id}-{round}")).await;
+                assert_eq!(response.status, 201, "{response:?}");
             }
         }))
         .await;
@@ -128,8 +128,8 @@ fn c3_forwarded_requests_do_not_wait_for_a_frozen_leader_once_the_next_one_is_kn
 
 /// Returns the staleness that a node reports for a stale read of the name `x`, if it responds.
 async fn staleness(nodes: &Nodes, id: NodeId) -> Option<Duration> {
-    let answer = nodes.try_call(id, "GET", "/v1/cp/names/x?consistency=stale", "").await?;
-    let ms = answer.head.lines().find_map(|line| line.strip_prefix("quorate-staleness-ms: "))?;
+    let response = nodes.try_request(id, "GET", "/v1/cp/names/x?consistency=stale", "").await?;
+    let ms = response.head.lines().find_map(|line| line.strip_prefix("quorate-staleness-ms: "))?;
     Some(Duration::from_millis(ms.parse().unwrap()))
 }
 
@@ -144,11 +144,11 @@ fn c8_a_node_that_was_restarted_alone_does_not_call_its_state_fresh() {
         // Kill the followers first, so that node 1 stops with no uncommitted entries in its log.
         nodes.machine(2).kill();
         nodes.machine(3).kill();
-        let cut_off = Instant::now();
+        let isolated_at = Instant::now();
         nodes.nodes[&1].terminate().await;
         nodes.start(1);
         until("the node responds", async || staleness(&nodes, 1).await.is_some()).await;
-        assert!(cut_off.elapsed() <= staleness(&nodes, 1).await.unwrap());
+        assert!(isolated_at.elapsed() <= staleness(&nodes, 1).await.unwrap());
         nodes.start(2);
         until("the state is fresh again", &is_fresh).await;
     });

@@ -8,7 +8,7 @@ use quorate_api::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::audit::AuditedCall;
+use super::audit::AuditedRequest;
 use super::principal::{Forbidden, Principal};
 use super::visibility::{self, VisibleWatch};
 use super::{Service, by_deadline};
@@ -18,7 +18,7 @@ use crate::registry::{
 };
 
 /// A command without a response may have been applied.
-const NO_ANSWER: CommandFailure = CommandFailure::Unknown(FailureReason::Timeout);
+const NO_RESPONSE: CommandFailure = CommandFailure::Unknown(FailureReason::Timeout);
 
 pub(super) type CommandResult<T> = Result<Reply<T>, CommandFailure>;
 
@@ -49,9 +49,12 @@ impl Service {
     ) -> Result<CommandResult<Outcome>, Forbidden> {
         authorize(caller, &mut action)?;
         let options = options.on_behalf_of(caller)?;
-        let audited = AuditedCall::of_command(caller, mode, &action);
-        let result =
-            by_deadline(options.deadline, NO_ANSWER, self.registry(mode).execute(action, &options));
+        let audited = AuditedRequest::of_command(caller, mode, &action);
+        let result = by_deadline(
+            options.deadline,
+            NO_RESPONSE,
+            self.registry(mode).execute(action, &options),
+        );
         let result = self.meter().commands.of(mode).time(result).await;
         if let Some(audited) = audited {
             audited.end_command(result.as_ref().map(|reply| &reply.value));
@@ -69,10 +72,13 @@ impl Service {
     ) -> Result<CommandResult<Vec<Outcome>>, Forbidden> {
         actions.iter_mut().try_for_each(|action| authorize(caller, action))?;
         let options = options.on_behalf_of(caller)?;
-        let audit = |(at, action)| Some((at, AuditedCall::of_command(caller, mode, action)?));
+        let audit = |(at, action)| Some((at, AuditedRequest::of_command(caller, mode, action)?));
         let audited = actions.iter().enumerate().filter_map(audit).collect::<Vec<_>>();
-        let result =
-            by_deadline(options.deadline, NO_ANSWER, self.registry(mode).batch(actions, &options));
+        let result = by_deadline(
+            options.deadline,
+            NO_RESPONSE,
+            self.registry(mode).batch(actions, &options),
+        );
         let result = self.meter().commands.of(mode).time(result).await;
         for (at, audited) in audited {
             if let Some(outcome) = result.as_ref().map(|reply| reply.value.get(at)).transpose() {
@@ -93,8 +99,12 @@ impl Service {
     ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Refusal>>>, Forbidden> {
         let options = options.on_behalf_of(caller)?;
         let keep = KeepAlive { by: options.by.clone(), ..keep };
-        Ok(by_deadline(options.deadline, NO_ANSWER, self.registry(mode).keep_alive(keep, &options))
-            .await)
+        Ok(by_deadline(
+            options.deadline,
+            NO_RESPONSE,
+            self.registry(mode).keep_alive(keep, &options),
+        )
+        .await)
     }
 
     /// Executes a query, and returns only what the client may read.
@@ -145,8 +155,12 @@ impl Service {
         deadline: Instant,
     ) -> Result<CommandResult<Option<u64>>, Forbidden> {
         caller.check_write(to.key())?;
-        Ok(by_deadline(deadline, NO_ANSWER, self.backends.messages.send(mode, to, text, deadline))
-            .await)
+        Ok(by_deadline(
+            deadline,
+            NO_RESPONSE,
+            self.backends.messages.send(mode, to, text, deadline),
+        )
+        .await)
     }
 
     /// Opens the inbox of any owner. Permissions apply to the name or group of each message, not to
