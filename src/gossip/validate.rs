@@ -57,7 +57,8 @@ fn is_possible_operation(operation: &Operation, me: Incarnation, last: u64) -> b
     is_possible_id(operation.id(), me, last)
         && operation.weight() <= OPERATION_BYTES_MAX
         && operation.timers().iter().all(|timer| is_possible_timer(timer))
-        && !matches!(operation, Operation::CloseRuns { incarnations, .. } if incarnations.len() > CLOSED_INCARNATIONS_MAX)
+        && !matches!(operation, Operation::CloseRuns { incarnations, .. }
+            if incarnations.len() > CLOSED_INCARNATIONS_MAX)
 }
 
 fn is_possible_timer(timer: &LeaseTimer) -> bool {

@@ -33,7 +33,9 @@ fn the_handshake_has_its_golden_bytes() {
     hello.proof = Some([8; 32]);
     golden.parts(vec![("Hello", hello)]);
     golden.parts(variants!(HelloReply {
-        Accepted => HelloReply::Accepted { incarnation: 300, info, proof: Some([9; 32]), has_start: false },
+        Accepted => {
+            HelloReply::Accepted { incarnation: 300, info, proof: Some([9; 32]), has_start: false }
+        },
         Refused => HelloReply::Refused { why: "why".into(), removed: true },
         HasStart => HelloReply::HasStart(500),
     }));
