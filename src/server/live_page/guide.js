@@ -145,7 +145,7 @@ function describePartition() {
   }
   const cp = describeCp();
   const status = [cp.text, html("br"), describeAp(cp.namesIt ? "it" : `\`${NAME}\``)];
-  return [status, hasTwoOwners ? "Heal the partition, and see who loses the name." : "Heal the partition.", "heal"];
+  return [status, hasTwoOwners ? "Heal the partition, and see who loses." : "Heal the partition.", "heal"];
 }
 
 /** Says who owns the name in cp, according to the leader. Other servers may lag. */
