@@ -151,6 +151,11 @@ async fn act(
     let Some(node) = nodes.get(&id) else {
         return (StatusCode::NOT_FOUND, format!("this cluster has no node {id}")).into_response();
     };
+    let needs_process = matches!(action, NodeAction::Pause | NodeAction::Resume);
+    if needs_process && node.process.condition() == ProcessState::Down {
+        let advice = format!("node {id} is down; start it with: quorate restart {id}");
+        return (StatusCode::CONFLICT, advice).into_response();
+    }
     match action {
         NodeAction::Kill => node.process.kill(),
         NodeAction::Pause => node.process.pause(),

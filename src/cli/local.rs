@@ -178,16 +178,26 @@ async fn act(args: &NodeArgs, action: NodeAction) -> anyhow::Result<String> {
     for list in &args.nodes {
         ids.extend(list.ids(&nodes).await?);
     }
-    for id in &ids {
+    // A node that is down must not keep `resume all` from resuming the others.
+    let mut lines = Vec::new();
+    let mut has_failed = false;
+    for id in ids {
         let response = args
             .cluster
             .control()?
             .post(&format!("/nodes/{id}/{}", action.as_str()), &(), RESPONSE_TIME_MAX)
             .await;
         let (status, body) = response.with_context(|| args.cluster.unreachable())?;
-        ensure!(status == 200, "{}", String::from_utf8_lossy(&body));
+        if status == 200 {
+            lines.push(action.describe_result(id));
+        } else {
+            lines.push(String::from_utf8_lossy(&body).into_owned());
+            has_failed = true;
+        }
     }
-    Ok(ids.into_iter().map(|id| action.describe_result(id)).collect::<Vec<_>>().join("\n"))
+    let report = lines.join("\n");
+    ensure!(!has_failed, report);
+    Ok(report)
 }
 
 impl LocalCluster {

@@ -173,6 +173,8 @@ fn a_local_cluster_is_partitioned_healed_killed_paused_and_restarted_by_command(
     local(&["kill", "2"], 0);
     sleep(Duration::from_millis(1_500));
     assert_eq!(run(port + 1, &["whereis", "x"]).status.code(), Some(3));
+    expect(port, &["pause", "2", "--http-port", &first], 3, "node 2 is down; start it with");
+    expect(port, &["resume", "all", "--http-port", &first], 3, "node 3 is running again");
     local(&["restart", "2"], 0);
     until("node 2 serves again", || run(port + 1, &["whereis", "x"]).status.code() == Some(0));
     local(&["pause", "2"], 0);
