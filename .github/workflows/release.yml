@@ -25,12 +25,13 @@ jobs:
         run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - name: Build the files
         run: deploy/release target/release-files
-      - name: Install and start the files
+      - name: Test the program, the wheel and the image
         run: sudo tests/release/run target/release-files packages
       - name: Create a draft release
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          awk -v version="${GITHUB_REF_NAME#v}" '/^## / { found = ($2 == version); next } found' CHANGELOG.md >target/notes.md
+          awk -v version="${GITHUB_REF_NAME#v}" '/^## / { found = ($2 == version); next } found' CHANGELOG.md |
+            sed -E "s|\]\(([^#):][^):]*)\)|]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/\1)|g" >target/notes.md
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Quorate ${GITHUB_REF_NAME#v}" \
             --notes-file target/notes.md target/release-files/*

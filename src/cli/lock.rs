@@ -43,6 +43,7 @@ const REVOKE_TIMEOUT: Duration = Duration::from_millis(500);
         use with another --limit, 126 the command cannot be run, 127 there is no such command."
 )]
 pub(super) struct LockArgs {
+    /// The name of the lock
     name: Name,
     /// The owner to register [default: this host and process]
     #[arg(long)]

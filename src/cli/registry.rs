@@ -23,6 +23,7 @@ use super::output::{Format, print_answer, print_outcome};
 pub(super) enum RegistryCommand {
     /// Registers a name for an owner
     Register {
+        /// The name to register
         name: Name,
         /// The owner, such as its address or process id
         #[arg(long)]
@@ -42,6 +43,7 @@ pub(super) enum RegistryCommand {
     /// Shows who owns a name
     #[command(alias = "get")]
     Whereis {
+        /// The name to look up
         name: Name,
         /// Succeed only if this is the name's current fencing token
         #[arg(long)]
@@ -55,6 +57,7 @@ pub(super) enum RegistryCommand {
     },
     /// Deletes a name, or all names with a prefix
     Unregister {
+        /// The name to release
         #[arg(id = "key", value_name = "NAME", required_unless_present = "prefix")]
         name: Option<Name>,
         #[command(flatten)]
@@ -81,7 +84,9 @@ pub(super) enum RegistryCommand {
     },
     /// Adds a member to a group
     Join {
+        /// The group to join
         group: Group,
+        /// The member's id, such as its address
         member: Member,
         /// A JSON object to store with the membership [default: its current metadata; with --ttl,
         /// {}]
@@ -96,8 +101,10 @@ pub(super) enum RegistryCommand {
     },
     /// Removes a member from a group, or empties all groups under a prefix
     Leave {
+        /// The group to leave
         #[arg(id = "key", value_name = "GROUP", required_unless_present = "prefix")]
         group: Option<Group>,
+        /// The member to remove
         #[arg(required_unless_present = "prefix")]
         member: Option<Member>,
         #[command(flatten)]
@@ -112,6 +119,7 @@ pub(super) enum RegistryCommand {
     },
     /// Lists the members of a group
     Members {
+        /// The group to list
         group: Group,
         /// List only members that joined through the server with this node id
         #[arg(long, value_name = "ID")]

@@ -519,7 +519,7 @@ fn the_summary_matches_the_history() {
     }
     let (names, longest) = ap.two_owners().expect("both sides granted names");
     let opening = format!(
-        "Three servers, split in two twice, and a minority killed. cp kept working where it had a \
+        "Three servers, partitioned twice, and a minority killed. cp kept working where it had a \
          majority, served no request on the minority side, and no name had two owners. ap served \
          every request to servers that were up, {names} names had two owners for up to {}, and \
          servers disagreed about group members for up to {}.",

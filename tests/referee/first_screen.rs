@@ -145,7 +145,7 @@ async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_g
     let files = report_files(&judged);
     assert_eq!(
         files.json["summary"],
-        "3pc returned data that no accepted request can have written. Five servers, split in two. \
+        "3pc returned data that no accepted request can have written. Five servers, partitioned. \
          2pc blocked new writes on both sides, and no name had two owners. 3pc blocked new writes \
          on both sides, and 1 name or group still differed between servers at the end."
     );

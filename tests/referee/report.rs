@@ -122,7 +122,7 @@ fn the_terminal_output_has_the_summary_and_fits_its_width() {
         let text = terminal_table(&judged, width);
         let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(flat.starts_with("✗ ap "), "{text}");
-        let summary = "Three servers, split in two twice, and a minority killed. cp kept working ";
+        let summary = "Three servers, partitioned twice, and a minority killed. cp kept working ";
         for words in ["Shortest counterexample to ", summary, "etcd: skipped"] {
             assert!(flat.contains(words), "{words} is not in\n{text}");
         }

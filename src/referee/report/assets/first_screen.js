@@ -176,7 +176,7 @@ function serverRows(system, nameRows, cut, range) {
     const { silences, blocked } = outagesOf(system, at);
     const owned = ownerBars(server, nameRows?.nodes[at] ?? [], nameRows, silences, stopped, range);
     const silent = silences.map((silence) => {
-      const words = elects(silence) ? ["no leader yet", "election"] : [silence.calls, "no service"];
+      const words = elects(silence) ? ["electing a leader", "election"] : [silence.calls, "no service"];
       // An owner's bar or the request marks may cover this bar.
       const covered = owned.find((bar) => bar.from < silence.to && bar.to > silence.from);
       const text = covered

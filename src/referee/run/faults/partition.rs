@@ -15,7 +15,7 @@ pub(super) const FLAP_MS: std::ops::Range<u64> = 700..1_500;
 /// A split into two sides. The leader is alternately in the minority and in the majority.
 pub(super) const HALVES: FaultSpec = FaultSpec::new(
     "halves",
-    "split in two",
+    "partitioned",
     Alternate([
         ByLeader(|nodes, leader, others| nodes.separate(&nodes.minority_with(leader, others))),
         ByLeader(|nodes, _, others| nodes.separate(&others[..nodes.minority])),
