@@ -2,7 +2,7 @@
 //!
 //! These commands regenerate the sample page in `docs/` and its screenshot:
 //! ```sh
-//! cargo run --release -- compare --seed 1 --out target/comparison
+//! cargo run --profile dist -- compare --seed 1 --out target/comparison
 //! cp target/comparison/index.html docs/comparison.html
 //! QUORATE_PICTURE=docs/compare.png cargo test --test referee the_finished_page
 //! ```
