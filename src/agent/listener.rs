@@ -21,7 +21,7 @@ const BACKLOG: u32 = 1_024;
 /// The kernel's buffers count against the cgroup, and would grow to megabytes for each socket.
 const SOCKET_BUFFER_LEN: u32 = 16 * 1024;
 
-/// What a connection is currently used for. The numbers are hashes of the client's access token.
+/// The current use of a connection. The numbers are hashes of the client's access token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Activity {
     /// The first request has not arrived completely.

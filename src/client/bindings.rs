@@ -35,7 +35,7 @@ pub enum NameLoss {
     Unconfirmed { was: Holder },
 }
 
-/// What a client does when the registry no longer has its lease, or has never seen one of its
+/// A client's reaction when the registry no longer has its lease, or has never seen one of its
 /// names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Recovery {

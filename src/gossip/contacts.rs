@@ -1,4 +1,4 @@
-//! What this node knows about each peer (protocol A1, A5): whether it is alive, its version vector,
+//! This node's view of each peer (protocol A1, A5): whether it is alive, its version vector,
 //! and the route to it.
 
 use std::collections::{BTreeMap, BTreeSet};

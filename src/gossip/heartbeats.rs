@@ -25,7 +25,7 @@ pub const SILENCE_EXTRA_MS: u64 = 1_000;
 /// Maximum number of processes tracked. Beyond that, indirect reports of new ones are ignored.
 const HEARD_MAX: usize = 1_000;
 
-/// What is known about one process. Times before the local process started are negative.
+/// The known state of one process. Times before the local process started are negative.
 #[derive(Clone, Copy, Debug, Default)]
 struct Heard {
     /// When the process was last heard, through any number of intermediate nodes.

@@ -76,7 +76,7 @@ impl OwnDeadlines {
     }
 }
 
-/// Whether a lease holds a fencing token, as one node sees it.
+/// The status of a fencing token under a lease, as one node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TokenState {
     Held,

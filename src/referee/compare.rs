@@ -41,7 +41,7 @@ pub struct Comparison {
 
 pub struct Entrant {
     pub system: Box<dyn System>,
-    /// Whether this system's verdict counts towards the overall verdict.
+    /// True if this system's verdict counts towards the overall verdict.
     pub decides: bool,
 }
 

@@ -34,7 +34,7 @@ pub struct Scenario {
     /// because the referee's lease checks do not allow for drift. The candidates do allow for it,
     /// and their clocks drift in both directions.
     pub drift_ppm_max: i64,
-    /// Whether connections between nodes are occasionally reset.
+    /// True if connections between nodes are occasionally reset.
     pub has_resets: bool,
     /// The memory budget of each node in bytes, and the size of each disk if it is small.
     pub memory: usize,

@@ -104,7 +104,7 @@ impl FailureReason {
 pub struct WatchRequest {
     pub filter: Filter,
     pub from: WatchFrom,
-    /// Whether to send the current state before the changes. Requires [`WatchFrom::Now`].
+    /// Sends the current state before the changes. Requires [`WatchFrom::Now`].
     pub initial: bool,
 }
 

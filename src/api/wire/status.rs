@@ -54,7 +54,7 @@ pub enum Code {
     Internal,
 }
 
-/// What is known about whether a failed command was applied.
+/// The knowledge of whether a failed command was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Certainty {
     /// Not applied, and never will be.

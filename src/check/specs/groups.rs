@@ -73,7 +73,7 @@ pub fn check_groups(calls: &[GroupCall], budget: &Budget) -> CheckResult {
 #[derive(Clone, Debug)]
 pub struct GroupSpec {
     tokens: KnownTokens,
-    /// Whether member lists include revisions. If so, fencing tokens are revisions too.
+    /// True if member lists include revisions. If so, fencing tokens are revisions too.
     versioned: bool,
     /// The revisions of all member lists. This shortcut is disabled when a counterexample is built.
     lists: BTreeSet<u64>,

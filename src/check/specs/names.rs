@@ -110,7 +110,7 @@ pub struct NameState {
     holder: Option<Holder>,
     /// Highest number known to be issued.
     floor: u64,
-    /// Whether a grant was deleted before any result revealed its fencing token.
+    /// True if a grant was deleted before any result revealed its fencing token.
     unseen_ended: bool,
 }
 

@@ -56,7 +56,7 @@ pub struct GrantEnd<'a> {
     /// None for a name.
     pub member: Option<&'a str>,
     pub target: EndTarget<'a>,
-    /// Whether the response says that the grant was already deleted. If so, the request deleted
+    /// True if the response says that the grant was already deleted. If so, the request deleted
     /// nothing, not even a later grant.
     pub came_late: bool,
     pub node: NodeId,

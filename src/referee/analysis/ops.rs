@@ -29,7 +29,7 @@ pub struct ClientOp<'a> {
     pub operation: &'a Operation,
     pub error: Option<&'a str>,
     naming: ServerNaming,
-    /// Whether joins and member lists represent the messages of the broadcast workload.
+    /// True if joins and member lists represent the messages of the broadcast workload.
     is_broadcast: bool,
 }
 

@@ -148,10 +148,10 @@ pub struct JudgedGuarantee {
     pub title: &'static str,
     /// Exactly what is checked.
     pub rule: &'static str,
-    /// Whether the system claims this guarantee. If not, the result is shown but does not affect
+    /// True if the system claims this guarantee. If not, the result is shown but does not affect
     /// the run's verdict.
     pub guaranteed: bool,
-    /// Whether the run could have violated the guarantee. If not, the result does not affect the
+    /// True if the run could have violated the guarantee. If not, the result does not affect the
     /// run's verdict.
     pub tested: bool,
     pub verdict: Verdict,

@@ -36,7 +36,7 @@ struct Anomaly {
     to: f64,
     text: String,
     why: String,
-    /// Whether the anomaly violates a guarantee that the system claims.
+    /// True if the anomaly violates a guarantee that the system claims.
     broken: bool,
     /// The number of this period in the timeline, if the anomaly is a name with two owners.
     number: Option<usize>,
@@ -44,7 +44,7 @@ struct Anomaly {
     calls: Vec<usize>,
     /// Index of the operation whose result no order explains.
     culprit: Option<usize>,
-    /// Whether operations were omitted because of the size limit.
+    /// True if operations were omitted because of the size limit.
     cut: bool,
     /// The command that repeats the check when it is run in the run's directory.
     check: String,

@@ -55,7 +55,7 @@ pub struct Findings {
     /// The adapter's share of each latency as text, or `None` if there is no adapter.
     #[serde(skip)]
     pub adapter_time: Option<String>,
-    /// Whether the groups hold broadcast messages instead of members.
+    /// True if the groups hold broadcast messages instead of members.
     #[serde(skip)]
     pub is_broadcast: bool,
     pub watch_delays: WatchDelays,

@@ -14,7 +14,7 @@ pub const ROUNDING_NS: u64 = 1_000_000;
 
 pub type LeaseHistories<'a> = BTreeMap<&'a str, LeaseHistory>;
 
-/// What a history shows about one lease. Times are nanoseconds since the start of the run, and
+/// The evidence in a history about one lease. Times are nanoseconds since the start of the run, and
 /// positions are event indexes.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseHistory {

@@ -178,8 +178,8 @@ pub struct BootstrapProposal {
     pub members: Vec<ClusterMember>,
 }
 
-/// What a node with an empty disk must learn about its cluster. The bootstrap coordinator stores it
-/// first.
+/// The facts that a node with an empty disk must learn about its cluster. The bootstrap coordinator
+/// stores them first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRecord {
     /// The cluster's id.

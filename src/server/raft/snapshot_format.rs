@@ -134,7 +134,7 @@ impl<P: AsRef<[u8]>, I: Iterator<Item = io::Result<P>>> PieceReader<P, I> {
 impl<'de, P: AsRef<[u8]> + 'de, I: Iterator<Item = io::Result<P>> + 'de> de_flavors::Flavor<'de>
     for PieceReader<P, I>
 {
-    /// Whether bytes are left over, or the error from reading the pieces.
+    /// True if bytes are left over, or the error from reading the pieces.
     type Remainder = io::Result<bool>;
     type Source = I;
 

@@ -25,7 +25,7 @@ const HISTORY_LEN: usize = 10_000;
 pub struct Reference {
     table: Mutex<Table>,
     feed: Feed<ChangeSet>,
-    /// Whether it rejects all queries, like a node without a majority.
+    /// True if it rejects all queries, like a node without a majority.
     pub isolated: AtomicBool,
 }
 

@@ -34,7 +34,7 @@ pub struct DiskState {
     pub sync_ms_max: u64,
     /// Each sync takes this much longer.
     pub sync_delay_ms: u64,
-    /// Whether writes and syncs block.
+    /// True if writes and syncs block.
     pub hangs: bool,
     /// The name of a file whose reads block.
     pub hanging_file: Option<&'static str>,

@@ -23,7 +23,7 @@ const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long to retry before aborting the run. A busy node may not accept link faults immediately.
 const RETRY_FOR: Duration = Duration::from_secs(5);
 
-/// Whether the action certainly took effect, and details for the history.
+/// A flag for whether the action certainly took effect, and details for the history.
 type ActionResult = Result<(FaultState, String), NemesisError>;
 
 /// A fault that could not begin or end. That is a failure of the referee, not of the system.

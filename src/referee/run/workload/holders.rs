@@ -80,7 +80,7 @@ pub struct HoldingClient {
 struct HeldLease {
     lease: String,
     ttl: Duration,
-    /// Whether the creation was acknowledged.
+    /// True if the creation was acknowledged.
     made: bool,
     /// The time until which the lease is certainly alive.
     certain_until: Duration,

@@ -60,7 +60,7 @@ struct ViewedEntry {
 
 pub struct AdapterClient {
     pub client: MessageClient,
-    /// Whether the system has fencing tokens. If not, the owner identifies the grant of a name.
+    /// True if the system has fencing tokens. If not, the owner identifies the grant of a name.
     /// Nothing identifies a membership then, because the same member may join again.
     pub has_tokens: bool,
 }

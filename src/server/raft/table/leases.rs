@@ -119,7 +119,7 @@ pub(super) enum Release {
     Later,
 }
 
-/// What the leader needs to know about a live lease to renew and expire it.
+/// The facts that the leader needs about a live lease to renew and expire it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseFacts {
     pub number: u64,
