@@ -64,7 +64,16 @@ fn static_program() -> PathBuf {
     static BUILD: Once = Once::new();
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("release-files");
     BUILD.call_once(|| {
-        let built = run(Command::new(deploy("release")).arg(&dir)).unwrap();
+        let mut release = Command::new(deploy("release"));
+        // Cargo sets these variables for a test, and the build script of `ring` watches them. If
+        // they were inherited, an existing release build would be compiled again.
+        for (name, _) in std::env::vars_os() {
+            let text = name.to_string_lossy();
+            if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+                release.env_remove(&name);
+            }
+        }
+        let built = run(release.arg(&dir)).unwrap();
         assert!(built.status.success(), "{}", stderr(&built));
     });
     dir.join(concat!("quorate-", env!("CARGO_PKG_VERSION"), "-linux-x86_64"))
