@@ -279,7 +279,9 @@ fn a_node_gets_no_peer_message_before_it_has_responded_to_init() {
 #[test]
 fn a_single_server_holds_through_a_kill_unless_its_data_is_in_memory() {
     let Some(example) = Example::of("my-system") else { return };
-    let flags = "--faults kill,pause --seconds-per-system 12 --rate 100";
+    // A conclusive run has to serve every kind of request after its first fault. The pause comes
+    // first, so that this does not depend on how long the server takes to restart.
+    let flags = "--faults pause,kill --seconds-per-system 12 --rate 100";
     let (printed, _) = example.compare("my-system.toml", flags, 0);
     assert!(printed.contains("its adapter adds"), "{printed}");
     let (printed, found) =
