@@ -1,8 +1,7 @@
 //! Names and memberships that are acquired together with a new lease, on real servers.
 
 use serde_json::{Value, json};
-
-use super::nodes::{HttpResponse, Nodes, http};
+use test_support::nodes::{HttpResponse, Nodes, http};
 
 const CANDIDATE: &str = r#"{"owner":"worker","ttl_ms":600000}"#;
 

@@ -10,10 +10,10 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use test_support::certificates::Authority;
+use test_support::nodes::{Nodes, free_port, http, quorate_path, stderr};
 use test_support::{skipped, temporary, until};
 
 use super::cli::stdout;
-use super::nodes::{Nodes, QUORATE, free_port, http, stderr};
 use super::security::SingleNode;
 
 /// Resolves the name `registry` to the addresses in the file named by ADDRESSES, or hangs.
@@ -79,7 +79,7 @@ impl Resolver {
     }
 
     fn command(&self, endpoints: &str, args: &[&str]) -> Command {
-        let mut command = Command::new(QUORATE);
+        let mut command = Command::new(quorate_path());
         command
             .args(args)
             .envs(self.environment())
@@ -119,7 +119,7 @@ fn a_request_tries_the_next_address_of_a_dns_name_after_any_failure_of_the_first
     let at = format!("127.0.0.4:{port}");
     let peer = format!("127.0.0.1:{}", free_port());
     let seeds = format!("{peer},127.0.0.1:{}", free_port());
-    let mut serve = Command::new(QUORATE);
+    let mut serve = Command::new(quorate_path());
     serve.args([
         "serve",
         "--exit-with-stdin",
@@ -155,7 +155,7 @@ fn a_request_tries_the_next_address_of_a_dns_name_after_any_failure_of_the_first
 
     // A health check has no failover logic, but must still find the working address.
     resolver.set("127.0.0.2 127.0.0.1");
-    let member = format!("until {QUORATE} members web | grep m:1; do sleep 0.1; done");
+    let member = format!("until {} members web | grep m:1; do sleep 0.1; done", quorate_path());
     let run =
         ["run", "--group", "web", "--member", "m:1", "--check", &format!("{url}/livez"), "--"];
     let direct = format!("http://127.0.0.1:{port}");

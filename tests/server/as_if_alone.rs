@@ -7,11 +7,11 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use test_support::nodes::{Nodes, quorate_path};
 use test_support::{temporary, until};
 
 use super::bad_day::{Job, LogPipe};
 use super::doc_examples::lacks;
-use super::nodes::{Nodes, QUORATE};
 
 const WRAPPERS: [&str; 2] =
     ["quorate lock job --", "quorate run --group web --member a:1 --drain 0s --"];
@@ -29,7 +29,7 @@ while True:
 fn program(name: &str, nodes: &Nodes) -> Command {
     let path = format!(
         "{}:{}",
-        Path::new(QUORATE).parent().unwrap().display(),
+        Path::new(quorate_path()).parent().unwrap().display(),
         std::env::var("PATH").unwrap()
     );
     let mut command = Command::new(name);

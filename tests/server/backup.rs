@@ -9,9 +9,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use quorate_server::internals::raft::SNAPSHOT_VERSION;
+use test_support::nodes::{Nodes, free_port, http, quorate, quorate_path, stderr};
 use test_support::{skipped, temporary};
-
-use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 
 fn restore(file: &Path, data: &Path, more: &[&str]) -> Output {
     let file = file.to_str().unwrap();
@@ -143,7 +142,7 @@ fn restore_rejects_a_damaged_backup_or_a_used_directory_and_leaves_no_files() {
     std::fs::write(&file, &whole).unwrap();
     // A running node's directory, or anything else that is not empty.
     for taken in [nodes.data(0), dir.path().to_owned()] {
-        let before = super::nodes::listing(&taken).len();
+        let before = test_support::nodes::listing(&taken).len();
         let done = restore(&file, &taken, &[]);
         assert_eq!(done.status.code(), Some(3), "{}", stderr(&done));
         assert!(
@@ -151,7 +150,7 @@ fn restore_rejects_a_damaged_backup_or_a_used_directory_and_leaves_no_files() {
             "{}",
             stderr(&done)
         );
-        assert_eq!(super::nodes::listing(&taken).len(), before);
+        assert_eq!(test_support::nodes::listing(&taken).len(), before);
     }
 }
 
@@ -181,7 +180,7 @@ fn a_backup_is_verified_without_a_server_and_stays_unchanged() {
         "{printed}"
     );
     assert_eq!(std::fs::read(&file).unwrap(), std::fs::read(golden).unwrap());
-    assert_eq!(super::nodes::listing(dir.path()).len(), 1);
+    assert_eq!(test_support::nodes::listing(dir.path()).len(), 1);
 }
 
 #[test]
@@ -262,7 +261,8 @@ fn data_and_backups_are_private_and_a_new_volume_counts_as_empty() {
         [0o600, 0o700, 0o700]
     );
     for (file, _) in
-        [super::nodes::listing(&nodes.data(0)), super::nodes::listing(&volume)].concat()
+        [test_support::nodes::listing(&nodes.data(0)), test_support::nodes::listing(&volume)]
+            .concat()
     {
         assert_eq!(mode(&file), 0o600, "{}", file.display());
     }
@@ -339,7 +339,7 @@ fn a_truncated_backup_is_detected_and_leaves_no_file() {
                 stderr(&done)
             );
         }
-        let left = super::nodes::listing(dir.path());
+        let left = test_support::nodes::listing(dir.path());
         assert_eq!(left, [(older.clone(), 21)], "{what}: something was left, or lost");
         let done = quorate(&["backup", "--endpoints", &url]);
         assert_eq!(done.status.code(), Some(3), "{what}, to standard output");
@@ -405,7 +405,7 @@ fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
     let limited = |kib: u64| {
         let command = format!("ulimit -d {kib}; exec \"$0\" \"$@\"");
         let args = ["backup", file.to_str().unwrap(), "--endpoints", &endpoint];
-        Command::new("sh").args(["-c", &command, QUORATE]).args(args).output().unwrap()
+        Command::new("sh").args(["-c", &command, quorate_path()]).args(args).output().unwrap()
     };
     let done = limited(48 * 1_024);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));

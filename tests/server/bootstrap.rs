@@ -4,10 +4,9 @@
 use std::fs;
 use std::path::PathBuf;
 
+use test_support::nodes::{Nodes, free_port, http, listing, quorate, stderr};
 use test_support::stream::Stream;
 use test_support::until;
-
-use super::nodes::{Nodes, free_port, http, listing, quorate, stderr};
 
 fn register(nodes: &Nodes, at: usize, name: &str) {
     let path = format!("/v1/cp/names/{name}");

@@ -2,9 +2,9 @@
 
 use quorate_api::{ChangedBody, Mode, Revision};
 use serde_json::{Value, json};
+use test_support::nodes::Nodes;
 
 use crate::agent::support::{apply_all, at_server};
-use crate::nodes::Nodes;
 
 fn check(port: u16, mode: Mode, since: Option<&ChangedBody>) -> ChangedBody {
     let since =

@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::certificates::Authority;
-
-use super::nodes::{Nodes, QUORATE, free_port, stderr};
+use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
 
 pub fn run(port: u16, args: &[&str]) -> Output {
-    let mut command = Command::new(QUORATE);
+    let mut command = Command::new(quorate_path());
     command
         .args(args)
         .stdin(Stdio::null())
@@ -198,7 +197,7 @@ fn a_batch_may_be_a_bare_list() {
 #[test]
 fn a_backup_is_not_written_to_a_terminal() {
     let terminal = std::fs::File::options().read(true).write(true).open("/dev/ptmx").unwrap();
-    let output = Command::new(QUORATE)
+    let output = Command::new(quorate_path())
         .arg("backup")
         .stdout(terminal)
         .stderr(Stdio::piped())
@@ -214,7 +213,7 @@ fn an_entry_with_a_ttl_lasts_until_its_command_ends() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     for args in [&["register", "x", "--owner", "a"][..], &["join", "g", "a"]] {
-        let mut holding = Command::new(QUORATE);
+        let mut holding = Command::new(quorate_path());
         holding.args(args).args(["--ttl", "60s", "--endpoints", &format!("127.0.0.1:{port}")]);
         let mut holding = holding.stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();

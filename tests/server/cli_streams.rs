@@ -3,8 +3,9 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
+use test_support::nodes::{Nodes, quorate_path};
+
 use super::cli::expect;
-use super::nodes::{Nodes, QUORATE};
 
 #[test]
 fn leases_batches_and_watches_in_both_modes() {
@@ -49,7 +50,7 @@ fn leases_batches_and_watches_in_both_modes() {
         assert!(done.contains("m is in g"), "{done}");
 
         // A watch at another node prints the state and then the changes.
-        let mut watch = Command::new(QUORATE);
+        let mut watch = Command::new(quorate_path());
         watch.args(["watch", "--name", "b1", "--initial", "--json", "--mode", mode]);
         watch.args(["--endpoints", &format!("http://127.0.0.1:{two}")]).stdout(Stdio::piped());
         let mut watch = watch.spawn().unwrap();
@@ -77,7 +78,7 @@ fn a_watch_continues_at_another_node_and_misses_nothing() {
         .map(|at| format!("http://127.0.0.1:{}", nodes.http_port(at)))
         .collect::<Vec<_>>()
         .join(",");
-    let mut watch = Command::new(QUORATE);
+    let mut watch = Command::new(quorate_path());
     watch.args(["watch", "--name-prefix", "w", "--initial", "--json", "--endpoints", &urls]);
     let mut watch = watch.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
@@ -113,7 +114,7 @@ fn a_watch_continues_at_another_node_and_misses_nothing() {
 fn a_held_lease_ends_with_the_command_that_holds_it() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
-    let mut hold = Command::new(QUORATE);
+    let mut hold = Command::new(quorate_path());
     hold.args([
         "lease",
         "hold",

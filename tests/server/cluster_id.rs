@@ -6,11 +6,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Call, Cause, Client, Filter, Mode, WatchUpdate};
+use test_support::nodes::{Nodes, free_port, http, quorate, quorate_path, stderr};
 use test_support::stream::Stream;
 use test_support::{raw, temporary, until};
 
 use super::cli::stdout;
-use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 use super::security::new_credential;
 
 const HEADER: &str = "quorate-cluster-id";
@@ -136,7 +136,7 @@ fn the_command_line_detects_another_cluster_that_does_not_accept_its_access_toke
     let id = cluster_id(&own);
     let both = format!("{},{}", url(&other), url(&own));
     let run = |args: &[&str], endpoints: &str, id: &str, exit: i32| {
-        let mut command = Command::new(QUORATE);
+        let mut command = Command::new(quorate_path());
         command
             .arg(args[0])
             .args(["--endpoints", endpoints, "--timeout-ms", "30000"])

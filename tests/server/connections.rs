@@ -5,9 +5,8 @@ use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
+use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
 use test_support::until;
-
-use super::nodes::{Nodes, free_port, http, quorate, stderr};
 
 const SOON: Duration = Duration::from_secs(20);
 

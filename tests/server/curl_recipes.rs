@@ -2,12 +2,12 @@
 
 use std::fs;
 
+use test_support::nodes::{Nodes, http};
 use test_support::{temporary, until};
 
 use super::bad_day::Job;
 use super::doc_examples::lacks;
 use super::lock_recipes::{block, machine};
-use super::nodes::{Nodes, http};
 
 /// Pauses a terminal before it revokes its lease, until the test creates the file `NAME.go`.
 const PRELUDE: &str = r#"exec > $MACHINE 2>&1

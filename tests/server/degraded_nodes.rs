@@ -5,9 +5,8 @@ use std::thread::scope;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use test_support::nodes::{HttpResponse, Nodes, http, quorate, stderr};
 use test_support::until;
-
-use super::nodes::{HttpResponse, Nodes, http, quorate, stderr};
 
 const FAULTS: [&str; 1] = ["--enable-faults"];
 const OWNER: &str = r#"{"owner":"a"}"#;

@@ -5,14 +5,14 @@ use std::process::{Command, Output};
 use quorate_api::{DeletePrefixBody, Mode, PrefixTarget};
 use quorate_client::{Call, Client};
 use serde_json::{Value, json};
+use test_support::nodes::{Nodes, http, quorate_path, stderr};
 use test_support::until;
 
 use crate::agent::relay::{Relay, RelayFault};
 use crate::agent::support::{Credential, GuardedNode, MODES, apply_all, at_server};
-use crate::nodes::{Nodes, QUORATE, http, stderr};
 
 fn command(port: u16, mode: &str, line: &str) -> Command {
-    let mut command = Command::new(QUORATE);
+    let mut command = Command::new(quorate_path());
     command.args(line.split(' ')).args(["--mode", mode, "--timeout-ms", "30000"]);
     command.env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{port}"));
     command

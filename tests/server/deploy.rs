@@ -8,9 +8,8 @@ use std::sync::Once;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use test_support::nodes::{quorate_path, stderr};
 use test_support::{skipped, temporary};
-
-use super::nodes::{QUORATE, stderr};
 
 const SOON: Duration = Duration::from_secs(90);
 
@@ -41,7 +40,7 @@ fn check_unit(file: &str, command: &str) {
     let text = fs::read_to_string(deploy(file)).unwrap();
     assert!(text.contains(&format!("quorate {command}\n")));
     let text = text
-        .replace("ExecStart=quorate", &format!("ExecStart={QUORATE}"))
+        .replace("ExecStart=quorate", &format!("ExecStart={}", quorate_path()))
         .replace("/usr/lib/quorate/unit-helper", deploy("unit-helper").to_str().unwrap())
         .replace("EnvironmentFile=", "EnvironmentFile=-");
     fs::write(&unit, text).unwrap();
@@ -224,7 +223,9 @@ fn five_containers_survive_a_partition_made_by_the_engine() {
     let program = static_program();
     let project =
         Project { name: format!("quorate-test-{}", std::process::id()), compose, dir: temporary() };
-    assert!(is_static(&fs::read(&program).unwrap()) && !is_static(&fs::read(QUORATE).unwrap()));
+    assert!(
+        is_static(&fs::read(&program).unwrap()) && !is_static(&fs::read(quorate_path()).unwrap())
+    );
     let context = project.dir.path();
     fs::copy(&program, context.join("quorate")).unwrap();
     let dockerfile = deploy("Dockerfile");

@@ -11,11 +11,11 @@ use std::time::Duration;
 use quorate_server::{Rights, create_credential};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
+use test_support::nodes::{Nodes, quorate_path, stderr};
 use test_support::{raw, temporary, until};
 
 use super::agent::support::{self as agent, Agent};
 use super::cli::{expect, run};
-use super::nodes::{Nodes, QUORATE, stderr};
 
 /// A running `quorate dev`, and what it has printed.
 pub struct Dev {
@@ -26,7 +26,7 @@ pub struct Dev {
 
 impl Dev {
     pub fn start(dir: &tempfile::TempDir, port: u16, flags: &[&str]) -> Self {
-        let mut child = Command::new(QUORATE)
+        let mut child = Command::new(quorate_path())
             .args(["dev", "--http-port", &port.to_string(), "--data"])
             .arg(dir.path().join("data"))
             .args(flags)
@@ -198,7 +198,7 @@ fn a_local_cluster_is_partitioned_healed_killed_paused_and_restarted_by_command(
     expect(port, &["kill", "first", "--http-port", &first], 64, "or `leader`, or `all`");
     // `QUORATE_DEV_PORT` also changes the default endpoints of client commands.
     for command in ["status", "names", "health"] {
-        let mut asking = Command::new(QUORATE);
+        let mut asking = Command::new(quorate_path());
         asking.arg(command).env("QUORATE_DEV_PORT", &first).env_remove("QUORATE_ENDPOINTS");
         until(command, || asking.output().unwrap().status.success());
     }
@@ -233,7 +233,7 @@ fn the_control_port_is_open_before_any_node_is() {
     // The command waits for a slow startup, and reports that it is waiting.
     let starting = Pid::from_child(&dev.child);
     kill_process(starting, Signal::STOP).unwrap();
-    let mut kill = Command::new(QUORATE);
+    let mut kill = Command::new(quorate_path());
     kill.args(["kill", "3", "--http-port", &dev.port.to_string()])
         .stdout(Stdio::null())
         .stderr(Stdio::piped());
@@ -256,7 +256,7 @@ fn a_port_in_use_is_an_error_that_names_the_flag() {
 }
 
 fn without_endpoints(port: u16, args: &str) -> Command {
-    let mut command = Command::new(QUORATE);
+    let mut command = Command::new(quorate_path());
     command
         .args(args.split(' '))
         .env("QUORATE_DEV_PORT", port.to_string())

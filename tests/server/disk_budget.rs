@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use quorate_server::internals::world::{Disk, SystemDisk};
 use serde_json::{Value, json};
+use test_support::nodes::{HttpResponse, Nodes, free_port, http, quorate_path};
 use test_support::until;
 
 use super::mounts::{enter_own_mounts, run};
-use super::nodes::{HttpResponse, Nodes, QUORATE, free_port, http};
 
 const MIB: u64 = 1 << 20;
 /// The smallest disk that the documentation supports.
@@ -159,7 +159,7 @@ pub fn assert_survives_a_full_disk(program: &Path) {
 
 #[test]
 fn s5_a_full_disk_stops_only_cp_and_only_until_there_is_room() {
-    assert_survives_a_full_disk(Path::new(QUORATE));
+    assert_survives_a_full_disk(Path::new(quorate_path()));
 }
 
 /// The largest file sizes and the least free space observed, in bytes.
@@ -222,7 +222,7 @@ fn s4_writes_at_full_speed_never_fill_a_small_disk_and_sled_keeps_within_its_bou
         (1, DISK_MIB, short, false),
         (1, 3 * DISK_MIB, long(120), false),
     ] {
-        let nodes = &NodesOnDisks::start(Path::new(QUORATE), count, disk_mib).0;
+        let nodes = &NodesOnDisks::start(Path::new(quorate_path()), count, disk_mib).0;
         let (extremes, was_rejected) = overwrite(nodes, table, Duration::from_secs(30));
         let found = status(nodes, 0);
         let snapshot = found["cp"]["snapshot_bytes"].as_u64().unwrap();

@@ -18,10 +18,10 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use test_support::nodes::{free_port, http, quorate_path};
 use test_support::{root, skipped, temporary};
 
 use super::dev::{Dev, free_ports};
-use super::nodes::{QUORATE, free_port, http};
 
 const SOON: Duration = Duration::from_secs(15);
 /// How long to let a stream connect if it prints nothing before its first event.
@@ -175,7 +175,7 @@ impl Run {
         let script = self.ports().fold(script.to_owned(), |script, (printed, used)| {
             script.replace(&format!(":{printed}"), &format!(":{used}"))
         });
-        let programs = Path::new(QUORATE).parent().unwrap().display();
+        let programs = Path::new(quorate_path()).parent().unwrap().display();
         let mut shell = Command::new("sh");
         shell
             .args(["-c", &format!("exec 2>&1\n{script}")])
@@ -410,7 +410,7 @@ fn the_commands_for_the_claims_of_the_talk_name_flags_and_systems_that_exist() {
     fs::write(used.path().join("file"), "").unwrap();
     let is_accepted = |command: &str| {
         let args = command.split_once(" compare ").unwrap().1.replace("netns", "loopback");
-        let mut compare = Command::new(QUORATE);
+        let mut compare = Command::new(quorate_path());
         let done = compare
             .arg("compare")
             .args(args.split(' '))

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use test_support::nodes::{Nodes, http};
 use test_support::skipped;
-
-use super::nodes::{Nodes, http};
 
 const WRITERS: usize = 4;
 

@@ -5,11 +5,11 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use test_support::nodes::{Nodes, http, quorate_path};
 use test_support::{temporary, until};
 
 use super::bad_day::LogPipe;
 use super::cli;
-use super::nodes::{Nodes, QUORATE, http};
 
 /// A command that runs until it loses its entry, or is killed with the test.
 pub struct Holding {
@@ -26,7 +26,7 @@ impl Holding {
         let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
         let dir = temporary();
         let output = File::create(dir.path().join("output")).unwrap();
-        let mut command = Command::new(QUORATE);
+        let mut command = Command::new(quorate_path());
         command.args(args).env("QUORATE_MODE", mode).env("QUORATE_ENDPOINTS", urls.join(","));
         command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
         Self { child: command.spawn().unwrap(), dir }
@@ -156,7 +156,7 @@ fn register_exits_after_losing_its_name_even_if_its_output_is_blocked() {
     let nodes = Nodes::start(1, &[]);
     let port = nodes.http_port(0);
     let full = LogPipe::stuck();
-    let mut command = Command::new(QUORATE);
+    let mut command = Command::new(quorate_path());
     command.args(["register", "job", "--owner", "a", "--ttl", "4s", "--mode", "cp"]);
     command.args(["--endpoints", &format!("http://127.0.0.1:{port}")]);
     let child = command.stdout(full.stdio()).stderr(full.stdio()).spawn().unwrap();

@@ -21,10 +21,9 @@ use std::time::Duration;
 
 use quorate_api::{Entry, Mode};
 use quorate_client::{Client, Group};
+use test_support::nodes::Nodes;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
-
-use super::nodes::Nodes;
 
 const SOON: Duration = Duration::from_secs(30);
 

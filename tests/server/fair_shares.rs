@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
+use test_support::nodes::{Nodes, http};
 use test_support::{temporary, until};
 
 use super::memory::mebibytes;
-use super::nodes::{Nodes, http};
 use super::security::new_credential;
 
 /// Starts a node with the smallest budget.

@@ -2,9 +2,8 @@
 
 use std::process::Command;
 
+use test_support::nodes::{Nodes, http, stderr};
 use test_support::{skipped, until};
-
-use super::nodes::{Nodes, http, stderr};
 
 /// Set in the process that has its own network namespace.
 const INSIDE: &str = "QUORATE_TEST_INSIDE";

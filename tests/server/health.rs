@@ -11,15 +11,15 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use quorate_server::internals::raft::{Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal};
 use test_support::certificates::Authority;
+use test_support::nodes::{Nodes, free_port, http, quorate_path};
 use test_support::temporary;
 
-use super::nodes::{Nodes, QUORATE, free_port, http};
 use super::security::{SingleNode, new_credential};
 use crate::clusters::test_world;
 
 /// Returns the exit code and the printed line.
 fn health(args: &[&str], configuration: &[(&str, &str)]) -> (i32, String) {
-    let mut command = Command::new(QUORATE);
+    let mut command = Command::new(quorate_path());
     command.arg("health").args(args).envs(configuration.iter().copied()).stdin(Stdio::null());
     let output = command.output().unwrap();
     let printed =

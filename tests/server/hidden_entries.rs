@@ -2,10 +2,10 @@
 //! that was never issued.
 
 use serde_json::json;
+use test_support::nodes::{Nodes, http};
 use test_support::until;
 
 use super::cli;
-use super::nodes::{Nodes, http};
 
 const LEASE: &str = r#"{"ttl_ms":5000,"lease":"l"}"#;
 const BOUND: &str = r#"{"owner":"o","lease":"l"}"#;

@@ -34,11 +34,11 @@ use quorate_server::internals::raft::{
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
+use test_support::nodes::{Nodes, quorate};
 use test_support::temporary;
 use tokio::time::{sleep, timeout};
 
 use self::cgroups::ConfinedNodes;
-use super::nodes::{Nodes, quorate};
 use crate::clusters::test_world;
 
 /// How long the nodes may take to serve again afterwards.

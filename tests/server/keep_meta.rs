@@ -1,9 +1,9 @@
 //! `quorate register` and `quorate join` without `--meta`.
 
 use serde_json::{Value, json};
+use test_support::nodes::{Nodes, http};
 
 use super::cli::expect;
-use super::nodes::{Nodes, http};
 
 #[track_caller]
 fn run(port: u16, mode: &str, command: &str, code: i32) -> Value {

@@ -1,8 +1,7 @@
 //! Lists entries with large metadata from a real node, in both modes.
 
 use quorate_api::path::quote;
-
-use super::nodes::{Nodes, http};
+use test_support::nodes::{Nodes, http};
 
 #[test]
 fn a_page_ends_after_a_mebibyte_of_metadata_and_has_a_cursor() {

@@ -11,10 +11,10 @@ use fantoccini::key::Key;
 use quorate_server::{Rights, create_credential};
 use serde_json::json;
 use test_support::browser::{BROWSERS, Browser};
+use test_support::nodes::{Nodes, http};
 use test_support::{temporary, until};
 
 use super::dev::{Dev, free_ports};
-use super::nodes::{Nodes, http};
 
 /// A name, owner or member that the page must neither run nor parse as markup.
 const HOSTILE: &str = "<img src=x onerror=window.ran=1>`${window.ran=2}`";

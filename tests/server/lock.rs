@@ -9,13 +9,12 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use test_support::nodes::{Nodes, free_port, http, quorate_path, stderr};
 use test_support::{temporary, until};
-
-use super::nodes::{Nodes, QUORATE, free_port, http, stderr};
 
 pub fn lock(ports: &[u16], args: &[&str], script: &str) -> Command {
     let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
-    let mut command = Command::new(QUORATE);
+    let mut command = Command::new(quorate_path());
     command.arg("lock").args(args).args(["--", "sh", "-c", script]);
     command
         .env_remove("QUORATE_MODE")
@@ -108,7 +107,7 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     assert_eq!(code(&[port], &["x"], "exit 7").0, 7);
     assert_eq!(lock(&[port], &["x"], "kill -9 $$").status().unwrap().signal(), Some(9));
     // The command gets its fencing token, and the owner contains the host name and process id.
-    let script = format!("echo $QUORATE_FENCING_TOKEN; {QUORATE} whereis x --json");
+    let script = format!("echo $QUORATE_FENCING_TOKEN; {} whereis x --json", quorate_path());
     let (ok, _, printed) = code(&[port], &["x", "--meta", "{\"why\":\"backup\"}"], &script);
     assert_eq!(ok, 0);
     let (token, entry) = printed.split_once('\n').unwrap();
@@ -126,7 +125,7 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     let nowhere = [free_port()];
     let (not_done, why, _) = code(&nowhere, &["x", "--no-wait", "--timeout-ms", "500"], "exit 0");
     assert_eq!((not_done, why.starts_with("quorate: ")), (3, true), "{why}");
-    let missing = Command::new(QUORATE)
+    let missing = Command::new(quorate_path())
         .args([
             "lock",
             "x",
@@ -138,9 +137,12 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
         .output()
         .unwrap();
     assert_eq!(missing.status.code(), Some(127), "{}", stderr(&missing));
-    assert_eq!(Command::new(QUORATE).args(["lock", "x"]).output().unwrap().status.code(), Some(64));
     assert_eq!(
-        Command::new(QUORATE)
+        Command::new(quorate_path()).args(["lock", "x"]).output().unwrap().status.code(),
+        Some(64)
+    );
+    assert_eq!(
+        Command::new(quorate_path())
             .args(["lock", "x", "--ttl", "1ms", "--", "true"])
             .output()
             .unwrap()

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::nodes::{Nodes, quorate_path, stderr};
 use test_support::{temporary, until};
 
 use super::bad_day::{Job, LogPipe, Network};
 use super::doc_examples::lacks;
 use super::lock::lock;
-use super::nodes::{Nodes, QUORATE, stderr};
 
 /// Starts workers that try to escape the guard in different ways. Each appends its name to `beats`,
 /// ignores SIGTERM, and exits when the test's directory is deleted.
@@ -143,7 +143,7 @@ fn killing_the_guard_kills_the_command_but_not_processes_started_before_lock() {
     let script = format!(r#"touch here; {bystander} & exec "$0" lock job -- sh -c "$1""#);
     let killer = "setsid sleep 30 & echo $! > worker; kill -9 $PPID; wait";
     let mut command = Command::new("sh");
-    command.args(["-c", &script, QUORATE, killer]).current_dir(&dir).stderr(Stdio::null());
+    command.args(["-c", &script, quorate_path(), killer]).current_dir(&dir).stderr(Stdio::null());
     command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", nodes.http_port(0)));
     assert_eq!(Job::start(&mut command).ended().code(), Some(3));
     assert!(rustix::process::test_kill_process(pid(dir.path(), "worker")).is_err());
@@ -222,7 +222,11 @@ fn process_1_reaps_orphans_and_gets_signals() {
     each(&cases, |port, flag, args| {
         let dir = temporary();
         let mut command = Command::new("unshare");
-        command.args(unshare).args([flag, QUORATE]).args(*args).args(["--", "sh", "-c", script]);
+        command
+            .args(unshare)
+            .args([flag, quorate_path()])
+            .args(*args)
+            .args(["--", "sh", "-c", script]);
         command
             .env("QUORATE_ENDPOINTS", format!("127.0.0.1:{port}"))
             .current_dir(&dir)
@@ -264,7 +268,7 @@ fn descendants_that_proc_hides_get_sigterm_and_are_killed() {
     let dir = tempfile::tempdir_in("/tmp").unwrap();
     let mut command = Command::new("unshare");
     command
-        .args(["--mount", "sh", "-ec", &setup, QUORATE, script])
+        .args(["--mount", "sh", "-ec", &setup, quorate_path(), script])
         .env("WORKER", worker)
         .current_dir(&dir);
     command.env("QUORATE_ENDPOINTS", format!("127.0.0.1:{}", nodes.http_port(0)));

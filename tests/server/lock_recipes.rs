@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use test_support::nodes::{Nodes, quorate_path};
 use test_support::{root, temporary, until};
 
 use super::bad_day::{Job, Network};
-use super::nodes::{Nodes, QUORATE};
 
 /// Returns the block of a page that contains a text.
 pub fn block(page: &str, text: &str) -> String {
@@ -24,7 +24,7 @@ fn install(file: &Path, script: &str) {
 
 /// Runs a script on one simulated machine, with `dir` first on its path.
 pub fn machine(dir: &Path, port: u16, name: &str, script: &str) -> Job {
-    let programs = Path::new(QUORATE).parent().unwrap().display();
+    let programs = Path::new(quorate_path()).parent().unwrap().display();
     let mut command = Command::new("sh");
     command.args(["-c", script]).current_dir(dir).env("MACHINE", name).env_remove("QUORATE_MODE");
     command.env("PATH", format!("{}:{programs}:{}", dir.display(), std::env::var("PATH").unwrap()));

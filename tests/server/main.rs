@@ -57,7 +57,6 @@ mod messages;
 mod metrics;
 #[cfg(target_os = "linux")]
 mod mounts;
-mod nodes;
 mod old_copies;
 // The recorder knows the system calls of this architecture.
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]

@@ -3,10 +3,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
 use test_support::until;
 use tokio::time::Instant;
-
-use super::nodes::{Nodes, free_port, http, quorate, stderr};
 
 /// Returns the roles of all nodes, as one node sees them.
 fn roles(nodes: &Nodes, at: usize) -> Vec<(u64, String, String)> {

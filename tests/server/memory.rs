@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::nodes::{Nodes, http, quorate, stderr};
+use test_support::nodes::{Nodes, http, quorate, stderr};
 
 /// Returns a line of a process's status, in MiB.
 pub fn mebibytes(pid: u32, field: &str) -> u64 {

@@ -5,10 +5,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
 use test_support::until;
 
 use super::cli::{expect, run, stdout};
-use super::nodes::{Nodes, QUORATE, free_port, stderr};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -20,7 +20,7 @@ struct Reader {
 
 impl Reader {
     fn start(endpoints: &str, args: &[&str]) -> Self {
-        let mut child = Command::new(QUORATE)
+        let mut child = Command::new(quorate_path())
             .arg("inbox")
             .args(args)
             .args(["--endpoints", endpoints])

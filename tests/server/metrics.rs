@@ -9,9 +9,8 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use test_support::nodes::{Nodes, free_port, http};
 use test_support::{skipped, temporary};
-
-use super::nodes::{Nodes, free_port, http};
 
 const SOON: Duration = Duration::from_secs(60);
 const CUT: &str = r#"{"peers":{"2":{"incoming":{"drop":true},"outgoing":{"drop":true}}}}"#;

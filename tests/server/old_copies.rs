@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
+use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
 use test_support::until;
-
-use super::nodes::{Nodes, free_port, http, quorate, stderr};
 
 const OLDER_COPY: &str = "runs on an older copy of its data directory";
 

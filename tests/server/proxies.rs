@@ -7,10 +7,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use test_support::nodes::{Nodes, free_port, http, quorate_path};
 use test_support::{root, skipped, temporary, until};
 
 use super::cli::expect;
-use super::nodes::{Nodes, QUORATE, free_port, http};
 
 /// A process that ends with the test.
 struct Process(Child);
@@ -56,7 +56,7 @@ fn nginx(dir: &Path, port: u16, directives: &str) -> Option<Process> {
 fn check_streams(dir: &Path, port: u16) {
     let start = |args: &[&str]| {
         let output = dir.join(args[0]);
-        let mut command = Command::new(QUORATE);
+        let mut command = Command::new(quorate_path());
         command
             .args(args)
             .env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{port}"))

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::nodes::{Nodes, free_port, http, quorate, stderr};
+use test_support::nodes::{Nodes, free_port, http, quorate, stderr};
 
 fn releases() -> Vec<PathBuf> {
     let golden = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden")).unwrap();

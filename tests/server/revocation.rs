@@ -9,10 +9,9 @@ use std::time::Duration;
 use quorate_client::{Client, PermitLoss, Semaphore};
 use quorate_server::{Rights, create_credential};
 use serde_json::json;
+use test_support::nodes::Nodes;
 use test_support::stream::Stream;
 use test_support::{raw, temporary, until};
-
-use super::nodes::Nodes;
 
 /// An access token as an `Authorization` header value, and its line for the credentials file.
 struct Credential {

@@ -9,18 +9,18 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
 use test_support::{temporary, until};
 
 use super::cli;
 use super::health_endpoint::HealthEndpoint;
-use super::nodes::{Nodes, QUORATE, free_port, stderr};
 
 /// `quorate run` in the group `web`, killed with the test.
 struct Run(Child);
 
 impl Run {
     fn start(port: u16, args: &[&str], script: &str) -> Self {
-        let mut command = Command::new(QUORATE);
+        let mut command = Command::new(quorate_path());
         command
             .args(["run", "--group", "web", "--member", "10.0.0.5:80"])
             .args(args)
@@ -182,8 +182,9 @@ fn a_program_leaves_its_group_before_it_gets_sigterm() {
     let port = nodes.http_port(0);
     // On SIGTERM, the program lists its group at another node.
     let script = format!(
-        "trap '{QUORATE} members web --endpoints http://127.0.0.1:{}; exit 5' TERM; trap 'echo \
+        "trap '{} members web --endpoints http://127.0.0.1:{}; exit 5' TERM; trap 'echo \
          reloaded' HUP; while :; do sleep 0.02; done",
+        quorate_path(),
         nodes.http_port(1)
     );
     let run = Run::start(port, &["--meta", r#"{"rack":"b2"}"#, "--drain", "700ms"], &script);
@@ -207,7 +208,7 @@ fn a_program_leaves_its_group_before_it_gets_sigterm() {
     let run = Run::start(port, &[], "sleep 0.5; exit 7");
     assert_eq!(run.ended().0, 7);
     assert!(!is_member(port));
-    let run = Command::new(QUORATE)
+    let run = Command::new(quorate_path())
         .args(["run", "--group", "g", "--member", "a:1", "--", "/no/such"])
         .output()
         .unwrap();
@@ -215,7 +216,7 @@ fn a_program_leaves_its_group_before_it_gets_sigterm() {
     for wrong in ["here", "localhost:80/health", "ftp://localhost/", "tcp://localhost"] {
         let args = ["run", "--group", "g", "--member", "a:1", "--check", wrong, "--", "true"];
         assert_eq!(
-            Command::new(QUORATE).args(args).output().unwrap().status.code(),
+            Command::new(quorate_path()).args(args).output().unwrap().status.code(),
             Some(64),
             "{wrong}"
         );

@@ -5,9 +5,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use test_support::certificates::Authority;
+use test_support::nodes::{free_port, quorate, quorate_path, stderr};
 use test_support::{temporary, until};
-
-use super::nodes::{QUORATE, free_port, quorate, stderr};
 
 /// A node with TLS and credentials. It is killed when the test ends.
 struct SecuredNode {
@@ -67,7 +66,7 @@ impl SecuredCluster {
         let peer = format!("127.0.0.1:{}", free_port());
         let name = format!("node-{id}");
         let log = fs::File::create(self.dir.path().join(format!("log-{id}"))).unwrap();
-        let child = Command::new(QUORATE)
+        let child = Command::new(quorate_path())
             .args([
                 "serve",
                 "--exit-with-stdin",

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use test_support::certificates::{Authority, Files};
+use test_support::nodes::{Nodes, free_port, http, quorate, quorate_path, stderr};
 use test_support::temporary;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -16,8 +17,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
-
-use super::nodes::{Nodes, QUORATE, free_port, http, quorate, stderr};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -32,7 +31,7 @@ impl SingleNode {
     pub fn start(dir: tempfile::TempDir, flags: &[&str]) -> Self {
         let port = free_port();
         let log = fs::File::create(dir.path().join("log")).unwrap();
-        let child = Command::new(QUORATE)
+        let child = Command::new(quorate_path())
             .args(["serve", "--exit-with-stdin", "--http", &format!("127.0.0.1:{port}")])
             .args(["--peer", &format!("127.0.0.1:{}", free_port())])
             .arg("--data")
@@ -257,7 +256,7 @@ async fn a_credential_is_valid_until_it_is_removed_and_no_secret_is_logged() {
 /// Starts a node, and stops it after its startup line, by which time it has read all its files.
 fn start_and_stop(flags: &[&str]) -> Output {
     let dir = temporary();
-    let mut serve = Command::new(QUORATE);
+    let mut serve = Command::new(quorate_path());
     serve.args(["serve", "--exit-with-stdin", "--data"]).arg(dir.path()).args(flags);
     // The node may or may not log its election before it stops.
     serve.env("RUST_LOG", "off");

@@ -4,15 +4,14 @@ use std::fs;
 use std::io::Read;
 use std::process::{Command, Stdio};
 
+use test_support::nodes::{Nodes, free_port, http, listing, quorate, quorate_path, stderr};
 use test_support::temporary;
-
-use super::nodes::{Nodes, QUORATE, free_port, http, listing, quorate, stderr};
 
 /// Runs `serve` with these flags until it fails, and returns its exit code and error message.
 fn rejected(args: &[&str]) -> (i32, String) {
     let ports =
         [free_port().to_string(), free_port().to_string()].map(|port| format!("127.0.0.1:{port}"));
-    let mut command = Command::new(QUORATE);
+    let mut command = Command::new(quorate_path());
     command.arg("serve").args(args);
     for (flag, addr) in ["--http", "--peer"].into_iter().zip(&ports) {
         if !args.contains(&flag) {

@@ -1,10 +1,10 @@
 //! A node keeps working, and can exit, even if its output is not being read.
 
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::nodes::{Nodes, free_port, http};
 use test_support::until;
 
 use super::bad_day::{Job, LogPipe};
-use super::nodes::{Nodes, free_port, http};
 
 fn unstarted(count: usize) -> Nodes {
     Nodes::unstarted("127.0.0.1", (0..count).map(|_| (free_port(), free_port())).collect(), &[])

@@ -7,9 +7,8 @@ use std::process::Command;
 use futures_util::future::join_all;
 use quorate_server::{Rights, create_credential};
 use serde_json::{Value, json};
+use test_support::nodes::{Nodes, quorate_path, stderr};
 use test_support::{raw, temporary, until};
-
-use super::nodes::{Nodes, QUORATE, stderr};
 
 /// The access token of a credential at one server.
 struct Tenant {
@@ -81,7 +80,7 @@ impl Tenant {
 
     /// Runs a command of the program, and returns its output or its error.
     fn run(&self, command: &str) -> Result<String, String> {
-        let mut program = Command::new(QUORATE);
+        let mut program = Command::new(quorate_path());
         program.args(command.split(' ')).env("QUORATE_CREDENTIAL", &self.token);
         let output = program
             .env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{}", self.port))

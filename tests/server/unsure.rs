@@ -3,12 +3,12 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use test_support::nodes::{Nodes, http};
 use test_support::stream::Stream;
 use test_support::until;
 use tokio::time::timeout;
 
 use super::cli::run;
-use super::nodes::{Nodes, http};
 
 const SOON: Duration = Duration::from_secs(60);
 const TARGETS: &str = "/v1/ap/groups/web/http_sd";

@@ -4,12 +4,12 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::nodes::{Nodes, http, stderr};
 use test_support::until;
 
 use super::bad_day::Network;
 use super::cli;
 use super::ended_entries::Holding;
-use super::nodes::{Nodes, http, stderr};
 
 const RUN: [&str; 7] = ["run", "--group", "web", "--member", "run:1", "--drain", "0s"];
 const SLEEP: [&str; 3] = ["--", "sleep", "1000"];

@@ -8,12 +8,14 @@ pub mod certificates;
 #[path = "../../src/check/tests/generated_histories.rs"]
 pub mod generated_histories;
 pub mod inbox;
+pub mod nodes;
 pub mod own_process;
 pub mod porcupine;
 pub mod raw;
 pub mod stream;
 
 use std::io::Write;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -23,12 +25,16 @@ pub use test_kit::{allocations, golden, root, text, variants, view};
 const SOON: Duration = Duration::from_secs(40);
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// Returns an empty directory in Cargo's target directory, because `/tmp` is often not a real disk.
-pub fn temporary() -> TempDir {
+/// Returns the directory into which Cargo has built this test or benchmark: `TARGET/PROFILE`.
+fn profile_directory() -> PathBuf {
     // A test or benchmark is TARGET/PROFILE/deps/NAME.
     let program = std::env::current_exe().expect("a test knows its own path");
-    let parent =
-        program.ancestors().nth(3).expect("a test lies in the target directory").join("tmp");
+    program.ancestors().nth(2).expect("a test lies in the target directory").to_owned()
+}
+
+/// Returns an empty directory in Cargo's target directory, because `/tmp` is often not a real disk.
+pub fn temporary() -> TempDir {
+    let parent = profile_directory().with_file_name("tmp");
     std::fs::create_dir_all(&parent)
         .and_then(|()| tempfile::tempdir_in(&parent))
         .expect("a temporary directory")

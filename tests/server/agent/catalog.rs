@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use serde_json::json;
+use test_support::nodes::Nodes;
 
 use super::relay::{Relay, RelayFault};
 use super::support::{
     Agent, RESPONSE_TIMEOUT, at_server, index, join, leave, member_ids, node_and_agent,
 };
-use crate::nodes::Nodes;
 
 #[test]
 fn the_catalog_lists_members_as_instances_that_pass_their_check() {

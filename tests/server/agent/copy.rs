@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
+use test_support::nodes::{Nodes, http};
 use test_support::until;
 
 use super::support::{
     Agent, Credential, GuardedNode, MODES, assert_error, join, leave, node_and_agent,
 };
-use crate::nodes::{Nodes, http};
 
 const WEB: [&str; 3] = ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.3:80"];
 

@@ -6,10 +6,10 @@ use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
 use hickory_proto::rr::RecordType::{A, AAAA, ANY, AXFR, MX, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{DNSClass, RData};
 use serde_json::{Value, json};
+use test_support::nodes::Nodes;
 use test_support::until;
 
 use super::support::{Agent, at_server, data, index, join, leave, node_and_agent, query};
-use crate::nodes::Nodes;
 
 fn with_edns(mut query: Message, payload: u16, version: u8) -> Message {
     query.edns.insert(Edns::new()).set_max_payload(payload).set_version(version);

@@ -6,11 +6,11 @@ use std::net::{SocketAddr, TcpStream};
 use hickory_proto::rr::RecordType;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::json;
+use test_support::nodes::Nodes;
 use test_support::{skipped, until};
 
 use super::support::{Agent, RESPONSE_TIMEOUT, apply_all, command, index, join, put_keys, query};
 use crate::memory::mebibytes;
-use crate::nodes::Nodes;
 
 /// The smallest budget, without the part that is reserved for the program itself.
 const GROWTH_MEBIBYTES_MAX: u64 = 64 - 24;

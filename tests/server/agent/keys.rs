@@ -6,13 +6,13 @@ use data_encoding::BASE64;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use test_support::certificates::Authority;
+use test_support::nodes::Nodes;
 use test_support::temporary;
 
 use super::relay::{Relay, RelayFault};
 use super::support::{
     Agent, Credential, GuardedNode, MODES, assert_error, at_server, index, node_and_agent,
 };
-use crate::nodes::Nodes;
 use crate::security::SingleNode;
 
 /// The 5 s after which a blocking read fails, plus slack for a busy machine.

@@ -5,13 +5,13 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use test_support::nodes::Nodes;
 use test_support::until;
 
 use super::relay::Relay;
 use super::support::{
     Agent, Credential, GuardedNode, MODES, assert_error, at_server, command, index, put_keys,
 };
-use crate::nodes::Nodes;
 
 #[test]
 fn an_idle_blocking_query_transfers_no_value_while_other_keys_change() {

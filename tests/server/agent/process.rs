@@ -7,12 +7,12 @@ use std::process::Stdio;
 use hickory_proto::rr::RecordType;
 use rustix::process::Signal;
 use serde_json::Value;
+use test_support::nodes::{Nodes, free_port, quorate, stderr};
 use test_support::{temporary, until};
 
 use super::support::{Agent, assert_error, command, join, node_and_agent};
 use crate::cluster_id::cluster_id;
 use crate::dev::{Dev, free_ports};
-use crate::nodes::{Nodes, free_port, quorate, stderr};
 
 #[test]
 fn unsupported_requests_get_a_one_line_error_and_no_parameter_is_ignored() {

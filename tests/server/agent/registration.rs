@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use test_support::certificates::Authority;
+use test_support::nodes::{free_port, http};
 use test_support::{temporary, until};
 
 use super::support::{
     Agent, Credential, GuardedNode, MODES, assert_error, at_server, command, node_and_agent, web,
 };
 use crate::health_endpoint::HealthEndpoint;
-use crate::nodes::{free_port, http};
 use crate::security::SingleNode;
 
 const REGISTER: &str = "PUT /v1/agent/service/register";

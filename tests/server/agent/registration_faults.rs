@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
 use test_support::{root, temporary, until};
 
 use super::relay::{Relay, RelayFault};
@@ -16,7 +17,6 @@ use super::support::{
 };
 use crate::doc_examples::lacks;
 use crate::health_endpoint::HealthEndpoint;
-use crate::nodes::{Nodes, QUORATE, free_port, stderr};
 
 const REGISTER: &str = "PUT /v1/agent/service/register";
 
@@ -154,7 +154,7 @@ fn a_registration_is_synced_before_it_is_acknowledged() {
     // With -D the agent is the child of this test, and the tracer ends with it.
     strace.args(["-D", "-f", "-y", "-e", "trace=fsync,/rename,/write,sendto", "-o"]).arg(&trace);
     strace.args([
-        QUORATE,
+        quorate_path(),
         "agent",
         "--dns",
         "127.0.0.1:0",

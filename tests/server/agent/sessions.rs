@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use test_support::nodes::Nodes;
 use test_support::until;
 
 use super::support::{Agent, MODES, assert_error, at_server, node_and_agent};
-use crate::nodes::Nodes;
 
 #[track_caller]
 fn create(agent: &Agent, settings: &Value) -> String {

@@ -14,9 +14,8 @@ use quorate_server::{Rights, create_credential};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use test_support::nodes::{HttpResponse, Nodes, http, quorate_path};
 use test_support::{temporary, until};
-
-use crate::nodes::{HttpResponse, Nodes, QUORATE, http};
 
 /// The timeout for a response that a test expects.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +31,7 @@ pub struct Agent {
 
 /// Returns the command for an agent of the servers at these ports.
 pub fn command(ports: &[u16], flags: &[&str]) -> Command {
-    let mut command = Command::new(QUORATE);
+    let mut command = Command::new(quorate_path());
     command.arg("agent").args(flags).stdin(Stdio::null());
     command.env("QUORATE_DNS", "127.0.0.1:0").env("QUORATE_CONSUL", "127.0.0.1:0");
     if !ports.is_empty() {
@@ -433,7 +432,7 @@ impl GuardedNode {
     }
 
     pub fn join(&self, credential: &Credential, mode: &str, group: &str, member: &str) {
-        let mut command = Command::new(QUORATE);
+        let mut command = Command::new(quorate_path());
         command.args(["join", group, member, "--mode", mode, "--timeout-ms", "30000"]);
         command.env("QUORATE_ENDPOINTS", format!("http://127.0.0.1:{}", self.nodes.http_port(0)));
         let output = command.env("QUORATE_CREDENTIAL", &credential.token).output().unwrap();

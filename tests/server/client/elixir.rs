@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use test_support::browser::BROWSERS;
+use test_support::nodes::{free_port, quorate_path, stderr};
 use test_support::{root, skipped, temporary};
 
 use crate::dev::{Dev, free_ports};
-use crate::nodes::{QUORATE, free_port, stderr};
 
 /// Succeeds if a JSON library is available.
 const HAS_JSON: &str =
@@ -81,7 +81,7 @@ fn assert_partition_passes(partition: usize, epmd_port: &str) {
         // Erlang's idle schedulers spin and yield. On a busy machine the kernel then deschedules
         // them for hundreds of milliseconds, which would look like a late client.
         .env("ERL_FLAGS", "+sbwt none +sbwtdcpu none +sbwtdio none")
-        .env("QUORATE", QUORATE)
+        .env("QUORATE", quorate_path())
         .env("QUORATE_DEV_PORT", cluster.port.to_string())
         .stdin(Stdio::null())
         .output()

@@ -5,8 +5,7 @@ use std::time::Duration;
 use quorate_api::Mode;
 use quorate_client::{Error, InboxUpdate};
 use test_support::inbox::{SOON, client, next, next_received, text};
-
-use crate::nodes::Nodes;
+use test_support::nodes::Nodes;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_cross_nodes_and_an_inbox_outlives_its_node() {

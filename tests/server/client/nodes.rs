@@ -8,6 +8,7 @@ use quorate_client::{Call, Cause, Client, Error};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
 };
+use test_support::nodes::{Nodes, free_port};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -15,8 +16,6 @@ use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
-
-use crate::nodes::{Nodes, free_port};
 
 /// The request timeout, long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use test_support::certificates::Authority;
+use test_support::nodes::{Nodes, quorate_path, stderr};
 use test_support::temporary;
 
 use crate::doc_examples::lacks;
-use crate::nodes::{Nodes, QUORATE, stderr};
 use crate::security::{SingleNode, new_credential};
 
 /// The tests that start their own cluster. They mostly wait, so they run in parallel with the rest.
@@ -24,7 +24,7 @@ fn python(endpoints: &str) -> Option<Command> {
         .args(["-m", "unittest", "--verbose"])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python"))
         .env("QUORATE_ENDPOINTS", endpoints)
-        .env("QUORATE_PROGRAM", QUORATE)
+        .env("QUORATE_PROGRAM", quorate_path())
         // Write nothing into the source tree.
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .stdin(Stdio::null());

@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use test_support::nodes::{Nodes, http};
 use test_support::until;
 
 use self::services::{Program, Service};
 use super::bad_day::Network;
 use super::doc_examples::lacks;
-use super::nodes::{Nodes, http};
 
 const SERVERS: usize = 5;
 const SERVICES: usize = 20;

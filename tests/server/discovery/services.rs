@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use test_support::nodes::quorate_path;
 use test_support::root;
 
 use crate::bad_day::Job;
 use crate::client::elixir;
-use crate::nodes::QUORATE;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
@@ -40,7 +40,7 @@ impl Service {
     ) -> Self {
         let mut command = match program {
             Program::Run => {
-                let mut command = Command::new(QUORATE);
+                let mut command = Command::new(quorate_path());
                 command.args([
                     "run",
                     "--group",
@@ -51,7 +51,7 @@ impl Service {
                     &format!("{ttl:?}"),
                     "--",
                 ]);
-                command.args([QUORATE, "watch", "--group", "web", "--initial"]);
+                command.args([quorate_path(), "watch", "--group", "web", "--initial"]);
                 command
             }
             Program::Python => {

@@ -8,11 +8,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_client::{Client, Election, Semaphore, Shard, Shards, Token};
+use test_support::nodes::quorate_path;
 use test_support::root;
 
 use crate::bad_day::{Job, LogPipe, Network};
 use crate::client::elixir;
-use crate::nodes::QUORATE;
 
 pub const TTL: Duration = Duration::from_secs(4);
 /// The test that acts as the Rust candidate when the candidate environment variables are set.
@@ -90,7 +90,7 @@ fn command(program: Program, runs_recipe: bool, dir: &Path) -> Command {
     let script = if runs_recipe { "recipes" } else { "candidate" };
     match program {
         Program::Lock if runs_recipe => with(
-            Path::new(QUORATE),
+            Path::new(quorate_path()),
             &[
                 "lock",
                 "slots",
@@ -105,7 +105,7 @@ fn command(program: Program, runs_recipe: bool, dir: &Path) -> Command {
             ],
         ),
         Program::Lock => with(
-            Path::new(QUORATE),
+            Path::new(quorate_path()),
             &["lock", "job", "--ttl", &format!("{TTL:?}"), "--", "sh", "-c", WORKER],
         ),
         Program::Rust => {

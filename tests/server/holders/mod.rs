@@ -19,13 +19,13 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::nodes::{Nodes, free_port, http};
 use test_support::until;
 
 use self::candidates::{Candidate, Program, TTL};
 use self::judge::{Allowance, judge, parse};
 use super::bad_day::LogPipe;
 use super::doc_examples::lacks;
-use super::nodes::{Nodes, free_port, http};
 
 const PROGRAMS: [Program; 4] = [Program::Lock, Program::Rust, Program::Python, Program::Elixir];
 const SERVERS: usize = 3;

@@ -3,9 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use test_support::nodes::Nodes;
 use test_support::skipped;
-
-use crate::nodes::Nodes;
 
 const LIMIT: &str = "268435456";
 
@@ -18,8 +17,9 @@ pub struct ConfinedNodes {
 impl ConfinedNodes {
     /// Starts the nodes. If cgroups cannot be created, the nodes get the same budget unenforced.
     pub fn start(flags: &[&str]) -> Self {
-        let ports =
-            (0..3).map(|_| (crate::nodes::free_port(), crate::nodes::free_port())).collect();
+        let ports = (0..3)
+            .map(|_| (test_support::nodes::free_port(), test_support::nodes::free_port()))
+            .collect();
         let nodes =
             Nodes::unstarted("127.0.0.1", ports, &[flags, &["--memory", "256MiB"]].concat());
         let mut confined = Self { nodes, groups: Vec::new() };

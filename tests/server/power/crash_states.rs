@@ -13,6 +13,7 @@ use std::process::Command;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
+use test_support::nodes::Nodes;
 
 use super::disk_model::{DiskModel, Survival};
 use super::recorder::{Coverage, Event, Recorder, SyncKind};
@@ -21,7 +22,6 @@ use super::{
     WITHOUT_REAL_SYNCS, assert_detects_damage, enter_own_mounts, keep_evidence, run, seeds,
     unstarted_nodes,
 };
-use crate::nodes::Nodes;
 
 /// The size of the node's disk, which is so small that the log is purged in every round.
 const DISK_SIZE: &str = "200M";

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use quorate_referee::internals::systems::{FileSystem, NodeDisk, missing_program};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
+use test_support::nodes::Nodes;
 use test_support::skipped;
 
 use super::recorder::{Coverage, Recorder, SyncKind, Trigger};
@@ -19,7 +20,6 @@ use super::{
     WITHOUT_REAL_SYNCS, assert_detects_damage, enter_own_mounts, keep_evidence, run, seeds,
     unstarted_nodes,
 };
-use crate::nodes::Nodes;
 
 /// Maximum bytes written in one round. The power then fails even if no matching sync was reached.
 const ROUND_BYTES_MAX: usize = 64 << 20;

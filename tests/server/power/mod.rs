@@ -24,12 +24,12 @@ mod workload;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use test_support::nodes::{Nodes, free_port, quorate_path};
 use test_support::temporary;
 
 use self::recorder::{Event, Recorder};
 use self::workload::Workload;
 use super::mounts::{enter_own_mounts, run};
-use super::nodes::{Nodes, QUORATE, free_port};
 
 /// The flags of a node in which sled's `sync_file_range` is not replaced, as in release 0.2.0.
 const WITHOUT_REAL_SYNCS: &[&str] = &["--flaw", "range-syncs"];
@@ -39,7 +39,7 @@ const EVIDENCE_IS_IN: &str = "the files are in ";
 
 /// Returns the program under test.
 fn program() -> PathBuf {
-    std::env::var_os("QUORATE_PROGRAM").unwrap_or(QUORATE.into()).into()
+    std::env::var_os("QUORATE_PROGRAM").unwrap_or(quorate_path().into()).into()
 }
 
 /// Returns nodes of the program under test that are not started yet.
@@ -140,6 +140,6 @@ fn check_syncs(program: &Path, flags: &[&str]) -> Result<(), String> {
 #[test]
 fn sled_makes_its_writes_and_its_index_durable_before_it_continues() {
     assert_syncs_are_real(&program());
-    let failure = check_syncs(Path::new(QUORATE), WITHOUT_REAL_SYNCS).unwrap_err();
+    let failure = check_syncs(Path::new(quorate_path()), WITHOUT_REAL_SYNCS).unwrap_err();
     assert!(failure.contains("but only"), "{failure}");
 }

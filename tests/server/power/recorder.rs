@@ -18,8 +18,7 @@ use libc::{
     SYS_openat, SYS_pwrite64, SYS_rename, SYS_renameat, SYS_sendfile, SYS_unlink, SYS_write,
 };
 use quorate_referee::internals::systems::{ChildSpawner, Syscall, SyscallDecision, intercept};
-
-use crate::nodes::Nodes;
+use test_support::nodes::Nodes;
 
 /// The recorded system calls. The crash-state test fails if a node changes a file in any other way.
 const RECORDED: [i64; 10] = [

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
-
-use crate::nodes::{Nodes, http};
+use test_support::nodes::{Nodes, http};
 
 /// The table sizes that a seed selects from: the number of names, and the metadata bytes per name.
 const TABLES: [(u64, usize); 4] = [(3_000, 1_000), (1_500, 4_000), (8_000, 200), (300, 12_000)];

@@ -6,16 +6,22 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use test_support::{temporary, until};
 
-/// The program under test.
-pub const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
+use crate::{profile_directory, temporary, until};
+
 const SOON: Duration = Duration::from_secs(20);
+
+/// Returns the path of the program under test, which Cargo builds before it runs an integration
+/// test of the package `quorate`.
+pub fn quorate_path() -> &'static str {
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| profile_directory().join("quorate"));
+    PATH.to_str().expect("the path of the target directory is UTF-8")
+}
 
 /// Returns a port that was just free, and that no other test was given.
 pub fn free_port() -> u16 {
@@ -30,7 +36,7 @@ pub fn free_port() -> u16 {
 
 /// Runs the program until it exits.
 pub fn quorate(args: &[&str]) -> Output {
-    Command::new(QUORATE).args(args).stdin(Stdio::null()).output().unwrap()
+    Command::new(quorate_path()).args(args).stdin(Stdio::null()).output().unwrap()
 }
 
 /// Returns a command's standard error.
@@ -124,7 +130,7 @@ impl Nodes {
         let count = ports.len();
         let extra = extra.iter().map(|flag| (*flag).to_owned()).collect();
         Self {
-            program: QUORATE.into(),
+            program: quorate_path().into(),
             dir: temporary(),
             ports,
             children: (0..count).map(|_| None).collect(),
