@@ -7,9 +7,9 @@
 macro_rules! injected {
     ($flaws:expr, $flaw:ident) => {{
         let _flaws: $crate::flaws::FlawSet = $flaws;
-        #[cfg(feature = "flaws")]
+        #[cfg(any(test, feature = "flaws"))]
         let is_injected = _flaws.contains($crate::flaws::Flaw::$flaw);
-        #[cfg(not(feature = "flaws"))]
+        #[cfg(not(any(test, feature = "flaws")))]
         let is_injected = false;
         is_injected
     }};
@@ -18,16 +18,16 @@ pub(crate) use injected;
 
 /// The bugs that are injected into one node. Without the feature, this type is zero-sized.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct FlawSet(#[cfg(feature = "flaws")] u64);
+pub struct FlawSet(#[cfg(any(test, feature = "flaws"))] u64);
 
-#[cfg(feature = "flaws")]
+#[cfg(any(test, feature = "flaws"))]
 impl FlawSet {
     pub fn contains(self, flaw: Flaw) -> bool {
         self.0 & (1 << flaw as u32) != 0
     }
 }
 
-#[cfg(feature = "flaws")]
+#[cfg(any(test, feature = "flaws"))]
 impl FromIterator<Flaw> for FlawSet {
     fn from_iter<I: IntoIterator<Item = Flaw>>(flaws: I) -> Self {
         Self(flaws.into_iter().fold(0, |bits, flaw| bits | (1 << flaw as u32)))
@@ -35,7 +35,7 @@ impl FromIterator<Flaw> for FlawSet {
 }
 
 /// A value of `serve --flaw`.
-#[cfg(feature = "flaws")]
+#[cfg(any(test, feature = "flaws"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Flaw {
     /// `cp` serves linearizable reads from the node's local state, which may be stale.

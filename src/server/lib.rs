@@ -51,8 +51,6 @@ mod world;
 
 #[cfg(test)]
 mod tests;
-#[cfg(all(test, not(feature = "flaws")))]
-compile_error!("these tests inject bugs: run `cargo test -p quorate-server --features flaws`");
 
 // The simulation shares `tests/clusters/` with the unit tests, so those files name this crate.
 #[cfg(test)]
@@ -80,7 +78,7 @@ pub mod identity {
 
 /// For the simulation, and for the few tests that need the real program or the referee. A test that
 /// needs any other private part belongs in this crate.
-#[cfg(feature = "flaws")]
+#[cfg(any(test, feature = "flaws"))]
 #[doc(hidden)]
 pub mod internals {
     pub use crate::budget::Budget;
@@ -91,14 +89,12 @@ pub mod internals {
         WatchFailure, WatchStream,
     };
 
-    #[cfg(feature = "flaws")]
     pub mod flaws {
         pub use crate::flaws::Flaw;
         pub use crate::node::flaws::registry::FlawedRegistry;
     }
 
     pub mod gossip {
-        pub use crate::gossip::GossipFlaws;
         pub use crate::gossip::{GossipConfig, GossipNode, start};
     }
 
@@ -127,18 +123,21 @@ pub mod internals {
     pub mod raft {
         pub use crate::net::identity::PROTOCOL_VERSION;
         pub use crate::raft::backlog::BACKLOG_BYTES_MAX;
+        pub use crate::raft::election::driver::campaign;
         pub use crate::raft::forward::{ForwardRequest, Forwarder};
         pub use crate::raft::leadership::Contacts;
         pub use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
         pub use crate::raft::log::store::{CloseSignal, LogLimits, LogStore};
         pub use crate::raft::message::{RaftRequest, RaftResponse, SmallRequest};
-        pub use crate::raft::node::RaftInsight;
-        pub use crate::raft::snapshot::SnapshotStore;
+        pub use crate::raft::node::{RaftInsight, openraft_config};
+        pub use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
         pub use crate::raft::snapshot_format::SNAPSHOT_VERSION;
-        pub use crate::raft::state_machine::StateMachine;
+        pub use crate::raft::state_machine::{Raft, StateMachine};
         pub use crate::raft::step::Step;
         pub use crate::raft::table::Table;
-        pub use crate::raft::types::{ClusterMember, LogEntry, LogId, Proposal, Vote};
+        pub use crate::raft::types::{
+            ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,
+        };
         pub use crate::raft::{RaftConfig, RaftNode, RaftRegistry, RaftStartError, Timing, start};
 
         pub mod backup {
@@ -158,4 +157,4 @@ pub mod internals {
 }
 
 /// True in test builds, which can inject bugs and support a made-up next protocol version.
-const FLAWS: bool = cfg!(feature = "flaws");
+const FLAWS: bool = cfg!(any(test, feature = "flaws"));

@@ -126,7 +126,7 @@ pub trait WatchStream: Send {
     async fn next_item(&mut self) -> Option<WatchItem>;
 
     /// Returns the next message without its encoding.
-    #[cfg(feature = "flaws")]
+    #[cfg(any(test, feature = "flaws"))]
     async fn next(&mut self) -> Option<WatchMessage> {
         self.next_item().await.map(WatchItem::into_message)
     }

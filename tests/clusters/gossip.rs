@@ -11,7 +11,7 @@ use quorate_api::{
     Refusal, Reply, Token,
 };
 use quorate_server::World;
-use quorate_server::internals::gossip::{self, GossipConfig, GossipFlaws, GossipNode};
+use quorate_server::internals::gossip::{self, GossipConfig, GossipNode};
 use quorate_server::internals::net::{Direction, InjectedFault, Links};
 use quorate_server::internals::world::Clock;
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
@@ -34,7 +34,7 @@ pub struct Cluster {
     addrs: BTreeMap<NodeId, String>,
     /// A simulated disk uses only the path of this directory.
     pub directory: tempfile::TempDir,
-    flaws: GossipFlaws,
+    tune: fn(&mut GossipConfig),
     incarnations: u64,
     world: World,
     pub clock: Arc<JumpingClock>,
@@ -58,11 +58,16 @@ impl Clock for JumpingClock {
 }
 
 impl Cluster {
-    pub async fn start(nodes: u64, flaws: GossipFlaws) -> Self {
-        Self::start_in(test_world(), nodes, flaws).await
+    pub async fn start(nodes: u64) -> Self {
+        Self::start_in(test_world(), nodes).await
     }
 
-    pub async fn start_in(mut world: World, nodes: u64, flaws: GossipFlaws) -> Self {
+    pub async fn start_in(world: World, nodes: u64) -> Self {
+        Self::start_tuned(world, nodes, |_| {}).await
+    }
+
+    /// Starts a cluster in which `tune` adjusts the settings of each node.
+    pub async fn start_tuned(mut world: World, nodes: u64, tune: fn(&mut GossipConfig)) -> Self {
         let clock = Arc::new(JumpingClock {
             machine: world.clock,
             ahead_ms: 0.into(),
@@ -82,7 +87,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             addrs,
             directory,
-            flaws,
+            tune,
             incarnations: nodes * 1000,
             world,
             clock,
@@ -113,10 +118,10 @@ impl Cluster {
         let node = links.identity().node;
         let data = self.directory.path().join(node.to_string());
         let mut config = GossipConfig::new(node, self.addrs.clone(), data);
-        config.flaws = self.flaws;
         config.world = self.world.clone();
         config.watch_history = WATCH_HISTORY;
         config.watch_progress = Duration::from_millis(300);
+        (self.tune)(&mut config);
         let gossip = gossip::start(config, links.clone()).await.unwrap();
         self.nodes.insert(node, Node { gossip, links });
     }

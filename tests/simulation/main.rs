@@ -13,6 +13,7 @@
 //! - [`recipes`]: the client's semaphore, shards and configuration under random faults
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
 //! - [`clusters`]: nodes of one mode, whose registries some of those tests call directly
+//! - [`openraft_assumptions`]: the undocumented behaviour that our elections rely on
 //! - [`flaws`]: injected bugs, which these checks must detect
 
 mod candidates;
@@ -25,6 +26,7 @@ mod full_registry;
 mod lifecycle;
 mod machines;
 mod metas;
+mod openraft_assumptions;
 mod outages;
 mod recipes;
 mod run;

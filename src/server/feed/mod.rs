@@ -197,7 +197,11 @@ impl<E> Feed<E> {
 
     /// Appends events. Readers see them after [`publish`](Self::publish).
     pub fn append(&self, events: impl IntoIterator<Item = E>) {
-        let appended_at = Instant::now();
+        self.append_at(events, Instant::now());
+    }
+
+    /// Appends events with the time from which their readers' lag is measured.
+    pub fn append_at(&self, events: impl IntoIterator<Item = E>, appended_at: Instant) {
         let mut ring = self.ring();
         for event in events {
             let weight = (ring.weigh)(&event);

@@ -137,7 +137,11 @@ impl Reader {
 
     /// Returns events as [`read`](Self::read) does, unless the watcher has fallen too far behind
     /// (protocol M4).
-    pub fn follow(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, FollowError> {
+    pub fn follow(
+        &mut self,
+        max: usize,
+        now: Instant,
+    ) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, FollowError> {
         let events = match self.read(max) {
             Ok(events) => events,
             Err(Gone { replaced: false, .. }) if self.least_lag.is_none() => {
@@ -149,7 +153,6 @@ impl Reader {
             return Ok(events);
         }
 
-        let now = Instant::now();
         let lag = events.first().map_or(Duration::ZERO, |oldest| now - oldest.appended_at);
         let least_lag = self.least_lag.map_or(lag, |least| least.min(lag));
         self.least_lag = Some(least_lag);
@@ -215,6 +218,12 @@ impl Reader {
             Arc::new(EncodedMessage { message, bytes })
         });
         Some(WatchItem::Shared(encoded.clone()))
+    }
+
+    /// Returns the time before which the reader is not woken again.
+    #[cfg(test)]
+    pub fn pause_ends(&self) -> Instant {
+        self.pause_ends
     }
 
     /// Waits until there may be a new event. This method is cancel-safe.

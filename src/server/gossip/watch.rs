@@ -159,7 +159,7 @@ impl GossipWatch {
     /// Reads the next events. Returns whether there were none.
     fn follow(&mut self) -> bool {
         let first = self.events.next();
-        let events = match self.events.follow(READ_LEN_MAX) {
+        let events = match self.events.follow(READ_LEN_MAX, Instant::now()) {
             Ok(events) => events,
             Err(FollowError::Resync) => {
                 self.events.seek_to_end();

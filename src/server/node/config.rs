@@ -170,7 +170,7 @@ pub struct ServeArgs {
     #[arg(long, hide = true)]
     pub exit_with_stdin: bool,
     /// Inject a bug
-    #[cfg(feature = "flaws")]
+    #[cfg(any(test, feature = "flaws"))]
     #[arg(long, hide = true)]
     pub flaw: Vec<crate::flaws::Flaw>,
     /// Also support the next protocol version (only in test builds)
@@ -249,7 +249,7 @@ pub struct Config {
     /// The address at which `quorate dev` kills and starts this node.
     pub control: Option<SocketAddr>,
     pub exit_with_stdin: bool,
-    #[cfg(feature = "flaws")]
+    #[cfg(any(test, feature = "flaws"))]
     pub flaws: Vec<crate::flaws::Flaw>,
     /// Tiny thresholds in place of the usual ones. No flag sets them.
     #[doc(hidden)]
@@ -261,9 +261,9 @@ pub struct Config {
 
 impl Config {
     pub(super) fn flaw_set(&self) -> FlawSet {
-        #[cfg(feature = "flaws")]
+        #[cfg(any(test, feature = "flaws"))]
         return self.flaws.iter().copied().collect();
-        #[cfg(not(feature = "flaws"))]
+        #[cfg(not(any(test, feature = "flaws")))]
         FlawSet::default()
     }
 
@@ -373,7 +373,7 @@ impl TryFrom<ServeArgs> for Config {
             faults_enabled: args.enable_faults,
             control: args.control,
             exit_with_stdin: args.exit_with_stdin,
-            #[cfg(feature = "flaws")]
+            #[cfg(any(test, feature = "flaws"))]
             flaws: args.flaw,
             thresholds: None,
             watch_history: usize::MAX,

@@ -27,7 +27,7 @@ mod cluster;
 pub mod config;
 mod cp_slot;
 pub mod flags;
-#[cfg(feature = "flaws")]
+#[cfg(any(test, feature = "flaws"))]
 pub mod flaws;
 pub mod identity;
 pub mod memory;

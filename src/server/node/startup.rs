@@ -76,7 +76,7 @@ impl RunningNode {
 }
 
 async fn start_node(config: Config, world: World) -> Result<RunningNode, NodeError> {
-    #[cfg(feature = "flaws")]
+    #[cfg(any(test, feature = "flaws"))]
     let world = super::flaws::wrap_world(&config, world);
     let mut node = StartingNode::open(Arc::new(config), world).await?;
     if node.store.current().node == NO_ID {
@@ -374,7 +374,7 @@ impl StartingNode {
             cluster: view.clone(),
             meter: self.meter.clone(),
         };
-        #[cfg(feature = "flaws")]
+        #[cfg(any(test, feature = "flaws"))]
         let backends =
             super::flaws::wrap_registries(&self.config.flaws, &self.world, &view.cp, backends);
 

@@ -63,7 +63,7 @@ pub mod watch;
 #[cfg(test)]
 mod tests;
 
-#[cfg(feature = "flaws")]
+#[cfg(any(test, feature = "flaws"))]
 pub use leadership::Timing;
 pub use log::durable::RaftStartError;
 pub use node::{RaftConfig, RaftNode};

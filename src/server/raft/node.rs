@@ -176,7 +176,7 @@ pub struct RaftNode {
     pub(super) slow_followers: Arc<SlowFollowers>,
 }
 
-pub(super) fn openraft_config(
+pub fn openraft_config(
     config: &RaftConfig,
     cluster_name: String,
 ) -> Result<Config, RaftStartError> {

@@ -101,7 +101,7 @@ impl RaftRegistry {
     }
 
     /// Returns a copy of the table, if this node believes that it leads.
-    #[cfg(feature = "flaws")]
+    #[cfg(any(test, feature = "flaws"))]
     pub(crate) fn table_if_leading(&self) -> Option<super::table::Table> {
         (self.leadership.leader() == KnownLeader::ThisNode).then(|| self.view.now().table.clone())
     }

@@ -216,7 +216,7 @@ impl RaftWatch {
             return WatchStep::SendChange(wanted);
         }
         // Send only published events, so that a watcher is never ahead of a read at this node.
-        match self.reader.follow(TAKEN_LEN_MAX) {
+        match self.reader.follow(TAKEN_LEN_MAX, Instant::now()) {
             Ok(events) if events.is_empty() => WatchStep::Wait,
             Ok(events) => {
                 self.taken.extend(events);

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use quorate_api::{Change, ChangeSet, Entry, Filter, Holder, Meta, Revision, Token, UnixMillis};
-use tokio::time::advance;
+use tokio::time::Instant;
 
 use crate::feed::{Feed, FollowError, Gone, Reader};
 use crate::registry::WatchItem;
@@ -109,7 +109,7 @@ async fn a_reader_notices_older_events_and_a_restart() {
     assert_eq!(reader.read(100), Err(Gone { first: 50, replaced: true }));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn m4_many_readers_get_a_single_event_immediately_and_further_events_in_batches() {
     let feed = Feed::of_events(100, usize::MAX);
     let watch = |name: &str| {
@@ -118,13 +118,18 @@ async fn m4_many_readers_get_a_single_event_immediately_and_further_events_in_ba
     let mut crowd = (0..1_000).map(|_| watch("popular")).collect::<Vec<_>>();
     let mut alone = watch("other");
     for (reader, key, pause_ms) in [(&mut crowd[0], "popular", 50), (&mut alone, "other", 5)] {
+        let pause = Duration::from_millis(pause_ms);
         publish(&feed, name(key));
+        let before = Instant::now();
         assert!(is_woken(reader));
+        let pause_ends = reader.pause_ends();
+        assert!((before..=Instant::now()).contains(&(pause_ends - pause)));
         assert_eq!(reader.read(100).unwrap().len(), 1);
-        let began = tokio::time::Instant::now();
+
         (0..3).for_each(|_| publish(&feed, name(key)));
         reader.changed().await;
-        assert_eq!((began.elapsed().as_millis(), reader.read(100).unwrap().len()), (pause_ms, 3));
+        assert!(Instant::now() >= pause_ends);
+        assert_eq!(reader.read(100).unwrap().len(), 3);
     }
 }
 
@@ -142,9 +147,9 @@ fn a_history_of_large_metadata_is_short() {
 }
 
 /// Returns the bytes of all unread events.
-fn encode_all(reader: &mut Reader) -> Vec<bytes::Bytes> {
+fn encode_all(reader: &mut Reader, now: Instant) -> Vec<bytes::Bytes> {
     let mut all = Vec::new();
-    while let Some(event) = reader.follow(1).unwrap().pop() {
+    while let Some(event) = reader.follow(1, now).unwrap().pop() {
         let item = reader.select(&event, || Revision::Cp(event.number).into());
         let Some(WatchItem::Shared(shared)) = item else { panic!("{item:?}") };
         all.push(shared.bytes.clone());
@@ -152,113 +157,126 @@ fn encode_all(reader: &mut Reader) -> Vec<bytes::Bytes> {
     all
 }
 
-#[tokio::test(start_paused = true)]
-async fn m4_an_event_is_encoded_once_however_far_apart_its_readers_are() {
-    let (feed, mut first) = followed(&Filter::default());
-    let mut second = feed.reader(&Filter { name_prefixes: vec!["b".into()], ..Filter::default() });
-    publish_many(&feed, 2_000);
-    let unencoded_weight = feed.weight();
+/// A history whose clock only the test advances.
+struct TimedFeed {
+    feed: Feed<ChangeSet>,
+    now: Instant,
+}
 
-    let sent = encode_all(&mut first);
+impl TimedFeed {
+    fn new(bytes_max: usize) -> Self {
+        Self { feed: Feed::of_events(usize::MAX, bytes_max), now: Instant::now() }
+    }
+
+    /// Returns an unlimited history, and a reader that has caught up with it.
+    fn followed(filter: &Filter) -> (Self, Reader) {
+        let timed = Self::new(usize::MAX);
+        let mut reader = timed.feed.reader(filter);
+        assert_eq!(reader.follow(1, timed.now), Ok(Vec::new()));
+        (timed, reader)
+    }
+
+    fn publish(&self, event: ChangeSet, copies: usize) {
+        self.feed.append_at(vec![event; copies], self.now);
+        self.feed.publish();
+    }
+
+    /// Lets a tenth of a second pass for each round, in which this many events are written and
+    /// read.
+    fn race(
+        &mut self,
+        reader: &mut Reader,
+        rounds: usize,
+        written: usize,
+        read: usize,
+    ) -> Result<(), FollowError> {
+        for _ in 0..rounds {
+            self.publish(name("busy"), written);
+            self.now += Duration::from_millis(100);
+            (0..read).try_for_each(|_| reader.follow(1, self.now).map(drop))?;
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn m4_an_event_is_encoded_once_however_far_apart_its_readers_are() {
+    let (timed, mut first) = TimedFeed::followed(&Filter::default());
+    let mut second =
+        timed.feed.reader(&Filter { name_prefixes: vec!["b".into()], ..Filter::default() });
+    timed.publish(name("busy"), 2_000);
+    let unencoded_weight = timed.feed.weight();
+
+    let sent = encode_all(&mut first, timed.now);
     assert!(sent[1_999].starts_with(b"event: change\nid: 2000\n"));
-    let encoded_weight = feed.weight();
+    let encoded_weight = timed.feed.weight();
     assert!(encoded_weight >= unencoded_weight + sent.concat().len());
 
     assert!(
-        encode_all(&mut second)
+        encode_all(&mut second, timed.now)
             .iter()
             .map(|bytes| bytes.as_ptr())
             .eq(sent.iter().map(|bytes| bytes.as_ptr()))
     );
-    assert_eq!(feed.weight(), encoded_weight);
+    assert_eq!(timed.feed.weight(), encoded_weight);
 }
 
-#[tokio::test(start_paused = true)]
-async fn m1_encoded_events_stay_within_the_share_of_the_history() {
-    let feed = Feed::of_events(usize::MAX, 100_000);
-    publish_many(&feed, 1_000);
-    let (oldest, end) = feed.bounds();
-    let mut reader = feed.reader(&Filter::default());
+#[test]
+fn m1_encoded_events_stay_within_the_share_of_the_history() {
+    let timed = TimedFeed::new(100_000);
+    timed.publish(name("busy"), 1_000);
+    let (oldest, end) = timed.feed.bounds();
+    let mut reader = timed.feed.reader(&Filter::default());
     reader.seek(oldest);
 
-    assert_eq!(encode_all(&mut reader).len() as u64, end - oldest);
-    assert!(feed.weight() <= 100_000 && feed.bounds().0 > oldest);
+    assert_eq!(encode_all(&mut reader, timed.now).len() as u64, end - oldest);
+    assert!(timed.feed.weight() <= 100_000 && timed.feed.bounds().0 > oldest);
 }
 
-/// Returns an unlimited history, and a reader that has caught up with it.
-fn followed(filter: &Filter) -> (Feed<ChangeSet>, Reader) {
-    let feed = Feed::of_events(usize::MAX, usize::MAX);
-    let mut reader = feed.reader(filter);
-    assert_eq!(reader.follow(1), Ok(Vec::new()));
-    (feed, reader)
-}
-
-fn publish_many(feed: &Feed<ChangeSet>, count: usize) {
-    feed.append(vec![name("busy"); count]);
-    feed.publish();
-}
-
-/// Lets a tenth of a second pass for each round, in which this many events are written and read.
-async fn race(
-    reader: &mut Reader,
-    feed: &Feed<ChangeSet>,
-    rounds: usize,
-    written: usize,
-    read: usize,
-) -> Result<(), FollowError> {
-    for _ in 0..rounds {
-        publish_many(feed, written);
-        advance(Duration::from_millis(100)).await;
-        (0..read).try_for_each(|_| reader.follow(1).map(drop))?;
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn m4_a_reader_that_falls_a_second_behind_skips_its_backlog() {
-    let (feed, mut reader) = followed(&Filter::default());
-    assert_eq!(race(&mut reader, &feed, 10, 500, 50).await, Ok(()));
-    assert_eq!(race(&mut reader, &feed, 3, 500, 50).await, Err(FollowError::Resync));
+#[test]
+fn m4_a_reader_that_falls_a_second_behind_skips_its_backlog() {
+    let (mut timed, mut reader) = TimedFeed::followed(&Filter::default());
+    assert_eq!(timed.race(&mut reader, 10, 500, 50), Ok(()));
+    assert_eq!(timed.race(&mut reader, 3, 500, 50), Err(FollowError::Resync));
     reader.seek_to_end();
-    assert_eq!(race(&mut reader, &feed, 20, 500, 500).await, Ok(()));
+    assert_eq!(timed.race(&mut reader, 20, 500, 500), Ok(()));
 }
 
-#[tokio::test(start_paused = true)]
-async fn m4_a_late_reader_still_gets_one_large_event_and_one_full_batch() {
-    let (feed, mut reader) = followed(&Filter::default());
-    publish(
-        &feed,
-        ChangeSet { changes: vec![name("leased").changes.remove(0); 10_000], ..name("leased") },
-    );
-    publish_many(&feed, 1_000);
-    advance(Duration::from_secs(10)).await;
-    assert_eq!(race(&mut reader, &feed, 30, 1, 50).await, Ok(()));
+#[test]
+fn m4_a_late_reader_still_gets_one_large_event_and_one_full_batch() {
+    let (mut timed, mut reader) = TimedFeed::followed(&Filter::default());
+    let large =
+        ChangeSet { changes: vec![name("leased").changes.remove(0); 10_000], ..name("leased") };
+    timed.publish(large, 1);
+    timed.publish(name("busy"), 1_000);
+    timed.now += Duration::from_secs(10);
+    assert_eq!(timed.race(&mut reader, 30, 1, 50), Ok(()));
 }
 
-#[tokio::test(start_paused = true)]
-async fn m4_unwanted_events_do_not_count_as_backlog() {
-    let (feed, mut reader) =
-        followed(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
-    publish(&feed, name("quiet"));
-    assert_eq!(race(&mut reader, &feed, 30, 500, 1).await, Ok(()));
+#[test]
+fn m4_unwanted_events_do_not_count_as_backlog() {
+    let (mut timed, mut reader) =
+        TimedFeed::followed(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
+    timed.publish(name("quiet"), 1);
+    assert_eq!(timed.race(&mut reader, 30, 500, 1), Ok(()));
 }
 
-#[tokio::test(start_paused = true)]
-async fn m4_a_requested_history_is_delivered_however_slowly_it_is_read() {
-    let feed = Feed::of_events(usize::MAX, usize::MAX);
-    publish_many(&feed, 5_000);
-    let mut reader = feed.reader(&Filter::default());
+#[test]
+fn m4_a_requested_history_is_delivered_however_slowly_it_is_read() {
+    let mut timed = TimedFeed::new(usize::MAX);
+    timed.publish(name("busy"), 5_000);
+    let mut reader = timed.feed.reader(&Filter::default());
     reader.seek(1);
-    assert_eq!(race(&mut reader, &feed, 50, 100, 100).await, Ok(()));
+    assert_eq!(timed.race(&mut reader, 50, 100, 100), Ok(()));
     assert_eq!(reader.next(), 5_001);
 }
 
-#[tokio::test(start_paused = true)]
-async fn m4_the_lag_after_a_large_state_is_tolerated_unless_it_grows() {
-    let feed = Feed::of_events(usize::MAX, usize::MAX);
-    let mut reader = feed.reader(&Filter::default());
+#[test]
+fn m4_the_lag_after_a_large_state_is_tolerated_unless_it_grows() {
+    let mut timed = TimedFeed::new(usize::MAX);
+    let mut reader = timed.feed.reader(&Filter::default());
     // The watcher reads the state for five seconds.
-    assert_eq!(race(&mut reader, &feed, 50, 200, 0).await, Ok(()));
-    assert_eq!(race(&mut reader, &feed, 30, 200, 300).await, Ok(()));
-    assert_eq!(race(&mut reader, &feed, 15, 200, 1).await, Err(FollowError::Resync));
+    assert_eq!(timed.race(&mut reader, 50, 200, 0), Ok(()));
+    assert_eq!(timed.race(&mut reader, 30, 200, 300), Ok(()));
+    assert_eq!(timed.race(&mut reader, 15, 200, 1), Err(FollowError::Resync));
 }

@@ -8,7 +8,7 @@ use quorate_api::FailureReason;
 use test_support::temporary;
 use tokio::time::Instant;
 
-use crate::gossip::{self, GossipConfig, GossipFlaws};
+use crate::gossip::{self, GossipConfig};
 use crate::registry::{CommandOptions, Registry};
 use crate::tests::clusters::gossip::{Cluster, granted, soon};
 use crate::tests::clusters::links::bind;
@@ -62,7 +62,7 @@ async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_mark_that_cannot_be_written_is_not_tried_again_with_every_write() {
-    let cluster = Cluster::start(1, GossipFlaws::default()).await;
+    let cluster = Cluster::start(1).await;
     let directory = cluster.directory.path().join("1/ap");
     std::fs::remove_dir_all(&directory).unwrap();
     cluster.clock.ahead_ms.store(100_000, Ordering::Relaxed);

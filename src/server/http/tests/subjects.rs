@@ -12,7 +12,6 @@ use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, Wa
 use tokio::time::{Instant, timeout};
 
 use super::support::{Server, state};
-use crate::gossip::GossipFlaws;
 use crate::raft::Timing;
 use crate::registry::{CommandOptions, KeepAlive, QueryOptions, Registry, WatchStream};
 use crate::tests::clusters::{gossip, raft};
@@ -189,7 +188,7 @@ pub struct World {
 impl World {
     pub async fn start() -> Self {
         let cp = raft::Cluster::start_tuned(1, |config| config.timing = Timing::default()).await;
-        let ap = gossip::Cluster::start(1, GossipFlaws::default()).await;
+        let ap = gossip::Cluster::start(1).await;
         let deadline = Instant::now() + SOON;
         while cp.nodes[&1].registry.ready(deadline).await.is_err() {
             assert!(Instant::now() < deadline, "never ready");

@@ -16,6 +16,7 @@ use self::registry::FlawedRegistry;
 use super::config::Config;
 use super::cp_slot::CpSlot;
 use crate::flaws::Flaw;
+#[cfg(feature = "flaws")]
 use crate::gossip::{GossipConfig, GossipFlaws, LeaseFlaw};
 use crate::service::Backends;
 use crate::world::World;
@@ -55,7 +56,9 @@ pub fn wrap_registries(
     }
 }
 
-/// Passes on the bugs that have their hooks in the core of `ap`.
+/// Passes on the bugs that have their hooks in the core of `ap`. That crate has them only with the
+/// feature, so the unit tests of this crate cannot inject them.
+#[cfg(feature = "flaws")]
 pub fn inject_into_gossip(config: &Config, gossip: &mut GossipConfig) {
     gossip.flaws = GossipFlaws {
         never_resolve: config.flaws.contains(&Flaw::NeverResolve),

@@ -149,7 +149,7 @@ impl Elector {
 }
 
 /// Makes openraft request pre-votes, regardless of its leader lease.
-pub(super) async fn campaign(
+pub async fn campaign(
     raft: &Raft,
     node: NodeId,
     stored_vote: Vote,

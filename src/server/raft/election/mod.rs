@@ -4,7 +4,8 @@
 //! - `tests/scripts/`: golden scripts that show those decisions over time
 //! - [`disk_lag`]: how far the leader's disk is behind those of its followers
 //! - [`driver`]: feeds the state machine, and executes its effects with openraft
-//! - `tests/openraft_assumptions.rs`: the undocumented behaviour that the driver relies on
+//! - `tests/simulation/openraft_assumptions.rs`, at the root of the repository: the undocumented
+//!   behaviour that the driver relies on
 
 mod disk_lag;
 pub mod driver;

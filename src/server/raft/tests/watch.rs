@@ -9,6 +9,7 @@ use quorate_api::{
     WatchEvent, WatchMessage,
 };
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::feed::Feed;
 use crate::raft::leadership::LeaderStatus;
@@ -141,14 +142,14 @@ async fn a_reader_that_falls_too_far_behind_gets_only_an_overflow() {
     assert_eq!(watch.next().await, None);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn m4_a_watcher_that_is_seconds_behind_gets_a_resync_and_then_the_new_changes() {
     let (watches, _leader_status) = node(0, 1);
     let watches = WatchSource { feed: Feed::of_events(usize::MAX, usize::MAX), ..watches };
     let mut watch = after(&watches, 0, Filter::default()).await;
     assert!(is_pending(&mut watch));
-    publish(&watches, 1..=2_500);
-    tokio::time::advance(Duration::from_secs(2)).await;
+    let earlier = Instant::now() - Duration::from_secs(2);
+    watches.feed.append_at((1..=2_500).map(|revision| event(revision, "other")), earlier);
     publish(&watches, 2_501..=5_000);
 
     assert_eq!(

@@ -1,4 +1,3 @@
-//! Tests of the state machine, and of what its driver assumes about openraft.
+//! Tests of the state machine.
 
-mod openraft_assumptions;
 mod script;

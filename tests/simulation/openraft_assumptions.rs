@@ -1,5 +1,7 @@
-//! Behaviour of openraft that the driver relies on, and that openraft does not document. The
-//! configuration is the real one, and the test plays both peers of node 1.
+//! Behaviour of openraft that our election driver relies on, and that openraft does not document.
+//! The configuration is the real one, and the test plays both peers of node 1.
+//!
+//! These tests pause tokio's clock, which only the build of the system suites can do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,18 +16,14 @@ use openraft::raft::{
 };
 use openraft::{EntryPayload, OptionalSend};
 use quorate_api::NodeId;
+use quorate_server::internals::Feed;
+use quorate_server::internals::raft::{
+    ClusterMember, Fdatasync, LogId, LogStore, Raft, RaftConfig, RaftMembership, Snapshot,
+    SnapshotData, SnapshotStore, StateMachine, TypeConfig, Vote, campaign, openraft_config,
+};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::time::{pause, resume, sleep};
-
-use crate::feed::Feed;
-use crate::raft::election::driver::campaign;
-use crate::raft::log::durable::Fdatasync;
-use crate::raft::log::store::LogStore;
-use crate::raft::node::{RaftConfig, openraft_config};
-use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
-use crate::raft::state_machine::{Raft, StateMachine};
-use crate::raft::types::{ClusterMember, LogId, RaftMembership, TypeConfig, Vote};
 
 const TERM: u64 = 5;
 const SHORT_TIME: Duration = Duration::from_millis(10);
