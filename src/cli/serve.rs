@@ -4,7 +4,9 @@
 
 use anyhow::bail;
 use clap::Args;
-use quorate_server::{Config, RunningNode, STDERR, STDOUT, ServeArgs, World, end_process_on_panic};
+use quorate_server::{
+    Config, LogFormat, RunningNode, STDERR, STDOUT, ServeArgs, World, end_process_on_panic,
+};
 use tokio::io::AsyncReadExt;
 
 use super::Exit;
@@ -37,6 +39,7 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
     let args = command.node;
     let health = HealthArgs::of_node(&args);
     let idle_when_removed = args.idle_when_removed;
+    let log_format = args.log_format;
     let config = match Config::try_from(args) {
         Ok(config) => config,
         Err(why) => return Ok(super::usage(&why.to_string())),
@@ -49,7 +52,10 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
         let exit_with_stdin = config.exit_with_stdin;
         let drain = config.drain;
         for warning in config.warnings() {
-            STDERR.line(&format!("warning: {warning}"));
+            match log_format {
+                LogFormat::Text => STDERR.line(&format!("warning: {warning}")),
+                LogFormat::Json => tracing::warn!("{warning}"),
+            }
         }
         // Reading the data and finding the cluster get their own, longer timeout, because a node
         // that replaces its former self waits for 10 s.

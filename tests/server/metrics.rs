@@ -296,6 +296,16 @@ fn a_slow_disk_on_the_leader_shows_in_the_metrics_and_the_log() {
 }
 
 #[test]
+fn warnings_about_the_configuration_follow_the_log_format() {
+    let mut nodes = Nodes::start(1, &["--log-format", "json", "--max-connections", "1000000"]);
+    assert!(nodes.end(0).success());
+    let log = nodes.log(0);
+    let warning = log.lines().find(|line| line.contains("--max-connections")).expect(&log);
+    let warning = serde_json::from_str::<serde_json::Value>(warning).expect(&log);
+    assert_eq!(warning["level"], "WARN");
+}
+
+#[test]
 fn the_log_has_one_line_for_each_event_and_none_while_all_is_well() {
     let mut nodes = Nodes::start(3, &["--log-format", "json"]);
     let lines = |nodes: &Nodes| {
