@@ -23,8 +23,10 @@ pub const VARIABLE: &str = EnvFilter::DEFAULT_ENV;
 const WARNINGS: &str = "warn,openraft=off";
 /// The log filter of a node.
 const EVENTS: &str = "info,openraft=off";
-/// The log filter of local nodes, whose user sees their events on the live page.
-pub const QUIET: &str = "warn,openraft=off,quorate_server::node::monitor=off";
+/// The log filter of local nodes, whose user sees their events on the live page. They are only for
+/// trying things out, so a debug build is no cause for a warning.
+pub const QUIET: &str =
+    "warn,openraft=off,quorate_server::node::monitor=off,quorate::debug_build=off";
 /// How long repetitions of a line are suppressed.
 const REPEAT_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of distinct lines that are tracked.

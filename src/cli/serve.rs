@@ -76,6 +76,13 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
             () = stdin_ended(), if exit_with_stdin => return Ok(Exit::Yes),
             never = reporting => never,
         };
+        if cfg!(debug_assertions) {
+            tracing::warn!(
+                target: "quorate::debug_build",
+                "this is a debug build, which is many times slower than a release build: build \
+                 with --release for production or benchmarks"
+            );
+        }
         STDOUT.line(&node.greeting());
         let joining = async {
             STDOUT.line(&node.joined().await);

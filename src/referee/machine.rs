@@ -1,27 +1,33 @@
-//! Facts about the machine and the disk that a comparison runs on.
+//! Facts about the machine, the disk and the build that a comparison runs on.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::run::finished::Fact;
+use crate::run::finished::{DEBUG_BUILD, Fact};
 
 const SYNCS: usize = 32;
+const DEBUG_BUILD_CAVEAT: &str =
+    "The latencies of this debug build are not representative: use --release to measure them.";
 
-/// Returns facts about the machine, and about the disk of an existing directory.
+/// Returns facts about the machine and this build, and about the disk of an existing directory.
 pub fn machine_facts(dir: &Path) -> io::Result<Vec<Fact>> {
     let cpus = std::thread::available_parallelism().map_or(0, usize::from);
     let machine = format!("{} {}, {cpus} CPUs", std::env::consts::OS, std::env::consts::ARCH);
     let sync = median_fdatasync(dir)?;
-    Ok(vec![
+    let mut facts = vec![
         Fact::new("machine", machine),
         Fact::new("file system", file_system(dir)),
         Fact::new(
             "append + fdatasync",
             format!("{:.2} ms (median of {SYNCS})", sync.as_secs_f64() * 1e3),
         ),
-    ])
+    ];
+    if cfg!(debug_assertions) {
+        facts.push(Fact::new(DEBUG_BUILD, DEBUG_BUILD_CAVEAT));
+    }
+    Ok(facts)
 }
 
 /// Returns whether the directory is on an in-memory file system, where kills and power failures

@@ -12,6 +12,8 @@ use test_support::temporary;
 
 use crate::comparison::compare_in_child;
 
+const CAVEAT: &str = "The latencies of this debug build are not representative";
+
 /// Returns the exit code and all output of `quorate check`.
 fn check(args: &[&Path]) -> (Option<i32>, String) {
     let done =
@@ -49,7 +51,11 @@ fn the_histories_alone_make_the_same_page_and_report_as_the_comparison() {
     let again = temporary();
     let args =
         ["--systems", "ap,caspaxos", "--nodes", "3", "--seconds-per-system", "8", "--rate", "50"];
-    let (code, _, printed) = compare_in_child(out.path(), &args);
+    let (code, report, printed) = compare_in_child(out.path(), &args);
+    let page = fs::read_to_string(out.path().join("index.html")).unwrap();
+    for text in [&printed, &page, &report.to_string()] {
+        assert_eq!(text.contains(CAVEAT), cfg!(debug_assertions), "{printed}");
+    }
     for system in ["ap", "caspaxos"] {
         fs::create_dir(again.path().join(system)).unwrap();
         let file = Path::new(system).join("history.ndjson");
@@ -62,6 +68,13 @@ fn the_histories_alone_make_the_same_page_and_report_as_the_comparison() {
             "{file}"
         );
     }
+}
+
+#[test]
+fn the_build_that_checks_a_saved_run_adds_no_caveat_about_its_latencies() {
+    let run = temporary();
+    let (_, printed) = check(&[&copy(run.path(), "ap", |_| {})]);
+    assert!(printed.contains("Median latency") && !printed.contains(CAVEAT), "{printed}");
 }
 
 #[test]

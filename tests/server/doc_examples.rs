@@ -290,6 +290,8 @@ impl Run {
                 |line: &&str| !line.contains(" INFO ") || stream.printed.output.contains(" INFO ");
             let output = output
                 .split_inclusive('\n')
+                // The pages show the output of a release build.
+                .filter(|line| !line.contains(" WARN quorate::debug_build: "))
                 .filter(is_shown)
                 .take(stream.printed.output.lines().count())
                 .collect::<String>();

@@ -76,6 +76,7 @@ struct Page<'a> {
     opening: Opening,
     advice: Option<&'a str>,
     first_figures: Vec<FigureRow>,
+    caveat: Option<&'a str>,
     /// End of the longest run, in milliseconds.
     end: f64,
     facts: &'a [Fact],
@@ -163,6 +164,7 @@ fn page_data(judged: &JudgedRuns) -> Page<'_> {
         opening: Opening::of(judged),
         advice: advice(judged),
         first_figures: figures::rows(judged, figures::FIRST),
+        caveat: set.caveat(),
         end: timelines.iter().map(|(timeline, _)| ms(timeline.run_end())).fold(1.0, f64::max),
         facts: &set.facts,
         skipped: &set.skipped,

@@ -37,6 +37,7 @@ pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
         let columns = (nth * systems).div_ceil(tables)..((nth + 1) * systems).div_ceil(tables);
         lines.extend([table(judged, &rows, columns, width), String::new()]);
     }
+    lines.extend(judged.set.caveat().map(|caveat| wrap(caveat, text_width)));
     for (run, found) in judged.set.runs.iter().zip(&judged.findings) {
         if found.verdict == Verdict::Unknown {
             lines.push(wrap(&format!("{}: {}", found.system, prose::headline(found)), text_width));

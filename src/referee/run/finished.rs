@@ -9,6 +9,10 @@ use serde_json::Value;
 use super::history::{Header, HistoryEvent};
 use super::system::{Abilities, Guarantees, MAELSTROM_NAMES};
 
+/// Name of the fact whose presence says that a debug build made the runs. Its value is the caveat
+/// that every report shows with its figures.
+pub const DEBUG_BUILD: &str = "debug build";
+
 /// All runs of one comparison, made under one resolved schedule.
 #[derive(Clone, Debug)]
 pub struct RunSet {
@@ -27,6 +31,14 @@ pub struct RunSet {
     /// One run for each system, in the order of `--systems`.
     pub runs: Vec<FinishedRun>,
     pub skipped: Vec<SkippedSystem>,
+}
+
+impl RunSet {
+    /// Returns a warning about the figures, if a debug build made these runs.
+    pub(crate) fn caveat(&self) -> Option<&str> {
+        let fact = self.facts.iter().find(|fact| fact.what == DEBUG_BUILD)?;
+        Some(&fact.value)
+    }
 }
 
 /// The finished run of one system.
