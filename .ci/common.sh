@@ -1,9 +1,9 @@
 # Shared by .ci/run and .ci/long, which source this file from the root of the repository.
 
 target=${CARGO_TARGET_DIR:-target}
-# The binary that `cargo test` builds, which supports injected bugs. Building one with other
-# features would compile most dependencies a second time.
-quorate=$target/debug/quorate
+
+# A fresh checkout is built only once, so saving incremental state would be wasted time.
+[ -z "${CI:-}" ] || export CARGO_INCREMENTAL=0
 
 # The output of all tests so far.
 log=$(mktemp)

@@ -21,8 +21,6 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --init --volume /dev:/dev
-    env:
-      CARGO_INCREMENTAL: 0
     steps:
       - uses: actions/checkout@v5
         with:

@@ -125,9 +125,9 @@ def quorate_program():
     if "QUORATE_PROGRAM" in os.environ:
         return Path(os.environ["QUORATE_PROGRAM"]).resolve()
     print("Building Quorate, unless it is built already. The first build takes minutes.", flush=True)
-    if not shutil.which("cargo") or subprocess.run(["cargo", "build", "--release"], cwd=ROOT).returncode:
+    if not shutil.which("cargo") or subprocess.run(["cargo", "build"], cwd=ROOT).returncode:
         sys.exit("Cannot build Quorate. Install Rust, or set QUORATE_PROGRAM to the program `quorate`.")
-    return ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "release/quorate"
+    return ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/quorate"
 
 
 def main():

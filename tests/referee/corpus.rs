@@ -2,7 +2,8 @@
 //!
 //! The generator below creates `tests/corpus`: small histories of toy systems in every format. Some
 //! have an injected bug, and all verdicts are computed by brute force. After changing the
-//! generator, regenerate them with `QUORATE_WRITE_CORPUS=1 cargo test --test referee corpus`.
+//! generator, regenerate them with
+//! `QUORATE_WRITE_CORPUS=1 cargo test-system --test referee corpus`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -2,9 +2,9 @@
 //!
 //! These commands regenerate the sample page in `docs/` and its screenshot:
 //! ```sh
-//! cargo run --profile dist -- compare --seed 1 --out target/comparison
+//! cargo run --release -- compare --seed 1 --out target/comparison
 //! cp target/comparison/index.html docs/comparison.html
-//! QUORATE_PICTURE=docs/compare.png cargo test --test referee the_finished_page
+//! QUORATE_PICTURE=docs/compare.png cargo test-system --test referee the_finished_page
 //! ```
 
 use std::path::Path;

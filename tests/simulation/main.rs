@@ -16,6 +16,12 @@
 //! - [`openraft_assumptions`]: the undocumented behaviour that our elections rely on
 //! - [`flaws`]: injected bugs, which these checks must detect
 
+#[cfg(not(tokio_unstable))]
+compile_error!(
+    "the simulation needs `--cfg tokio_unstable`: run `cargo test-system`, and either unset \
+     RUSTFLAGS or add that flag to it"
+);
+
 mod candidates;
 mod cluster;
 #[path = "../clusters/mod.rs"]

@@ -92,14 +92,12 @@ impl Run {
 /// Returns the command that runs one seed. The profile matters: only one has openraft's assertions.
 pub fn command(seed: u64) -> String {
     let program = std::env::current_exe().unwrap();
-    let profile = if program.parent().unwrap().ends_with("simulation/deps") {
-        " --profile simulation"
+    let alias = if program.parent().unwrap().ends_with("simulation/deps") {
+        "simulate"
     } else {
-        ""
+        "test-system --test simulation"
     };
-    format!(
-        "QUORATE_FIRST_SEED={seed} QUORATE_SEEDS=1 cargo test{profile} --test simulation seeds_keep"
-    )
+    format!("QUORATE_FIRST_SEED={seed} QUORATE_SEEDS=1 cargo {alias} seeds_keep")
 }
 
 async fn run_workload(

@@ -8,7 +8,7 @@ use quorate_referee::FaultKind;
 use crate::run::{Run, report};
 use crate::scenario::Scenario;
 
-/// The number of seeds that `cargo test` runs.
+/// The number of seeds that `cargo test-system` runs.
 const DEFAULT_SEEDS: u64 = 6;
 /// A seed that takes longer than this in real time is reported, because it slows down long runs.
 const SLOW_SEED: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ fn seeds_keep_every_guarantee() {
     let flaws = Vec::from_iter(std::env::var("QUORATE_FLAW").ok().map(|flaw| &*flaw.leak()));
     for seed in seeds().take_while(|_| began.elapsed() < limit) {
         let scenario = Scenario { flaws: flaws.clone(), ..Scenario::draw(seed) };
-        // Such a seed takes too long for `cargo test`.
+        // Such a seed takes too long for `cargo test-system`.
         let has_bulk_writer =
             scenario.outages.as_ref().is_some_and(|outages| outages.has_bulk_writer);
         if has_bulk_writer && setting("QUORATE_SEEDS").is_none() {

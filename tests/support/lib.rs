@@ -3,6 +3,7 @@
 //! This crate must not depend on the server: the server's unit tests use it, and would see a second
 //! copy of the server's types. Shared helpers that need the server are in `tests/clusters/`.
 
+#[cfg(feature = "browser")]
 pub mod browser;
 pub mod certificates;
 #[path = "../../src/check/tests/generated_histories.rs"]

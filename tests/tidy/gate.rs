@@ -57,16 +57,13 @@ fn ci_runs_every_test() {
     assert_eq!(ignored_for_other_reasons(invalid), ["both_modes_survive"]);
 
     let readme = read("README.md");
-    let commands = readme
-        .lines()
-        .filter_map(|line| line.split_once("# the tests"))
-        .map(|(command, _)| command.trim());
-    assert_eq!(commands.collect::<Vec<_>>(), ["cargo test"]);
     let gate = read(".ci/run");
-    assert!(
-        gate.contains("# the tests") && !gate.contains("cargo test"),
-        ".ci/run must take its test command from the README"
-    );
+    for command in ["cargo test", "cargo test-system"] {
+        let is_in_readme = readme.split(['\n', '#', '`']).any(|code| code.trim() == command);
+        assert!(is_in_readme, "the README must show `{command}`");
+        let is_in_gate = |line: &str| line.strip_prefix("tests ") == Some(command);
+        assert!(gate.lines().any(is_in_gate), ".ci/run must run `{command}` without a filter");
+    }
 
     // `cargo test` runs the default members only.
     let manifest = read("Cargo.toml");

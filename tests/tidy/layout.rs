@@ -1,8 +1,7 @@
 //! The rules of layout that rustfmt does not enforce: the width of strings, comments and macros,
 //! and one binding for each `let`.
 
-use super::install::text_files;
-use super::{Source, Violation, assert_none, read, root};
+use super::{Source, Violation, assert_none, read, root, text_files};
 
 const COLUMNS_MAX: usize = 100;
 

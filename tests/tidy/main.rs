@@ -1,16 +1,19 @@
 //! Checks the source against the project's rules: imports ([`layers`]), comments and sizes
 //! ([`style`]), line width and bindings ([`layout`]), that CI runs every test ([`gate`]), and that
-//! users install the optimised build ([`install`]).
+//! the README's commands share one build ([`builds`]).
 
+mod builds;
 mod gate;
 mod gossip;
-mod install;
 mod layers;
 mod layout;
 mod style;
 
 use std::fs;
 use std::path::{Path, PathBuf};
+
+/// Directories in which package managers put the files of other projects.
+const GENERATED: &[&str] = &["target", "node_modules", "deps", "_build", ".venv"];
 
 /// One place where a file breaks a rule.
 pub struct Violation {
@@ -75,6 +78,24 @@ pub fn product_sources(dir: &str) -> Vec<Source> {
     let mut found = sources(dir);
     found.retain(|source| !source.file.iter().any(|part| part == "tests"));
     found
+}
+
+/// Returns the text files at or below a path.
+pub fn text_files(path: &Path) -> Vec<Source> {
+    if GENERATED.iter().any(|name| path.ends_with(name)) {
+        return Vec::new();
+    }
+    if path.is_dir() {
+        return fs::read_dir(path)
+            .unwrap()
+            .flat_map(|entry| text_files(&entry.unwrap().path()))
+            .collect();
+    }
+    let file = path.strip_prefix(root()).unwrap().to_owned();
+    String::from_utf8(fs::read(path).unwrap())
+        .map(|text| Source { file, text })
+        .into_iter()
+        .collect()
 }
 
 /// Fails with one line for each violation.

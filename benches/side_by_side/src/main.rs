@@ -44,7 +44,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[derive(Parser)]
 struct Args {
     /// The program to measure.
-    #[arg(long, value_name = "PATH", default_value = "target/dist/quorate")]
+    #[arg(long, value_name = "PATH", default_value = "target/release/quorate")]
     quorate: PathBuf,
     /// Measure another build of Quorate too, in cp.
     #[arg(long, value_name = "PATH")]
@@ -134,11 +134,11 @@ fn check_builds(quorate: &Path) -> anyhow::Result<()> {
     let is_optimised = env!("OPT_LEVEL") == "3" && !cfg!(debug_assertions);
     ensure!(is_optimised, "--write needs an optimised load generator: {HINT}");
     ensure!(
-        quorate.ends_with("dist/quorate"),
-        "--write needs the program of the profile `dist`: {HINT}"
+        quorate.ends_with("release/quorate"),
+        "--write needs a release build of the program: {HINT}"
     );
 
-    // `cargo test --profile dist` leaves a test build at the same path. Every build rejects this
+    // `--features system-tests` leaves a test build at the same path. Every build rejects this
     // flag, but a test build gives another reason.
     let output = Command::new(quorate).args(["serve", "--flaw=unknown"]).output();
     let output = output.with_context(|| format!("cannot run {}", quorate.display()))?;

@@ -116,7 +116,7 @@ fn describe_setup(systems: &[System]) -> anyhow::Result<String> {
         number_of(&fs::read_to_string("/proc/meminfo")?, "MemTotal")? as f64 / 1024.0 / 1024.0;
     let kernel = first_line("uname", &["--kernel-release"])?;
     Ok(format!(
-        "One run on {date} measured Quorate {quorate} (commit `{commit}`, profile `dist`), etcd \
+        "One run on {date} measured Quorate {quorate} (commit `{commit}`, release build), etcd \
          {etcd} and ZooKeeper {zookeeper}.\n\
          The machine had {cores} cores ({model}), {gibibytes:.0} GiB of memory and Linux {kernel}."
     ))

@@ -68,7 +68,7 @@ impl System {
     /// Returns the version that the program reports. An error says how to install the program.
     pub fn version(&self) -> anyhow::Result<String> {
         let (args, command) = match self.kind {
-            Kind::Quorate => (vec!["--version".to_owned()], "cargo build --profile dist"),
+            Kind::Quorate => (vec!["--version".to_owned()], "cargo build --release"),
             Kind::Etcd => (vec!["--version".to_owned()], "apt-get install etcd-server"),
             Kind::ZooKeeper => (
                 java("org.apache.zookeeper.version.VersionInfoMain"),
