@@ -27,6 +27,9 @@ const EVENTS: &str = "info,openraft=off";
 /// trying things out, so a debug build is no cause for a warning.
 pub const QUIET: &str =
     "warn,openraft=off,quorate_server::node::monitor=off,quorate::debug_build=off";
+/// The log target of the warnings about a node's configuration, such as an unprotected port. They
+/// are logged even if `RUST_LOG` has a lower default level, or names only other targets.
+pub const CONFIGURATION: &str = "quorate::configuration";
 /// How long repetitions of a line are suppressed.
 const REPEAT_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of distinct lines that are tracked.
@@ -59,7 +62,8 @@ pub fn start(node: Option<LogFormat>) {
 fn filter(default: &str) -> EnvFilter {
     let translate = |directives: &str| {
         let full_audit = format!("{AUDIT}=info,{AUDIT_WRITES}=info");
-        format!("{AUDIT_WRITES}=off,{}", directives.replace("audit=debug", &full_audit))
+        let directives = directives.replace("audit=debug", &full_audit);
+        format!("{AUDIT_WRITES}=off,{CONFIGURATION}=warn,{directives}")
     };
     let configured = std::env::var(VARIABLE).unwrap_or_else(|_| default.to_owned());
     EnvFilter::try_new(translate(&configured))

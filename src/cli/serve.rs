@@ -9,9 +9,9 @@ use quorate_server::{
 };
 use tokio::io::AsyncReadExt;
 
-use super::Exit;
 use super::health::HealthArgs;
 use super::systemd::{self, Readiness, SystemdArgs};
+use super::{Exit, logging};
 
 #[derive(Args, Debug)]
 pub(super) struct ServeCommand {
@@ -54,7 +54,7 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
         for warning in config.warnings() {
             match log_format {
                 LogFormat::Text => STDERR.line(&format!("warning: {warning}")),
-                LogFormat::Json => tracing::warn!("{warning}"),
+                LogFormat::Json => tracing::warn!(target: logging::CONFIGURATION, "{warning}"),
             }
         }
         // Reading the data and finding the cluster get their own, longer timeout, because a node

@@ -296,8 +296,12 @@ fn a_slow_disk_on_the_leader_shows_in_the_metrics_and_the_log() {
 }
 
 #[test]
-fn warnings_about_the_configuration_follow_the_log_format() {
-    let mut nodes = Nodes::start(1, &["--log-format", "json", "--max-connections", "1000000"]);
+fn warnings_about_the_configuration_follow_the_log_format_and_ignore_the_log_level() {
+    let flags = ["--log-format", "json", "--max-connections", "1000000"];
+    let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &flags);
+    nodes.environment.push(("RUST_LOG", "error".to_owned()));
+    nodes.restart(0);
+    nodes.wait_ready(0);
     assert!(nodes.end(0).success());
     let log = nodes.log(0);
     let warning = log.lines().find(|line| line.contains("--max-connections")).expect(&log);
