@@ -4,7 +4,7 @@
 //! together, and `cargo test-system` has the thorough tests.
 
 use serde_json::json;
-use test_support::nodes::{HttpResponse, Nodes, http};
+use test_support::nodes::{HttpResponse, Nodes, free_port, http};
 use test_support::until;
 
 const SERVERS: [usize; 3] = [0, 1, 2];
@@ -48,7 +48,9 @@ fn cp_rejects_writes_in_a_minority_and_loses_nothing_when_all_servers_are_killed
     until("the majority accepts a write", || {
         matches!(register(&nodes, MAJORITY, NAME, "bob").status, 200 | 201)
     });
-    assert_eq!(owner(&nodes, MINORITY, NAME), None);
+    // A stale read would be "not found".
+    let lookup = http(nodes.http_port(MINORITY), "GET", NAME, "").unwrap();
+    assert!(lookup.status >= 500, "{lookup:?}");
 
     nodes.heal(MINORITY);
     assert_eq!(agreed_owner(&nodes, NAME), "bob");
@@ -83,7 +85,10 @@ fn ap_accepts_writes_on_both_sides_converges_and_refills_a_restarted_server() {
 
 #[test]
 fn only_a_debug_build_warns_that_it_is_slow() {
-    let mut nodes = Nodes::start(1, &[]);
+    let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
+    nodes.environment.push(("RUST_LOG", "warn".to_owned()));
+    nodes.restart(0);
+    nodes.wait_ready(0);
     assert!(nodes.end(0).success());
     let log = nodes.log(0);
     assert_eq!(log.contains("this is a debug build"), cfg!(debug_assertions), "{log}");

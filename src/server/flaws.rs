@@ -1,9 +1,10 @@
 //! Bugs that tests inject, to show that the referee and the simulation detect them.
 //!
-//! Only builds with the feature `flaws` contain these bugs. Most are implemented by the wrappers in
-//! `node/flaws/`. The others are one-line hooks in the production code: search for `injected!`.
+//! Only this crate's unit tests and builds with the feature `flaws` contain these bugs. Most are
+//! implemented by the wrappers in `node/flaws/`. The others are one-line hooks in the production
+//! code: search for `injected!`.
 
-/// Returns whether a test has injected a bug. Without the feature, this expands to `false`.
+/// Returns whether a test has injected a bug. In other builds, this expands to `false`.
 macro_rules! injected {
     ($flaws:expr, $flaw:ident) => {{
         let _flaws: $crate::flaws::FlawSet = $flaws;
@@ -16,7 +17,7 @@ macro_rules! injected {
 }
 pub(crate) use injected;
 
-/// The bugs that are injected into one node. Without the feature, this type is zero-sized.
+/// The bugs that are injected into one node. In other builds, this type is zero-sized.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FlawSet(#[cfg(any(test, feature = "flaws"))] u64);
 

@@ -18,8 +18,8 @@
 
 #[cfg(not(tokio_unstable))]
 compile_error!(
-    "the simulation needs `--cfg tokio_unstable`: run `cargo test-system`, and either unset \
-     RUSTFLAGS or add that flag to it"
+    "the simulation needs `--cfg tokio_unstable`: run `cargo test-system`. If you have set \
+     rustflags in the environment or in your Cargo configuration, add that flag there"
 );
 
 mod candidates;

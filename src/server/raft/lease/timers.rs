@@ -30,12 +30,12 @@ const CHECK_PERIOD_MIN: Duration = Duration::from_millis(100);
 /// not need to wake the expiry task.
 const CHECK_PERIOD_MAX: Duration = Duration::from_millis(500);
 
-/// The longest queue that a test build checks.
+/// The longest queue that a debug build checks.
 const CHECKED_LEN_MAX: usize = 256;
 
 /// The lease timers of one leader's term.
 ///
-/// Test builds assert these invariants at each check for due leases:
+/// Debug builds assert these invariants at each check for due leases:
 /// - A timer that is not expiring is in the queue, no later than its deadline or the retry of its
 ///   expiry. Otherwise the name of a dead holder would stay taken.
 /// - A lease is selected for expiry only after its deadline. From then on, keep-alives no longer

@@ -81,7 +81,7 @@ enum Waiter {
 
 /// The state of the thread.
 ///
-/// These invariants hold between two group commits, and test builds assert them:
+/// These invariants hold between two group commits, and debug builds assert them:
 /// - Every entry that was written is durable, and `durable` reflects that. A leader applies only
 ///   durable entries, and would wait forever for an entry that no later commit covers.
 /// - sled has all full chunks, so that only the open chunk waits in memory.

@@ -43,12 +43,12 @@ pub use leases::LeaseFacts;
 /// The highest revision of a valid table, so that later revisions cannot overflow.
 const REVISION_MAX: u64 = 1 << 63;
 
-/// Test builds check the whole table only up to this number of entries and leases.
+/// Debug builds check the whole table only up to this number of entries and leases.
 const CHECKED_LEN_MAX: usize = 512;
 
 /// Names, groups and leases, and the revision that counts their changes.
 ///
-/// These invariants hold between steps, and test builds assert them:
+/// These invariants hold between steps, and debug builds assert them:
 /// - Each revision has exactly one change set. Resuming a watch relies on that.
 /// - For each grant, `token <= changed <= revision`. The next fencing token is therefore greater
 ///   than all earlier ones, which is what fences off a former owner.
