@@ -24,7 +24,7 @@ const WARNINGS: &str = "warn,openraft=off";
 /// The log filter of a node.
 const EVENTS: &str = "info,openraft=off";
 /// The log filter of local nodes, whose user sees their events on the live page. They are only for
-/// trying things out, so a debug build is no cause for a warning.
+/// trying things out, so they do not warn about a debug build.
 pub const QUIET: &str =
     "warn,openraft=off,quorate_server::node::monitor=off,quorate::debug_build=off";
 /// The log target of the warnings about a node's configuration, such as an unprotected port. They

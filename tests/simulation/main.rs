@@ -14,6 +14,7 @@
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
 //! - [`clusters`]: nodes of one mode, whose registries some of those tests call directly
 //! - [`openraft_assumptions`]: the undocumented behaviour that our elections rely on
+//! - [`feed`]: the timing of a watcher's wakeups
 //! - [`flaws`]: injected bugs, which these checks must detect
 
 #[cfg(not(tokio_unstable))]
@@ -27,6 +28,7 @@ mod cluster;
 #[path = "../clusters/mod.rs"]
 mod clusters;
 mod failover;
+mod feed;
 mod flaws;
 mod full_registry;
 mod lifecycle;

@@ -220,12 +220,6 @@ impl Reader {
         Some(WatchItem::Shared(encoded.clone()))
     }
 
-    /// Returns the time before which the reader is not woken again.
-    #[cfg(test)]
-    pub fn pause_ends(&self) -> Instant {
-        self.pause_ends
-    }
-
     /// Waits until there may be a new event. This method is cancel-safe.
     pub async fn changed(&mut self) {
         // Even a zero-length sleep would wait for the next timer tick.

@@ -109,30 +109,6 @@ async fn a_reader_notices_older_events_and_a_restart() {
     assert_eq!(reader.read(100), Err(Gone { first: 50, replaced: true }));
 }
 
-#[tokio::test]
-async fn m4_many_readers_get_a_single_event_immediately_and_further_events_in_batches() {
-    let feed = Feed::of_events(100, usize::MAX);
-    let watch = |name: &str| {
-        feed.reader(&Filter { names: vec![name.parse().unwrap()], ..Filter::default() })
-    };
-    let mut crowd = (0..1_000).map(|_| watch("popular")).collect::<Vec<_>>();
-    let mut alone = watch("other");
-    for (reader, key, pause_ms) in [(&mut crowd[0], "popular", 50), (&mut alone, "other", 5)] {
-        let pause = Duration::from_millis(pause_ms);
-        publish(&feed, name(key));
-        let before = Instant::now();
-        assert!(is_woken(reader));
-        let pause_ends = reader.pause_ends();
-        assert!((before..=Instant::now()).contains(&(pause_ends - pause)));
-        assert_eq!(reader.read(100).unwrap().len(), 1);
-
-        (0..3).for_each(|_| publish(&feed, name(key)));
-        reader.changed().await;
-        assert!(Instant::now() >= pause_ends);
-        assert_eq!(reader.read(100).unwrap().len(), 3);
-    }
-}
-
 #[test]
 fn a_history_of_large_metadata_is_short() {
     let feed = Feed::of_events(usize::MAX, 30 << 20);
