@@ -23,11 +23,18 @@ pub fn quorate_path() -> &'static str {
     PATH.to_str().expect("the path of the target directory is UTF-8")
 }
 
-/// Returns a port that was just free, and that no other test was given.
+/// Returns a free port that no other test was given.
+///
+/// The port is left in the state TIME_WAIT, so that the kernel does not assign it to another socket
+/// before the server has started. A server can listen on it, because servers set SO_REUSEADDR.
 pub fn free_port() -> u16 {
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let _client = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        // The side that closes first enters TIME_WAIT.
+        drop(listener.accept().unwrap());
         if GIVEN.lock().unwrap().insert(port) {
             return port;
         }

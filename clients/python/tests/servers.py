@@ -13,6 +13,7 @@ import unittest
 import urllib.request
 import uuid
 from concurrent.futures import Future
+from pathlib import Path
 
 import quorate
 
@@ -104,16 +105,26 @@ class ClusterTest(WaitingTest):
             )
 
 
+def reserve_port():
+    """Returns a socket that keeps other programs from being assigned its port.
+
+    A server can still listen on that port, because this socket does not listen, and both set
+    SO_REUSEADDR. Without a reservation, the port could be taken while its server is not running.
+    """
+    reserved = socket.socket()
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind(("127.0.0.1", 0))
+    return reserved
+
+
 class Nodes:
     """Servers that a test may kill, pause and restart. They exit with this process."""
 
     def __init__(self, count):
         if "QUORATE_PROGRAM" not in os.environ:
             raise unittest.SkipTest("QUORATE_PROGRAM is not set")
-        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(2 * count)]
-        places = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
-        for listener in listeners:
-            listener.close()
+        self._reservations = [reserve_port() for _ in range(2 * count)]
+        places = [f"127.0.0.1:{reserved.getsockname()[1]}" for reserved in self._reservations]
         self._http, self._peers = places[:count], places[count:]
         self._data = tempfile.TemporaryDirectory()
         self.urls = [f"http://{place}" for place in self._http]
@@ -127,10 +138,19 @@ class Nodes:
             command += ["--seeds", ",".join(self._peers), "--data", f"{self._data.name}/{at}"]
             command += ["--bootstrap-expect", str(len(self._peers))]
             command += ["--enable-faults", "--found-after-ms", "0"]
-            quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-            self.processes[at] = subprocess.Popen(command, stdin=subprocess.PIPE, **quiet)
-        for url in self.urls:
-            quorate.Client(url, mode="ap", timeout=SOON).whereis("any")
+            with self._log(at).open("a") as log:
+                self.processes[at] = subprocess.Popen(
+                    command, stdin=subprocess.PIPE, stdout=log, stderr=log
+                )
+        try:
+            for url in self.urls:
+                quorate.Client(url, mode="ap", timeout=SOON).whereis("any")
+        except quorate.Error as error:
+            logs = "\n".join(self._log(at).read_text() for at in self.processes)
+            raise AssertionError(f"the servers did not start. Their logs:\n{logs}") from error
+
+    def _log(self, at):
+        return Path(self._data.name) / f"{at}.log"
 
     def kill(self, *which):
         """Kills these servers, or all."""
@@ -143,6 +163,8 @@ class Nodes:
     def close(self):
         self.kill()
         self._data.cleanup()
+        for reserved in self._reservations:
+            reserved.close()
 
 
 class Server:

@@ -5,11 +5,17 @@ defmodule Cluster do
   def urls, do: Enum.map(1..5, &url/1)
   def port(server), do: String.to_integer(System.fetch_env!("QUORATE_DEV_PORT")) + server - 1
 
-  @doc "Returns a port that was free a moment ago."
+  @doc """
+  Returns a free port. It is left in the state TIME_WAIT, so that the kernel does not assign it to
+  another socket. A listener with `reuseaddr` can use it.
+  """
   def free_port do
-    {:ok, listener} = :gen_tcp.listen(0, ip: {127, 0, 0, 1})
+    {:ok, listener} = :gen_tcp.listen(0, ip: {127, 0, 0, 1}, reuseaddr: true)
     {:ok, port} = :inet.port(listener)
-    :gen_tcp.close(listener)
+    {:ok, client} = :gen_tcp.connect({127, 0, 0, 1}, port, active: false)
+    {:ok, accepted} = :gen_tcp.accept(listener)
+    # The side that closes first enters TIME_WAIT.
+    Enum.each([accepted, client, listener], &:gen_tcp.close/1)
     port
   end
 

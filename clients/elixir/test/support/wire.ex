@@ -7,7 +7,7 @@ defmodule Wire do
   """
   def start_link(port, options \\ []) do
     ip = Keyword.get(options, :ip, {127, 0, 0, 1})
-    listen = [:binary, active: false, ip: ip, backlog: 100]
+    listen = [:binary, active: false, ip: ip, backlog: 100, reuseaddr: true]
     {:ok, listener} = :gen_tcp.listen(Keyword.get(options, :port, 0), listen)
     {:ok, here} = :inet.port(listener)
     cut = :atomics.new(1, [])
