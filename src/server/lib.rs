@@ -128,7 +128,7 @@ pub mod internals {
         pub use crate::raft::leadership::Contacts;
         pub use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
         pub use crate::raft::log::store::{CloseSignal, LogLimits, LogStore};
-        pub use crate::raft::message::{RaftRequest, RaftResponse, SmallRequest};
+        pub use crate::raft::message::{AppendResponse, RaftRequest, RaftResponse, SmallRequest};
         pub use crate::raft::node::{RaftInsight, openraft_config};
         pub use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
         pub use crate::raft::snapshot_format::SNAPSHOT_VERSION;

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use openraft::raft::{AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{VoteRequest, VoteResponse};
 use quorate_api::{Action, Command, Condition, LeaseId, Meta, NodeId, UnixMillis};
 use quorate_gossip::Envelope;
 use quorate_server::internals::KeepAlive;
@@ -28,8 +28,8 @@ use quorate_server::internals::net::{
     FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };
 use quorate_server::internals::raft::{
-    ForwardRequest, LogId, Proposal, RaftRequest, RaftResponse, SmallRequest, Step, Vote, forward,
-    rpc,
+    AppendResponse, ForwardRequest, LogId, Proposal, RaftRequest, RaftResponse, SmallRequest, Step,
+    Vote, forward, rpc,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -268,7 +268,7 @@ type Payloads = Arc<Mutex<BTreeMap<Purpose, Vec<Bytes>>>>;
 
 fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
     let vote = |term| VoteRequest::new(Vote::new(term, LIAR), Some(LogId::new_term_index(term, 9)));
-    let votes = [SmallRequest::Vote(vote(2)), SmallRequest::PreVote(vote(3))];
+    let votes = [SmallRequest::Vote(vote(2).into()), SmallRequest::PreVote(vote(3).into())];
     let votes = votes.iter().map(|vote| rpc::encode_small(vote).into()).collect();
 
     let name = "billing/x".parse().unwrap();
@@ -354,9 +354,9 @@ async fn respond(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: Std
             }
             Ok(RaftRequest::Append(_) | RaftRequest::Heartbeat(..)) => {
                 RaftResponse::Append(match rng.random_range(0..4) {
-                    0 => AppendEntriesResponse::Conflict,
-                    1 => AppendEntriesResponse::HigherVote(vote),
-                    _ => AppendEntriesResponse::Success,
+                    0 => AppendResponse::Conflict,
+                    1 => AppendResponse::HigherVote(vote),
+                    _ => AppendResponse::Success,
                 })
             }
             Ok(RaftRequest::Other(SmallRequest::Vote(_) | SmallRequest::PreVote(_))) => {

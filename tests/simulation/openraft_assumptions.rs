@@ -1,4 +1,4 @@
-//! Behaviour of openraft that our election driver relies on, and that openraft does not document.
+//! Behaviour of openraft that our election driver relies on. Check it at every upgrade.
 //! The configuration is the real one, and the test plays both peers of node 1.
 //!
 //! These tests pause tokio's clock, which only the build of the system suites can do.
@@ -11,7 +11,7 @@ use openraft::entry::RaftEntry;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EntryPayload, OptionalSend};
@@ -31,24 +31,34 @@ const SHORT_TIME: Duration = Duration::from_millis(10);
 const LONG_TIME: Duration = Duration::from_secs(600);
 
 #[tokio::test]
-async fn the_transfer_flag_of_a_vote_bypasses_the_leader_lease_and_no_rule_of_raft() {
+async fn a_transfer_from_the_stored_vote_bypasses_the_leader_lease_and_no_rule_of_raft() {
     let node = TestNode::follower(1).await;
-    let grants = async |vote, last_log_id, leadership_transfer| {
-        node.raft
-            .vote(VoteRequest { vote, last_log_id, leadership_transfer })
-            .await
-            .unwrap()
-            .vote_granted
+    let grants = async |vote, last_log_id, leadership_transfer_from| {
+        let request = VoteRequest { vote, last_log_id, leadership_transfer_from };
+        node.raft.vote(request).await.unwrap().vote_granted
     };
+    let stored = || node.log.stored_vote();
     let last = node.log.last();
-    let candidate = Vote::new(TERM + 1, 2);
+    let candidate = Vote::new(TERM + 1, 3);
+    let former_leader = Vote::new_committed(TERM - 1, 2);
 
-    assert!(!grants(candidate, last, false).await, "the lease applies without the flag");
-    assert!(!grants(candidate, None, true).await, "the candidate's log is behind");
-    assert!(!grants(Vote::new(TERM, 3), last, true).await, "the term already has a leader");
-    assert!(grants(candidate, last, true).await);
-    assert_eq!(node.log.stored_vote(), Some(candidate));
-    assert!(!grants(Vote::new(TERM + 1, 3), last, true).await, "a term has only one vote");
+    assert!(!grants(candidate, last, None).await, "the lease applies without a transfer");
+    assert!(!grants(candidate, last, Some(former_leader)).await, "the transfer is out of date");
+    assert!(!grants(candidate, None, stored()).await, "the candidate's log is behind");
+    assert!(!grants(Vote::new(TERM, 3), last, stored()).await, "the term already has a leader");
+    assert!(grants(candidate, last, stored()).await);
+    assert_eq!(stored(), Some(candidate));
+    assert!(!grants(Vote::new(TERM + 1, 2), last, stored()).await, "a term has only one vote");
+}
+
+#[tokio::test]
+async fn a_transfer_from_the_stored_vote_also_deposes_a_leader() {
+    let node = TestNode::leader().await;
+    let request = VoteRequest::new(Vote::new(TERM + 2, 3), node.log.last());
+    assert!(!node.raft.vote(request.clone()).await.unwrap().vote_granted);
+
+    let request = VoteRequest { leadership_transfer_from: node.log.stored_vote(), ..request };
+    assert!(node.raft.vote(request).await.unwrap().vote_granted);
 }
 
 #[tokio::test]
@@ -79,14 +89,7 @@ async fn a_follower_never_campaigns_by_itself() {
 
 #[tokio::test]
 async fn a_leader_sends_heartbeats_only_on_request_and_none_after_a_transfer() {
-    let mut node = TestNode::follower(1).await;
-    node.raft.trigger().elect(false).await.unwrap();
-    node.raft
-        .wait(Some(Duration::from_secs(30)))
-        .applied_index_at_least(Some(1), "it leads")
-        .await
-        .unwrap();
-    node.sent_within(SHORT_TIME).await;
+    let mut node = TestNode::leader().await;
     assert_eq!(node.sent_within(LONG_TIME).await, []);
 
     node.raft.trigger().heartbeat().await.unwrap();
@@ -143,8 +146,18 @@ impl TestNode {
             entries: vec![RaftEntry::new(LogId::new_term_index(TERM, 0), membership)],
             leader_commit: None,
         };
-        assert!(raft.append_entries(request).await.unwrap().is_success());
+        assert!(raft.append_entries(request).await.unwrap().is_ok());
         Self { raft, log, sent, _data: data }
+    }
+
+    /// Starts node 1, and makes it the leader of the next term.
+    async fn leader() -> Self {
+        let mut node = Self::follower(1).await;
+        node.raft.trigger().elect(false).await.unwrap();
+        let wait = node.raft.wait(Some(Duration::from_secs(30)));
+        wait.applied_index_at_least(Some(1), "it leads").await.unwrap();
+        node.sent_within(SHORT_TIME).await;
+        node
     }
 
     /// Returns the messages since the last call. A paused clock advances only when all tasks are
@@ -202,11 +215,11 @@ impl RaftNetworkV2<TypeConfig> for RecordingPeer {
 
     async fn append_entries(
         &mut self,
-        _: AppendEntriesRequest<TypeConfig>,
+        request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         let _ = self.0.send(Sent::Append);
-        Ok(AppendEntriesResponse::Success)
+        Ok(Ok(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)))
     }
 
     async fn transfer_leader(

@@ -96,7 +96,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("referee/systems", &["run", "formats", "report"]),
 ];
 /// The crates that are not divided into layers.
-const FLAT: &[&str] = &["gossip", "client", "cli", "main", "patches", "process"];
+const FLAT: &[&str] = &["gossip", "client", "cli", "main", "process"];
 
 /// A path prefix below `src`, the words that are forbidden in those files, and the reason.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
@@ -19,8 +20,7 @@ use super::staleness::Freshness;
 use super::state_machine::{Raft, StateView};
 use super::types::{LogId, TypeConfig, Vote};
 
-pub type ServerMetrics =
-    openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
+type ServerMetrics = openraft::alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;
 
 /// The time after which a disk that has not finished a write counts as hanging.
@@ -71,6 +71,28 @@ pub enum KnownLeader {
     Nobody,
 }
 
+/// Returns a channel that reports changes of openraft's server metrics, except for the time of the
+/// last contact with the leader. That time would wake every receiver at each of a leader's requests.
+pub fn watch_role(raft: &Raft) -> watch::Receiver<()> {
+    let role = |metrics: &mut ServerMetrics| RaftServerMetrics {
+        last_leader_contact: None,
+        ..metrics.borrow_and_update().clone()
+    };
+    let mut metrics = raft.server_metrics();
+    let mut known = role(&mut metrics);
+    let (sender, changes) = watch::channel(());
+    tokio::spawn(async move {
+        while metrics.changed().await.is_ok() {
+            let latest = role(&mut metrics);
+            if latest != known {
+                known = latest;
+                sender.send_replace(());
+            }
+        }
+    });
+    changes
+}
+
 /// One node's knowledge of the leader.
 ///
 /// A follower identifies the leader by its messages instead of asking openraft. openraft blocks
@@ -79,6 +101,7 @@ pub struct Leadership {
     node: NodeId,
     metrics: ServerMetrics,
     progress: Metrics,
+    role_changes: watch::Receiver<()>,
     view: StateView,
     contacts: Arc<Contacts>,
     timing: Timing,
@@ -102,7 +125,33 @@ impl Leadership {
         let changed = Notify::new();
         let metrics = raft.server_metrics();
         let progress = raft.metrics();
-        Self { node, metrics, progress, view, contacts, timing, has_stopped, looking, changed }
+        let role_changes = watch_role(raft);
+        Self {
+            node,
+            metrics,
+            progress,
+            role_changes,
+            view,
+            contacts,
+            timing,
+            has_stopped,
+            looking,
+            changed,
+        }
+    }
+
+    /// Returns a channel that reports each later change of this node's role, its vote or the
+    /// membership. It closes when openraft stops.
+    pub fn role_changes(&self) -> watch::Receiver<()> {
+        let mut changes = self.role_changes.clone();
+        changes.mark_unchanged();
+        changes
+    }
+
+    /// Returns the current term if openraft considers this node to be the leader.
+    pub fn leading_term(&self) -> Option<u64> {
+        let metrics = self.metrics.borrow_watched();
+        (metrics.state == ServerState::Leader).then(|| metrics.vote.leader_id().term)
     }
 
     /// Records that Raft has stopped. From now on, this node reports no leader and no quorum.
@@ -269,12 +318,11 @@ impl Leadership {
         };
         let look = async {
             let _looking = self.looking.lock().await;
-            let mut metrics = self.metrics.clone();
-            metrics.borrow_and_update();
+            let mut role_changes = self.role_changes();
             let mut leaders = self.contacts.leader.subscribe();
             while (self.leader(), self.has_quorum()) == before {
                 tokio::select! {
-                    Ok(()) = metrics.changed() => {}
+                    Ok(()) = role_changes.changed() => {}
                     Ok(()) = leaders.changed() => {}
                     () = sleep(POLL_PERIOD) => {}
                 }

@@ -13,14 +13,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{ChangeMembers, Precondition};
+use openraft::{ChangeMembers, EntryPayload, Precondition};
 use quorate_api::{Consistency, FailureReason, NodeId, Role};
 use tokio::time::{Instant, timeout_at};
 
 use super::forward::{ForwardReply, ForwardRequest, unexpected_reply};
 use super::leadership::{DISK_TIMEOUT, KnownLeader};
 use super::registry::RaftRegistry;
-use super::types::{ClusterMember, LogId, Roster, TypeConfig};
+use super::state_machine::Raft;
+use super::types::{ClusterMember, RaftMembership, Roster, StoredMembership, TypeConfig};
 use crate::cluster::{
     ChangeRefusal, MembershipChange, MembershipOutcome, one_more_raises_quorum, promotion_waits,
 };
@@ -108,7 +109,7 @@ impl RaftRegistry {
                 Plan::TransferLead(to) => return self.transfer_lead(to, &change, deadline).await,
                 Plan::Propose(changes, then) => (changes, Some(then)),
             };
-            match self.propose_change(changes, *roster.membership.log_id(), deadline).await {
+            match self.propose_change(changes, &roster.membership, deadline).await {
                 ChangeAttempt::Done => match then {
                     Some(changed) => return Ok(Ok(changed)),
                     None => proposed = true,
@@ -141,13 +142,13 @@ impl RaftRegistry {
         self.catch_up(&QueryOptions { forward: false, ..call }).await
     }
 
-    /// Proposes a change, provided that the latest membership still has the log id `basis`. The
+    /// Proposes a change, provided that the latest membership is still `basis`. The
     /// proposal continues after the deadline, because stopping in joint consensus would make every
     /// commit need two majorities.
     async fn propose_change(
         &self,
         changes: Changes,
-        basis: Option<LogId>,
+        basis: &StoredMembership,
         deadline: Instant,
     ) -> ChangeAttempt {
         let raft = self.raft.clone();
@@ -155,16 +156,13 @@ impl RaftRegistry {
             changes,
             ChangeMembers::AddNodes(_) | ChangeMembers::SetNodes(_) | ChangeMembers::RemoveNodes(_)
         );
-        let only_if =
-            Precondition::<TypeConfig>::LastMembershipLogId { last_membership_log_id: basis };
-        let proposing =
-            tokio::spawn(async move { raft.change_membership_if(changes, false, [only_if]).await });
+        let proposing = tokio::spawn(append_change(raft, changes, basis.clone()));
         let Ok(Ok(result)) = timeout_at(deadline, proposing).await else {
             return ChangeAttempt::Unknown(FailureReason::Timeout);
         };
         let again = if two_steps { ChangeAttempt::Perhaps } else { ChangeAttempt::Again };
         match result {
-            Ok(_) => ChangeAttempt::Done,
+            Ok(()) => ChangeAttempt::Done,
             Err(RaftError::APIError(error)) => match error {
                 // openraft does not say whether this happened before the joint configuration or
                 // after it.
@@ -249,7 +247,7 @@ impl RaftRegistry {
                 && let Ok(_turn) = self.change.try_lock()
             {
                 let deadline = Instant::now() + self.timing.election_max * 4;
-                self.propose_change(to_uniform(), *roster.membership.log_id(), deadline).await;
+                self.propose_change(to_uniform(), &roster.membership, deadline).await;
             }
         }
     }
@@ -360,12 +358,8 @@ impl RaftRegistry {
                 let deadline = Instant::now() + self.timing.election_max * 4;
                 // Handshakes identify a node by its disk id, so this is the same member at a new
                 // address.
-                self.propose_change(
-                    ChangeMembers::SetNodes(changed),
-                    *roster.membership.log_id(),
-                    deadline,
-                )
-                .await;
+                self.propose_change(ChangeMembers::SetNodes(changed), &roster.membership, deadline)
+                    .await;
             }
         }
     }
@@ -441,6 +435,37 @@ enum ChangeAttempt {
     /// Either not applied, or stopped in joint consensus. The membership shows which.
     Perhaps,
     Unknown(FailureReason),
+}
+
+/// Appends a change if the latest membership is still `basis`, and waits until it is committed.
+///
+/// Every change of the voters passes through joint consensus, although openraft would skip it for
+/// one voter. A removed voter learns the new voters from that entry, and needs them to accept its
+/// removal (protocol T3).
+async fn append_change(
+    raft: Raft,
+    changes: Changes,
+    basis: StoredMembership,
+) -> Result<(), RaftError<TypeConfig, ClientWriteError<TypeConfig>>> {
+    let only_if =
+        |last_membership_log_id| [Precondition::LastMembershipLogId { last_membership_log_id }];
+    let voters = basis.voter_ids().collect::<BTreeSet<_>>();
+    let new_voters = match &changes {
+        ChangeMembers::AddVoterIds(added) => &voters | added,
+        ChangeMembers::RemoveVoters(removed) => &voters - removed,
+        _ => voters.clone(),
+    };
+
+    let mut last = *basis.log_id();
+    if new_voters != voters {
+        let nodes = basis.nodes().map(|(id, member)| (*id, member.clone()));
+        let joint =
+            RaftMembership::new(vec![voters, new_voters], nodes.collect::<BTreeMap<_, _>>())
+                .expect("the plan keeps a voter, and promotes only a member");
+        let appended = raft.append_membership(joint, EntryPayload::Blank, only_if(last)).await?;
+        last = Some(appended.log_id);
+    }
+    raft.change_membership_if(changes, false, only_if(last)).await.map(drop)
 }
 
 /// Returns the change that leaves joint consensus and does nothing else.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_api::NodeId;
@@ -44,8 +44,8 @@ pub struct LeaderReport {
 /// An election request, or the announcement of a snapshot.
 #[derive(Debug)]
 pub enum SmallRequest {
-    Vote(VoteRequest<TypeConfig>),
-    PreVote(VoteRequest<TypeConfig>),
+    Vote(Candidacy),
+    PreVote(Candidacy),
     Transfer(TransferLeaderRequest<TypeConfig>),
     /// Announces a snapshot of this many pieces.
     Snapshot {
@@ -55,9 +55,49 @@ pub enum SmallRequest {
     },
 }
 
+/// A request for a vote or a pre-vote.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Candidacy {
+    #[serde(with = "as_record")]
+    pub vote: Vote,
+    #[serde(with = "as_record")]
+    pub last_log_id: Option<LogId>,
+    /// True if a leader is transferring the leadership to the candidate.
+    pub is_transfer: bool,
+}
+
+impl From<VoteRequest<TypeConfig>> for Candidacy {
+    fn from(request: VoteRequest<TypeConfig>) -> Self {
+        // Avoid `..`, so that a field that openraft adds causes a compile error instead of being
+        // dropped.
+        let VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
+        Self { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() }
+    }
+}
+
+/// The response to AppendEntries. A follower accepts all entries of a request or none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AppendResponse {
+    Success,
+    /// The follower does not have the entry before the first one.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            // The wire format has no hint, so the leader finds the common entry by binary search.
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub enum RaftResponse {
-    Append(AppendEntriesResponse<TypeConfig>),
+    Append(AppendResponse),
     Vote(VoteResponse<TypeConfig>),
     Transfer(TransferLeaderResponse<TypeConfig>),
     Snapshot(SnapshotResponse<TypeConfig>),
@@ -117,39 +157,10 @@ enum RequestHead {
     },
 }
 
-/// An encoded request for a vote.
-#[derive(Serialize, Deserialize)]
-struct Candidacy {
-    #[serde(with = "as_record")]
-    vote: Vote,
-    #[serde(with = "as_record")]
-    last: Option<LogId>,
-    /// True if the leader is transferring the leadership to the candidate.
-    is_transfer: bool,
-}
-
-impl Candidacy {
-    fn of(request: &VoteRequest<TypeConfig>) -> Self {
-        // Avoid `..`, so that a field that openraft adds causes a compile error instead of being
-        // dropped.
-        let VoteRequest { vote, last_log_id, leadership_transfer } = *request;
-        Self { vote, last: last_log_id, is_transfer: leadership_transfer }
-    }
-
-    fn into_request(self) -> VoteRequest<TypeConfig> {
-        VoteRequest {
-            vote: self.vote,
-            last_log_id: self.last,
-            leadership_transfer: self.is_transfer,
-        }
-    }
-}
-
-/// An encoded response. A follower accepts all entries or none, so there is no partial success.
+/// An encoded response.
 #[derive(Serialize, Deserialize)]
 enum ResponseRecord {
     Appended,
-    /// The follower does not have the entry before the first one.
     Conflict,
     HigherVote(#[serde(with = "as_record")] Vote),
     Voted {
@@ -203,8 +214,8 @@ pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
 
 pub fn encode_small(request: &SmallRequest) -> Vec<u8> {
     encode(&match request {
-        SmallRequest::Vote(request) => RequestHead::Vote(Candidacy::of(request)),
-        SmallRequest::PreVote(request) => RequestHead::PreVote(Candidacy::of(request)),
+        SmallRequest::Vote(candidacy) => RequestHead::Vote(*candidacy),
+        SmallRequest::PreVote(candidacy) => RequestHead::PreVote(*candidacy),
         SmallRequest::Transfer(request) => RequestHead::Transfer {
             from: *request.from_leader(),
             to: *request.to_node_id(),
@@ -243,12 +254,8 @@ pub fn decode_request(mut bytes: Bytes) -> Result<RaftRequest, Damage> {
             };
             RaftRequest::Heartbeat(request, report)
         }
-        RequestHead::Vote(candidacy) => {
-            RaftRequest::Other(SmallRequest::Vote(candidacy.into_request()))
-        }
-        RequestHead::PreVote(candidacy) => {
-            RaftRequest::Other(SmallRequest::PreVote(candidacy.into_request()))
-        }
+        RequestHead::Vote(candidacy) => RaftRequest::Other(SmallRequest::Vote(candidacy)),
+        RequestHead::PreVote(candidacy) => RaftRequest::Other(SmallRequest::PreVote(candidacy)),
         RequestHead::Transfer { from, to, last } => {
             RaftRequest::Other(SmallRequest::Transfer(TransferLeaderRequest::new(from, to, last)))
         }
@@ -261,14 +268,9 @@ pub fn decode_request(mut bytes: Bytes) -> Result<RaftRequest, Damage> {
 
 pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
     encode(&match *response {
-        RaftResponse::Append(AppendEntriesResponse::Success) => ResponseRecord::Appended,
-        RaftResponse::Append(AppendEntriesResponse::Conflict) => ResponseRecord::Conflict,
-        RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => {
-            ResponseRecord::HigherVote(vote)
-        }
-        RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_)) => {
-            ResponseRecord::Refused("only some of the entries were accepted".to_owned())
-        }
+        RaftResponse::Append(AppendResponse::Success) => ResponseRecord::Appended,
+        RaftResponse::Append(AppendResponse::Conflict) => ResponseRecord::Conflict,
+        RaftResponse::Append(AppendResponse::HigherVote(vote)) => ResponseRecord::HigherVote(vote),
         RaftResponse::Vote(VoteResponse { vote, vote_granted, last_log_id }) => {
             ResponseRecord::Voted { vote, is_granted: vote_granted, last: last_log_id }
         }
@@ -303,11 +305,9 @@ pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
 
 fn to_response(record: ResponseRecord) -> Result<RaftResponse, Damage> {
     Ok(match record {
-        ResponseRecord::Appended => RaftResponse::Append(AppendEntriesResponse::Success),
-        ResponseRecord::Conflict => RaftResponse::Append(AppendEntriesResponse::Conflict),
-        ResponseRecord::HigherVote(vote) => {
-            RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))
-        }
+        ResponseRecord::Appended => RaftResponse::Append(AppendResponse::Success),
+        ResponseRecord::Conflict => RaftResponse::Append(AppendResponse::Conflict),
+        ResponseRecord::HigherVote(vote) => RaftResponse::Append(AppendResponse::HigherVote(vote)),
         ResponseRecord::Voted { vote, is_granted, last } => {
             RaftResponse::Vote(VoteResponse { vote, vote_granted: is_granted, last_log_id: last })
         }

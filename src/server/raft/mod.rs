@@ -27,7 +27,7 @@
 //! - [`backup`]: backup and restore
 //! - [`node`]: configuration, status and shutdown
 //! - [`startup`]: how all these parts are put together
-//! - [`types`]: the types that openraft works with, their [`encoding`], and its [`runtime`]
+//! - [`types`]: the types that openraft works with, and their [`encoding`]
 
 mod admission;
 pub mod backlog;
@@ -48,7 +48,6 @@ pub mod propose;
 pub mod reads;
 pub mod registry;
 pub mod rpc;
-mod runtime;
 pub mod snapshot;
 pub mod snapshot_format;
 pub mod staleness;

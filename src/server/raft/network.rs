@@ -1,4 +1,7 @@
 //! The client side of Raft's RPCs: openraft's network traits, implemented over [`Links`].
+//!
+//! openraft waits for a request as long as this module lets it, even after a step down or a
+//! shutdown. Every request therefore has a timeout, and fails when openraft stops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,17 +13,17 @@ use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_api::NodeId;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::disk_budget::DiskRoom;
 use super::leadership::{Contacts, DISK_TIMEOUT};
-use super::message::{self, ROOM_SINCE_VERSION, RaftResponse, SmallRequest};
+use super::message::{self, AppendResponse, ROOM_SINCE_VERSION, RaftResponse, SmallRequest};
 use super::rpc;
 use super::snapshot::{Snapshot, SnapshotData};
 use super::trim::SlowFollowers;
@@ -47,6 +50,7 @@ const PROMPT_COMMITS: u32 = 32;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 type CallError = RPCError<TypeConfig>;
+type AppendReply = Result<AppendResult<TypeConfig>, CallError>;
 
 /// A connection that carries one request at a time. It is opened when needed.
 pub struct PeerConnection {
@@ -55,6 +59,8 @@ pub struct PeerConnection {
     peer: NodeId,
     addr: String,
     purpose: Purpose,
+    /// Closes when openraft stops.
+    running: watch::Receiver<()>,
     /// Used only through `&mut`. The lock is there because openraft requires `Sync`.
     link: Option<std::sync::Mutex<Link>>,
     /// At most one dial. It outlives the RPC that started it, because a dial may take longer than
@@ -75,6 +81,7 @@ impl PeerConnection {
             peer,
             addr: addr.to_owned(),
             purpose,
+            running: factory.running.subscribe(),
             link: None,
             dialling: JoinSet::new(),
             outstanding: 0,
@@ -96,6 +103,7 @@ impl PeerConnection {
         // An existing connection is dead if the peer has restarted, so retry once on a new one.
         // Snapshots are not retried, because the new connection would lack their earlier pieces.
         let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
+        let mut running = self.running.clone();
         let exchange = async {
             match self.exchange(request).await {
                 Err(_) if perhaps_dead => {
@@ -105,7 +113,13 @@ impl PeerConnection {
                 result => result,
             }
         };
-        match timeout(time_limit, exchange).await {
+        let result = tokio::select! {
+            biased;
+            result = timeout(time_limit, exchange) => result,
+            // A replication task holds the log open, so it would delay the end of the node.
+            _ = running.changed() => return Err(failed("this node is stopping")),
+        };
+        match result {
             Ok(Ok(RaftResponse::Refused(why))) => Err(failed(why)),
             Ok(Ok(mut response)) => rpc::check_response(&mut response, self.peer, vote)
                 .map(|()| response)
@@ -117,9 +131,7 @@ impl PeerConnection {
                 self.link = None;
                 Err(e)
             }
-            Err(_) => Err(RPCError::Unreachable(Unreachable::from_string(format!(
-                "no response within {time_limit:?}"
-            )))),
+            Err(_) => Err(timed_out(time_limit)),
         }
     }
 
@@ -243,6 +255,20 @@ impl SharedConnections {
     }
 }
 
+/// Sends a request over a shared connection. The time limit includes the wait for earlier requests,
+/// which would otherwise pile up while the peer is silent.
+async fn call_shared(
+    connection: &Mutex<PeerConnection>,
+    request: &[u8],
+    vote: &Vote,
+    time_limit: Duration,
+) -> Result<RaftResponse, CallError> {
+    let deadline = Instant::now() + time_limit;
+    let mut connection =
+        timeout_at(deadline, connection.lock()).await.map_err(|_| timed_out(time_limit))?;
+    connection.call(request, vote, deadline - Instant::now()).await
+}
+
 /// Creates openraft's network clients.
 pub struct NetworkFactory {
     links: Links,
@@ -251,6 +277,8 @@ pub struct NetworkFactory {
     acknowledged: BTreeMap<NodeId, AcknowledgedEntry>,
     slow_followers: Arc<SlowFollowers>,
     election_timeout: Duration,
+    /// openraft drops its factory when it stops, which closes this channel.
+    running: watch::Sender<()>,
 }
 
 impl NetworkFactory {
@@ -262,6 +290,7 @@ impl NetworkFactory {
             acknowledged: Default::default(),
             slow_followers: Default::default(),
             election_timeout,
+            running: watch::Sender::new(()),
         }
     }
 
@@ -313,20 +342,15 @@ pub struct PeerClient {
 }
 
 impl PeerClient {
-    /// Sends an election message, whose response waits for the peer's disk. openraft applies a
-    /// timeout to the whole RPC.
+    /// Sends an election message, whose response waits for the peer's disk.
     async fn elect(
         &mut self,
         request: &SmallRequest,
         vote: &Vote,
         option: RPCOption,
     ) -> Result<RaftResponse, CallError> {
-        self.shared
-            .election
-            .lock()
-            .await
-            .call(&message::encode_small(request), vote, option.hard_ttl())
-            .await
+        let request = message::encode_small(request);
+        call_shared(&self.shared.election, &request, vote, option.hard_ttl()).await
     }
 
     /// Sends a heartbeat, and records what the response says about the peer's disk.
@@ -337,13 +361,14 @@ impl PeerClient {
     ) -> Result<RaftResponse, CallError> {
         let contacts = self.connection.contacts.clone();
         let peer = self.connection.peer;
-        let mut connection = self.shared.heartbeat.lock().await;
         let request = message::encode_heartbeat(rpc, contacts.report());
         let (response, stall_ms) =
-            match connection.call(&request, &rpc.vote, option.hard_ttl()).await? {
+            match call_shared(&self.shared.heartbeat, &request, &rpc.vote, option.hard_ttl())
+                .await?
+            {
                 // openraft uses a heartbeat response only as proof of its leadership.
                 RaftResponse::Alive { stall_ms } => {
-                    (RaftResponse::Append(AppendEntriesResponse::Success), stall_ms)
+                    (RaftResponse::Append(AppendResponse::Success), stall_ms)
                 }
                 response => (response, 0),
             };
@@ -408,6 +433,10 @@ fn too_far_behind(peer: NodeId) -> CallError {
     failed("the follower is too far behind")
 }
 
+fn timed_out(time_limit: Duration) -> CallError {
+    RPCError::Unreachable(Unreachable::from_string(format!("no response within {time_limit:?}")))
+}
+
 fn unexpected() -> CallError {
     failed("the peer sent an unexpected response")
 }
@@ -419,11 +448,7 @@ fn failed(why: impl ToString) -> CallError {
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
-    async fn append_entries(
-        &mut self,
-        rpc: Append,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, CallError> {
+    async fn append_entries(&mut self, rpc: Append, option: RPCOption) -> AppendReply {
         rpc::check_append(&rpc).map_err(failed)?;
         if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
             return Err(too_far_behind(self.connection.peer));
@@ -447,38 +472,36 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 }
             }
         };
-        match response {
-            RaftResponse::Append(AppendEntriesResponse::Conflict) if was_acknowledged => {
-                self.connection
-                    .links
-                    .reject(self.connection.peer, &older_copy(self.connection.peer));
-                Err(failed("the peer has lost log entries that it acknowledged".to_owned()))
+        let RaftResponse::Append(response) = response else { return Err(unexpected()) };
+
+        let peer = self.connection.peer;
+        let result = match (response, rpc.prev_log_id) {
+            (AppendResponse::HigherVote(vote), _) => return Ok(Err(AppendError::HigherVote(vote))),
+            (AppendResponse::Conflict, Some(log_id)) if !was_acknowledged => {
+                Err(AppendError::Conflict { log_id, hint: None })
             }
-            RaftResponse::Append(response) => {
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    self.connection.contacts.heard_follower(self.connection.peer);
-                }
+            (AppendResponse::Conflict, _) => {
+                self.connection.links.reject(peer, &older_copy(peer));
+                return Err(failed("the peer has lost log entries that it acknowledged"));
+            }
+            (AppendResponse::Success, previous) => {
+                let last = rpc.entries.last().map(|entry| entry.log_id).or(previous);
                 // A follower may respond to a heartbeat without checking its log.
-                if response.is_success() && self.connection.purpose != Purpose::Heartbeat {
-                    self.acknowledged.note(
-                        &rpc.vote,
-                        rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
-                    );
+                if self.connection.purpose != Purpose::Heartbeat {
+                    self.acknowledged.note(&rpc.vote, last);
                 }
-                Ok(response)
+                Ok(last)
             }
-            _ => Err(unexpected()),
-        }
+        };
+        self.connection.contacts.heard_follower(peer);
+        Ok(result)
     }
 
     fn stream_append<'s, S: Stream<Item = Append> + OptionalSend + Unpin + 'static>(
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, CallError>>, CallError>,
-    > {
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendReply>, CallError>> {
         stream_append_sequential(self, piggyback_commits(requests).boxed(), option)
     }
 
@@ -489,7 +512,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<VoteResponse<TypeConfig>, CallError> {
         let vote = rpc.vote;
         self.shared.prepare_to_lead();
-        match self.elect(&SmallRequest::Vote(rpc), &vote, option).await? {
+        match self.elect(&SmallRequest::Vote(rpc.into()), &vote, option).await? {
             RaftResponse::Vote(response) => {
                 if response.vote_granted {
                     self.connection.contacts.heard_follower(self.connection.peer);
@@ -515,7 +538,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         };
         let mut connection = self.shared.election.try_lock().map_err(busy)?;
         let yield_count = self.connection.contacts.yield_count();
-        let request = message::encode_small(&SmallRequest::PreVote(rpc));
+        let request = message::encode_small(&SmallRequest::PreVote(rpc.into()));
         match connection.call(&request, &vote, self.election_timeout).await? {
             _ if self.connection.contacts.yield_count() != yield_count => {
                 Err(failed("another candidate goes first"))

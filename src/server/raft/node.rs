@@ -184,16 +184,16 @@ pub fn openraft_config(
     let timing = &config.timing;
     let raft = Config {
         cluster_name,
-        // We send heartbeats and campaign ourselves, as `election/machine.rs` explains. These times
-        // therefore only set how long openraft waits for the response to a heartbeat or a vote
-        // request.
+        // We send heartbeats and campaign ourselves, as `election/machine.rs` explains, so openraft's
+        // two timers and its campaign after a restart are off.
         enable_tick: false,
+        enable_elect: false,
+        enable_leader_restore: Some(false),
+        // These times therefore only set the timeouts of a heartbeat and of a vote request, and
+        // the leader lease. The range has one value, so that a simulation is deterministic.
         heartbeat_interval: ms(timing.election_max * 3 / 2),
         election_timeout_min: ms(timing.election_limit()),
         election_timeout_max: ms(timing.election_limit()) + 1,
-        // If its disk had lost something, a restarted leader that continued in its old term could
-        // fork the history.
-        enable_leader_restore: Some(false),
         max_payload_entries: 1024,
         install_snapshot_timeout: 10_000,
         // The trimmer alone decides on snapshots and purges. openraft's own policy would replace a
@@ -206,11 +206,14 @@ pub fn openraft_config(
 }
 
 /// Stops the node if Raft terminates unexpectedly.
-pub async fn end_node_when_raft_fails(raft: Raft, World { fatal, .. }: World) {
-    // The server metrics change rarely, and their channel closes when openraft's task exits. The
-    // full metrics would wake this task at every step.
-    let mut changes = raft.server_metrics();
-    while changes.changed().await.is_ok() {}
+pub async fn end_node_when_raft_fails(
+    raft: Raft,
+    mut role_changes: watch::Receiver<()>,
+    World { fatal, .. }: World,
+) {
+    // This channel closes when openraft's task exits. The metrics would wake this task at every
+    // step.
+    while role_changes.changed().await.is_ok() {}
     match raft.metrics().borrow_watched().running_state.clone() {
         Err(RaftFatal::Stopped) => {}
         Err(e) => fatal(&format!("Raft has failed: {e}; this node stops")),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use quorate_api::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -20,8 +20,8 @@ use super::election::machine::PeerProcess;
 use super::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
 use super::log::store::LogStore;
 use super::message::{
-    LeaderReport, ROOM_SINCE_VERSION, RaftRequest, RaftResponse, SmallRequest, decode_request,
-    encode_response,
+    AppendResponse, LeaderReport, ROOM_SINCE_VERSION, RaftRequest, RaftResponse, SmallRequest,
+    decode_request, encode_response,
 };
 use super::snapshot::{DraftPermit, Snapshot, SnapshotDraft, SnapshotStore};
 use super::snapshot_format::PIECE_LEN_MAX;
@@ -31,7 +31,7 @@ use crate::net::link::Link;
 use crate::net::links::{Links, choose_history};
 use crate::panics::contained;
 
-/// How long a heartbeat waits for openraft, which responds only once all entries are on disk.
+/// How long a heartbeat waits for openraft, which blocks while it saves a vote.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);
 /// How long a node waits for the next piece of a snapshot. It cannot write another snapshot
 /// meanwhile.
@@ -181,13 +181,13 @@ impl RpcServer {
                 self.raft
                     .append_entries(request)
                     .await
-                    .map_or_else(|e| refused(&e), RaftResponse::Append)
+                    .map_or_else(|e| refused(&e), |result| RaftResponse::Append(result.into()))
             }
             RaftRequest::Other(SmallRequest::Vote(request)) => {
                 self.elector.vote(request).await.map_or_else(|e| refused(&e), RaftResponse::Vote)
             }
             RaftRequest::Other(SmallRequest::PreVote(request)) => {
-                RaftResponse::Vote(self.elector.pre_vote(&request))
+                RaftResponse::Vote(self.elector.pre_vote(request))
             }
             RaftRequest::Other(SmallRequest::Transfer(request)) => self
                 .raft
@@ -234,7 +234,7 @@ impl RpcServer {
         // Linearizable reads rely on this check. A vote is granted only once it is stored, so if no
         // later vote is stored, this node has not helped to elect a later leader.
         if let Some(later) = self.later_vote(&request.vote) {
-            return RaftResponse::Append(AppendEntriesResponse::HigherVote(later));
+            return RaftResponse::Append(AppendResponse::HigherVote(later));
         }
         // Hide the heartbeats of a leader without a majority from openraft, which would abandon
         // this node's campaign at each of them.
@@ -245,8 +245,10 @@ impl RpcServer {
                 && let Ok(response) =
                     timeout(HEARTBEAT_WAIT, self.raft.append_entries(request)).await
             {
-                return response
-                    .map_or_else(|e| RaftResponse::Refused(e.to_string()), RaftResponse::Append);
+                return match response {
+                    Ok(result) => RaftResponse::Append(result.into()),
+                    Err(e) => RaftResponse::Refused(e.to_string()),
+                };
             }
         }
         RaftResponse::Alive { stall_ms: self.log.stall().as_millis() as u64 }
@@ -369,13 +371,11 @@ pub fn check_response(
     sent: &Vote,
 ) -> Result<(), String> {
     let vote = match response {
-        RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) => vote,
+        RaftResponse::Append(AppendResponse::HigherVote(vote)) => vote,
         RaftResponse::Vote(reply) => &mut reply.vote,
         RaftResponse::Snapshot(reply) => &mut reply.vote,
         RaftResponse::WithRoom(_, response) => return check_response(response, peer, sent),
-        RaftResponse::Append(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict)
-        // The decoder never produces this response.
-        | RaftResponse::Append(AppendEntriesResponse::PartialSuccess(_))
+        RaftResponse::Append(AppendResponse::Success | AppendResponse::Conflict)
         | RaftResponse::Transfer(_)
         | RaftResponse::Alive { .. }
         | RaftResponse::Refused(_) => return Ok(()),
@@ -392,8 +392,8 @@ pub fn check_response(
 
 /// Checks that the entries are consecutive, and that none has a later term than their sender.
 pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), String> {
-    // openraft #2245: the request of an old leader may carry the commit index of a newer one. The
-    // follower would then treat its own, different entry at that index as committed.
+    // The request of a deposed 0.3.0 leader may carry the commit index of a newer leader (openraft
+    // #2245). The follower would then treat its own, different entry at that index as committed.
     check_term(append.leader_commit, &append.vote)?;
     let mut last = append.prev_log_id;
     for entry in &append.entries {

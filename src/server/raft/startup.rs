@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use openraft::errors::{InitializeError, RaftError};
+use openraft::errors::{Fatal, InitializeError, RaftError};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
@@ -171,7 +171,7 @@ async fn start_consensus(
 
     let starting = Raft::new(config.node, Arc::new(raft_config), network, log.clone(), machine);
     let raft = starting.await.map_err(|error| match error {
-        openraft::errors::Fatal::StorageError(e) => {
+        RaftError::Fatal(Fatal::StorageError(e)) => {
             RaftStartError::Damaged { path: config.data_dir.clone(), why: e.to_string() }
         }
         other => RaftStartError::Raft(other.to_string()),
@@ -291,7 +291,11 @@ fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<A
         flaws: config.flaws,
     };
     vec![
-        spawn(end_node_when_raft_fails(raft.clone(), config.world.clone())),
+        spawn(end_node_when_raft_fails(
+            raft.clone(),
+            leadership.role_changes(),
+            config.world.clone(),
+        )),
         spawn(stop_on_failure(raft.clone(), view.clone(), leadership.clone())),
         spawn(leases.run()),
         spawn(registry.clone().finish_changes()),
@@ -307,8 +311,8 @@ async fn bootstrap(raft: Raft, config: RaftConfig) {
         // The log was already initialised before a crash.
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(RaftError::Fatal(_)) => {}
-        Err(RaftError::APIError(InitializeError::NotInMembers(e))) => {
-            (config.world.fatal)(&format!("this node is not among the members it was given: {e}"));
+        Err(RaftError::APIError(e)) => {
+            (config.world.fatal)(&format!("this node cannot bootstrap with its members: {e}"));
         }
     }
 }

@@ -41,7 +41,6 @@ openraft::declare_raft_types!(
         R = Vec<CommandResult>,
         Node = ClusterMember,
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
-        AsyncRuntime = super::runtime::RaftRuntime,
 );
 
 pub type LogEntry = EntryOf<TypeConfig>;

@@ -25,6 +25,7 @@ use crate::flaws::injected;
 use crate::net::links::{DialError, Purpose};
 use crate::raft::leadership::KnownLeader;
 use crate::raft::log::store::VoteProgress;
+use crate::raft::message::Candidacy;
 use crate::raft::registry::RaftRegistry;
 use crate::raft::state_machine::Raft;
 use crate::raft::types::{TypeConfig, Vote};
@@ -56,7 +57,7 @@ impl Elector {
         self.disconnected.send_replace(Some(leader));
     }
 
-    pub fn pre_vote(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
+    pub fn pre_vote(&self, request: Candidacy) -> VoteResponse<TypeConfig> {
         let view = observe(&self.registry);
         let decision = self.machine().pre_vote(request.vote, request.last_log_id, &view);
         if decision == PreVoteDecision::GrantAndYield {
@@ -68,15 +69,21 @@ impl Elector {
     /// Responds to a vote request, once a granted vote is on disk. Fails if openraft has stopped.
     pub async fn vote(
         &self,
-        request: VoteRequest<TypeConfig>,
+        request: Candidacy,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
         let RaftRegistry { raft, timing, flaws, .. } = &*self.registry;
         let view = observe(&self.registry);
-        if !self.machine().admits_vote(request.leadership_transfer, &view) {
+        if !self.machine().admits_vote(request.is_transfer, &view) {
             return Ok(VoteResponse::new(view.stored_vote, view.last_log_id, false));
         }
 
-        let mut response = raft.vote(VoteRequest { leadership_transfer: true, ..request }).await?;
+        // openraft waives the lease only for a transfer from the leader that it follows.
+        let request = VoteRequest {
+            vote: request.vote,
+            last_log_id: request.last_log_id,
+            leadership_transfer_from: Some(view.stored_vote),
+        };
+        let mut response = raft.vote(request).await?;
         if injected!(*flaws, FixedElectionTime) && view.now.elapsed() > timing.election_min {
             response.vote_granted = false;
         }
@@ -86,7 +93,7 @@ impl Elector {
     /// Steps the state machine and executes its effects, until openraft stops.
     pub async fn run(self: Arc<Self>) -> Result<(), Fatal<TypeConfig>> {
         let RaftRegistry { node, raft, leadership, world, flaws, .. } = &*self.registry;
-        let mut raft_changes = raft.server_metrics();
+        let mut role_changes = leadership.role_changes();
         let mut disconnected = self.disconnected.subscribe();
         let mut probes = FuturesUnordered::new();
         let mut input = ElectionInput::Tick;
@@ -117,7 +124,7 @@ impl Elector {
                     let peer = disconnected.borrow_and_update().expect("a change names a peer");
                     ElectionInput::Disconnected(peer)
                 }
-                changed = raft_changes.changed() => match changed {
+                changed = role_changes.changed() => match changed {
                     Ok(()) => ElectionInput::RaftChanged,
                     Err(_) => return Ok(()),
                 },

@@ -8,14 +8,13 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::timers::{LeaseClock, LeaseTimers, RETRY};
 use crate::flaws::{FlawSet, injected};
 use crate::metrics::Counter;
-use crate::raft::leadership::{Leadership, ServerMetrics, Timing};
+use crate::raft::leadership::{Leadership, Timing};
 use crate::raft::log::store::LogStore;
 use crate::raft::propose::propose_internal;
 use crate::raft::state_machine::{Raft, StateView};
@@ -39,37 +38,43 @@ pub struct LeaseExpiry {
 impl LeaseExpiry {
     /// Runs until the node stops.
     pub async fn run(self) {
-        let mut metrics = self.raft.server_metrics();
+        let mut role_changes = self.leadership.role_changes();
         loop {
-            let now_leading = leading(&metrics);
+            let now_leading = self.leadership.leading_term();
             if let Some(leadership) = now_leading {
                 self.clock.load();
-                if self.applied_first_entry(leadership, &mut metrics).await {
+                if self.applied_first_entry(leadership, &mut role_changes).await {
                     let table = self.view.now().table.clone();
                     // Building timers for a million leases takes a second, so use another thread.
                     let begin =
                         move || LeaseTimers::begin(leadership, table.leases(), Instant::now());
                     let Ok(timers) = self.world.spawn_blocking(begin).await else { return };
                     self.clock.start(timers);
-                    self.lead(leadership, &mut metrics).await;
+                    self.lead(leadership, &mut role_changes).await;
                 }
                 self.clock.stop();
             }
-            if leading(&metrics) == now_leading && metrics.changed().await.is_err() {
+            if self.leadership.leading_term() == now_leading
+                && role_changes.changed().await.is_err()
+            {
                 return;
             }
         }
     }
 
     /// Waits until an entry of this term is applied. Returns false if the leadership is lost first.
-    async fn applied_first_entry(&self, leadership: u64, metrics: &mut ServerMetrics) -> bool {
+    async fn applied_first_entry(
+        &self,
+        leadership: u64,
+        role_changes: &mut watch::Receiver<()>,
+    ) -> bool {
         let applied = self.view.wait_until(|state| state.leadership() == leadership);
         tokio::pin!(applied);
         loop {
             tokio::select! {
                 applied = &mut applied => return applied.is_ok(),
-                changed = metrics.changed() => {
-                    if changed.is_err() || leading(metrics) != Some(leadership) {
+                changed = role_changes.changed() => {
+                    if changed.is_err() || self.leadership.leading_term() != Some(leadership) {
                         return false;
                     }
                 }
@@ -78,14 +83,14 @@ impl LeaseExpiry {
     }
 
     /// Expires leases until this node no longer leads in this term.
-    async fn lead(&self, leadership: u64, metrics: &mut ServerMetrics) {
+    async fn lead(&self, leadership: u64, role_changes: &mut watch::Receiver<()>) {
         let mut checked_at = Instant::now();
         let mut quorum_seen = checked_at;
         let mut has_quorum = true;
         let mut expiring = None;
         let releasing = self.release_rest(leadership);
         tokio::pin!(releasing);
-        while leading(metrics) == Some(leadership) {
+        while self.leadership.leading_term() == Some(leadership) {
             let Some(next_due) = self.clock.timers(|timers| timers.next_check(checked_at)) else {
                 return;
             };
@@ -99,7 +104,7 @@ impl LeaseExpiry {
             };
             tokio::select! {
                 never = &mut releasing => match never {},
-                changed = metrics.changed() => if changed.is_err() { return },
+                changed = role_changes.changed() => if changed.is_err() { return },
                 () = sleep_until(check_at) => {
                     checked_at = Instant::now();
                     has_quorum = injected!(self.flaws, ExpireDuringOutage)
@@ -185,10 +190,4 @@ impl LeaseExpiry {
 
 fn release(lease: u64) -> Step {
     Step::Release { lease, entries_max: EXPIRE_RELEASES_MAX }
-}
-
-/// Returns the current term if this node believes that it is the leader.
-fn leading(metrics: &ServerMetrics) -> Option<u64> {
-    let metrics = metrics.borrow_watched();
-    (metrics.state == ServerState::Leader).then(|| metrics.vote.leader_id().term)
 }

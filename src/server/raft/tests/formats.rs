@@ -12,8 +12,8 @@ use data_encoding::HEXLOWER;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use quorate_api::{
@@ -34,7 +34,9 @@ use crate::raft::log::durable::{DataOwner, Fdatasync, SledDatabase};
 use crate::raft::log::gap_check::{GapCheck, LogEnd};
 use crate::raft::log::journal::Journal;
 use crate::raft::log::layout::{DATA_FORMAT, JOURNAL};
-use crate::raft::message::{self, LeaderReport, RaftRequest, RaftResponse, SmallRequest};
+use crate::raft::message::{
+    self, AppendResponse, Candidacy, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
+};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use crate::raft::step::Step;
@@ -100,7 +102,7 @@ fn membership() -> RaftMembership {
 
 /// Returns an entry of each kind, from index 0 on.
 fn log_entries() -> Vec<LogEntry> {
-    type Payload = EntryPayload<Proposal, u64, ClusterMember>;
+    type Payload = EntryPayload<Proposal, RaftMembership>;
     let payloads = variants!(Payload {
         Membership => Payload::Membership(membership()),
         Blank => Payload::Blank,
@@ -211,11 +213,12 @@ fn messages_have_their_golden_bytes() {
 
 fn add_raft_requests(golden: &mut Golden) {
     let vote = Vote::new_committed(7, 2);
-    let candidacy = |leadership_transfer| VoteRequest {
+    let candidacy = |is_transfer| Candidacy {
         vote: Vote::new(8, 3),
         last_log_id: Some(id(7, 300)),
-        leadership_transfer,
+        is_transfer,
     };
+    let first_candidacy = VoteRequest::new(Vote::new(1, 3), None).into();
     let append = |prev_log_id, entries| {
         RaftRequest::Append(AppendEntriesRequest {
             vote,
@@ -235,7 +238,7 @@ fn add_raft_requests(golden: &mut Golden) {
             },
             LeaderReport { has_majority: true, stalls_ms: [(3, 900)].into() },
         ),
-        Other => RaftRequest::Other(SmallRequest::Vote(VoteRequest::new(Vote::new(1, 3), None))),
+        Other => RaftRequest::Other(SmallRequest::Vote(first_candidacy)),
         Piece => RaftRequest::Piece(encode_snapshot(&SnapshotContent::default()).into()),
     });
     requests.push(("a later entry", append(Some(id(5, 1)), log_entries().split_off(2))));
@@ -262,7 +265,7 @@ fn add_raft_responses(golden: &mut Golden) {
     let vote = Vote::new_committed(7, 2);
     let later = Vote::new(8, 3);
     let mut responses = variants!(RaftResponse {
-        Append => RaftResponse::Append(AppendEntriesResponse::Success),
+        Append => RaftResponse::Append(AppendResponse::Success),
         Vote => RaftResponse::Vote(VoteResponse::new(later, Some(id(7, 300)), true)),
         Transfer => RaftResponse::Transfer(Ok(())),
         Snapshot => RaftResponse::Snapshot(SnapshotResponse::new(vote)),
@@ -282,11 +285,8 @@ fn add_raft_responses(golden: &mut Golden) {
         TransferLeaderError::LogNotFlushed { expected: Some(id(7, 300)), actual: Some(id(6, 200)) };
     let changed = TransferLeaderError::VoteChanged { expected: vote, actual: later };
     responses.extend([
-        ("entries that do not follow", RaftResponse::Append(AppendEntriesResponse::Conflict)),
-        (
-            "entries of a former leader",
-            RaftResponse::Append(AppendEntriesResponse::HigherVote(later)),
-        ),
+        ("entries that do not follow", RaftResponse::Append(AppendResponse::Conflict)),
+        ("entries of a former leader", RaftResponse::Append(AppendResponse::HigherVote(later))),
         ("a transfer by a former leader", RaftResponse::Transfer(Err(changed))),
         ("a transfer to a node that is behind", RaftResponse::Transfer(Err(behind))),
     ]);

@@ -7,27 +7,29 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use openraft::entry::RaftEntry;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 use crate::net::tests::rpc::links;
 use crate::raft::leadership::Contacts;
-use crate::raft::message::{self, RaftRequest, RaftResponse};
+use crate::raft::message::{self, AppendResponse, RaftRequest, RaftResponse};
 use crate::raft::network::{NetworkFactory, PeerClient};
 use crate::raft::types::{ClusterMember, LogEntry, LogId, Vote};
 
 const SOON: Duration = Duration::from_secs(20);
 
-async fn client(links: Links, peer: &Links, purpose: Purpose) -> PeerClient {
+/// Returns a client for node 2, and the factory that must outlive its requests.
+async fn client(links: Links, peer: &Links, purpose: Purpose) -> (PeerClient, NetworkFactory) {
     let contacts = Arc::new(Contacts::default());
     let mut factory = NetworkFactory::new(links, contacts, SOON);
     let node = ClusterMember::new(peer.local_addr().to_string());
-    match purpose {
+    let client = match purpose {
         Purpose::Heartbeat => factory.new_heartbeat_client(2, &node).await,
         _ => factory.new_client(2, &node).await,
-    }
+    };
+    (client, factory)
 }
 
 /// Responds to up to `count` requests on the next connection, and then closes the connection.
@@ -57,7 +59,7 @@ async fn a_leadership_transfer_reaches_a_restarted_peer() {
             respond(&mut accepted, 1, RaftResponse::Transfer(Ok(()))).await;
         }
     });
-    let mut client = client(one, &two, Purpose::Election).await;
+    let (mut client, _factory) = client(one, &two, Purpose::Election).await;
     for round in 0..3 {
         let request = TransferLeaderRequest::new(Vote::new_committed(1, 1), 2, None);
         let responded = client.transfer_leader(request, RPCOption::new(SOON)).await;
@@ -76,10 +78,9 @@ async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
     one.faults().set([((2, Direction::Incoming), late)]);
     let mut accepted = two.accept(Purpose::Heartbeat);
     tokio::spawn(async move {
-        respond(&mut accepted, usize::MAX, RaftResponse::Append(AppendEntriesResponse::Success))
-            .await
+        respond(&mut accepted, usize::MAX, RaftResponse::Append(AppendResponse::Success)).await
     });
-    let mut client = client(one, &two, Purpose::Heartbeat).await;
+    let (mut client, _factory) = client(one, &two, Purpose::Heartbeat).await;
     for _ in 0..20 {
         let vote = Vote::new_committed(1, 1);
         let beat = AppendEntriesRequest {
@@ -88,15 +89,51 @@ async fn a_heartbeat_connection_opens_even_if_the_dial_outlasts_a_heartbeat() {
             entries: Vec::new(),
             leader_commit: None,
         };
-        // openraft also drops the whole call.
-        let responded =
-            tokio::time::timeout(HEARTBEAT, client.append_entries(beat, RPCOption::new(HEARTBEAT)))
-                .await;
-        if matches!(responded, Ok(Ok(AppendEntriesResponse::Success))) {
+        if let Ok(Ok(_)) = client.append_entries(beat, RPCOption::new(HEARTBEAT)).await {
             return;
         }
     }
     panic!("no heartbeat was ever answered");
+}
+
+/// openraft sends a request for each election, and never cancels one.
+#[tokio::test]
+async fn a_vote_request_times_out_while_it_waits_for_an_earlier_one() {
+    let two = links(2).await;
+    let mut accepted = two.accept(Purpose::Election);
+    let (mut first, mut factory) = client(links(1).await, &two, Purpose::Election).await;
+    let mut second = factory.new_client(2, &ClusterMember::new(two.local_addr().to_string())).await;
+    let request = |term| VoteRequest::new(Vote::new(term, 1), None);
+
+    tokio::spawn(async move { first.vote(request(1), RPCOption::new(SOON * 2)).await });
+    let mut silent = accepted.recv().await.unwrap();
+    silent.reader.recv().await.unwrap();
+
+    let later = second.vote(request(2), RPCOption::new(Duration::from_millis(10)));
+    let response = tokio::time::timeout(SOON, later).await.expect("the request does not queue");
+    assert!(response.is_err());
+}
+
+/// openraft lets its requests finish after a shutdown, and their tasks keep the log open.
+#[tokio::test]
+async fn a_request_to_a_silent_peer_fails_when_openraft_stops() {
+    let two = links(2).await;
+    let mut accepted = two.accept(Purpose::Replication);
+    let (mut client, factory) = client(links(1).await, &two, Purpose::Replication).await;
+    let request = AppendEntriesRequest {
+        vote: Vote::new_committed(1, 1),
+        prev_log_id: None,
+        entries: Vec::new(),
+        leader_commit: None,
+    };
+    let appending =
+        tokio::spawn(async move { client.append_entries(request, RPCOption::new(SOON)).await });
+    let mut silent = accepted.recv().await.unwrap();
+    silent.reader.recv().await.unwrap();
+
+    drop(factory);
+    let error = appending.await.unwrap().unwrap_err().to_string();
+    assert!(error.contains("this node is stopping"), "{error}");
 }
 
 #[tokio::test]
@@ -122,7 +159,7 @@ async fn commit_indexes_piggyback_on_the_next_entry_and_the_last_is_sent_alone()
     let one = links(1).await;
     let two = links(2).await;
     let mut accepted = two.accept(Purpose::Replication);
-    let mut client = client(one, &two, Purpose::Replication).await;
+    let (mut client, _factory) = client(one, &two, Purpose::Replication).await;
     let responses = client.stream_append(requests, RPCOption::new(SOON)).await.unwrap();
     let follower = async {
         let mut link = accepted.recv().await.unwrap();
@@ -142,8 +179,7 @@ async fn commit_indexes_piggyback_on_the_next_entry_and_the_last_is_sent_alone()
             );
             commits_alone += u64::from(append.entries.is_empty());
             entries.extend(append.entries.iter().map(|entry| entry.log_id.index()));
-            let success =
-                message::encode_response(&RaftResponse::Append(AppendEntriesResponse::Success));
+            let success = message::encode_response(&RaftResponse::Append(AppendResponse::Success));
             link.writer.send(&success).await.unwrap();
         }
         (entries, commits_alone)

@@ -8,7 +8,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RPCError, RaftError, ReplicationClosed, StreamingError};
 use openraft::network::{NetSnapshot, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -17,11 +17,12 @@ use tempfile::TempDir;
 use test_support::temporary;
 use tokio::sync::{mpsc, watch};
 
+use crate::cluster::MembershipChange;
 use crate::feed::Feed;
 use crate::net::fault::FaultTable;
 use crate::net::links::{Links, NodeIdentity};
 use crate::raft::forward::NOT_LEADER;
-use crate::raft::leadership::Contacts;
+use crate::raft::leadership::{Contacts, watch_role};
 use crate::raft::log::durable::Fdatasync;
 use crate::raft::log::store::{LogLimits, LogStore};
 use crate::raft::network::NetworkFactory;
@@ -33,6 +34,7 @@ use crate::raft::step::Step;
 use crate::raft::types::{
     ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,
 };
+use crate::tests::clusters::raft::{Cluster, addition, change_members};
 use crate::tests::clusters::test_world;
 
 async fn node(data: &TempDir) -> (Raft, LogStore) {
@@ -119,7 +121,7 @@ async fn an_internal_step_of_an_earlier_term_is_not_appended_in_a_later_term() {
     let vote = Vote::new_committed(first + 1, 2);
     let request =
         AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: None };
-    assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
+    assert!(matches!(raft.append_entries(request).await, Ok(Ok(_))));
     assert_eq!(propose_internal(&raft, first, &expiry).await, Err(NOT_LEADER));
     let second = lead_after(first).await;
     propose_internal(&raft, second, &expiry).await.unwrap();
@@ -158,12 +160,60 @@ async fn a_command_redirected_to_the_leader_has_not_been_appended() {
     let vote = Vote::new_committed(5, 2);
     let request =
         AppendEntriesRequest { vote, prev_log_id: None, entries: vec![entry], leader_commit: None };
-    assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
+    assert!(matches!(raft.append_entries(request).await, Ok(Ok(_))));
     let before = log.get_log_state().await.unwrap().last_log_id;
     assert!(before.is_some());
     assert_eq!(sent_on(raft.client_write(command()).await), Some(2));
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, before);
     raft.shutdown().await.unwrap();
+}
+
+/// openraft's server metrics change at each request of the leader, which must not wake the tasks
+/// that wait for a new role.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_change_of_the_role_or_the_vote_is_reported() {
+    let data = temporary();
+    let (raft, _log) = node(&data).await;
+    let hear_leader = async |term| {
+        let vote = Vote::new_committed(term, 2);
+        let request = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        raft.append_entries(request).await.unwrap().unwrap();
+        let is_saved = |metrics: &openraft::RaftMetrics<_>| metrics.vote == vote;
+        raft.wait(None).metrics(is_saved, "the vote is saved").await.unwrap();
+    };
+    hear_leader(5).await;
+
+    let mut changes = watch_role(&raft);
+    for _ in 0..20 {
+        hear_leader(5).await;
+    }
+    assert!(!changes.has_changed().unwrap());
+
+    hear_leader(6).await;
+    changes.changed().await.unwrap();
+    raft.shutdown().await.unwrap();
+    while changes.changed().await.is_ok() {}
+}
+
+/// openraft changes one voter with a single entry, which a removed voter would never get.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_of_one_voter_passes_through_joint_consensus() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.leader().await;
+    let address = cluster.newcomer(2).await;
+    change_members(&cluster, 1, addition(2, &address)).await.unwrap().unwrap();
+
+    let last_index = || cluster.nodes[&1].registry.log.last().unwrap().index();
+    for change in [MembershipChange::Promote { node: 2 }, MembershipChange::Remove { node: 2 }] {
+        let before = last_index();
+        change_members(&cluster, 1, change.clone()).await.unwrap().unwrap();
+        assert_eq!(last_index(), before + 2, "{change:?}");
+    }
 }
 
 /// A peer that grants every vote and responds to heartbeats, but accepts entries only once the test
@@ -191,13 +241,13 @@ impl RaftNetworkV2<TypeConfig> for GatedPeer {
 
     async fn append_entries(
         &mut self,
-        _: AppendEntriesRequest<TypeConfig>,
+        request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         if !self.is_for_heartbeats {
             self.takes_entries.wait_for(|takes| *takes).await.expect("the test lasts longer");
         }
-        Ok(AppendEntriesResponse::Success)
+        Ok(Ok(request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)))
     }
 
     async fn vote(
@@ -251,7 +301,7 @@ async fn a_new_leaders_reads_wait_for_an_entry_of_its_own_term() {
     let vote = Vote::new_committed(5, 2);
     let request =
         AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: committed };
-    assert!(matches!(raft.append_entries(request).await, Ok(AppendEntriesResponse::Success)));
+    assert!(matches!(raft.append_entries(request).await, Ok(Ok(_))));
 
     raft.trigger().elect(false).await.unwrap();
     let timeout = std::time::Duration::from_secs(20);
@@ -336,6 +386,7 @@ async fn a_panic_in_openrafts_task_stops_the_node() {
     let (said, mut heard) = mpsc::unbounded_channel();
     tokio::spawn(end_node_when_raft_fails(
         raft.clone(),
+        watch_role(&raft),
         test_world().on_fatal(move |line| said.send(line.to_owned()).unwrap()),
     ));
     let bootstrapped =

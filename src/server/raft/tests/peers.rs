@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use quorate_api::{Consistency, LeaseId, NodeId};
 
 use crate::net::link::FRAME_LEN_MAX;
@@ -14,7 +14,7 @@ use crate::net::tests::rpc::links;
 use crate::raft::encoding::Encodable;
 use crate::raft::forward::{self, ForwardReply, ForwardRequest, Forwarder};
 use crate::raft::leadership::Contacts;
-use crate::raft::message::{self, RaftRequest, RaftResponse, SmallRequest};
+use crate::raft::message::{self, AppendResponse, RaftRequest, RaftResponse, SmallRequest};
 use crate::raft::rpc::{LogProgress, check_append, check_request, check_response};
 use crate::raft::types::{
     ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta,
@@ -82,8 +82,9 @@ fn impossible_messages_are_rejected_and_valid_ones_are_accepted() {
     );
     assert!(!check(RaftRequest::Append(append(Vote::new(7, 2), None, Vec::new()))), "no leader");
 
-    let elect =
-        |vote, last| check(RaftRequest::Other(SmallRequest::Vote(VoteRequest::new(vote, last))));
+    let elect = |vote, last| {
+        check(RaftRequest::Other(SmallRequest::Vote(VoteRequest::new(vote, last).into())))
+    };
     assert!(elect(Vote::new(8, 2), Some(id(7, 90))) && elect(Vote::new(1 << 40, 2), None));
     assert!(!elect(Vote::new(u64::MAX, 2), None) && !elect(Vote::new(8, 3), None));
     assert!(!elect(Vote::new_committed(8, 2), None) && !elect(Vote::new(8, 2), Some(id(9, 90))));
@@ -121,7 +122,7 @@ fn a_response_with_an_absurd_term_is_rejected() {
     let absurd = Vote::new(u64::MAX, 2);
     for (vote, fits) in [(later, true), (absurd, false)] {
         let mut responses = [
-            RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)),
+            RaftResponse::Append(AppendResponse::HigherVote(vote)),
             RaftResponse::Vote(VoteResponse::new(vote, None, false)),
             RaftResponse::Snapshot(openraft::raft::SnapshotResponse::new(vote)),
         ];
@@ -145,11 +146,11 @@ fn a_vote_for_the_asking_node_in_a_later_term_only_raises_the_term() {
         (for_other, for_other),
         (sent, sent),
     ] {
-        let mut response = RaftResponse::Append(AppendEntriesResponse::HigherVote(shown));
+        let mut response = RaftResponse::Append(AppendResponse::HigherVote(shown));
         check_response(&mut response, 2, &sent).unwrap();
         assert!(matches!(
             response,
-            RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)) if vote == taken
+            RaftResponse::Append(AppendResponse::HigherVote(vote)) if vote == taken
         ));
     }
 }
@@ -192,10 +193,9 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let said = [
         (
             Purpose::Election,
-            vec![message::encode_small(&SmallRequest::Vote(VoteRequest::new(
-                Vote::new(u64::MAX, hostile),
-                None,
-            )))],
+            vec![message::encode_small(&SmallRequest::Vote(
+                VoteRequest::new(Vote::new(u64::MAX, hostile), None).into(),
+            ))],
         ),
         (
             Purpose::Replication,
