@@ -5,13 +5,13 @@
 #[macro_use(eprintln, println)]
 extern crate anstream;
 
-mod allocator;
 mod cli;
 
 use std::process::ExitCode;
 
+/// The system's allocator takes twice as long as mimalloc for the blocks of the replicated table.
 #[global_allocator]
-static ALLOCATOR: allocator::Allocator = allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Restricts host lookups in a static build to `/etc/hosts` and DNS, which are built in. For any
 /// other source, glibc would load the machine's shared libraries, whose version may differ.
