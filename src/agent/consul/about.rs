@@ -1,7 +1,10 @@
 //! The requests about the agent itself, and about its servers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
+use axum::extract::State;
 use quorate_api::{ClusterStatus, Mode};
 use quorate_client::{AccessToken, Call};
 use serde_json::json;
@@ -19,17 +22,24 @@ const CONSUL_VERSION: &str = "1.8.0";
 /// timeout.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(800);
 
-pub(super) fn ready(api: &ConsulApi) -> Result<HttpResponse, ApiError> {
+pub(super) async fn alive() -> HttpResponse {
+    plain(200, "text/plain", "ok\n")
+}
+
+pub(super) async fn ready(State(api): State<Arc<ConsulApi>>) -> Result<HttpResponse, ApiError> {
     // A stale copy can still serve queries, so it does not make the agent unready.
     api.catalogs
         .services
         .read()
         .check_complete()
         .map_err(|why| ApiError::new(503, why.to_string()))?;
-    Ok(plain(200, "text/plain", "ok\n"))
+    Ok(alive().await)
 }
 
-pub(super) fn metrics(api: &ConsulApi, admission: &Admission) -> HttpResponse {
+pub(super) async fn metrics(
+    State(api): State<Arc<ConsulApi>>,
+    Extension(admission): Extension<Arc<Admission>>,
+) -> HttpResponse {
     let metrics = &api.metrics;
     let (services, instances) = api.catalogs.services.read().counts();
     metrics.services.set(services as i64);
@@ -43,7 +53,10 @@ pub(super) fn metrics(api: &ConsulApi, admission: &Admission) -> HttpResponse {
 }
 
 /// Describes the agent. Programs read their datacenter, and their machine's name and address here.
-pub(super) fn describe(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn describe(
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let datacenter = api.config.datacenter.as_str();
     let name = &api.config.node_name;
@@ -77,17 +90,25 @@ pub(super) fn describe(api: &ConsulApi, request: &ConsulRequest) -> Result<HttpR
     })))
 }
 
+pub(super) async fn datacenters(
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
+    request.allow(&[])?;
+    Ok(request.json(&[api.config.datacenter.as_str()]))
+}
+
 /// Returns the leader's address, or an empty string. Scripts wait for a leader before they write,
 /// so in `ap` any server that responds counts as the leader.
 ///
 /// This never fails for lack of a server. Spring, Steeltoe and Micronaut call it from their own
 /// health endpoints, so an error would turn an outage of the registry into one of all services.
 pub(super) async fn leader(
-    api: &ConsulApi,
-    request: &ConsulRequest,
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let Ok(Ok(cluster)) = timeout(STATUS_TIMEOUT, cluster(api)).await else {
+    let Ok(Ok(cluster)) = timeout(STATUS_TIMEOUT, cluster(&api)).await else {
         return Ok(request.json(&""));
     };
     let leader = if api.client.mode() == Mode::Ap { Some(cluster.node) } else { cluster.leader };
@@ -98,11 +119,11 @@ pub(super) async fn leader(
 
 /// Lists the peer addresses of the servers.
 pub(super) async fn peers(
-    api: &ConsulApi,
-    request: &ConsulRequest,
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    Ok(request.json(&cluster(api).await?.nodes.iter().map(|node| &node.peer).collect::<Vec<_>>()))
+    Ok(request.json(&cluster(&api).await?.nodes.iter().map(|node| &node.peer).collect::<Vec<_>>()))
 }
 
 async fn cluster(api: &ConsulApi) -> Result<ClusterStatus, ApiError> {

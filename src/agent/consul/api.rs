@@ -13,7 +13,6 @@ use quorate_client::{AccessToken, Call, CallError, Cause, Client};
 use super::body::{JsonWriter, SHORT_LEN_MAX, TooLong};
 use super::coalescing::Coalescer;
 use super::limits::{FairQueue, SharedLimits};
-use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse};
 use crate::budget::AgentBudget;
 use crate::catalog::Catalogs;
@@ -101,10 +100,9 @@ impl ConsulApi {
     /// under a lock, and then waits for room in the memory budget.
     pub(super) async fn respond_within_budget(
         &self,
-        request: &ConsulRequest,
+        is_pretty: bool,
         respond: impl Fn(JsonWriter) -> Result<Result<HttpResponse, TooLong>, ApiError>,
     ) -> Result<HttpResponse, ApiError> {
-        let is_pretty = request.has("pretty");
         if let Ok(short) = respond(JsonWriter::new(SHORT_LEN_MAX, is_pretty))? {
             return Ok(short);
         }

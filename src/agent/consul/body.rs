@@ -10,9 +10,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use serde::Serialize;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
-
-use crate::listener::{Activity, Admission};
+use tokio::sync::OwnedSemaphorePermit;
 
 /// The longest response that is covered by its connection's memory allowance. Any single key fits.
 pub(super) const SHORT_LEN_MAX: usize = 24 * 1024;
@@ -32,31 +30,17 @@ pub(super) struct ResponseBody {
     room: Option<OwnedSemaphorePermit>,
     /// Another body whose chunks are sent instead, and the number of the next chunk.
     shared: Option<(Arc<ResponseBody>, usize)>,
-    /// The connection that sends the body, and a signal that is dropped with the body.
-    sending: Option<(Arc<Admission>, oneshot::Sender<()>)>,
 }
 
 impl ResponseBody {
     pub fn short(bytes: Vec<u8>) -> Self {
-        Self {
-            len: bytes.len(),
-            chunks: VecDeque::from([bytes]),
-            room: None,
-            shared: None,
-            sending: None,
-        }
+        Self { len: bytes.len(), chunks: VecDeque::from([bytes]), room: None, shared: None }
     }
 
     /// Returns a body that shares the bytes of a complete body. The bytes are stored and budgeted
     /// once, until the last sharing body is dropped.
     pub fn sharing(body: Arc<Self>) -> Self {
-        Self {
-            len: body.len,
-            chunks: VecDeque::new(),
-            room: None,
-            shared: Some((body, 0)),
-            sending: None,
-        }
+        Self { len: body.len, chunks: VecDeque::new(), room: None, shared: Some((body, 0)) }
     }
 
     pub fn unsent_len(&self) -> usize {
@@ -79,13 +63,6 @@ impl ResponseBody {
             Some(room) => room.merge(more),
             None => self.room = Some(more),
         }
-    }
-
-    /// Makes a connection idle once the body is sent. Returns a receiver that is woken then.
-    pub fn send_over(&mut self, admission: Arc<Admission>) -> oneshot::Receiver<()> {
-        let (sender, sent) = oneshot::channel();
-        self.sending = Some((admission, sender));
-        sent
     }
 
     fn next_chunk(&mut self) -> Option<Vec<u8>> {
@@ -129,14 +106,6 @@ impl Body for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         SizeHint::with_exact(self.len as u64)
-    }
-}
-
-impl Drop for ResponseBody {
-    fn drop(&mut self) {
-        if let Some((admission, _)) = &self.sending {
-            admission.begin(Activity::Idle);
-        }
     }
 }
 

@@ -1,11 +1,14 @@
 //! The agent's own lists of services and checks. Unlike the catalog, they include the services that
 //! are critical, and a client sees only those that its access token may read.
 
+use std::sync::Arc;
+
+use axum::extract::State;
 use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 
 use super::api::{ConsulApi, hash};
-use super::request::ConsulRequest;
+use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, plain, typed};
 use super::shapes::{Shapes, agent_service};
 use crate::health::HealthStatus;
@@ -21,45 +24,45 @@ pub(super) enum HealthSelector<'a> {
 }
 
 pub(super) async fn services(
-    api: &ConsulApi,
-    request: &ConsulRequest,
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let requester = reader(api, request).await;
-    respond(api, request, 200, |table| {
+    let requester = reader(&api, &request).await;
+    respond(&api, &request, 200, |table| {
         table
             .readable(&requester)
-            .filter_map(|row| Some((row.service_id()?, show_service(api, row)?)))
+            .filter_map(|row| Some((row.service_id()?, show_service(&api, row)?)))
             .collect()
     })
     .await
 }
 
 pub(super) async fn checks(
-    api: &ConsulApi,
-    request: &ConsulRequest,
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let requester = reader(api, request).await;
-    respond(api, request, 200, |table| {
-        table.readable(&requester).flat_map(|row| show_checks(api, row)).collect()
+    let requester = reader(&api, &request).await;
+    respond(&api, &request, 200, |table| {
+        table.readable(&requester).flat_map(|row| show_checks(&api, row)).collect()
     })
     .await
 }
 
 /// Returns one service. With `?hash` the request blocks while the service has that hash.
 pub(super) async fn service(
-    api: &ConsulApi,
-    request: &ConsulRequest,
-    id: &str,
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(id): PathRest,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&["hash", "wait"])?;
     let deadline = request.wait_deadline()?;
-    let requester = reader(api, request).await;
+    let requester = reader(&api, &request).await;
     let find = |table: &RegistrationTable| {
         let mut service = show_service(
-            api,
-            table.readable(&requester).find(|row| row.service_id() == Some(id))?,
+            &api,
+            table.readable(&requester).find(|row| row.service_id() == Some(&id))?,
         )?;
         let content_hash = hash(service.to_string());
         service["ContentHash"] = content_hash.to_string().into();
@@ -196,7 +199,7 @@ async fn respond(
     code: u16,
     describe: impl Fn(&RegistrationTable) -> Value,
 ) -> Result<HttpResponse, ApiError> {
-    api.respond_within_budget(request, |writer| {
+    api.respond_within_budget(request.has("pretty"), |writer| {
         Ok(writer
             .value(&api.registrar.read(&describe))
             .map(|body| typed(code, "application/json", body)))

@@ -1,8 +1,8 @@
 //! A subset of Consul's HTTP API. `docs/coming-from-consul.md` lists the supported endpoints.
 //!
-//! - [`server`], [`routes`]: connections, and the list of endpoints
+//! - [`server`], [`routes`]: connections and middleware, and axum's router
 //! - [`api`]: the state that all requests share
-//! - [`request`], [`response`], [`duration`]: parameters, responses and errors in Consul's format
+//! - [`request`], [`response`], [`duration`]: extractors, responses and errors in Consul's format
 //! - [`limits`], [`body`]: the queues and the memory that clients share (protocol G5)
 //! - [`about`]: the agent itself, and its servers
 //! - [`shapes`], [`coalescing`], [`services`]: the catalog, from the agent's copy

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use axum::extract::State;
 use quorate_api::{
     Answer, ChangedBody, Consistency, Mode, Name, NameSelection, Query, Refusal, Revision,
 };
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::api::{ConsulApi, LastRead, Registry, hash};
 use super::key::{Key, revision_index};
 use super::lists::{KeyPage, read_list};
-use super::request::{Blocking, ConsulRequest};
+use super::request::{Blocking, ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, plain, with_index};
 use super::session_id::SessionId;
 use super::sessions::has_lapsed;
@@ -53,15 +54,15 @@ struct Baseline {
 }
 
 pub(super) async fn get(
-    api: &ConsulApi,
-    request: &ConsulRequest,
-    key: &str,
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(key): PathRest,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&["recurse", "keys", "separator", "raw", "index", "wait"])?;
     let is_stale = !request.is_consistent()? && request.has("stale");
     let selection = match request.is_for_prefix() {
         true => NameSelection::Prefix(key.to_owned()),
-        false => NameSelection::One(parse_name(key)?),
+        false => NameSelection::One(parse_name(&key)?),
     };
     let blocking = request.blocking()?;
 
@@ -73,8 +74,8 @@ pub(super) async fn get(
         registry.queue = &api.limits.confirmations;
     }
     let read = KeyRead {
-        api,
-        request,
+        api: &api,
+        request: &request,
         registry,
         selection,
         is_stale,

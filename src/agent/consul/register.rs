@@ -1,16 +1,19 @@
 //! The requests that change the services and checks of this machine (protocol G6 and G7).
 
+use std::sync::Arc;
+
 use super::api::ConsulApi;
 use super::definitions::{maintenance_check, read_separate_check, read_service, read_status};
 use super::fields::BodyFields;
-use super::request::ConsulRequest;
+use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, empty};
 use crate::health::HealthStatus;
 use crate::registrations::{RegistrationError, RegistrationTable, Requester};
+use axum::extract::State;
 
 pub(super) async fn add_service(
-    api: &ConsulApi,
-    request: &ConsulRequest,
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&["replace-existing-checks"])?;
     let replaces_checks = request.boolean("replace-existing-checks")?.unwrap_or(false);
@@ -33,8 +36,8 @@ pub(super) async fn add_service(
 }
 
 pub(super) async fn add_check(
-    api: &ConsulApi,
-    request: &ConsulRequest,
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let (service_id, check) = read_separate_check(&request.body)?;
@@ -46,19 +49,19 @@ pub(super) async fn add_check(
 }
 
 pub(super) async fn remove_service(
-    api: &ConsulApi,
-    request: &ConsulRequest,
-    id: &str,
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(id): PathRest,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
-    remove(api, request, id, RegistrationTable::deregister_service).await
+    remove(&api, &request, &id, RegistrationTable::deregister_service).await
 }
 
 pub(super) async fn remove_check(
-    api: &ConsulApi,
-    request: &ConsulRequest,
-    id: &str,
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(id): PathRest,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
-    remove(api, request, id, RegistrationTable::deregister_check).await
+    remove(&api, &request, &id, RegistrationTable::deregister_check).await
 }
 
 async fn remove(
@@ -108,8 +111,23 @@ pub(super) async fn heartbeat(
     }
 }
 
+pub(super) async fn service_maintenance(
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(id): PathRest,
+    request: ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
+    maintenance(&api, &request, Some(&id)).await
+}
+
+pub(super) async fn machine_maintenance(
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
+    maintenance(&api, &request, None).await
+}
+
 /// Begins or ends the maintenance of a service, or else of the machine.
-pub(super) async fn maintenance(
+async fn maintenance(
     api: &ConsulApi,
     request: &ConsulRequest,
     service_id: Option<&str>,

@@ -4,22 +4,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::RequestPartsExt;
+use axum::body::Body;
+use axum::extract::{FromRequest, FromRequestParts, Path, Request};
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use hyper::header::{ACCEPT, AUTHORIZATION, HOST};
+use hyper::Method;
+use hyper::header::{ACCEPT, AUTHORIZATION, HOST, LOCATION};
 use hyper::http::request::Parts;
-use hyper::{Method, Request};
 use quorate_api::host::{is_allowed, without_port};
-use quorate_api::path::{unquote, unquote_parameter};
+use quorate_api::path::{quote, unquote, unquote_parameter};
 use quorate_client::AccessToken;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use super::api::{ConsulApi, hash};
 use super::duration;
-use super::response::{ApiError, HttpResponse, plain};
+use super::response::{ApiError, HttpResponse, empty, plain};
 use crate::config::Config;
-use crate::listener::Admission;
+use crate::listener::{Activity, Admission};
 
 /// A longer value cannot fit into an entry's metadata.
 const BODY_LEN_MAX: usize = 16 * 1024;
@@ -39,7 +43,21 @@ const TOKEN_LEN_MAX: usize = 1024;
 const COMMON_PARAMETERS: [&str; 7] =
     ["dc", "token", "pretty", "stale", "cached", "consistent", "near"];
 
-/// A request whose body has been read.
+/// The extractor of the key, name or id at the end of a path. It is empty if the route has none.
+pub(super) struct PathRest(pub String);
+
+impl<S: Send + Sync> FromRequestParts<S> for PathRest {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        match head.extract::<Option<Path<String>>>().await {
+            Ok(rest) => Ok(Self(rest.map(|Path(rest)| rest).unwrap_or_default())),
+            Err(_) => Err(ApiError::bad("cannot decode the URL: it is not UTF-8")),
+        }
+    }
+}
+
+/// The extractor of a request under `/v1`. Its host has been checked, and its body has been read.
 #[derive(Debug)]
 pub(super) struct ConsulRequest {
     pub method: Method,
@@ -60,13 +78,25 @@ pub(super) struct Blocking {
     pub deadline: Instant,
 }
 
+impl FromRequest<Arc<ConsulApi>> for ConsulRequest {
+    /// An error or a redirect.
+    type Rejection = Response;
+
+    async fn from_request(request: Request, api: &Arc<ConsulApi>) -> Result<Self, Response> {
+        let uri = request.uri().clone();
+        let request = Self::read(request, &api.config).await.map_err(ApiError::into_response)?;
+        if let Some(response) = redirect(&request, uri.query()) {
+            return Err(response.into_response());
+        }
+        request.admit(api).await.map_err(ApiError::into_response)?;
+        Ok(request)
+    }
+}
+
 impl ConsulRequest {
-    pub async fn read(
-        request: Request<Incoming>,
-        admission: Arc<Admission>,
-        config: &Config,
-    ) -> Result<Self, ApiError> {
-        let (head, body) = request.into_parts();
+    async fn read(request: Request, config: &Config) -> Result<Self, ApiError> {
+        let (mut head, body) = request.into_parts();
+        let admission = head.extensions.remove().expect("the connection adds its admission");
         check_host(&head, config)?;
         let url = head.uri.path_and_query().map_or("", |url| url.as_str());
         if url.len() > URL_LEN_MAX
@@ -114,6 +144,25 @@ impl ConsulRequest {
             }
         }
         Ok(request)
+    }
+
+    /// Records what the connection is busy with, which decides its share of the agent (protocol G5).
+    async fn admit(&self, api: &ConsulApi) -> Result<(), ApiError> {
+        let caller = hash(&self.token);
+        if self.path.starts_with("/v1/kv") || self.path.starts_with("/v1/session/") {
+            let is_list = self.is_for_prefix();
+            self.admission.begin(if is_list {
+                Activity::Prefix(caller)
+            } else {
+                Activity::Key(caller)
+            });
+            api.check_own_rights(&self.token).await?;
+        } else if self.path.starts_with("/v1/agent/") {
+            self.admission.begin(Activity::Key(caller));
+        } else {
+            self.admission.begin(Activity::Public);
+        }
+        Ok(())
     }
 
     /// Looks for the access token in the three places that Consul supports, in Consul's order of
@@ -272,7 +321,7 @@ fn check_host(head: &Parts, config: &Config) -> Result<(), ApiError> {
     }
 }
 
-async fn read_body(mut body: Incoming, path: &str) -> Result<Bytes, ApiError> {
+async fn read_body(mut body: Body, path: &str) -> Result<Bytes, ApiError> {
     let reading = async {
         // The chunks are copied, because each one would keep a whole read buffer alive.
         let mut whole = Vec::new();
@@ -296,4 +345,30 @@ async fn read_body(mut body: Incoming, path: &str) -> Result<Bytes, ApiError> {
     timeout(BODY_TIMEOUT, reading)
         .await
         .map_err(|_| ApiError::new(408, "the body did not arrive within 10 s"))?
+}
+
+/// Redirects a path that has empty, `.` or `..` segments to its canonical form, as Consul does.
+fn redirect(request: &ConsulRequest, query: Option<&str>) -> Option<HttpResponse> {
+    let mut segments = Vec::new();
+    for segment in request.path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => _ = segments.pop(),
+            _ => segments.push(segment),
+        }
+    }
+    if request.path.ends_with('/') || segments.is_empty() {
+        segments.push("");
+    }
+    if request.path.split('/').skip(1).eq(segments.iter().copied()) {
+        return None;
+    }
+
+    let mut location =
+        segments.iter().map(|segment| format!("/{}", quote(segment))).collect::<String>();
+    location.extend(query.into_iter().flat_map(|query| ["?", query]));
+    // After a 301, clients repeat a PUT as a GET or without its body, and report success.
+    let mut response = empty(if request.method == Method::PUT { 307 } else { 301 });
+    response.headers_mut().insert(LOCATION, location.try_into().ok()?);
+    Some(response)
 }

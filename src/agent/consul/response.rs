@@ -3,6 +3,8 @@
 
 use std::fmt::{Debug, Display};
 
+use axum::Extension;
+use axum::response::IntoResponse;
 use hyper::header::{CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use hyper::{Response, StatusCode};
 use quorate_api::{Code, IdentError};
@@ -65,9 +67,13 @@ impl ApiError {
     pub fn is_rejection(&self) -> bool {
         matches!(self.status, 400 | 403 | 405 | 409 | 413 | 501)
     }
+}
 
-    pub fn into_response(self) -> HttpResponse {
-        plain(self.status, "text/plain; charset=utf-8", self.line)
+/// The response keeps the error as an extension, for the log.
+impl IntoResponse for ApiError {
+    fn into_response(self) -> axum::response::Response {
+        let response = plain(self.status, "text/plain; charset=utf-8", self.line.clone());
+        (Extension(self), response).into_response()
     }
 }
 

@@ -1,20 +1,27 @@
 //! HTTP connections at the Consul port.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Request;
+use axum::body::{Body, HttpBody};
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use axum::{Extension, Router};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
 use tokio::time::sleep;
+use tower_service::Service;
 
 use super::api::ConsulApi;
-use super::response::HttpResponse;
-use super::routes::route;
+use super::body::SHORT_LEN_MAX;
+use super::response::ApiError;
+use super::routes;
 use crate::listener::{Activity, Admission, accept};
 
 /// The timeout for a request's headers, and for idle connections. Go's clients close an idle
@@ -28,13 +35,17 @@ const HEAD_LEN_MAX: usize = 16 * 1024;
 /// Serves the API forever. A request is cancelled when its client disconnects.
 pub(crate) async fn serve(listener: TcpListener, api: ConsulApi) {
     let api = Arc::new(api);
+    let router = routes::router()
+        .layer(from_fn_with_state(api.clone(), log_and_count))
+        .layer(from_fn_with_state(api.clone(), track_sending))
+        .with_state(api.clone());
     accept(listener, api.budget.http_connections, |stream, admission| {
-        serve_connection(stream, admission, api.clone())
+        serve_connection(stream, admission, router.clone())
     })
     .await;
 }
 
-async fn serve_connection(stream: TcpStream, admission: Arc<Admission>, api: Arc<ConsulApi>) {
+async fn serve_connection(stream: TcpStream, admission: Arc<Admission>, router: Router) {
     let never_opened = async {
         sleep(OPENING_TIMEOUT).await;
         if admission.activity() != Activity::Opening {
@@ -43,12 +54,12 @@ async fn serve_connection(stream: TcpStream, admission: Arc<Admission>, api: Arc
     };
     tokio::select! {
         biased;
-        () = serve_requests(stream, &admission, &api) => {}
+        () = serve_requests(stream, &admission, &router) => {}
         () = never_opened => {}
     }
 }
 
-async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, api: &Arc<ConsulApi>) {
+async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, router: &Router) {
     // A connection gets no buffers before it has sent something.
     let _ = stream.readable().await;
     let mut http = http1::Builder::new();
@@ -56,34 +67,52 @@ async fn serve_requests(stream: TcpStream, admission: &Arc<Admission>, api: &Arc
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_LEN_MAX)
         .title_case_headers(true);
-    let service = service_fn(|request| Box::pin(respond(api.clone(), admission.clone(), request)));
+    let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(admission.clone());
+        // A router is always ready, so it needs no `poll_ready`.
+        router.clone().call(request)
+    });
     // An error affects only this client, and hyper has already responded to it if possible.
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
-async fn respond(
-    api: Arc<ConsulApi>,
-    admission: Arc<Admission>,
-    request: Request<Incoming>,
-) -> Result<HttpResponse, Infallible> {
+/// Counts responses and logs errors, because many programs show only the status.
+async fn log_and_count(
+    State(api): State<Arc<ConsulApi>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let method = request.method().clone();
     let uri = request.uri().clone();
-    let mut response = route(&api, &admission, request).await.unwrap_or_else(|error| {
-        // Log the error, because many programs show only the status. The parameters are omitted,
-        // because they may contain an access token.
-        if uri.path().starts_with("/v1/agent/") && uri.path().ends_with("/register") {
-            // A distinct message, so that it is not suppressed as a repetition of other rejections.
-            tracing::warn!(path = uri.path(), %error, "a registration has failed");
-        } else if error.is_rejection() {
-            tracing::warn!(%method, path = uri.path(), %error, "a request was rejected");
-        }
-        error.into_response()
-    });
+    let response = next.run(request).await;
     api.metrics.consul_responses.get_or_create(&[("status", response.status().as_u16())]).inc();
 
-    let sent = response.body_mut().send_over(admission.clone());
-    if response.body().is_long() {
-        let len = response.body().unsent_len();
+    if let Some(error) = response.extensions().get::<ApiError>() {
+        // The parameters are omitted, because they may contain an access token.
+        let path = uri.path();
+        if path.starts_with("/v1/agent/") && path.ends_with("/register") {
+            // A distinct message, so that it is not suppressed as a repetition of other rejections.
+            tracing::warn!(path, %error, "a registration has failed");
+        } else if error.is_rejection() {
+            tracing::warn!(%method, path, %error, "a request was rejected");
+        }
+    }
+    response
+}
+
+/// Makes the connection idle once its response is sent, and closes it if the client does not read a
+/// long response in time.
+async fn track_sending(
+    State(api): State<Arc<ConsulApi>>,
+    Extension(admission): Extension<Arc<Admission>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let response = next.run(request).await;
+    let len = response.body().size_hint().lower() as usize;
+    let (_sent, sent) = oneshot::channel();
+    let sending = Sending { admission: admission.clone(), _sent };
+    if len > SHORT_LEN_MAX {
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -98,5 +127,24 @@ async fn respond(
             }
         });
     }
-    Ok(response)
+
+    // The closure ties the guard to the body. Unlike `map_frame`, this adapter keeps the length.
+    response.map(|body| {
+        Body::new(body.map_err(move |error| {
+            let _guard = &sending;
+            error
+        }))
+    })
+}
+
+/// A guard that is dropped when hyper has taken the whole body, or the connection has ended.
+struct Sending {
+    admission: Arc<Admission>,
+    _sent: oneshot::Sender<()>,
+}
+
+impl Drop for Sending {
+    fn drop(&mut self) {
+        self.admission.begin(Activity::Idle);
+    }
 }

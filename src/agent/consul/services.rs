@@ -79,7 +79,7 @@ pub(super) async fn list(
         return list_from_servers(api, request, &query).await;
     }
 
-    let render = api.respond_within_budget(request, |writer| {
+    let render = api.respond_within_budget(request.has("pretty"), |writer| {
         let state = catalog.read();
         let version = listing.version(&state);
         let instances = query.instances(&state)?;
@@ -109,7 +109,7 @@ async fn list_from_servers(
     let state = read_groups(&api.registrar.client, &api.config.prefixes, service).await?;
     let version = CopyVersion { index, is_current: state.is_current() };
     let instances = query.instances(&state)?;
-    api.respond_within_budget(request, |writer| {
+    api.respond_within_budget(request.has("pretty"), |writer| {
         Ok(query.respond(&instances, version, "consistent", writer))
     })
     .await

@@ -2,15 +2,17 @@
 //! renews a session on its own.
 
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::State;
 use quorate_api::{Action, Answer, Mode, Outcome, Page, Query, Refusal, TTL_MS_MAX};
 use quorate_client::Call;
 use serde_json::{Map, Value, json};
 
 use super::api::{ConsulApi, Registry};
 use super::duration;
-use super::request::ConsulRequest;
+use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, with_index};
 use super::session_id::{SessionId, SessionSettings};
 use super::shapes::NEUTRAL_INDEX;
@@ -32,8 +34,8 @@ enum SessionState {
 }
 
 pub(super) async fn create(
-    api: &ConsulApi,
-    request: &ConsulRequest,
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let settings = read_settings(&request.body)?;
@@ -49,13 +51,13 @@ pub(super) async fn create(
 }
 
 pub(super) async fn renew(
-    api: &ConsulApi,
-    request: &ConsulRequest,
-    id: &str,
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(id): PathRest,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
     let not_found = || ApiError::new(404, format!("Session id '{}' not found", id.escape_debug()));
-    let session = SessionId::parse(id).ok_or_else(not_found)?;
+    let session = SessionId::parse(&id).ok_or_else(not_found)?;
     let registry = api.registry(&request.token);
     // Do not revive a lapsed session, because readers may already have seen its locks as released.
     if has_lapsed(&registry, &session).await? {
@@ -64,7 +66,7 @@ pub(super) async fn renew(
     let lease = session.lease();
     let keep_alive = Call::keep_alive(api.client.mode(), &lease, &[], &[]);
     match registry.call(keep_alive).await? {
-        Ok(_) => Ok(request.json(&[describe(api, &session)])),
+        Ok(_) => Ok(request.json(&[describe(&api, &session)])),
         Err(Refusal::LeaseUnknown | Refusal::LeaseExpired) => Err(not_found()),
         Err(Refusal::LeaseForeign) => Err(foreign_session()),
         Err(other) => Err(ApiError::unexpected(&other)),
@@ -72,12 +74,12 @@ pub(super) async fn renew(
 }
 
 pub(super) async fn destroy(
-    api: &ConsulApi,
-    request: &ConsulRequest,
-    id: &str,
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(id): PathRest,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let action = Action::RevokeLease { lease: parse_id(id)?.lease(), by: None };
+    let action = Action::RevokeLease { lease: parse_id(&id)?.lease(), by: None };
     match api.registry(&request.token).execute(&action).await? {
         Outcome::Ended(_) | Outcome::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired) => {
             Ok(request.json(&true))
@@ -88,14 +90,14 @@ pub(super) async fn destroy(
 }
 
 pub(super) async fn info(
-    api: &ConsulApi,
-    request: &ConsulRequest,
-    id: &str,
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(id): PathRest,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let session = parse_id(id)?;
+    let session = parse_id(&id)?;
     let found =
-        is_alive(&api.registry(&request.token), &session).await?.then(|| describe(api, &session));
+        is_alive(&api.registry(&request.token), &session).await?.then(|| describe(&api, &session));
     Ok(with_index(request.json(&found.as_slice()), next_index(0), true))
 }
 

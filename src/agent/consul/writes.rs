@@ -4,8 +4,10 @@
 //! unchanged. If the command is rejected, the write starts over. If the outcome is unknown, the
 //! request fails, because a retry could see the first attempt's effect and wrongly return `false`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::State;
 use quorate_api::{Action, Condition, EndTime, Name, Outcome, Refusal};
 use quorate_client::Call;
 use tokio::time::{Instant, sleep};
@@ -14,7 +16,7 @@ use super::api::{ConsulApi, Registry};
 use super::key::{Content, Key};
 use super::lists::read_page;
 use super::reads::{parse_name, read_key};
-use super::request::ConsulRequest;
+use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse};
 use super::session_id::SessionId;
 use super::sessions::{self, invalid_session};
@@ -44,12 +46,12 @@ enum Step {
 }
 
 pub(super) async fn put(
-    api: &ConsulApi,
-    request: &ConsulRequest,
-    key: &str,
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(key): PathRest,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&["cas", "acquire", "release", "flags"])?;
-    let name = parse_name(key)?;
+    let name = parse_name(&key)?;
     let registry = api.registry(&request.token);
     let content =
         Content { value: request.body.to_vec(), flags: request.number("flags")?.unwrap_or(0) };
@@ -80,16 +82,16 @@ pub(super) async fn put(
 }
 
 pub(super) async fn delete(
-    api: &ConsulApi,
-    request: &ConsulRequest,
-    key: &str,
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(key): PathRest,
+    request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&["cas", "recurse"])?;
     let cas = request.number("cas")?;
     let registry = api.registry(&request.token);
     let write = KeyWrite::Delete { cas };
     if !request.has("recurse") {
-        let name = parse_name(key)?;
+        let name = parse_name(&key)?;
         let current = read_key(&registry, &name).await?.0;
         return Ok(request.json(&write.apply(&registry, &name, current).await?));
     }
@@ -98,11 +100,11 @@ pub(super) async fn delete(
     }
     // Check the permission first, because the list silently omits keys that the client may not
     // read.
-    registry.check_write(key).await?;
-    check_no_foreign_name(api, &registry, key).await?;
+    registry.check_write(&key).await?;
+    check_no_foreign_name(&api, &registry, &key).await?;
 
     let mut deleted = 0;
-    match delete_pages(api, &registry, key, &mut deleted).await {
+    match delete_pages(&api, &registry, &key, &mut deleted).await {
         Ok(()) => Ok(request.json(&true)),
         Err(error) if deleted == 0 => Err(error),
         Err(error) => Err(ApiError::new(500, format!("deleted {deleted} keys, and then: {error}"))),

@@ -69,6 +69,11 @@ impl Permit {
         Self { limits: limits.clone(), caller: caller.clone(), taken: Usage::default() }
     }
 
+    /// Returns the client that this permit charges.
+    pub fn caller(&self) -> &Principal {
+        &self.caller
+    }
+
     /// Charges an amount, even over the limit, and returns whether it is within the limit. A
     /// running request cannot be evicted, so a credential may use only half of what the other
     /// credentials leave free.

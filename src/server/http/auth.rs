@@ -1,8 +1,8 @@
 //! Authenticates a request by its `Authorization` header.
 
 use axum::body::Body;
+use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
-use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Response};
 use quorate_api::Code;
 
@@ -12,12 +12,12 @@ use crate::service::{Principal, Service};
 const BEARER: &[u8] = b"Bearer ";
 
 /// Returns the principal that sent a request.
-pub(super) fn authenticate(service: &Service, head: &Parts) -> Result<Principal, AuthError> {
+pub(super) fn authenticate(service: &Service, request: &Request) -> Result<Principal, AuthError> {
     if let Some(anybody) = service.anybody() {
         // An in-process request may carry its principal as an extension.
-        return Ok(head.extensions.get::<Principal>().cloned().unwrap_or(anybody));
+        return Ok(request.extensions().get::<Principal>().cloned().unwrap_or(anybody));
     }
-    service.authenticate(bearer_token(&head.headers)?).ok_or(AuthError::Invalid)
+    service.authenticate(bearer_token(request.headers())?).ok_or(AuthError::Invalid)
 }
 
 /// Returns the request's access token.

@@ -1,7 +1,6 @@
 //! Batches: many commands in one request, which are either listed or selected by a prefix.
 
-use axum::body::{Body, Bytes};
-use axum::http::Method;
+use axum::body::Bytes;
 use quorate_api::{
     Action, BATCH_LEN_MAX, BatchBody, BatchResultsBody, Code, DeletePrefixBody, DeletedPageBody,
     IDENT_LEN_MAX, META_LEN_MAX, PAGE_BYTES_MAX, batch, write,
@@ -17,7 +16,7 @@ use crate::registry::{REFUSED_META_LEN_MAX, limit_refused_metas};
 
 pub fn routes() -> Vec<Route> {
     vec![
-        Route::new(Method::POST, "/batch", |request, body| Box::pin(apply(request, body)))
+        Route::post("/batch", apply)
             .named(
                 "batch",
                 "apply_batch",
@@ -32,9 +31,7 @@ pub fn routes() -> Vec<Route> {
             .body::<BatchBody>()
             .json_response::<BatchResultsBody>(200, "One result for each command, in order.")
             .command_problems(&[FAILURES, &[Code::Full]]),
-        Route::new(Method::POST, "/delete-prefix", |request, body| {
-            Box::pin(delete_prefix(request, body))
-        })
+        Route::post("/delete-prefix", delete_prefix)
         .named(
             "batch",
             "delete_prefix",
@@ -55,8 +52,8 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-async fn delete_prefix(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, _, sent) = request.read_command(body).await?;
+async fn delete_prefix(request: HttpRequest) -> HandlerResult {
+    let (options, _, sent) = request.read_command().await?;
     let deletion = parse_json::<DeletePrefixBody>(&sent)?;
     if !(1..=IDENT_LEN_MAX).contains(&deletion.prefix.len()) {
         let why = format!(
@@ -64,21 +61,21 @@ async fn delete_prefix(request: &HttpRequest<'_>, body: &mut Body) -> HandlerRes
         );
         return Err(Rejection::malformed(why));
     }
-    request.caller.check_write(&deletion.prefix)?;
+    request.caller().check_write(&deletion.prefix)?;
     // The request is short, but the node holds a whole page until the batch is applied.
-    request.permit.take_or_reject(Resource::ResponseBytes, PAGE_BYTES_MAX)?;
+    request.permit().take_or_reject(Resource::ResponseBytes, PAGE_BYTES_MAX)?;
 
     let result =
-        request.service().delete_prefix(request.caller, request.mode, &deletion, options).await?;
+        request.service().delete_prefix(request.caller(), request.mode, &deletion, options).await?;
     // A retry could delete entries that were registered in the meantime.
     Ok(request.respond(result, false, |page, _| json(200, write::bytes(128, page))))
 }
 
-async fn apply(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, _, sent) = request.read_command(body).await?;
-    let actions = actions(request, sent)?;
+async fn apply(request: HttpRequest) -> HandlerResult {
+    let (options, _, sent) = request.read_command().await?;
+    let actions = actions(&request, sent)?;
     let mut result =
-        request.service().batch(request.caller, request.mode, actions, options).await?;
+        request.service().batch(request.caller(), request.mode, actions, options).await?;
     if let Ok(reply) = &mut result {
         limit_refused_metas(&mut reply.value);
     }
@@ -98,13 +95,13 @@ fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, Rejection>
         let action = batch::read_command(request.mode, item)
             .map_err(|why| Rejection::malformed(format!("commands[{at}]: {why}")))?;
         // The service checks this too, but only after memory for the response has been reserved.
-        request.caller.check_action(&action)?;
+        request.caller().check_action(&action)?;
         Ok(action)
     };
     let actions =
         commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, Rejection>>()?;
     // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
     let rejected = (actions.len() * META_LEN_MAX).min(REFUSED_META_LEN_MAX);
-    request.permit.take_or_reject(Resource::ResponseBytes, sent.len() + rejected)?;
+    request.permit().take_or_reject(Resource::ResponseBytes, sent.len() + rejected)?;
     Ok(actions)
 }

@@ -1,7 +1,5 @@
 //! Routes for the cluster status, the client's permissions, `ap` conflicts, and injected faults.
 
-use axum::body::Body;
-use axum::http::Method;
 use quorate_api::{
     AcknowledgedBody, Certainty, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody,
     Faults, LinkFault, RecordId, UsageBody, write,
@@ -23,7 +21,7 @@ pub fn routes() -> Vec<Route> {
     let probes = ObjectBuilder::new()
         .additional_properties(Some(ObjectBuilder::new().schema_type(Type::Boolean)));
     vec![
-        Route::new(Method::GET, "/v1/cluster", |request, _| Box::pin(status(request)))
+        Route::get("/v1/cluster", status)
             .named(
                 "cluster",
                 "cluster_status",
@@ -31,7 +29,7 @@ pub fn routes() -> Vec<Route> {
             )
             .params(&[TIMEOUT])
             .json_response::<ClusterStatus>(200, "The cluster."),
-        Route::new(Method::GET, "/v1/credential", |request, _| Box::pin(credential(request)))
+        Route::get("/v1/credential", credential)
             .named(
                 "cluster",
                 "get_credential",
@@ -39,7 +37,7 @@ pub fn routes() -> Vec<Route> {
             )
             .params(&[TIMEOUT])
             .json_response::<CredentialBody>(200, "The client's permissions."),
-        Route::new(Method::GET, "/v1/usage", |request, _| Box::pin(usage(request)))
+        Route::get("/v1/usage", usage)
             .named(
                 "cluster",
                 "get_usage",
@@ -52,7 +50,7 @@ pub fn routes() -> Vec<Route> {
             .params(&[TIMEOUT])
             .json_response::<UsageBody>(200, "The usage.")
             .problems(&[NODE_FAILURES]),
-        Route::new(Method::GET, "/v1/ap/conflicts", |request, _| Box::pin(conflicts(request)))
+        Route::get("/v1/ap/conflicts", conflicts)
             .named(
                 "conflicts",
                 "list_conflicts",
@@ -61,34 +59,32 @@ pub fn routes() -> Vec<Route> {
             .params(&[AFTER, LIMIT, TIMEOUT])
             .json_response::<ConflictsBody>(200, "One page.")
             .problems(&[&[Code::Starting]]),
-        Route::new(Method::POST, "/v1/ap/conflicts/{id}/ack", |request, _| {
-            Box::pin(acknowledge(request))
-        })
-        .named(
-            "conflicts",
-            "acknowledge_conflict",
-            "Acknowledges a conflict record on behalf of its loser. Idempotent.",
-        )
-        .params(&[RECORD, TIMEOUT])
-        .json_response::<AcknowledgedBody>(200, "Acknowledged.")
-        .problems(&[&[Code::Starting, Code::NotFound]]),
-        Route::new(Method::GET, "/v1/faults", |request, _| Box::pin(faults(request)))
+        Route::post("/v1/ap/conflicts/{id}/ack", acknowledge)
+            .named(
+                "conflicts",
+                "acknowledge_conflict",
+                "Acknowledges a conflict record on behalf of its loser. Idempotent.",
+            )
+            .params(&[RECORD, TIMEOUT])
+            .json_response::<AcknowledgedBody>(200, "Acknowledged.")
+            .problems(&[&[Code::Starting, Code::NotFound]]),
+        Route::get("/v1/faults", faults)
             .named("faults", "get_faults", "Returns the faults that are active at this node.")
             .params(&[TIMEOUT])
             .json_response::<Faults>(200, "The active faults.")
             .problems(&[&[Code::NoSuchRoute]]),
-        Route::new(Method::PUT, "/v1/faults", |request, body| Box::pin(set_faults(request, body)))
+        Route::put("/v1/faults", set_faults)
             .named("faults", "set_faults", "Replaces the active faults at this node.")
             .params(&[TIMEOUT])
             .body::<Faults>()
             .json_response::<Faults>(200, "The faults that are now active.")
             .problems(&[&[Code::NoSuchRoute]]),
-        Route::new(Method::DELETE, "/v1/faults", |request, _| Box::pin(clear_faults(request)))
+        Route::delete("/v1/faults", clear_faults)
             .named("faults", "clear_faults", "Heals all faults at this node.")
             .params(&[TIMEOUT])
             .json_response::<Faults>(200, "No faults are active now.")
             .problems(&[&[Code::NoSuchRoute]]),
-        Route::new(Method::GET, "/v1/faults/probe", |request, _| Box::pin(probe(request)))
+        Route::get("/v1/faults/probe", probe)
             .named("faults", "probe", "Probes every peer. Active faults apply to the probes.")
             .params(&[TIMEOUT])
             .response(200, response("Whether each peer responded, by node id.", JSON, probes))
@@ -96,30 +92,30 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-async fn status(request: &HttpRequest<'_>) -> HandlerResult {
+async fn status(request: HttpRequest) -> HandlerResult {
     request.deadline()?;
-    Ok(json(200, write::bytes(1_024, &request.service().status(request.caller)?)))
+    Ok(json(200, write::bytes(1_024, &request.service().status(request.caller())?)))
 }
 
-async fn credential(request: &HttpRequest<'_>) -> HandlerResult {
+async fn credential(request: HttpRequest) -> HandlerResult {
     request.deadline()?;
-    Ok(json(200, write::bytes(256, &request.caller.describe()?)))
+    Ok(json(200, write::bytes(256, &request.caller().describe()?)))
 }
 
-async fn usage(request: &HttpRequest<'_>) -> HandlerResult {
-    Ok(match request.service().usage(request.caller, request.deadline()?).await? {
+async fn usage(request: HttpRequest) -> HandlerResult {
+    Ok(match request.service().usage(request.caller(), request.deadline()?).await? {
         Ok(usage) => json(200, write::bytes(1_024, &usage)),
         Err(reason) => node_failure(&reason),
     })
 }
 
-async fn conflicts(request: &HttpRequest<'_>) -> HandlerResult {
+async fn conflicts(request: HttpRequest) -> HandlerResult {
     let mut params = request.params()?;
     params.deadline()?;
     let limit = params.limit()?;
     let after = params.parsed(&AFTER, str::parse::<RecordId>)?;
     // One more than the limit shows whether there is a next page.
-    let mut records = match request.service().conflicts(request.caller, after, limit + 1)? {
+    let mut records = match request.service().conflicts(request.caller(), after, limit + 1)? {
         Ok(records) => records,
         Err(reason) => return Ok(node_failure(&reason)),
     };
@@ -130,9 +126,9 @@ async fn conflicts(request: &HttpRequest<'_>) -> HandlerResult {
     Ok(json(200, write::bytes(1_024, &ConflictsBody { conflicts, next })))
 }
 
-async fn acknowledge(request: &HttpRequest<'_>) -> HandlerResult {
+async fn acknowledge(request: HttpRequest) -> HandlerResult {
     request.deadline()?;
-    match request.service().acknowledge_conflict(request.caller, &request.segment(&RECORD)?)? {
+    match request.service().acknowledge_conflict(request.caller(), &request.segment(&RECORD)?)? {
         Ok(true) => Ok(json(200, write::bytes(32, &AcknowledgedBody { acknowledged: true }))),
         Ok(false) => Err(Rejection {
             code: Code::NotFound,
@@ -142,38 +138,38 @@ async fn acknowledge(request: &HttpRequest<'_>) -> HandlerResult {
     }
 }
 
-async fn faults(request: &HttpRequest<'_>) -> HandlerResult {
+async fn faults(request: HttpRequest) -> HandlerResult {
     request.deadline()?;
-    Ok(json(200, write::bytes(256, &active_faults(request)?)))
+    Ok(json(200, write::bytes(256, &active_faults(&request)?)))
 }
 
-async fn set_faults(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    active_faults(request)?;
+async fn set_faults(request: HttpRequest) -> HandlerResult {
+    active_faults(&request)?;
     let deadline = request.deadline()?;
-    request.caller.check_admin()?;
-    let faults = parse_json(&request.read_body(body, deadline).await?)?;
+    request.caller().check_admin()?;
+    let faults = parse_json(&request.read_body(deadline).await?)?;
     check_faults(&faults)?;
-    activate_faults(request, &faults)
+    activate_faults(&request, &faults)
 }
 
-async fn clear_faults(request: &HttpRequest<'_>) -> HandlerResult {
+async fn clear_faults(request: HttpRequest) -> HandlerResult {
     request.deadline()?;
-    activate_faults(request, &Faults::default())
+    activate_faults(&request, &Faults::default())
 }
 
-async fn probe(request: &HttpRequest<'_>) -> HandlerResult {
+async fn probe(request: HttpRequest) -> HandlerResult {
     let deadline = request.deadline()?;
-    active_faults(request)?;
-    Ok(json(200, write::bytes(256, &request.service().probe(request.caller, deadline).await?)))
+    active_faults(&request)?;
+    Ok(json(200, write::bytes(256, &request.service().probe(request.caller(), deadline).await?)))
 }
 
 /// Returns the faults, or rejects the request on a server without fault injection.
 fn active_faults(request: &HttpRequest) -> Result<Faults, Rejection> {
-    request.service().faults(request.caller)?.ok_or(Rejection::not_enabled(FAULTS_OFF))
+    request.service().faults(request.caller())?.ok_or(Rejection::not_enabled(FAULTS_OFF))
 }
 
 fn activate_faults(request: &HttpRequest, faults: &Faults) -> HandlerResult {
-    match request.service().set_faults(request.caller, faults.clone())? {
+    match request.service().set_faults(request.caller(), faults.clone())? {
         true => Ok(json(200, write::bytes(256, faults))),
         false => Err(Rejection::not_enabled(FAULTS_OFF)),
     }

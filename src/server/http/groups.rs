@@ -1,6 +1,5 @@
 //! Groups: join, leave, members, list, and the members as targets for Prometheus.
 
-use axum::body::Body;
 use axum::http::Method;
 use quorate_api::{
     Action, Answer, Code, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MembersBody, Mode,
@@ -41,7 +40,7 @@ const UNSURE_DETAIL: &str = "this server reaches at most half of the servers, or
 pub fn routes() -> Vec<Route> {
     let targets = Array::new(reference::<PrometheusTargetGroup>());
     vec![
-        Route::new(Method::GET, "/groups", |request, _| Box::pin(list(request)))
+        Route::get("/groups", list)
             .named(
                 "groups",
                 "list_groups",
@@ -51,7 +50,7 @@ pub fn routes() -> Vec<Route> {
             .params(LIST_OPTIONS)
             .json_response::<GroupsBody>(200, "One page.")
             .problems(&[FAILURES]),
-        Route::new(Method::GET, "/groups/{group}/members", |request, _| Box::pin(members(request)))
+        Route::get("/groups/{group}/members", members)
             .named(
                 "groups",
                 "list_members",
@@ -62,48 +61,46 @@ pub fn routes() -> Vec<Route> {
             .params(ENTRY_OPTIONS)
             .json_response::<MembersBody>(200, "One page.")
             .problems(&[FAILURES]),
-        Route::new(Method::GET, "/groups/{group}/members/{member}", |request, _| {
-            Box::pin(membership(request))
-        })
-        .named("groups", "membership", "Returns one membership.")
-        .params(&[
-            GROUP,
-            MEMBER,
-            TOKEN.described(
-                "Fail with 412 unless this fencing token is \
+        Route::get("/groups/{group}/members/{member}", membership)
+            .named("groups", "membership", "Returns one membership.")
+            .params(&[
+                GROUP,
+                MEMBER,
+                TOKEN.described(
+                    "Fail with 412 unless this fencing token is \
             current.",
-            ),
-        ])
-        .params(ENTRY_OPTIONS)
-        .entry(200, MEMBERSHIP, "The membership.")
-        .problems(&[FAILURES, ENTRY_REJECTIONS]),
-        Route::new(Method::PUT, "/groups/{group}/members/{member}", |request, body| {
-            Box::pin(join(request, body))
-        })
-        .named("groups", "join", "Joins a group.")
-        .description(
-            "Joining again updates the metadata and the lease, and keeps the fencing \
+                ),
+            ])
+            .params(ENTRY_OPTIONS)
+            .entry(200, MEMBERSHIP, "The membership.")
+            .problems(&[FAILURES, ENTRY_REJECTIONS]),
+        Route::put("/groups/{group}/members/{member}", join)
+            .named("groups", "join", "Joins a group.")
+            .description(
+                "Joining again updates the metadata and the lease, and keeps the fencing \
             token.",
-        )
-        .params(&[GROUP, MEMBER])
-        .params(WRITE_OPTIONS)
-        .optional_body::<JoinBody>()
-        .entry(201, MEMBERSHIP, "A new membership.")
-        .entry(200, MEMBERSHIP, "The member had already joined.")
-        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::Full]]),
-        Route::new(Method::DELETE, "/groups/{group}/members/{member}", |request, body| {
-            Box::pin(leave(request, body))
-        })
-        .named("groups", "leave", "Leaves a group.")
-        .description(
-            "With a fencing token, deletes only the membership that has this token. Otherwise \
+            )
+            .params(&[GROUP, MEMBER])
+            .params(WRITE_OPTIONS)
+            .optional_body::<JoinBody>()
+            .entry(201, MEMBERSHIP, "A new membership.")
+            .entry(200, MEMBERSHIP, "The member had already joined.")
+            .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::Full]]),
+        Route::delete("/groups/{group}/members/{member}", leave)
+            .named("groups", "leave", "Leaves a group.")
+            .description(
+                "With a fencing token, deletes only the membership that has this token. Otherwise \
              deletes the current membership.",
-        )
-        .params(&[GROUP, MEMBER, TOKEN.described("The fencing token of the membership to delete.")])
-        .params(WRITE_OPTIONS)
-        .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-        .command_problems(&[FAILURES, ENTRY_REJECTIONS]),
-        Route::new(Method::GET, "/groups/{group}/http_sd", |request, _| Box::pin(http_sd(request)))
+            )
+            .params(&[
+                GROUP,
+                MEMBER,
+                TOKEN.described("The fencing token of the membership to delete."),
+            ])
+            .params(WRITE_OPTIONS)
+            .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
+            .command_problems(&[FAILURES, ENTRY_REJECTIONS]),
+        Route::get("/groups/{group}/http_sd", http_sd)
             .named(
                 "groups",
                 "http_sd",
@@ -123,15 +120,15 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(request: &HttpRequest<'_>) -> HandlerResult {
+async fn list(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     request.query(Query::Groups { page: params.page()? }, &options).await
 }
 
-async fn members(request: &HttpRequest<'_>) -> HandlerResult {
+async fn members(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let group = request.segment(&GROUP)?;
-    let node = params.parsed(&NODE, |text| parse_node(text, request.context.state.node))?;
+    let node = params.parsed(&NODE, |text| parse_node(text, request.context().state.node))?;
     request.query(Query::Members { group, page: params.page()?, node }, &options).await
 }
 
@@ -142,15 +139,15 @@ fn parse_node(text: &str, this_node: NodeId) -> Result<NodeId, &'static str> {
     }
 }
 
-async fn membership(request: &HttpRequest<'_>) -> HandlerResult {
+async fn membership(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let group = request.segment(&GROUP)?;
     let member = request.segment(&MEMBER)?;
     request.query(Query::Membership { group, member, token: params.token()? }, &options).await
 }
 
-async fn join(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, _, sent) = request.read_command(body).await?;
+async fn join(request: HttpRequest) -> HandlerResult {
+    let (options, _, sent) = request.read_command().await?;
     let group = request.segment(&GROUP)?;
     let member = request.segment(&MEMBER)?;
     let join = parse_optional_json::<JoinBody>(&sent)?;
@@ -158,20 +155,20 @@ async fn join(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
     request.put_entry(join.action(group, member)?, ttl_ms, options).await
 }
 
-async fn leave(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, mut params, _) = request.read_command(body).await?;
+async fn leave(request: HttpRequest) -> HandlerResult {
+    let (options, mut params, _) = request.read_command().await?;
     let group = request.segment(&GROUP)?;
     let member = request.segment(&MEMBER)?;
     request.execute(Action::Leave { group, member, token: params.token()? }, options).await
 }
 
-async fn http_sd(request: &HttpRequest<'_>) -> HandlerResult {
+async fn http_sd(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let allow_unsure = params.flag(&ALLOW_UNSURE)?;
     if allow_unsure && request.mode == Mode::Cp {
         return Err(Rejection::malformed("allow_unsure= is only valid in ap: cp is never unsure"));
     }
-    let result = all_targets(request, request.segment(&GROUP)?, &options).await?;
+    let result = all_targets(&request, request.segment(&GROUP)?, &options).await?;
     let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
     Ok(request.found(result, |targets, _| match is_unsure && !allow_unsure {
         true => {
@@ -184,11 +181,11 @@ async fn http_sd(request: &HttpRequest<'_>) -> HandlerResult {
 /// Reads all pages of a group's members. Fails if any page fails, because Prometheus would drop the
 /// missing targets. The list has the revision of the first page, and is sure only if every page is.
 async fn all_targets(
-    request: &HttpRequest<'_>,
+    request: &HttpRequest,
     group: Group,
     options: &QueryOptions,
 ) -> Result<Result<Reply<PrometheusTargets>, QueryFailure>, Forbidden> {
-    let permit = Permit::new(&request.context.limits, request.caller);
+    let permit = Permit::new(&request.context().limits, request.caller());
     let mut targets = PrometheusTargets::new(group.clone());
     let mut first = None;
     let mut after = None;
@@ -196,7 +193,7 @@ async fn all_targets(
         let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
         let query = Query::Members { group: group.clone(), page, node: None };
         let Reply { value, revision, provenance } =
-            match request.service().query(request.caller, request.mode, query, options).await? {
+            match request.service().query(request.caller(), request.mode, query, options).await? {
                 Ok(reply) => reply,
                 Err(failure) => return Ok(Err(failure)),
             };

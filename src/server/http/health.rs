@@ -24,14 +24,14 @@ const MODE: Param = Param::query(
 
 pub fn routes() -> Vec<Route> {
     vec![
-        Route::new(Method::GET, "/livez", |request, _| Box::pin(async { ready(request) }))
+        Route::get("/livez", livez)
             .named(
                 "health",
                 "livez",
                 "Reports that the process is alive. Never rejected, even under overload.",
             )
             .json_response::<ReadyBody>(200, "The process is alive."),
-        Route::new(Method::GET, "/readyz", |request, _| Box::pin(readyz(request)))
+        Route::get("/readyz", readyz)
             .named(
                 "health",
                 "readyz",
@@ -44,7 +44,7 @@ pub fn routes() -> Vec<Route> {
             .params(&[MODE, TIMEOUT])
             .json_response::<ReadyBody>(200, "The server is ready.")
             .problems(&[NODE_FAILURES]),
-        Route::new(Method::GET, "/metrics", |request, _| Box::pin(metrics(request)))
+        Route::get("/metrics", metrics)
             .named("health", "metrics", "Returns this node's metrics in Prometheus' text format.")
             .description(
                 "Any valid credential is enough, because the metrics contain no names, groups or \
@@ -54,7 +54,11 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
+async fn livez(request: HttpRequest) -> HandlerResult {
+    ready(&request)
+}
+
+async fn readyz(request: HttpRequest) -> HandlerResult {
     let mut params = request.params()?;
     let deadline = params.deadline()?;
     let mode = params.parsed(&MODE, str::parse::<Mode>)?;
@@ -76,7 +80,7 @@ async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
         return not_ready(why);
     }
     match service.ready(mode, deadline).await {
-        Ok(()) => ready(request),
+        Ok(()) => ready(&request),
         // If a peer has rejected the connection, that is the likely cause, and its message says
         // what to do.
         Err(
@@ -87,11 +91,11 @@ async fn readyz(request: &HttpRequest<'_>) -> HandlerResult {
 }
 
 fn ready(request: &HttpRequest) -> HandlerResult {
-    Ok(json(200, write::bytes(32, &ReadyBody { node: request.context.state.node, ready: true })))
+    Ok(json(200, write::bytes(32, &ReadyBody { node: request.context().state.node, ready: true })))
 }
 
-async fn metrics(request: &HttpRequest<'_>) -> HandlerResult {
-    let context = request.context;
+async fn metrics(request: HttpRequest) -> HandlerResult {
+    let context = request.context();
     let (requests, requests_max) = context.limits.usage(Resource::Requests);
     let (body_bytes, bytes_max) = context.limits.usage(Resource::BodyBytes);
     let (response_bytes, _) = context.limits.usage(Resource::ResponseBytes);
@@ -106,7 +110,7 @@ async fn metrics(request: &HttpRequest<'_>) -> HandlerResult {
         streams_max: context.state.max_streams,
     };
     let scrape = Scrape {
-        status: request.service().status(request.caller)?,
+        status: request.service().status(request.caller())?,
         meter: request.service().meter().clone(),
         requests: context.requests.clone(),
         load,

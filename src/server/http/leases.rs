@@ -1,7 +1,7 @@
 //! Leases: create, keep alive one or many, status, list, revoke.
 
 use axum::body::Body;
-use axum::http::{Method, Response};
+use axum::http::Response;
 use quorate_api::{
     Action, Certainty, Code, CreateLeaseBody, EndedBody, ID_LEN_MAX, IdentError,
     KEEP_ALIVE_LEN_MAX, KeepAliveBody, KeepAliveEachBody, KeepAliveReply, KeptAliveBody,
@@ -33,7 +33,7 @@ const HELD_TOKEN: Param = TOKEN.described(
 
 pub fn routes() -> Vec<Route> {
     vec![
-        Route::new(Method::GET, "/leases", |request, _| Box::pin(list(request)))
+        Route::get("/leases", list)
             .named(
                 "leases",
                 "list_leases",
@@ -44,7 +44,7 @@ pub fn routes() -> Vec<Route> {
             .params(LIST_OPTIONS)
             .json_response::<LeasesBody>(200, "One page.")
             .problems(&[FAILURES]),
-        Route::new(Method::POST, "/leases", |request, body| Box::pin(create(request, body)))
+        Route::post("/leases", create)
             .named(
                 "leases",
                 "create_lease",
@@ -59,7 +59,7 @@ pub fn routes() -> Vec<Route> {
             .json_response::<LeaseBody>(201, "A new lease.")
             .json_response::<LeaseBody>(200, "The lease already existed, and was kept alive.")
             .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::LeaseTaken, Code::Full]]),
-        Route::new(Method::GET, "/leases/{id}", |request, _| Box::pin(status(request)))
+        Route::get("/leases/{id}", status)
             .named(
                 "leases",
                 "lease_status",
@@ -68,7 +68,7 @@ pub fn routes() -> Vec<Route> {
             .params(&[LEASE, LIMIT, AFTER, TIMEOUT, MIN_REVISION, FORWARD])
             .json_response::<LeaseStatusBody>(200, "The lease.")
             .problems(&[FAILURES, LEASE_REJECTIONS]),
-        Route::new(Method::DELETE, "/leases/{id}", |request, body| Box::pin(revoke(request, body)))
+        Route::delete("/leases/{id}", revoke)
             .named(
                 "leases",
                 "revoke_lease",
@@ -78,59 +78,53 @@ pub fn routes() -> Vec<Route> {
             .params(WRITE_OPTIONS)
             .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
             .command_problems(&[FAILURES, LEASE_REJECTIONS]),
-        Route::new(Method::DELETE, "/credentials/{credential}/leases", |request, body| {
-            Box::pin(revoke_all(request, body))
-        })
-        .named(
-            "leases",
-            "revoke_leases_of",
-            "Revokes a page of the leases of a credential. For admins. Idempotent.",
-        )
-        .params(&[CREDENTIAL, AFTER, TIMEOUT])
-        .json_response::<RevokedLeasesBody>(
-            200,
-            "The page is revoked. Repeat the request until `next` is null.",
-        )
-        .command_problems(&[FAILURES]),
-        Route::new(Method::POST, "/leases/{id}/keepalive", |request, body| {
-            Box::pin(keep_alive(request, body))
-        })
-        .named(
-            "leases",
-            "keep_alive",
-            "Renews a lease for its full TTL. Any server accepts this request.",
-        )
-        .description(
-            "An entry can be deleted while its lease is still alive. To detect that, pass the \
+        Route::delete("/credentials/{credential}/leases", revoke_all)
+            .named(
+                "leases",
+                "revoke_leases_of",
+                "Revokes a page of the leases of a credential. For admins. Idempotent.",
+            )
+            .params(&[CREDENTIAL, AFTER, TIMEOUT])
+            .json_response::<RevokedLeasesBody>(
+                200,
+                "The page is revoked. Repeat the request until `next` is null.",
+            )
+            .command_problems(&[FAILURES]),
+        Route::post("/leases/{id}/keepalive", keep_alive)
+            .named(
+                "leases",
+                "keep_alive",
+                "Renews a lease for its full TTL. Any server accepts this request.",
+            )
+            .description(
+                "An entry can be deleted while its lease is still alive. To detect that, pass the \
              entry's `token`, or compare `digest` with the digest of your own fencing tokens.",
-        )
-        .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
-        .optional_body::<KeepAliveBody>()
-        .json_response::<KeptAliveBody>(200, "The lease was renewed.")
-        .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::TokenStale]]),
-        Route::new(Method::POST, "/leases/keepalive", |request, body| {
-            Box::pin(keep_alive_each(request, body))
-        })
-        .named(
-            "leases",
-            "keep_alive_each",
-            "Keeps up to 1,000 leases alive independently, and returns one status for each, in \
+            )
+            .params(&[LEASE, HELD_TOKEN, TIMEOUT, FORWARD])
+            .optional_body::<KeepAliveBody>()
+            .json_response::<KeptAliveBody>(200, "The lease was renewed.")
+            .command_problems(&[FAILURES, LEASE_REJECTIONS, &[Code::TokenStale]]),
+        Route::post("/leases/keepalive", keep_alive_each)
+            .named(
+                "leases",
+                "keep_alive_each",
+                "Keeps up to 1,000 leases alive independently, and returns one status for each, in \
              order.",
-        )
-        .params(&[TIMEOUT, FORWARD])
-        .body::<KeepAliveEachBody>()
-        .json_response::<KeptAliveEachBody>(200, "The result for each lease.")
-        .command_problems(&[FAILURES]),
+            )
+            .params(&[TIMEOUT, FORWARD])
+            .body::<KeepAliveEachBody>()
+            .json_response::<KeptAliveEachBody>(200, "The result for each lease.")
+            .command_problems(&[FAILURES]),
     ]
 }
 
-async fn list(request: &HttpRequest<'_>) -> HandlerResult {
+async fn list(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     request.query(Query::Leases { page: params.page()?, of: None }, &options).await
 }
 
-async fn create(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, _, sent) = request.read_command(body).await?;
+async fn create(request: HttpRequest) -> HandlerResult {
+    let (options, _, sent) = request.read_command().await?;
     let CreateLeaseBody { ttl_ms, lease } = parse_json(&sent)?;
     check_ttl(ttl_ms)?;
     let action = Action::CreateLease {
@@ -139,11 +133,11 @@ async fn create(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
         credential: None,
     };
     let retry_is_safe = action.retry_is_safe();
-    match request.service().execute(request.caller, request.mode, action, options).await? {
+    match request.service().execute(request.caller(), request.mode, action, options).await? {
         // Only a keep-alive reports the remaining time of an existing lease.
         Ok(Reply { value: Outcome::LeaseHeld { lease, ttl_ms }, .. }) => {
             let keep = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
-            renew_one(request, keep, options, |kept| {
+            renew_one(&request, keep, options, |kept| {
                 json(200, lease::created(&lease, ttl_ms, kept.expires_in_ms))
             })
             .await
@@ -161,26 +155,26 @@ pub(super) fn check_ttl(ttl_ms: u64) -> Result<(), Rejection> {
     Ok(())
 }
 
-async fn status(request: &HttpRequest<'_>) -> HandlerResult {
+async fn status(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     request
         .query(Query::Lease { lease: request.segment(&LEASE)?, page: params.page()? }, &options)
         .await
 }
 
-async fn revoke(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, ..) = request.read_command(body).await?;
+async fn revoke(request: HttpRequest) -> HandlerResult {
+    let (options, ..) = request.read_command().await?;
     request
         .execute(Action::RevokeLease { lease: request.segment(&LEASE)?, by: None }, options)
         .await
 }
 
-async fn revoke_all(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, mut params, _) = request.read_command(body).await?;
+async fn revoke_all(request: HttpRequest) -> HandlerResult {
+    let (options, mut params, _) = request.read_command().await?;
     let credential = request.segment(&CREDENTIAL)?;
     let after = params.take(&AFTER).map(String::from);
     let revoking = request.service().revoke_leases_of(
-        request.caller,
+        request.caller(),
         request.mode,
         credential,
         after,
@@ -189,15 +183,15 @@ async fn revoke_all(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult
     Ok(request.respond(revoking.await?, true, |revoked, _| json(200, write::bytes(64, revoked))))
 }
 
-async fn keep_alive(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, mut params, sent) = request.read_command(body).await?;
+async fn keep_alive(request: HttpRequest) -> HandlerResult {
+    let (options, mut params, sent) = request.read_command().await?;
     let KeepAliveBody { tokens, seen } = parse_optional_json(&sent)?;
     let required = params.token()?;
     let mut tokens = parse_list("tokens", &tokens, |text| Token::parse(request.mode, text))?;
     tokens.extend(required);
     let leases = vec![request.segment(&LEASE)?];
     let seen = parse_list("seen", &seen, str::parse)?;
-    renew_one(request, KeepAlive { leases, tokens, seen, by: None }, options, |kept| {
+    renew_one(&request, KeepAlive { leases, tokens, seen, by: None }, options, |kept| {
         match required
             .is_some_and(|token| kept.ended.contains(&token) || kept.unconfirmed.contains(&token))
         {
@@ -209,8 +203,8 @@ async fn keep_alive(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult
     .await
 }
 
-async fn keep_alive_each(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, _, sent) = request.read_command(body).await?;
+async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
+    let (options, _, sent) = request.read_command().await?;
     let KeepAliveEachBody { leases, seen } = parse_json(&sent)?;
     if leases.is_empty() {
         return Err(Rejection::malformed("leases must contain at least one id"));
@@ -221,7 +215,8 @@ async fn keep_alive_each(request: &HttpRequest<'_>, body: &mut Body) -> HandlerR
         seen: parse_list("seen", &seen, str::parse)?,
         ..KeepAlive::default()
     };
-    let result = request.service().keep_alive(request.caller, request.mode, keep, options).await?;
+    let result =
+        request.service().keep_alive(request.caller(), request.mode, keep, options).await?;
     Ok(request.respond(result, true, |results, _| {
         json(200, lease::kept_alive_each(request.mode, &leases, results))
     }))
@@ -243,12 +238,13 @@ fn parse_list<T>(
 
 /// Renews a single lease. The closure builds the response if the lease is alive.
 async fn renew_one(
-    request: &HttpRequest<'_>,
+    request: &HttpRequest,
     keep: KeepAlive,
     options: WriteOptions,
     respond: impl FnOnce(&KeepAliveReply) -> Response<Body>,
 ) -> HandlerResult {
-    let result = request.service().keep_alive(request.caller, request.mode, keep, options).await?;
+    let result =
+        request.service().keep_alive(request.caller(), request.mode, keep, options).await?;
     Ok(request.respond(result, true, |results, _| match results.first() {
         Some(Ok(kept)) => respond(kept),
         Some(Err(refusal)) => request.refused(refusal, Some(Certainty::NotApplied)),

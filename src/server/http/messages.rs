@@ -1,7 +1,5 @@
 //! Messages to the owner of a name or the members of a group, and the inboxes where they arrive.
 
-use axum::body::Body;
-use axum::http::Method;
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
@@ -29,25 +27,21 @@ const DELIVERY: &str =
 
 pub fn routes() -> Vec<Route> {
     vec![
-        Route::new(Method::POST, "/names/{name}/messages", |request, body| {
-            Box::pin(send(request, body))
-        })
-        .named("messages", "send", "Sends a message to the owner of the name.")
-        .description(DELIVERY)
-        .params(&[NAME, TIMEOUT, FORWARD])
-        .body::<MessageBody>()
-        .json_response::<SentBody>(200, "Sent, possibly to no open inbox.")
-        .command_problems(&[FAILURES, &[Code::NotFound]]),
-        Route::new(Method::POST, "/groups/{group}/messages", |request, body| {
-            Box::pin(publish(request, body))
-        })
-        .named("messages", "publish", "Sends a message to every member of the group.")
-        .description(DELIVERY)
-        .params(&[GROUP, TIMEOUT, FORWARD])
-        .body::<MessageBody>()
-        .json_response::<SentBody>(200, "Published, possibly to no open inbox.")
-        .command_problems(&[FAILURES]),
-        Route::new(Method::GET, "/inbox/{owner}", |request, _| Box::pin(inbox(request)))
+        Route::post("/names/{name}/messages", send)
+            .named("messages", "send", "Sends a message to the owner of the name.")
+            .description(DELIVERY)
+            .params(&[NAME, TIMEOUT, FORWARD])
+            .body::<MessageBody>()
+            .json_response::<SentBody>(200, "Sent, possibly to no open inbox.")
+            .command_problems(&[FAILURES, &[Code::NotFound]]),
+        Route::post("/groups/{group}/messages", publish)
+            .named("messages", "publish", "Sends a message to every member of the group.")
+            .description(DELIVERY)
+            .params(&[GROUP, TIMEOUT, FORWARD])
+            .body::<MessageBody>()
+            .json_response::<SentBody>(200, "Published, possibly to no open inbox.")
+            .command_problems(&[FAILURES]),
+        Route::get("/inbox/{owner}", inbox)
             .named("messages", "inbox", "Opens an inbox.")
             .description(
                 "Streams the messages that are sent from now on to names that this owner holds and \
@@ -61,20 +55,19 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-async fn send(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    send_to(request, body, || request.segment(&NAME).map(Recipient::Name)).await
+async fn send(request: HttpRequest) -> HandlerResult {
+    send_to(&request, || request.segment(&NAME).map(Recipient::Name)).await
 }
 
-async fn publish(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    send_to(request, body, || request.segment(&GROUP).map(Recipient::Group)).await
+async fn publish(request: HttpRequest) -> HandlerResult {
+    send_to(&request, || request.segment(&GROUP).map(Recipient::Group)).await
 }
 
 async fn send_to(
-    request: &HttpRequest<'_>,
-    body: &mut Body,
+    request: &HttpRequest,
     recipient: impl FnOnce() -> Result<Recipient, Rejection>,
 ) -> HandlerResult {
-    let (options, _, sent) = request.read_command(body).await?;
+    let (options, _, sent) = request.read_command().await?;
     let to = recipient()?;
     let MessageBody { message } = parse_json(&sent)?;
     if message.get().len() > MESSAGE_LEN_MAX {
@@ -84,18 +77,18 @@ async fn send_to(
         .map_err(|why| Rejection::wrong_shape(why.to_string()))?
         .into();
     let result =
-        request.service().send(request.caller, request.mode, to, text, options.deadline).await?;
+        request.service().send(request.caller(), request.mode, to, text, options.deadline).await?;
     Ok(request.respond(result, false, |receivers, _| match receivers {
         Some(receivers) => json(200, write::bytes(32, &SentBody { receivers: *receivers })),
         None => request.refused(&Refusal::NotFound, Some(Certainty::NotApplied)),
     }))
 }
 
-async fn inbox(request: &HttpRequest<'_>) -> HandlerResult {
+async fn inbox(request: HttpRequest) -> HandlerResult {
     request.deadline()?;
     let owner = request.segment(&OWNER)?;
-    let permit = request.context.streams.acquire(StreamKind::Inbox, request.caller)?;
-    let inbox = request.service().open_inbox(request.caller, request.mode, &owner)?;
+    let permit = request.context().streams.acquire(StreamKind::Inbox, request.caller())?;
+    let inbox = request.service().open_inbox(request.caller(), request.mode, &owner)?;
     Ok(request.event_stream(permit, Some(inbox.backlog()), events(inbox).map(Bytes::from)))
 }
 

@@ -3,13 +3,14 @@
 //! - [`serve`]: connections and their timeouts, and responses while the node starts
 //! - [`socket`]: the timeouts of a connection's socket, and how it is closed
 //! - [`buffers`]: the memory that a connection holds
-//! - [`mod@router`]: the table of routes
-//! - [`dispatch`]: the path of a request through admission control to its handler
+//! - [`mod@router`]: axum's router, with all routes
+//! - [`middleware`], [`endpoint`]: what happens before and after every handler
+//! - [`unread_body`]: keeps a connection usable if a handler has not read its body
 //! - [`admission`]: allowed origins, and limits on requests, bytes and streams
 //! - [`cluster_id`]: the cluster id in responses, and the check of the id in requests
 //! - [`auth`]: authentication by access token
 //! - [`route`], [`params`]: a route and its parameters, declared once for serving and describing
-//! - [`request`], [`rejection`]: path, parameters and body of a request, or why it is rejected
+//! - [`request`], [`rejection`]: the extractor for path, parameters and body, and its errors
 //! - [`pipeline`]: the steps from a request to the [`Service`] that the routes of a mode share
 //! - [`response`]: responses, errors and streams
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
@@ -22,11 +23,12 @@ mod batch;
 mod buffers;
 mod cluster;
 mod cluster_id;
-mod dispatch;
+mod endpoint;
 mod groups;
 mod health;
 mod leases;
 mod messages;
+mod middleware;
 mod names;
 mod nodes;
 mod openapi;
@@ -40,6 +42,7 @@ mod route;
 mod router;
 mod serve;
 mod socket;
+mod unread_body;
 mod watch;
 
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! Names: register, whereis, unregister, list.
 
-use axum::body::Body;
-use axum::http::Method;
 use quorate_api::{
     Action, ChangedBody, Code, Condition, ConditionFields, EndedBody, IfMatch, InvalidCondition,
     NameSelection, NamesBody, Query, RegisterBody, write,
@@ -37,19 +35,19 @@ const CONDITION_REJECTIONS: &[Code] =
 
 pub fn routes() -> Vec<Route> {
     vec![
-        Route::new(Method::GET, "/names", |request, _| Box::pin(list(request)))
+        Route::get("/names", list)
             .named("names", "list_names", "Lists names in byte order, a page at a time.")
             .params(&[PREFIX, LIMIT, AFTER])
             .params(ENTRY_OPTIONS)
             .json_response::<NamesBody>(200, "One page.")
             .problems(&[FAILURES]),
-        Route::new(Method::GET, "/names/{name}", |request, _| Box::pin(whereis(request)))
+        Route::get("/names/{name}", whereis)
             .named("names", "whereis", "Returns the owner of a name.")
             .params(&[NAME, TOKEN])
             .params(ENTRY_OPTIONS)
             .entry(200, NAME_ENTRY, "The name and its owner.")
             .problems(&[FAILURES, ENTRY_REJECTIONS]),
-        Route::new(Method::PUT, "/names/{name}", |request, body| Box::pin(register(request, body)))
+        Route::put("/names/{name}", register)
             .named("names", "register", "Registers a name.")
             .description(
                 "Only registers a free name, unless a condition is given. Conditions cannot be \
@@ -64,19 +62,17 @@ pub fn routes() -> Vec<Route> {
             .entry(201, NAME_ENTRY, "A new registration.")
             .entry(200, NAME_ENTRY, "The same owner and lease already held the name.")
             .command_problems(&[FAILURES, LEASE_REJECTIONS, CONDITION_REJECTIONS, &[Code::Full]]),
-        Route::new(Method::DELETE, "/names/{name}", |request, body| {
-            Box::pin(unregister(request, body))
-        })
-        .named("names", "unregister", "Unregisters a name.")
-        .description(
-            "With a fencing token, deletes only the registration that has this token. \
+        Route::delete("/names/{name}", unregister)
+            .named("names", "unregister", "Unregisters a name.")
+            .description(
+                "With a fencing token, deletes only the registration that has this token. \
             Otherwise deletes the current registration.",
-        )
-        .params(&[NAME, TOKEN.described("The fencing token of the registration to delete.")])
-        .params(WRITE_OPTIONS)
-        .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
-        .command_problems(&[FAILURES, ENTRY_REJECTIONS]),
-        Route::new(Method::GET, "/changed", |request, _| Box::pin(changed(request)))
+            )
+            .params(&[NAME, TOKEN.described("The fencing token of the registration to delete.")])
+            .params(WRITE_OPTIONS)
+            .json_response::<EndedBody>(200, "Deleted, by this request or earlier.")
+            .command_problems(&[FAILURES, ENTRY_REJECTIONS]),
+        Route::get("/changed", changed)
             .named(
                 "names",
                 "check_changed",
@@ -93,7 +89,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-async fn changed(request: &HttpRequest<'_>) -> HandlerResult {
+async fn changed(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let names = match (params.parsed(&ONE_NAME, str::parse)?, params.take(&PREFIX)) {
         (Some(_), Some(_)) => {
@@ -106,34 +102,34 @@ async fn changed(request: &HttpRequest<'_>) -> HandlerResult {
 
     let result = request
         .service()
-        .changed(request.caller, request.mode, &names, since.as_ref(), &options)
+        .changed(request.caller(), request.mode, &names, since.as_ref(), &options)
         .await?;
     Ok(request.found(result, |body, _| json(200, write::bytes(128, body))))
 }
 
-async fn list(request: &HttpRequest<'_>) -> HandlerResult {
+async fn list(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     request.query(Query::Names { page: params.page()? }, &options).await
 }
 
-async fn whereis(request: &HttpRequest<'_>) -> HandlerResult {
+async fn whereis(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     request
         .query(Query::Whereis { name: request.segment(&NAME)?, token: params.token()? }, &options)
         .await
 }
 
-async fn register(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, mut params, sent) = request.read_conditional_command(body).await?;
+async fn register(request: HttpRequest) -> HandlerResult {
+    let (options, mut params, sent) = request.read_conditional_command().await?;
     let name = request.segment(&NAME)?;
-    let condition = condition(request, &mut params)?;
+    let condition = condition(&request, &mut params)?;
     let registration = parse_json::<RegisterBody>(&sent)?;
     let ttl_ms = registration.ttl_ms;
     request.put_entry(registration.action(name, condition)?, ttl_ms, options).await
 }
 
-async fn unregister(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    let (options, mut params, _) = request.read_command(body).await?;
+async fn unregister(request: HttpRequest) -> HandlerResult {
+    let (options, mut params, _) = request.read_command().await?;
     request
         .execute(
             Action::Unregister { name: request.segment(&NAME)?, token: params.token()? },

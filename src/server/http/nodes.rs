@@ -33,9 +33,7 @@ pub fn routes() -> Vec<Route> {
     let file =
         response("The backup file. It can be checked for completeness on its own.", BINARY, bytes);
     vec![
-        Route::new(Method::POST, "/v1/cluster/upgrade", |request, body| {
-            Box::pin(upgrade(request, body))
-        })
+        Route::post("/v1/cluster/upgrade", upgrade)
         .named(
             "cluster",
             "upgrade",
@@ -52,9 +50,7 @@ pub fn routes() -> Vec<Route> {
             NODE_FAILURES,
             &[Code::ChangeUnderWay, Code::NotLeader, Code::NodeUnfit],
         ]),
-        Route::new(Method::POST, "/v1/cluster/nodes/{id}/promote", |request, body| {
-            Box::pin(promote(request, body))
-        })
+        Route::post("/v1/cluster/nodes/{id}/promote", promote)
         .named(
             "cluster",
             "promote_node",
@@ -69,9 +65,7 @@ pub fn routes() -> Vec<Route> {
             NODE_REJECTIONS,
             &[Code::NodeBehind, Code::NodeUnfit],
         ]),
-        Route::new(Method::DELETE, "/v1/cluster/nodes/{id}", |request, body| {
-            Box::pin(remove(request, body))
-        })
+        Route::delete("/v1/cluster/nodes/{id}", remove)
         .named(
             "cluster",
             "remove_node",
@@ -89,9 +83,7 @@ pub fn routes() -> Vec<Route> {
             NODE_REJECTIONS,
             &[Code::CannotLead],
         ]),
-        Route::new(Method::POST, "/v1/cluster/transfer-leader", |request, body| {
-            Box::pin(transfer(request, body))
-        })
+        Route::post("/v1/cluster/transfer-leader", transfer)
         .named(
             "cluster",
             "transfer_leader",
@@ -105,7 +97,7 @@ pub fn routes() -> Vec<Route> {
             NODE_REJECTIONS,
             &[Code::ChangeUnderWay, Code::CannotLead],
         ]),
-        Route::new(Method::POST, "/v1/cluster/snapshot", |request, _| Box::pin(snapshot(request)))
+        Route::post("/v1/cluster/snapshot", snapshot)
             .named(
                 "cluster",
                 "snapshot",
@@ -114,7 +106,7 @@ pub fn routes() -> Vec<Route> {
             .params(&[TIMEOUT])
             .json_response::<SnapshotBody>(200, "The snapshot is on disk.")
             .command_problems(&[NODE_FAILURES]),
-        Route::new(Method::GET, "/v1/cluster/backup", |request, _| Box::pin(backup(request)))
+        Route::get("/v1/cluster/backup", backup)
             .named(
                 "cluster",
                 "backup",
@@ -127,38 +119,38 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-async fn upgrade(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    change(request, body, |_| Ok(MembershipChange::Upgrade)).await
+async fn upgrade(request: HttpRequest) -> HandlerResult {
+    change(&request, |_| Ok(MembershipChange::Upgrade)).await
 }
 
-async fn promote(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    change(request, body, |_| Ok(MembershipChange::Promote { node: path_id(request)? })).await
+async fn promote(request: HttpRequest) -> HandlerResult {
+    change(&request, |_| Ok(MembershipChange::Promote { node: path_id(&request)? })).await
 }
 
-async fn remove(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    change(request, body, |_| Ok(MembershipChange::Remove { node: path_id(request)? })).await
+async fn remove(request: HttpRequest) -> HandlerResult {
+    change(&request, |_| Ok(MembershipChange::Remove { node: path_id(&request)? })).await
 }
 
-async fn transfer(request: &HttpRequest<'_>, body: &mut Body) -> HandlerResult {
-    change(request, body, |sent| {
+async fn transfer(request: HttpRequest) -> HandlerResult {
+    change(&request, |sent| {
         let TransferBody { to } = parse_optional_json(sent)?;
         Ok(MembershipChange::Lead { node: to.map(check_id).transpose()? })
     })
     .await
 }
 
-async fn snapshot(request: &HttpRequest<'_>) -> HandlerResult {
-    Ok(match request.service().take_snapshot(request.caller, request.deadline()?).await? {
+async fn snapshot(request: HttpRequest) -> HandlerResult {
+    Ok(match request.service().take_snapshot(request.caller(), request.deadline()?).await? {
         Ok(index) => {
-            json(200, write::bytes(64, &SnapshotBody { node: request.context.state.node, index }))
+            json(200, write::bytes(64, &SnapshotBody { node: request.context().state.node, index }))
         }
         // The snapshot may still be written, which does no harm.
         Err(reason) => request.failure(&reason, Some(Certainty::Unknown), true),
     })
 }
 
-async fn backup(request: &HttpRequest<'_>) -> HandlerResult {
-    Ok(match request.service().backup(request.caller, request.deadline()?).await? {
+async fn backup(request: HttpRequest) -> HandlerResult {
+    Ok(match request.service().backup(request.caller(), request.deadline()?).await? {
         Ok(Backup { revision, len, mut pieces }) => {
             let pieces = stream::poll_fn(move |cx| pieces.poll_recv(cx)).map(Ok::<_, Infallible>);
             let mut response =
@@ -174,23 +166,25 @@ async fn backup(request: &HttpRequest<'_>) -> HandlerResult {
 
 /// Applies the membership change that `read` parses from the request body.
 async fn change(
-    request: &HttpRequest<'_>,
-    body: &mut Body,
+    request: &HttpRequest,
     read: impl FnOnce(&[u8]) -> Result<MembershipChange, Rejection>,
 ) -> HandlerResult {
     let deadline = request.deadline()?;
-    request.caller.check_admin()?;
+    request.caller().check_admin()?;
     let sent = match request.head.method {
         Method::DELETE => Bytes::new(),
-        _ => request.read_body(body, deadline).await?,
+        _ => request.read_body(deadline).await?,
     };
-    let (reason, certainty) =
-        match request.service().change_membership(request.caller, read(&sent)?, deadline).await? {
-            Ok(Ok(outcome)) => return Ok(outcome_response(outcome)),
-            Ok(Err(refusal)) => return Err(refused(&refusal)),
-            Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
-            Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
-        };
+    let (reason, certainty) = match request
+        .service()
+        .change_membership(request.caller(), read(&sent)?, deadline)
+        .await?
+    {
+        Ok(Ok(outcome)) => return Ok(outcome_response(outcome)),
+        Ok(Err(refusal)) => return Err(refused(&refusal)),
+        Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
+        Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
+    };
     Ok(request.failure(&reason, Some(certainty), true))
 }
 

@@ -46,8 +46,8 @@ const ADMISSION: &[Code] = &[
 ];
 
 /// Serves the description to anybody.
-pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
-    Ok(typed(200, JSON, request.context.description.clone()))
+pub async fn show(request: HttpRequest) -> HandlerResult {
+    Ok(typed(200, JSON, request.context().description.clone()))
 }
 
 /// Builds the OpenAPI document from the per-mode routes and the node's routes.

@@ -46,9 +46,9 @@ impl LivePage {
 }
 
 /// Serves the page without authentication, because it contains no secrets.
-pub async fn show(request: &HttpRequest<'_>) -> HandlerResult {
-    let page = &request.context.page;
-    let sources = if request.caller.is_admin() {
+pub async fn show(request: HttpRequest) -> HandlerResult {
+    let page = &request.context().page;
+    let sources = if request.caller().is_admin() {
         request
             .service()
             .node_urls()

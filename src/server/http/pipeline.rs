@@ -1,7 +1,7 @@
 //! The steps that the routes of a mode share: read the options and the body, call the service, and
 //! write the response.
 
-use axum::body::{Body, Bytes};
+use axum::body::Bytes;
 use axum::http::Method;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::unquote;
@@ -15,30 +15,26 @@ use super::route::HandlerResult;
 use crate::registry::QueryOptions;
 use crate::service::WriteOptions;
 
-impl<'a> HttpRequest<'a> {
+impl HttpRequest {
     /// Reads a request that may change something: its options, the other parameters, and the body.
     pub async fn read_conditional_command(
         &self,
-        body: &mut Body,
-    ) -> Result<(WriteOptions, Params<'a>, Bytes), Rejection> {
+    ) -> Result<(WriteOptions, Params<'_>, Bytes), Rejection> {
         let mut params = self.params()?;
         let options = params.write_options()?;
         self.check_key()?;
         let sent = match self.head.method {
             // The body of a DELETE has no meaning.
             Method::DELETE => Bytes::new(),
-            _ => self.read_body(body, options.deadline).await?,
+            _ => self.read_body(options.deadline).await?,
         };
         Ok((options, params, sent))
     }
 
     /// Reads a command that supports neither `If-Match` nor `If-None-Match`. These headers are
     /// rejected, because ignoring them would apply a write that the client meant to be conditional.
-    pub async fn read_command(
-        &self,
-        body: &mut Body,
-    ) -> Result<(WriteOptions, Params<'a>, Bytes), Rejection> {
-        let read = self.read_conditional_command(body).await?;
+    pub async fn read_command(&self) -> Result<(WriteOptions, Params<'_>, Bytes), Rejection> {
+        let read = self.read_conditional_command().await?;
         for name in [IF_MATCH, IF_NONE_MATCH] {
             if self.head.headers.contains_key(&name) {
                 return Err(Rejection::malformed(format!(
@@ -53,11 +49,11 @@ impl<'a> HttpRequest<'a> {
     /// Checks the write permission for the name or group in the path, before the body uses any
     /// memory. The service checks it again.
     fn check_key(&self) -> Result<(), Rejection> {
-        if self.caller.is_admin() {
+        if self.caller().is_admin() {
             return Ok(());
         }
         match self.quoted_segment(&NAME).or_else(|| self.quoted_segment(&GROUP)).map(unquote) {
-            Some(Ok(key)) => Ok(self.caller.check_write(&key)?),
+            Some(Ok(key)) => Ok(self.caller().check_write(&key)?),
             // The handler rejects a malformed path.
             Some(Err(_)) | None => Ok(()),
         }
@@ -66,7 +62,7 @@ impl<'a> HttpRequest<'a> {
     /// Executes a command, and returns the response.
     pub async fn execute(&self, action: Action, options: WriteOptions) -> HandlerResult {
         let retry_is_safe = action.retry_is_safe();
-        let result = self.service().execute(self.caller, self.mode, action, options).await?;
+        let result = self.service().execute(self.caller(), self.mode, action, options).await?;
         Ok(self.outcome(result, retry_is_safe))
     }
 
@@ -87,13 +83,13 @@ impl<'a> HttpRequest<'a> {
 
         // Boxed, so that the future of an ordinary write does not grow.
         let result =
-            Box::pin(self.service().acquire(self.caller, self.mode, action, ttl_ms, options))
+            Box::pin(self.service().acquire(self.caller(), self.mode, action, ttl_ms, options))
                 .await?;
         Ok(self.outcome(result, false))
     }
 
     /// Reads a request that changes nothing: its options, and the other parameters.
-    pub fn read_query(&self) -> Result<(QueryOptions, Params<'a>), Rejection> {
+    pub fn read_query(&self) -> Result<(QueryOptions, Params<'_>), Rejection> {
         let mut params = self.params()?;
         let options = params.query_options()?;
         if let Some(position) = &options.min_revision {
@@ -102,7 +98,7 @@ impl<'a> HttpRequest<'a> {
         // Without this check the read would fail with `no_quorum`, and clients would repeat it.
         if let Consistency::Quorum(nodes) = options.consistency
             && let Some(max) =
-                self.service().read_nodes_max(self.caller, self.mode)?.filter(|max| nodes > *max)
+                self.service().read_nodes_max(self.caller(), self.mode)?.filter(|max| nodes > *max)
         {
             return Err(Rejection::malformed(format!(
                 "r={nodes} is more than the cluster's size: use r={max} at most"
@@ -113,7 +109,7 @@ impl<'a> HttpRequest<'a> {
 
     /// Rejects a revision that the registry has never issued, such as one of the other mode.
     pub fn check_revision(&self, param: &Param, revision: &Revision) -> Result<(), Rejection> {
-        if self.service().may_have_issued(self.caller, self.mode, revision)? {
+        if self.service().may_have_issued(self.caller(), self.mode, revision)? {
             return Ok(());
         }
         let why =
@@ -125,7 +121,7 @@ impl<'a> HttpRequest<'a> {
     pub async fn query(&self, query: Query, options: &QueryOptions) -> HandlerResult {
         let group =
             if let Query::Members { group, .. } = &query { Some(group.clone()) } else { None };
-        let result = self.service().query(self.caller, self.mode, query, options).await?;
+        let result = self.service().query(self.caller(), self.mode, query, options).await?;
         Ok(self.answer(group.as_ref(), result))
     }
 }

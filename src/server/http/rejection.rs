@@ -2,12 +2,15 @@
 
 use std::borrow::Cow;
 
+use axum::Extension;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use quorate_api::{Code, IdentError, InvalidCommand};
 
 use crate::service::Forbidden;
 
 /// A rejected request. Nothing was applied.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Rejection {
     pub code: Code,
     pub detail: Cow<'static, str>,
@@ -37,6 +40,14 @@ impl Rejection {
     /// Rejects a path that exists only where an operator has enabled it.
     pub fn not_enabled(detail: &'static str) -> Self {
         Self { code: Code::NoSuchRoute, detail: detail.into() }
+    }
+}
+
+/// The body of an error depends on the request's method, so the [`middleware`](super::middleware)
+/// replaces this response.
+impl IntoResponse for Rejection {
+    fn into_response(self) -> Response {
+        (StatusCode::INTERNAL_SERVER_ERROR, Extension(self)).into_response()
     }
 }
 

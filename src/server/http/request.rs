@@ -1,8 +1,11 @@
 //! A request as its handler sees it: path, parameters, headers and the body.
 
+use std::convert::Infallible;
 use std::str::FromStr;
+use std::sync::{Arc, Mutex};
 
 use axum::body::{Body, Bytes};
+use axum::extract::{FromRequest, Request};
 use axum::http::request::Parts;
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
@@ -14,6 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::ApiContext;
 use super::admission::{Permit, Resource};
+use super::endpoint::Admitted;
 use super::params::{Param, Params};
 use super::rejection::Rejection;
 use crate::service::{Principal, Service};
@@ -21,28 +25,52 @@ use crate::service::{Principal, Service};
 /// The longest body, in bytes.
 pub(super) const BODY_LEN_MAX: usize = 1 << 20;
 
-/// An admitted request, with its client and its share of this node's resources.
-pub(super) struct HttpRequest<'a> {
-    pub context: &'a ApiContext,
-    pub head: &'a Parts,
-    pub caller: &'a Principal,
-    pub permit: &'a Permit,
+/// The extractor of an admitted request, with its client and its share of this node's resources.
+///
+/// It stands in for axum's `Path`, `Query` and `Json`. Those accept invalid escapes and unknown
+/// parameters, and read a body without a deadline and without charging it to the client.
+pub(super) struct HttpRequest {
+    pub head: Parts,
     /// The mode in the path, or else the server's default one.
     pub mode: Mode,
-    /// The path of the route, such as `/v1/cp/names/{name}`.
-    pub template: &'a str,
-    /// The parameters of the route.
-    pub declared: &'a [Param],
+    admitted: Arc<Admitted>,
+    /// The lock lets handlers share the request across an `await`, which `Body` does not allow.
+    body: Mutex<Option<Body>>,
 }
 
-impl<'a> HttpRequest<'a> {
-    pub fn service(&self) -> &'a Service {
-        &self.context.state.service
+impl<S: Sync> FromRequest<S> for HttpRequest {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Infallible> {
+        let (mut head, body) = request.into_parts();
+        let admitted =
+            head.extensions.remove::<Arc<Admitted>>().expect("every route has the middleware");
+        let endpoint = &admitted.endpoint;
+        let mode = endpoint.mode.unwrap_or(endpoint.context.state.default_mode);
+        Ok(Self { head, mode, admitted, body: Mutex::new(Some(body)) })
+    }
+}
+
+impl HttpRequest {
+    pub fn context(&self) -> &ApiContext {
+        &self.admitted.endpoint.context
+    }
+
+    pub fn service(&self) -> &Service {
+        &self.context().state.service
+    }
+
+    pub fn caller(&self) -> &Principal {
+        self.permit().caller()
+    }
+
+    pub fn permit(&self) -> &Permit {
+        &self.admitted.permit
     }
 
     /// Parses the query string. A route that never calls this ignores its query string.
-    pub fn params(&self) -> Result<Params<'a>, Rejection> {
-        Params::parse(self.head.uri.query(), self.declared, self.mode)
+    pub fn params(&self) -> Result<Params<'_>, Rejection> {
+        Params::parse(self.head.uri.query(), &self.admitted.endpoint.params, self.mode)
     }
 
     /// Returns the deadline of a request whose only query parameter is `timeout_ms`.
@@ -54,12 +82,13 @@ impl<'a> HttpRequest<'a> {
     ///
     /// The router's decoding is not used, because it treats an invalid escape as plain text, which
     /// would let two URLs name the same key.
-    pub fn quoted_segment(&self, param: &Param) -> Option<&'a str> {
+    pub fn quoted_segment(&self, param: &Param) -> Option<&str> {
         let is_wanted = |part: &str| {
             part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) == Some(param.name)
         };
         // Both paths have equally many segments, and the parameters are near the end.
-        let mut segments = self.template.rsplit('/').zip(self.head.uri.path().rsplit('/'));
+        let template = &self.admitted.endpoint.template;
+        let mut segments = template.rsplit('/').zip(self.head.uri.path().rsplit('/'));
         segments.find(|(part, _)| is_wanted(part)).map(|(_, segment)| segment)
     }
 
@@ -73,7 +102,7 @@ impl<'a> HttpRequest<'a> {
     }
 
     /// Returns a header that may be given once, without the space around it.
-    pub fn header(&self, Param { name, .. }: &Param) -> Result<Option<&'a str>, Rejection> {
+    pub fn header(&self, Param { name, .. }: &Param) -> Result<Option<&str>, Rejection> {
         let mut values = self.head.headers.get_all(*name).iter();
         let value = values.next().map(|value| value.to_str().map(str::trim));
         match (value, values.next()) {
@@ -88,14 +117,16 @@ impl<'a> HttpRequest<'a> {
 
     /// Reads the whole body. Its bytes count against the permit as they arrive, until the request
     /// ends.
-    pub async fn read_body(&self, body: &mut Body, deadline: Instant) -> Result<Bytes, Rejection> {
+    pub async fn read_body(&self, deadline: Instant) -> Result<Bytes, Rejection> {
+        let body = self.body.lock().expect("no panic while held").take();
+        let body = body.expect("a handler reads its body once");
         if body.size_hint().lower() > BODY_LEN_MAX as u64 {
             return Err(too_large());
         }
-        let whole = timeout_at(deadline, collect_body(body, self.permit)).await;
+        let whole = timeout_at(deadline, collect_body(body, self.permit())).await;
         let whole = whole.map_err(|_| Rejection::body_late())??;
         // A client could delay its body until after its access token has been revoked.
-        if self.service().is_revoked(self.caller) {
+        if self.service().is_revoked(self.caller()) {
             let detail = "the access token was revoked or changed before the body arrived; nothing \
                 was applied";
             return Err(Rejection { code: Code::BodyLate, detail: detail.into() });
@@ -104,7 +135,7 @@ impl<'a> HttpRequest<'a> {
     }
 }
 
-async fn collect_body(body: &mut Body, permit: &Permit) -> Result<Bytes, Rejection> {
+async fn collect_body(mut body: Body, permit: &Permit) -> Result<Bytes, Rejection> {
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame

@@ -9,14 +9,10 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{
-    ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ETAG, EXPECT, HeaderName, HeaderValue,
-    LOCATION, RETRY_AFTER,
+    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
 };
-use axum::http::request::Parts;
 use axum::http::{Method, Response, StatusCode, Uri};
-use futures_util::FutureExt;
 use futures_util::stream::{self, Stream, StreamExt};
-use http_body_util::{BodyExt, Limited};
 use quorate_api::{
     Answer, Certainty, Code, Entry, FailureReason, Group, NodeId, Outcome, Problem, Provenance,
     REDIRECT_STATUS, Refusal, Reply, Revision, header, lease, outcome_status, write,
@@ -26,7 +22,7 @@ use tokio::time::timeout;
 
 use super::admission::StreamPermit;
 use super::rejection::Rejection;
-use super::request::{BODY_LEN_MAX, HttpRequest};
+use super::request::HttpRequest;
 use crate::registry::{CommandFailure, QueryFailure, StreamBacklog, WatchFailure};
 use crate::service::Revocation;
 
@@ -43,8 +39,6 @@ const GATHERED_LEN_MAX: usize = 16 * 1024;
 /// The copies that a watch keeps of each name or prefix in its filter, and their overhead in bytes.
 const FILTER_COPIES: usize = 4;
 const FILTER_ITEM_BYTES: usize = 400;
-/// How long to wait for the rest of an unread request body, so that the connection can be reused.
-const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 /// The heartbeat interval of an idle stream, so that each side notices when the other is gone.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 /// The first pause between two comments that probe a reader. It doubles up to [`HEARTBEAT`].
@@ -121,34 +115,6 @@ pub(super) fn close_after(response: &mut Response<Body>) {
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
 }
 
-/// Discards the rest of a request body. If that takes too long, the response closes the connection,
-/// because the next request could only be read after the body.
-pub(super) async fn discard_body<B>(head: &Parts, body: &mut B, response: &mut Response<Body>)
-where
-    B: hyper::body::Body + Unpin,
-    B::Error: Into<axum::BoxError>,
-{
-    if body.is_end_stream() || response.headers().contains_key(CONNECTION) {
-        return;
-    }
-    let mut rest = Limited::new(body, BODY_LEN_MAX);
-    let discard = async {
-        while let Some(frame) = rest.frame().await {
-            frame.ok()?;
-        }
-        Some(())
-    };
-    let is_whole = match head.headers.contains_key(EXPECT) {
-        // Waiting for the body would send `100 Continue`, which asks the client to send it.
-        true => discard.now_or_never().flatten().is_some(),
-        // Boxed, or every request would carry the space for a future that few need.
-        false => matches!(Box::pin(timeout(DISCARD_TIMEOUT, discard)).await, Ok(Some(()))),
-    };
-    if !is_whole {
-        close_after(response);
-    }
-}
-
 /// The handle with which a connection supervises its stream. It is stored as a response extension.
 #[derive(Clone)]
 pub(super) struct StreamHandle {
@@ -164,12 +130,12 @@ pub(super) struct StreamHandle {
     pub backlog: Option<StreamBacklog>,
 }
 
-impl HttpRequest<'_> {
+impl HttpRequest {
     /// Returns the handle for a stream that has no backlog and takes no permit.
     pub fn stream_handle(&self) -> StreamHandle {
         let filter = self.head.uri.query().unwrap_or_default().split('&');
         StreamHandle {
-            revocation: self.service().revocation(self.caller),
+            revocation: self.service().revocation(self.caller()),
             probe: Arc::default(),
             evicted: Arc::default(),
             longest_chunk: Arc::default(),
@@ -252,26 +218,7 @@ fn gather(events: impl Stream<Item = Bytes>) -> impl Stream<Item = Bytes> {
     })
 }
 
-pub(super) fn no_such_route(head: &Parts) -> Response<Body> {
-    let detail = format!("{} is not a path of this API; /openapi.json lists them", head.uri.path());
-    Rejection { code: Code::NoSuchRoute, detail: detail.into() }.respond(&head.method)
-}
-
-pub(super) fn method_not_allowed(
-    Parts { method, uri, .. }: &Parts,
-    allowed: &HeaderValue,
-) -> Response<Body> {
-    let detail = format!(
-        "{} does not support {method}; the Allow header lists the supported methods",
-        uri.path()
-    );
-    let mut response =
-        Rejection { code: Code::MethodNotAllowed, detail: detail.into() }.respond(method);
-    response.headers_mut().insert(ALLOW, allowed.clone());
-    response
-}
-
-impl HttpRequest<'_> {
+impl HttpRequest {
     /// Returns the response to a command.
     pub fn outcome(
         &self,
@@ -515,6 +462,8 @@ fn detail(reason: &FailureReason) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     #[test]

@@ -1,9 +1,20 @@
 //! A route: its method, path, parameters and handler, and what `/openapi.json` says about it.
+//!
+//! A handler is an ordinary axum handler. Ours take the extractor
+//! [`HttpRequest`](super::request::HttpRequest), and return a [`HandlerResult`]:
+//!
+//! ```text
+//! Route::get("/v1/credential", credential)
+//!     .named("cluster", "get_credential", "Returns the client's credential.")
+//!     .json_response::<CredentialBody>(200, "The client's permissions.")
+//! ```
 
-use std::pin::Pin;
+use std::sync::Arc;
 
-use axum::body::Body;
-use axum::http::{self, Method};
+use axum::handler::Handler;
+use axum::http::Method;
+use axum::response::Response;
+use axum::routing::{self, MethodRouter};
 use quorate_api::Code;
 use utoipa::ToSchema;
 use utoipa::openapi::header::{Header, HeaderBuilder};
@@ -13,9 +24,9 @@ use utoipa::openapi::response::ResponseBuilder;
 use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
 use utoipa::openapi::{Content, Ref, RefOr, Required};
 
+use super::ApiContext;
 use super::params::Param;
 use super::rejection::Rejection;
-use super::request::HttpRequest;
 
 pub const JSON: &str = "application/json";
 
@@ -31,13 +42,8 @@ pub const LEASE_REJECTIONS: &[Code] = &[Code::LeaseUnknown, Code::LeaseExpired, 
 /// Rejections of a request that names an entry.
 pub const ENTRY_REJECTIONS: &[Code] = &[Code::NotFound, Code::TokenStale];
 
-pub(super) type HandlerResult = Result<http::Response<Body>, Rejection>;
-
-/// Handles a request, or returns a rejection.
-pub(super) type Handler = for<'a> fn(
-    &'a HttpRequest<'a>,
-    &'a mut Body,
-) -> Pin<Box<dyn Future<Output = HandlerResult> + Send + 'a>>;
+/// A response, or a rejection that becomes an `application/problem+json` response.
+pub(super) type HandlerResult = Result<Response, Rejection>;
 
 /// Schemas by their names.
 pub(super) type Schemas = Vec<(String, RefOr<Schema>)>;
@@ -48,7 +54,7 @@ pub(super) struct Route {
     /// The path, with parameters in braces. Per-mode routes omit the prefix `/v1/{mode}`.
     pub path: &'static str,
     pub params: Vec<Param>,
-    pub handler: Handler,
+    pub handler: MethodRouter<Arc<ApiContext>>,
     /// The descriptions, the request body, and the successful responses.
     pub operation: Operation,
     /// The schemas that `operation` refers to.
@@ -60,7 +66,26 @@ pub(super) struct Route {
 }
 
 impl Route {
-    pub fn new(method: Method, path: &'static str, handler: Handler) -> Self {
+    pub fn get<T: 'static>(path: &'static str, handler: impl Handler<T, Arc<ApiContext>>) -> Self {
+        Self::new(Method::GET, path, routing::get(handler))
+    }
+
+    pub fn put<T: 'static>(path: &'static str, handler: impl Handler<T, Arc<ApiContext>>) -> Self {
+        Self::new(Method::PUT, path, routing::put(handler))
+    }
+
+    pub fn post<T: 'static>(path: &'static str, handler: impl Handler<T, Arc<ApiContext>>) -> Self {
+        Self::new(Method::POST, path, routing::post(handler))
+    }
+
+    pub fn delete<T: 'static>(
+        path: &'static str,
+        handler: impl Handler<T, Arc<ApiContext>>,
+    ) -> Self {
+        Self::new(Method::DELETE, path, routing::delete(handler))
+    }
+
+    fn new(method: Method, path: &'static str, handler: MethodRouter<Arc<ApiContext>>) -> Self {
         let params = Vec::new();
         let schemas = Vec::new();
         let problems = Vec::new();

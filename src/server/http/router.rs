@@ -1,16 +1,22 @@
-//! The table of routes: finds the endpoint of a request by its path and method.
-//!
-//! This uses axum's path matcher directly. axum's router allocates for each request, which added an
-//! eighth to the instructions of an `ap` lookup.
+//! Builds axum's router from the routes of all resources.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use axum::Router;
 use axum::body::Body;
-use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
-use quorate_api::Mode;
+use axum::extract::Request;
+use axum::handler::Handler;
+use axum::http::{HeaderMap, Method, Uri};
+use axum::middleware::from_fn_with_state;
+use axum::response::Response;
+use axum::routing::MethodRouter;
+use futures_util::FutureExt;
+use quorate_api::{Code, Mode};
+use tower_service::Service;
 
-use super::dispatch::{Destination, Endpoint, RequestSource};
+use super::endpoint::Endpoint;
+use super::middleware::admit_and_count;
 use super::rejection::Rejection;
 use super::route::Route;
 use super::{
@@ -34,10 +40,7 @@ pub fn router(state: HttpState) -> HttpApi {
         .iter()
         .flat_map(|routes| routes())
         .collect::<Vec<_>>();
-    let undescribed = [
-        Route::new(Method::GET, "/", |request, _| Box::pin(page::show(request))),
-        Route::new(Method::GET, "/openapi.json", |request, _| Box::pin(openapi::show(request))),
-    ];
+    let undescribed = [Route::get("/", page::show), Route::get("/openapi.json", openapi::show)];
     let mut paths = BTreeMap::<String, Vec<(&Route, Option<Mode>)>>::new();
     for (prefix, mode) in [("/v1/cp", Mode::Cp), ("/v1/ap", Mode::Ap), ("/v1", state.default_mode)]
     {
@@ -50,78 +53,62 @@ pub fn router(state: HttpState) -> HttpApi {
     }
     let description = openapi::describe(&of_modes, &of_node);
     let context = Arc::new(ApiContext::new(state, paths.keys().cloned().collect(), description));
-    let endpoint =
-        |counter, destination| Endpoint { context: context.clone(), counter, destination };
-    let mut router = matchit::Router::new();
+
+    let middleware = |counter, template: &str, params, mode| {
+        let context = context.clone();
+        let endpoint = Endpoint { context, counter, template: template.to_owned(), params, mode };
+        from_fn_with_state(Arc::new(endpoint), admit_and_count)
+    };
+    let mut router = Router::new();
     for (counter, (path, routes)) in paths.iter().enumerate() {
-        let allowed = allow_header(routes.iter().map(|(route, _)| &route.method));
-        let other = endpoint(Some(counter), Destination::WrongMethod(allowed));
-        let mut methods = Vec::new();
-        for (Route { method, handler, params, .. }, mode) in routes {
-            let route = Destination::Route {
-                handler: *handler,
-                template: path.clone(),
-                params: params.clone(),
-                mode: *mode,
-            };
-            methods.push((method.clone(), endpoint(Some(counter), route)));
+        let fallback = wrong_method.layer(middleware(Some(counter), path, Vec::new(), None));
+        let mut methods = MethodRouter::new().fallback(fallback);
+        for (route, mode) in routes {
+            let layer = middleware(Some(counter), path, route.params.clone(), *mode);
+            methods = methods.merge(route.handler.clone().route_layer(layer));
         }
-        router
-            .insert(path, PathEndpoints { methods, other })
-            .expect("no two paths of the API match one request");
+        router = router.route(path, methods);
     }
-    let no_route = Arc::new(endpoint(None, Destination::NoRoute));
-    HttpApi { context, router: Arc::new(router), no_route }
+    let router = router
+        .fallback(unknown_path.layer(middleware(None, "", Vec::new(), None)))
+        .with_state(context.clone());
+    HttpApi { context, router }
 }
 
-/// The endpoints of one path.
-struct PathEndpoints {
-    methods: Vec<(Method, Endpoint)>,
-    other: Endpoint,
+async fn unknown_path(uri: Uri) -> Rejection {
+    let detail = format!("{} is not a path of this API; /openapi.json lists them", uri.path());
+    Rejection { code: Code::NoSuchRoute, detail: detail.into() }
 }
 
-impl PathEndpoints {
-    /// Returns the endpoint for a method. HEAD uses the GET endpoint, and the server omits the
-    /// body.
-    fn find(&self, method: &Method) -> &Endpoint {
-        let method = if *method == Method::HEAD { &Method::GET } else { method };
-        self.methods
-            .iter()
-            .find(|(known, _)| known == method)
-            .map_or(&self.other, |(_, endpoint)| endpoint)
-    }
-}
-
-fn allow_header<'m>(methods: impl Iterator<Item = &'m Method>) -> HeaderValue {
-    let names =
-        methods.map(|method| if method == Method::GET { "GET,HEAD" } else { method.as_str() });
-    HeaderValue::try_from(names.collect::<Vec<_>>().join(",")).expect("methods are visible ASCII")
+/// Rejects a method that the path does not have. axum adds the `Allow` header.
+async fn wrong_method(method: Method, uri: Uri) -> Rejection {
+    let detail = format!(
+        "{} does not support {method}; the Allow header lists the supported methods",
+        uri.path()
+    );
+    Rejection { code: Code::MethodNotAllowed, detail: detail.into() }
 }
 
 /// The whole API. [`super::serve_with`] serves it on a listener.
 #[derive(Clone)]
 pub struct HttpApi {
     context: Arc<ApiContext>,
-    router: Arc<matchit::Router<PathEndpoints>>,
-    no_route: Arc<Endpoint>,
+    router: Router,
 }
 
 impl HttpApi {
-    /// Handles one request.
-    #[cfg(test)]
-    pub async fn respond<B>(&self, request: Request<B>) -> Response<Body>
-    where
-        B: axum::body::HttpBody<Data = bytes::Bytes> + Send + 'static,
-        B::Error: Into<axum::BoxError>,
-    {
-        self.respond_from(request.map(Body::new), None).await
+    /// Handles a request from a connection or from within the process. This is not an `async fn`,
+    /// because its future would then hold a second copy of the request.
+    pub fn respond(&self, request: Request) -> impl Future<Output = Response> + use<> {
+        // A router is always ready, so it needs no `poll_ready`.
+        self.router.clone().call(request).map(|Ok(response)| response)
     }
 
     /// Requests `/readyz` without a connection. The error is the reason in the response.
     pub async fn check_ready(&self) -> Result<(), String> {
         let request =
             Request::get("/readyz?timeout_ms=1500").body(Body::empty()).expect("the path is valid");
-        let response = self.respond_from(request, None).await;
+        let response = self.respond(request).await;
         if response.status().is_success() {
             return Ok(());
         }
@@ -131,18 +118,6 @@ impl HttpApi {
         let problem: quorate_api::ProblemBody =
             serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         Err(problem.detail.unwrap_or(problem.title).into_owned())
-    }
-
-    /// Handles a request from a connection or from within the process. This is not an `async fn`,
-    /// because its future would then hold a second copy of the request.
-    pub(super) fn respond_from(
-        &self,
-        request: Request<Body>,
-        from: Option<RequestSource<'_>>,
-    ) -> impl Future<Output = Response<Body>> {
-        let path = self.router.at(request.uri().path()).ok().map(|found| found.value);
-        let endpoint = path.map_or(&*self.no_route, |path| path.find(request.method()));
-        endpoint.respond(request, from)
     }
 
     pub(super) fn connections(&self) -> Arc<OpenConnections> {

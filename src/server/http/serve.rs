@@ -26,12 +26,13 @@ use tokio_rustls::rustls::ServerConfig;
 
 use super::buffers::ConnectionBuffers;
 use super::cluster_id::ClusterIdHeader;
-use super::dispatch::RequestSource;
+use super::endpoint::RequestSource;
 use super::health::waiting_metrics;
 use super::rejection::Rejection;
-use super::response::{StreamHandle, close_after, discard_body, json};
+use super::response::{StreamHandle, close_after, json};
 use super::router::HttpApi;
 use super::socket::{IdleTimer, Socket, WriteTimeout};
+use super::unread_body::UnreadBody;
 use crate::budget::ConnectionLimits;
 use crate::panics::contained;
 use crate::service::{ConnectionTicket, OpenConnections, WaitingService};
@@ -134,13 +135,6 @@ pub async fn serve_with(
     Ok(())
 }
 
-/// The properties of a connection that matter for its requests.
-#[derive(Clone, Copy)]
-struct ConnectionKind<'a> {
-    encryption: Encryption,
-    from: RequestSource<'a>,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Encryption {
     Tls,
@@ -158,10 +152,11 @@ async fn serve_stream(
     options: Arc<ServeOptions>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let from = RequestSource { address: stream.client_ip(), ticket: &ticket };
+    let from = Arc::new(RequestSource { address: stream.client_ip(), ticket });
+    let ticket = &from.ticket;
     let buffers = ConnectionBuffers::new(Socket::new(stream));
     let connection = HttpConnection {
-        from,
+        from: &from,
         api: &api,
         options: &options,
         buffers: &buffers,
@@ -180,7 +175,7 @@ async fn serve_stream(
             biased;
             () = poll_when_woken(cut_off) => true,
             // After a write has timed out, only a reset frees the kernel's buffer.
-            () = buffers.charge_during(serving, &ticket, &api.connections) => {
+            () = buffers.charge_during(serving, ticket, &api.connections) => {
                 buffers.socket.is_blocked()
             }
             () = connection.until_first_request_is_late() => false,
@@ -225,7 +220,7 @@ async fn until_cut_off(socket: &Socket, last_response: &SetOnce<StreamHandle>) {
 
 /// The state for serving the requests of one connection.
 struct HttpConnection<'a> {
-    from: RequestSource<'a>,
+    from: &'a Arc<RequestSource>,
     api: &'a ApiSlot,
     options: &'a ServeOptions,
     buffers: &'a ConnectionBuffers,
@@ -298,10 +293,11 @@ impl HttpConnection<'_> {
     ) where
         S: AsyncRead + AsyncWrite + Send + Unpin,
     {
-        let kind = ConnectionKind { encryption, from: self.from };
-        let service = service_fn(|request| async move {
+        let service = service_fn(|request: Request<Incoming>| async move {
             self.has_request.store(true, Ordering::Relaxed);
-            let mut response = self.api.respond(request, kind).await;
+            let mut request = request.map(Body::new);
+            request.extensions_mut().insert(self.from.clone());
+            let mut response = self.api.respond(request, encryption).await;
             self.finish(&mut response);
             Ok::<_, Infallible>(response)
         });
@@ -387,21 +383,18 @@ impl ApiSlot {
         assert!(self.api.set(api).is_ok(), "there is one API");
     }
 
-    async fn respond(
-        &self,
-        request: Request<Incoming>,
-        kind: ConnectionKind<'_>,
-    ) -> Response<Body> {
-        let mut response = match self.api_for(&request, kind) {
-            Ok(api) => api.respond_from(request.map(Body::new), Some(kind.from)).await,
+    async fn respond(&self, mut request: Request<Body>, encryption: Encryption) -> Response<Body> {
+        let mut response = match self.api_for(&request, encryption) {
+            Ok(api) => api.respond(request).await,
             Err(mut response) => {
-                let (head, mut body) = request.into_parts();
                 if let Some(Err(rejection)) =
-                    self.cluster_id.get().map(|id| id.check(&head.headers))
+                    self.cluster_id.get().map(|id| id.check(request.headers()))
                 {
-                    *response = rejection.respond(&head.method);
+                    *response = rejection.respond(request.method());
                 }
-                discard_body(&head, &mut body, &mut response).await;
+                if let Some(unread) = UnreadBody::of(&mut request) {
+                    unread.discard(&mut response).await;
+                }
                 *response
             }
         };
@@ -418,15 +411,15 @@ impl ApiSlot {
     /// Returns the API, or the response for a request that must not reach it.
     fn api_for(
         &self,
-        request: &Request<Incoming>,
-        kind: ConnectionKind<'_>,
+        request: &Request<Body>,
+        encryption: Encryption,
     ) -> Result<&HttpApi, Box<Response<Body>>> {
         let reject = |rejection: Rejection| Box::new(rejection.respond(request.method()));
-        if kind.encryption == Encryption::Missing {
+        if encryption == Encryption::Missing {
             return Err(reject(Rejection::malformed("this server requires TLS: use https://")));
         }
         if let Some(api) = self.api.get() {
-            if kind.encryption == Encryption::Plain {
+            if encryption == Encryption::Plain {
                 api.check_host(request.uri(), request.headers()).map_err(reject)?;
             }
             // Fail the readiness check, so that load balancers drain a stopping node while it still
@@ -448,7 +441,7 @@ impl ApiSlot {
         Err(Box::new(self.not_serving(request)))
     }
 
-    fn not_serving(&self, request: &Request<Incoming>) -> Response<Body> {
+    fn not_serving(&self, request: &Request<Body>) -> Response<Body> {
         let detail = self.waiting.borrow().clone().into();
         Rejection { code: Code::Starting, detail }.respond(request.method())
     }

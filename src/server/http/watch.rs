@@ -2,7 +2,6 @@
 
 use std::str::FromStr;
 
-use axum::http::Method;
 use bytes::Bytes;
 use futures_util::stream::{self, FuturesUnordered, Stream, StreamExt};
 use quorate_api::{
@@ -53,7 +52,7 @@ const TURN_LEN_MAX: usize = 64 * 1024;
 
 pub fn routes() -> Vec<Route> {
     vec![
-        Route::new(Method::GET, "/watch", |request, _| Box::pin(watch(request)))
+        Route::get("/watch", watch)
             .named(
                 "watch",
                 "watch",
@@ -88,16 +87,16 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-async fn watch(request: &HttpRequest<'_>) -> HandlerResult {
+async fn watch(request: HttpRequest) -> HandlerResult {
     let mut params = request.params()?;
     let deadline = params.deadline()?;
-    let wanted = read_watch(request, &mut params)?;
+    let wanted = read_watch(&request, &mut params)?;
     if let WatchFrom::After(position) = &wanted.from {
         request.check_revision(&AFTER, &position.revision)?;
     }
-    let permit = request.context.streams.acquire(StreamKind::Watch, request.caller)?;
+    let permit = request.context().streams.acquire(StreamKind::Watch, request.caller())?;
     let wants_state = wanted.initial;
-    Ok(match request.service().watch(request.caller, request.mode, wanted, deadline).await? {
+    Ok(match request.service().watch(request.caller(), request.mode, wanted, deadline).await? {
         Ok(messages) => {
             request.event_stream(permit, messages.backlog(), events(messages, wants_state))
         }
@@ -109,9 +108,9 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
     let after = params.position(&AFTER)?;
     let initial = params.flag(&INITIAL)?;
     let filter = Filter {
-        names: readable(params.take_all(&NAMES), request.caller)?,
+        names: readable(params.take_all(&NAMES), request.caller())?,
         name_prefixes: params.take_all(&NAME_PREFIXES),
-        groups: readable(params.take_all(&GROUPS), request.caller)?,
+        groups: readable(params.take_all(&GROUPS), request.caller())?,
         group_prefixes: params.take_all(&GROUP_PREFIXES),
     };
     let len = filter.names.len()

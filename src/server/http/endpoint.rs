@@ -1,0 +1,37 @@
+//! What the connection, the router and the middleware know about a request before its handler runs.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use quorate_api::Mode;
+
+use super::ApiContext;
+use super::admission::Permit;
+use super::params::Param;
+use crate::service::ConnectionTicket;
+
+/// The connection over which a request has come. It is an extension of the request, which requests
+/// from within the process lack.
+pub(super) struct RequestSource {
+    pub address: Option<IpAddr>,
+    pub ticket: ConnectionTicket,
+}
+
+/// The state of one route's middleware. The fallbacks for an unknown path or method also have one,
+/// because their requests pass admission control and are counted like all others.
+pub(super) struct Endpoint {
+    pub context: Arc<ApiContext>,
+    /// The index of the path's request counters, or `None` for an unknown path.
+    pub counter: Option<usize>,
+    /// The path of the route, such as `/v1/cp/names/{name}`. Empty for an unknown path.
+    pub template: String,
+    pub params: Vec<Param>,
+    /// `None` for routes that do not belong to a mode.
+    pub mode: Option<Mode>,
+}
+
+/// The extension of a request that has passed admission control.
+pub(super) struct Admitted {
+    pub endpoint: Arc<Endpoint>,
+    pub permit: Permit,
+}

@@ -1,0 +1,161 @@
+//! The middleware of all routes: admission control before the handler, and the common headers and
+//! the metrics after it.
+
+use std::sync::Arc;
+
+use axum::body::HttpBody;
+use axum::extract::{Request, State};
+use axum::http::Method;
+use axum::http::header::{ACCESS_CONTROL_REQUEST_METHOD, HeaderName, HeaderValue, ORIGIN};
+use axum::middleware::Next;
+use axum::response::Response;
+use quorate_api::{Code, header};
+
+use super::admission::{self, Permit, Resource};
+use super::endpoint::{Admitted, Endpoint, RequestSource};
+use super::rejection::Rejection;
+use super::response::is_command;
+use super::unread_body::UnreadBody;
+use super::{ApiContext, auth};
+use crate::service::Principal;
+
+const MODE: HeaderName = HeaderName::from_static(header::MODE);
+const NODE: HeaderName = HeaderName::from_static(header::NODE);
+/// Responses up to this size are not charged, because their connection has a buffer of this size
+/// anyway.
+const SHORT_RESPONSE_LEN: u64 = 4 * 1024;
+
+/// Admits a request or rejects it, and completes the response.
+pub(super) async fn admit_and_count(
+    State(endpoint): State<Arc<Endpoint>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let context = &*endpoint.context;
+    let method = request.method().clone();
+    let origin = request.headers().get(ORIGIN);
+    let known_origin =
+        origin.filter(|origin| admission::is_known_origin(&context.state, origin)).cloned();
+    let unread = UnreadBody::of(&mut request);
+
+    let mut response = match endpoint.admit(&request, known_origin.is_some()) {
+        Ok(permit) => {
+            let caller = permit.caller().clone();
+            let admitted = Arc::new(Admitted { endpoint: endpoint.clone(), permit });
+            request.extensions_mut().insert(admitted.clone());
+            let response = next.run(request).await;
+            // A batch has reserved room for its response, which must not count twice.
+            drop(admitted);
+            endpoint.complete(response, &method, &caller)
+        }
+        Err(rejected) => *rejected,
+    };
+
+    if let Some(unread) = unread {
+        unread.discard(&mut response).await;
+    }
+    if let Some(origin) = &known_origin {
+        admission::share_with(response.headers_mut(), origin);
+    }
+    response.headers_mut().insert(NODE, context.node.clone());
+
+    let code = response.extensions().get::<Code>().copied();
+    context.requests.count(endpoint.counter, method.as_str(), response.status().as_u16(), code);
+    if code == Some(Code::Overloaded) {
+        context.state.service.meter().overloaded.inc();
+    }
+    response
+}
+
+impl Endpoint {
+    /// Returns the permit of a request, or the response that ends it before its handler.
+    fn admit(&self, request: &Request, origin_is_known: bool) -> Result<Permit, Box<Response>> {
+        let service = &self.context.state.service;
+        let method = request.method();
+        let headers = request.headers();
+        let reject = |rejection: Rejection| Box::new(rejection.respond(method));
+        if headers.contains_key(ORIGIN) {
+            if !origin_is_known {
+                return Err(reject(admission::foreign_origin()));
+            }
+            if method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
+                return Err(Box::new(admission::preflight()));
+            }
+        }
+        self.context.cluster_id.check(headers).map_err(reject)?;
+
+        let from = request.extensions().get::<Arc<RequestSource>>();
+        let address = from.and_then(|from| from.address);
+        let caller = match auth::authenticate(service, request) {
+            Ok(caller) => caller.at(address),
+            // These requests are bounded by the connection limit. If they were charged,
+            // unauthenticated clients could exhaust the request limit.
+            Err(_) if auth::is_public(&self.template) => {
+                return Ok(Permit::new(&self.context.limits, &Principal::unknown()));
+            }
+            Err(error) => {
+                service.rejected_clients().add(&Principal::unknown().at(address));
+                return Err(Box::new(error.respond(method)));
+            }
+        };
+
+        let permit = Permit::new(&self.context.limits, &caller);
+        let taken = match from.is_none_or(|from| from.ticket.admit(&caller)) {
+            true => permit.take_or_reject(Resource::Requests, 1),
+            false => Err(Rejection::overloaded(
+                "this node has reached its connection limit; the request was not processed",
+            )),
+        };
+        if let Err(rejection) = taken
+            && !admission::is_unlimited(&self.template)
+        {
+            service.connections().note_rejection(&caller);
+            return Err(reject(rejection));
+        }
+        if self.mode.is_some()
+            && let Some(why) = service.suspension()
+        {
+            return Err(reject(Rejection { code: Code::Starting, detail: why.into() }));
+        }
+        Ok(permit)
+    }
+
+    /// Turns a handler's response into the one that the client gets.
+    fn complete(&self, mut response: Response, method: &Method, caller: &Principal) -> Response {
+        if let Some(rejection) = response.extensions().get::<Rejection>() {
+            response = rejection.respond(method);
+        }
+        if let Some(mode) = self.mode {
+            response.headers_mut().insert(MODE, HeaderValue::from_static(mode.as_str()));
+        }
+
+        let response = self.limit_response(response, method, caller);
+        let service = &self.context.state.service;
+        match response.extensions().get() {
+            Some(Code::Forbidden) => service.rejected_clients().add(caller),
+            Some(Code::Overloaded) => service.connections().note_rejection(caller),
+            Some(_) | None => {}
+        }
+        response
+    }
+
+    /// Counts the bytes of a long response until it is sent. Rejects a query if there is no room.
+    fn limit_response(&self, response: Response, method: &Method, caller: &Principal) -> Response {
+        let len = response.body().size_hint().exact();
+        // Public responses share one buffer, regardless of how many clients read them.
+        let Some(len) =
+            len.filter(|len| *len > SHORT_RESPONSE_LEN && !auth::is_public(&self.template))
+        else {
+            return response;
+        };
+        let permit = Permit::new(&self.context.limits, caller);
+        // A command may have been applied, so the response must not claim that it was not.
+        if !permit.take(Resource::ResponseBytes, len as usize) && !is_command(method) {
+            return Rejection::overloaded(
+                "too many responses are waiting to be read by clients; try again in a moment",
+            )
+            .respond(method);
+        }
+        permit.attach(response)
+    }
+}

@@ -1,0 +1,93 @@
+//! The part of a request body that no handler has read. The next request on the connection follows
+//! it, so it has to be discarded, or the connection has to be closed.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
+use axum::http::header::{CONNECTION, EXPECT};
+use axum::response::Response;
+use futures_util::FutureExt;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::{Frame, SizeHint};
+use tokio::time::timeout;
+
+use super::request::BODY_LEN_MAX;
+use super::response::close_after;
+
+/// How long to wait for the rest of a body, so that the connection can be reused.
+const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A second handle on a request's body. If the handler had the only one, hyper would close the
+/// connection without announcing it, and the client's next request would be lost.
+pub(super) struct UnreadBody {
+    body: SharedBody,
+    expects_continue: bool,
+}
+
+impl UnreadBody {
+    /// Shares the body with the request. Returns `None` if the request has no body.
+    pub fn of(request: &mut Request) -> Option<Self> {
+        if request.body().is_end_stream() {
+            return None;
+        }
+        let body = SharedBody(Arc::new(Mutex::new(std::mem::take(request.body_mut()))));
+        *request.body_mut() = Body::new(body.clone());
+        Some(Self { body, expects_continue: request.headers().contains_key(EXPECT) })
+    }
+
+    /// Discards the rest of the body. If that takes too long, the response closes the connection.
+    pub async fn discard(self, response: &mut Response) {
+        if self.body.is_end_stream() || response.headers().contains_key(CONNECTION) {
+            return;
+        }
+        let mut rest = Limited::new(self.body, BODY_LEN_MAX);
+        let discard = async {
+            while let Some(frame) = rest.frame().await {
+                frame.ok()?;
+            }
+            Some(())
+        };
+        let is_whole = match self.expects_continue {
+            // Waiting for the body would send `100 Continue`, which asks the client to send it.
+            true => discard.now_or_never().flatten().is_some(),
+            // Boxed, or every request would carry the space for a future that few need.
+            false => matches!(Box::pin(timeout(DISCARD_TIMEOUT, discard)).await, Ok(Some(()))),
+        };
+        if !is_whole {
+            close_after(response);
+        }
+    }
+}
+
+#[derive(Clone)]
+struct SharedBody(Arc<Mutex<Body>>);
+
+impl SharedBody {
+    fn lock(&self) -> MutexGuard<'_, Body> {
+        self.0.lock().expect("no panic while held")
+    }
+}
+
+impl HttpBody for SharedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Pin::new(&mut *self.lock()).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.lock().is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.lock().size_hint()
+    }
+}
