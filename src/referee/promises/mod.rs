@@ -5,8 +5,8 @@
 //! - `mutations`: tests each guarantee by mutating the real histories in `tests/runs`
 //! - `entry_edits`: helpers that several of these tests share
 //!
-//! To add a guarantee, write a file with a `GUARANTEE` and a `tests::MUTATIONS`, and name it below.
-//! Then say in `report/diagnosis.rs` what a violation means.
+//! To add a guarantee, write a file with a `GUARANTEE` and a `tests::MUTATIONS`. Declare and
+//! register it below. Then say in `report/diagnosis.rs` what a violation means.
 
 #[cfg(test)]
 mod entry_edits;
@@ -14,18 +14,45 @@ mod judgement;
 #[cfg(test)]
 mod mutations;
 
+mod agreement;
+mod all_answer;
+mod answers_fit;
+mod digests_match;
+mod fresh_reads;
+mod linearizable_groups;
+mod linearizable_names;
+mod linearizable_registers;
+mod linearizable_writes;
+mod losers_notified;
+mod majority_goes_on;
+mod minority_refuses;
+mod never_goes_back;
+mod no_early_expiry;
+mod no_late_expiry;
+mod no_lease_revives;
+mod no_member_twice;
+mod nothing_invented;
+mod nothing_lost;
+mod nothing_resurrected;
+mod one_certain_owner;
+mod one_owner;
+mod one_record_per_loser;
+mod serves_again;
+mod stale_owners_fenced;
+mod tokens_rise;
+mod watch_exact;
+mod watch_view;
+
 use rayon::prelude::*;
 
 use self::judgement::{Guarantee, Judgement};
 pub use self::judgement::{JudgedGuarantee, Verdict, Violation};
 use crate::analysis::timeline::Timeline;
 
-/// Declares each module, registers its guarantee, and generates its mutation test, so that no
-/// guarantee can be unregistered or untested.
+/// Registers each guarantee and generates its mutation test, so that no guarantee is untested. The
+/// compiler reports an unregistered guarantee as dead code.
 macro_rules! guarantees {
     ($($file:ident,)*) => {
-        $(mod $file;)*
-
         const ALL: &[&Guarantee] = &[$(&$file::GUARANTEE),*];
 
         #[cfg(test)]
