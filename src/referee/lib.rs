@@ -56,7 +56,6 @@ mod report;
 mod run;
 mod saved;
 mod systems;
-mod web;
 
 pub use quorate_check::jepsen::{CheckedHistory, HistoryModel, InitialValue, JepsenHistory};
 pub use quorate_check::{CheckResult, export};
@@ -132,10 +131,6 @@ pub mod internals {
         pub mod disk {
             pub use crate::systems::disk::missing;
         }
-    }
-
-    pub mod web {
-        pub use crate::web::{STYLE, TIMELINE, bundle};
     }
 }
 

@@ -10,7 +10,7 @@
 use std::path::Path;
 
 use quorate_referee::Side::{Majority, Minority, Whole};
-use quorate_referee::internals::{MODEL, web};
+use quorate_referee::internals::MODEL;
 use quorate_referee::{EventKind, Fact, FinishedRun, RunSet, judge, terminal_table};
 use serde_json::json;
 use test_support::browser::Browser;
@@ -215,8 +215,8 @@ async fn the_page_opens_on_two_owners_even_if_they_came_long_after_the_partition
 async fn the_timeline_needs_nothing_but_its_arguments_and_grows_with_its_data() {
     let dir = temporary();
     let page = dir.path().join("index.html");
-    let style = web::STYLE;
-    let script = web::bundle(&[web::TIMELINE]);
+    let style = quorate_web::STYLE;
+    let script = quorate_web::bundle(&[quorate_web::TIMELINE]);
     let before = "const before = new Set(Object.getOwnPropertyNames(window));";
     let text = format!(
         "<style>{style}</style><div></div><script>{before}</script><script>{script}</script>"

@@ -1,6 +1,5 @@
 //! The labels of the timeline that both pages use, measured in a browser.
 
-use quorate_referee::internals::web;
 use serde_json::{Value, json};
 use test_support::browser::Browser;
 use test_support::temporary;
@@ -42,8 +41,8 @@ fn ending(to: u32, tail: u32) -> Value {
 async fn the_last_labels_are_whole_at_any_width_and_after_any_time() {
     let dir = temporary();
     let page = dir.path().join("index.html");
-    let style = web::STYLE;
-    let script = web::bundle(&[web::TIMELINE]);
+    let style = quorate_web::STYLE;
+    let script = quorate_web::bundle(&[quorate_web::TIMELINE]);
     std::fs::write(
         &page,
         format!("<!doctype html><style>{style}</style><script>{script}</script><body>"),

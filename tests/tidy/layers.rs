@@ -82,21 +82,19 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("check/formats", &["call", "spec", "search", "specs"]),
     ("check/examples", &[]),
     ("check/tests", &[]),
-    ("web/bundle", &[]),
-    ("referee/web", &[]),
     ("referee/run", &[]),
     ("referee/machine", &["run"]),
     ("referee/formats", &["run"]),
     ("referee/saved", &["run", "formats"]),
     ("referee/analysis", &["run", "formats"]),
     ("referee/promises", &["run", "saved", "analysis"]),
-    ("referee/report", &["run", "formats", "saved", "analysis", "promises", "web"]),
+    ("referee/report", &["run", "formats", "saved", "analysis", "promises"]),
     ("referee/check", &["run", "formats", "analysis"]),
     ("referee/compare", &["run", "formats", "saved"]),
     ("referee/systems", &["run", "formats", "report"]),
 ];
 /// The crates that are not divided into layers.
-const FLAT: &[&str] = &["gossip", "client", "cli", "main", "process"];
+const FLAT: &[&str] = &["gossip", "client", "cli", "main", "process", "web"];
 
 /// A path prefix below `src`, the words that are forbidden in those files, and the reason.
 const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[

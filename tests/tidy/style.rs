@@ -210,7 +210,7 @@ fn the_architecture_page_lists_every_directory_and_only_files_that_exist() {
     assert_eq!(missing, Vec::<String>::new(), "the page omits these directories");
 }
 
-/// The modules of a page share one scope (`src/web/bundle.rs`). A browser rejects a second constant
+/// The modules of a page share one scope (`src/web/lib.rs`). A browser rejects a second constant
 /// with the same name, but a second function silently replaces the first.
 #[test]
 fn no_page_defines_a_javascript_function_twice() {

@@ -22,15 +22,14 @@ use crate::analysis::timeline::Timeline;
 use crate::promises::{JudgedGuarantee, Verdict};
 use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
 use crate::run::system::ABOUT;
-use crate::web;
 
 const PAGE: &str = include_str!("assets/page.html");
 const STYLE: &str = include_str!("assets/page.css");
 /// Each module imports only from those before it, so this is also the order in which to read them.
 const MODULES: &[&str] = &[
-    include_str!("../../web/dom.js"),
-    include_str!("../../web/format.js"),
-    include_str!("../../web/timeline.js"),
+    quorate_web::DOM,
+    quorate_web::FORMAT,
+    quorate_web::TIMELINE,
     include_str!("assets/data.js"),
     include_str!("assets/first_screen.js"),
     include_str!("assets/problems.js"),
@@ -46,9 +45,9 @@ pub(super) fn html(judged: &JudgedRuns) -> io::Result<String> {
     // Users choose the names, and `</script` or `<!--` would end the data early.
     let data = serde_json::to_string(&page_data(judged))?.replace('<', "\\u003c");
     // The data comes last, so that nothing is replaced inside it.
-    let frame = PAGE.replacen("/*STYLE*/", &[web::STYLE, STYLE].concat(), 1).replacen(
+    let frame = PAGE.replacen("/*STYLE*/", &[quorate_web::STYLE, STYLE].concat(), 1).replacen(
         "/*SCRIPT*/",
-        &web::bundle(MODULES),
+        &quorate_web::bundle(MODULES),
         1,
     );
     let (before, after) = frame

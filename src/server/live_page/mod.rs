@@ -1,17 +1,14 @@
 //! The live page's text, style and script. `http::page` puts them together.
 
-#[path = "../../web/bundle.rs"]
-mod bundle;
-
 pub const PAGE: &str = include_str!("page.html");
 
-pub const STYLES: [&str; 2] = [include_str!("../../web/style.css"), include_str!("page.css")];
+pub const STYLES: [&str; 2] = [quorate_web::STYLE, include_str!("page.css")];
 
 /// Each module imports only from those before it, so this is also the order in which to read them.
 const MODULES: &[&str] = &[
-    include_str!("../../web/dom.js"),
-    include_str!("../../web/format.js"),
-    include_str!("../../web/timeline.js"),
+    quorate_web::DOM,
+    quorate_web::FORMAT,
+    quorate_web::TIMELINE,
     include_str!("api.js"),
     include_str!("display.js"),
     include_str!("cluster.js"),
@@ -27,5 +24,5 @@ const MODULES: &[&str] = &[
 
 /// Joins the page's modules into its one script.
 pub fn script() -> String {
-    bundle::bundle(MODULES)
+    quorate_web::bundle(MODULES)
 }

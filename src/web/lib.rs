@@ -1,12 +1,19 @@
-//! Joins JavaScript modules into the one inline script of a page.
-//!
-//! Neither page may load a second file, and a browser cannot import one inline module from another.
-//! The server and the referee both compile this file, because neither depends on the other.
+//! The scripts and styles that the server's live page shares with the referee's page.
+
+/// Colours, text, controls and the timeline's styles.
+pub const STYLE: &str = include_str!("style.css");
+/// The module that creates and finds elements.
+pub const DOM: &str = include_str!("dom.js");
+/// The module that formats times and counts.
+pub const FORMAT: &str = include_str!("format.js");
+/// The module that draws who owns a name, server by server. It imports nothing.
+pub const TIMELINE: &str = include_str!("timeline.js");
 
 /// Joins `modules` into one strict script, without their imports and the keyword `export`.
 ///
-/// All top-level names then share one scope. The script does what the modules would do if no name
-/// is defined twice, and if each module imports only from earlier ones.
+/// Neither page may load a second file, and a browser cannot import one inline module from another.
+/// All top-level names therefore share one scope. The script does what the modules would do if no
+/// name is defined twice, and if each module imports only from earlier ones.
 pub fn bundle(modules: &[&str]) -> String {
     let mut script = String::from("\"use strict\";\n");
     let mut in_import = false;
