@@ -6,7 +6,7 @@
 //!
 //! - [`network`]: TCP streams between addresses
 //! - [`disk`]: files and databases. In production they are [`system_disk`] and [`sled`], which
-//!   needs `real_syncs` and `waiting_writes` on Linux
+//!   needs `libc_overrides` on Linux
 //! - [`clock`]: the wall clock, and the time since boot
 //! - [`threads`]: blocking work, and how it waits
 
@@ -18,12 +18,11 @@
 
 pub mod clock;
 pub mod disk;
+mod libc_overrides;
 pub mod network;
-mod real_syncs;
 pub mod sled;
 pub mod system_disk;
 pub mod threads;
-mod waiting_writes;
 
 use std::io;
 use std::pin::pin;

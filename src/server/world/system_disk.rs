@@ -79,7 +79,10 @@ impl Disk for SystemDisk {
     }
 
     fn wait_when_full(&self, directory: &Path) {
-        super::waiting_writes::add_directory(directory);
+        #[cfg(target_os = "linux")]
+        super::libc_overrides::wait_when_full(directory);
+        #[cfg(not(target_os = "linux"))]
+        let _ = directory;
     }
 
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError> {

@@ -1,0 +1,133 @@
+//! Three functions of the C library that this crate replaces for sled, in the whole program.
+//!
+//! Two of them make sled's files durable where sled assumes that they are (protocol S2). sled 0.34
+//! overwrites old segments as soon as it believes that their replacement is durable. On Linux that
+//! belief is wrong in two places, and a power failure can then destroy data that was synced long
+//! before. Both places are within a call to sled, so a sync by its caller is too late.
+//!
+//! - After a write, sled calls `sync_file_range`, which writes no metadata and does not flush the
+//!   cache of the device. The new segments at the end of the file can be lost.
+//! - During recovery, sled writes a new index, gives it its name with `rename`, and erases the
+//!   segments that the index does not need. If the name is lost, the next recovery may need one of
+//!   those segments, and then silently begins an empty database.
+//!
+//! The third, `pwrite64`, makes sled wait for free space on a full disk (protocol S5). Another
+//! program can fill the disk between any check and sled's next write. After a failed write, sled
+//! rejects every further call, and a flush that is waiting for that write may never return. But a
+//! write that fails for lack of space has changed nothing, so it can be retried safely, unlike a
+//! failed sync. To the node, a full disk then looks like a hanging disk.
+//!
+//! The linker prefers a definition in the program to the one in the C library, in a dynamic and in
+//! a static build. `tests/server/power/` checks that for both.
+
+#![cfg(target_os = "linux")]
+
+use std::collections::BTreeSet;
+use std::ffi::{CStr, OsStr, c_char, c_int, c_uint};
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use super::sled::is_unfinished_index;
+
+/// Makes the whole file durable, which covers everything that the original function guarantees.
+/// Returns 0, or -1 with an `errno`.
+#[unsafe(no_mangle)]
+extern "C" fn sync_file_range(file: c_int, _offset: i64, _len: i64, _flags: c_uint) -> c_int {
+    #[cfg(any(test, feature = "flaws"))]
+    if super::sled::KEEPS_RANGE_SYNCS.load(std::sync::atomic::Ordering::Relaxed) {
+        // SAFETY: the call takes no pointer.
+        return unsafe { libc::syscall(libc::SYS_sync_file_range, file, _offset, _len, _flags) }
+            as c_int;
+    }
+    // SAFETY: the call takes no pointer, and fails if the descriptor is not open.
+    unsafe { libc::fdatasync(file) }
+}
+
+/// Renames a file as the original function does. If the file is an index of sled, also makes its
+/// new name durable. Returns 0, or -1 with an `errno`.
+///
+/// # Safety
+///
+/// Both paths must be C strings.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
+    // SAFETY: the caller guarantees what this function requires.
+    if unsafe { libc::renameat(libc::AT_FDCWD, from, libc::AT_FDCWD, to) } < 0 {
+        return -1;
+    }
+    // SAFETY: as above.
+    let from = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(from) }.to_bytes()));
+    if !is_unfinished_index(from) {
+        return 0;
+    }
+    let synced = File::open(from.with_file_name(".")).and_then(|directory| directory.sync_all());
+    let Err(error) = synced else { return 0 };
+    // SAFETY: the pointer is to the `errno` of this thread.
+    unsafe { *libc::__errno_location() = error.raw_os_error().unwrap_or(libc::EIO) };
+    -1
+}
+
+/// The directories in which writes wait for free space. All other writes fail as usual.
+static DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// Makes writes to the files in this directory wait for free space.
+pub(super) fn wait_when_full(directory: &Path) {
+    DIRECTORIES.lock().expect("no panic while held").insert(directory.to_owned());
+}
+
+#[cfg(all(target_env = "gnu", target_pointer_width = "64"))]
+mod glibc {
+    use std::ffi::{c_int, c_void};
+    use std::os::fd::BorrowedFd;
+    use std::os::unix::fs::MetadataExt;
+    use std::time::Duration;
+    use std::{fs, io, thread};
+
+    use super::DIRECTORIES;
+    use crate::world::disk::is_disk_full;
+
+    const RETRY_PERIOD: Duration = Duration::from_millis(100);
+
+    /// Writes as the original function does, but waits for room if the file is in one of the
+    /// directories. Returns the number of bytes written, or -1 with an `errno`.
+    ///
+    /// # Safety
+    ///
+    /// `bytes` must point to `len` bytes.
+    #[unsafe(no_mangle)]
+    unsafe extern "C" fn pwrite64(
+        file: c_int,
+        bytes: *const c_void,
+        len: usize,
+        offset: i64,
+    ) -> isize {
+        loop {
+            // SAFETY: the caller guarantees what this system call requires.
+            let written = unsafe { libc::syscall(libc::SYS_pwrite64, file, bytes, len, offset) };
+            if written >= 0 {
+                return written as isize;
+            }
+            let error = io::Error::last_os_error();
+            // SAFETY: only a write to an open descriptor reports a full disk, and the caller keeps
+            // it open.
+            if !is_disk_full(&error) || !waits(unsafe { BorrowedFd::borrow_raw(file) }) {
+                // SAFETY: the pointer is to the `errno` of this thread.
+                unsafe { *libc::__errno_location() = error.raw_os_error().unwrap_or(libc::EIO) };
+                return -1;
+            }
+            thread::sleep(RETRY_PERIOD);
+        }
+    }
+
+    /// Returns whether an open file is in one of the directories.
+    fn waits(file: BorrowedFd) -> bool {
+        let Ok(file) = rustix::fs::fstat(file) else { return false };
+        let directories = DIRECTORIES.lock().expect("no panic while held").clone();
+        let entries =
+            directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten();
+        let mut files = entries.filter_map(|entry| fs::metadata(entry.ok()?.path()).ok());
+        files.any(|found| (found.dev(), found.ino()) == (file.st_dev, file.st_ino))
+    }
+}
