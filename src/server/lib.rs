@@ -49,12 +49,8 @@ mod room;
 mod service;
 mod world;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "flaws"))]
 mod tests;
-
-// The simulation shares `tests/clusters/` with the unit tests, so those files name this crate.
-#[cfg(test)]
-extern crate self as quorate_server;
 
 pub use crate::http::message_body;
 pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
@@ -88,6 +84,7 @@ pub mod internals {
         CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry,
         WatchFailure, WatchStream,
     };
+    pub use crate::tests::clusters;
 
     pub mod flaws {
         pub use crate::flaws::Flaw;

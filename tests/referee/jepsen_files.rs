@@ -7,10 +7,9 @@ use quorate_check::Budget;
 use quorate_referee::{
     CheckOptions, CheckResult, HistoryModel, ResultKind, check_file, read_history,
 };
+use test_support::edn_shorthand::calls;
 use test_support::generated_histories::SeededRng;
 use test_support::temporary;
-
-use crate::edn_shorthand::calls;
 
 const GOOD: ResultKind = ResultKind::Linearizable;
 const BAD: ResultKind = ResultKind::NotLinearizable;

@@ -7,8 +7,6 @@ mod conflict_checks;
 mod controls;
 mod corpus;
 mod disks_and_clocks;
-#[path = "../../src/check/tests/edn_shorthand.rs"]
-mod edn_shorthand;
 mod faults;
 mod figures;
 mod first_screen;

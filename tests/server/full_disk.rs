@@ -12,14 +12,13 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
 use quorate_referee::internals::systems::{NodeDisk, disk};
 use quorate_server::internals::Feed;
+use quorate_server::internals::clusters::test_world;
 use quorate_server::internals::raft::{
     CloseSignal, Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal, SnapshotStore,
     StateMachine,
 };
 use test_support::own_process::in_process;
 use test_support::temporary;
-
-use crate::clusters::test_world;
 
 /// Runs this test in a process with its own mount namespace. Returns true in that process.
 fn in_own_mounts(test: &str) -> bool {

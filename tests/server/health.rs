@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use quorate_server::internals::clusters::test_world;
 use quorate_server::internals::raft::{Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal};
 use test_support::certificates::Authority;
 use test_support::nodes::{Nodes, free_port, http, quorate_path};
 use test_support::temporary;
 
 use super::security::{SingleNode, new_credential};
-use crate::clusters::test_world;
 
 /// Returns the exit code and the printed line.
 fn health(args: &[&str], configuration: &[(&str, &str)]) -> (i32, String) {

@@ -24,6 +24,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use quorate_api::{Action, Command, Condition, LeaseId, Meta, NodeId, UnixMillis};
 use quorate_gossip::Envelope;
 use quorate_server::internals::KeepAlive;
+use quorate_server::internals::clusters::test_world;
 use quorate_server::internals::net::{
     FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };
@@ -39,7 +40,6 @@ use test_support::temporary;
 use tokio::time::{sleep, timeout};
 
 use self::cgroups::ConfinedNodes;
-use crate::clusters::test_world;
 
 /// How long the nodes may take to serve again afterwards.
 const SOON: Duration = Duration::from_secs(5);
@@ -519,7 +519,7 @@ fn no_hostile_client_outsider_or_member_crashes_or_stalls_a_node() {
             .unwrap()
     });
     let seeds = peers.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>();
-    runtime.block_on(crate::clusters::links::join_as_learner(&member, &seeds));
+    runtime.block_on(quorate_server::internals::clusters::links::join_as_learner(&member, &seeds));
 
     let until = Instant::now() + Duration::from_secs(seconds);
     let rng = |part: u64| StdRng::seed_from_u64(seed * 1_000 + part);

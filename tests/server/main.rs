@@ -14,8 +14,6 @@ mod cli;
 mod cli_streams;
 mod client;
 mod cluster_id;
-#[path = "../clusters/mod.rs"]
-mod clusters;
 mod connections;
 #[cfg(target_os = "linux")]
 mod curl_recipes;

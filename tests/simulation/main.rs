@@ -25,8 +25,6 @@ compile_error!(
 
 mod candidates;
 mod cluster;
-#[path = "../clusters/mod.rs"]
-mod clusters;
 mod failover;
 mod feed;
 mod flaws;

@@ -1,12 +1,12 @@
 //! Helpers that the tests and benchmarks share.
 //!
 //! This crate must not depend on the server: the server's unit tests use it, and would see a second
-//! copy of the server's types. Shared helpers that need the server are in `tests/clusters/`.
+//! copy of the server's types. Shared helpers that need the server are in `src/server/tests/`.
 
 #[cfg(feature = "browser")]
 pub mod browser;
 pub mod certificates;
-#[path = "../../src/check/tests/generated_histories.rs"]
+pub mod edn_shorthand;
 pub mod generated_histories;
 pub mod inbox;
 pub mod nodes;

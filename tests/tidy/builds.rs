@@ -5,11 +5,12 @@ use std::process::Command;
 
 use super::root;
 
-/// Returns one line for each crate that Cargo builds for these kinds of dependency: its name, its
-/// version and its features.
-fn crates(kinds: &str) -> BTreeSet<String> {
+/// Returns one line for each crate that these arguments of `cargo tree` select: its name, its version
+/// and its features.
+pub fn crates(selection: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--frozen", "--prefix=none", "--format={p} {f}", "--edges", kinds])
+        .args(["tree", "--frozen", "--prefix=none", "--format={p} {f}"])
+        .args(selection)
         .current_dir(root())
         .output()
         .unwrap();
@@ -23,8 +24,8 @@ fn crates(kinds: &str) -> BTreeSet<String> {
 /// Cargo compiles a crate again when its features differ, and then every crate that depends on it.
 #[test]
 fn cargo_test_reuses_every_crate_that_cargo_run_has_built() {
-    let for_running = crates("normal,build");
-    let for_testing = crates("normal,build,dev");
+    let for_running = crates(&["--edges=normal,build"]);
+    let for_testing = crates(&["--edges=normal,build,dev"]);
     assert!(for_running.iter().any(|line| line.starts_with("quorate-server ")), "{for_running:?}");
 
     let rebuilt = for_running.difference(&for_testing).collect::<Vec<_>>();

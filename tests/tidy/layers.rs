@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use super::builds::crates;
 use super::{Source, Violation, assert_none, product_sources, read};
 
 /// Each layer, with the layers of the same crate that it may import.
@@ -312,9 +313,10 @@ fn files_import_each_other_only_in_the_known_cycles() {
 
 #[test]
 fn the_checker_needs_no_other_crate_of_ours() {
-    let needed = dependencies(&read("Cargo.lock"), "quorate-check");
-    assert!(needed.contains("rayon"), "{needed:?}");
-    assert!(!needed.iter().any(|name| name.starts_with("quorate")), "{needed:?}");
+    // Its tests use the shared helpers, which its users do not get.
+    let needed = crates(&["--package=quorate-check", "--all-features", "--edges=normal,build"]);
+    let named = |prefix| needed.iter().filter(|line| line.starts_with(prefix)).count();
+    assert_eq!((named("rayon "), named("quorate")), (1, 1), "{needed:?}");
 }
 
 #[test]

@@ -6,11 +6,11 @@ use quorate_check::models::{
     RegisterOp, RegisterRet, RegisterSpec, TokenValue, Value, check_names,
 };
 use quorate_check::{Budget, Call, CheckResult, check};
-
-use crate::comparison::agree_with_brute_force;
-use crate::generated_histories::{
+use test_support::generated_histories::{
     self, SeededRng, Shape, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister, ToyRegisters,
 };
+
+use crate::comparison::agree_with_brute_force;
 
 #[test]
 fn registers_get_the_same_verdicts_as_with_brute_force() {

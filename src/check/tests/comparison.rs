@@ -3,8 +3,7 @@
 use std::fmt::Debug;
 
 use quorate_check::{Budget, Call, CheckResult, Counterexample, Engines, Spec, check_with};
-
-use crate::generated_histories::{self, FLAWS, SeededRng, Shape, Toy};
+use test_support::generated_histories::{self, FLAWS, SeededRng, Shape, Toy};
 
 /// Number of histories of each kind.
 const ROUNDS: u64 = 1_500;

@@ -2,8 +2,7 @@
 
 use quorate_check::jepsen::{self, JepsenError};
 use quorate_check::{Budget, CheckResult};
-
-use crate::edn_shorthand::calls;
+use test_support::edn_shorthand::calls;
 
 const GOOD: &str = "linearizable";
 const BAD: &str = "not linearizable";

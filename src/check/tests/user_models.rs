@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use quorate_check::{Budget, Call, CheckResult, Model, Spec, check, check_keys};
+use test_support::generated_histories::{self, SeededRng, Shape, Toy};
 
 use crate::comparison::{agree_with_brute_force, compare_with_brute_force};
-use crate::generated_histories::{self, SeededRng, Shape, Toy};
 
 const STATES: usize = 4;
 const OPS: usize = 3;

@@ -1,10 +1,14 @@
 //! Tests of the top-level modules and of several layers together, and the helpers that the
-//! `tests` directories of this crate share.
+//! `tests` directories of this crate share. The system suites use [`clusters`] too.
 
-#[path = "../../../tests/clusters/mod.rs"]
 pub mod clusters;
+#[cfg(test)]
 mod decoders;
+#[cfg(test)]
 mod delivery;
+#[cfg(test)]
 mod feed;
+#[cfg(test)]
 mod golden;
+#[cfg(test)]
 pub mod memory_registry;

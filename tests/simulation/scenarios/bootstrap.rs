@@ -252,8 +252,11 @@ fn one_peer_cannot_convince_a_node_that_it_was_removed() {
         let seeds =
             nodes.nodes.values().map(|node| node.peer_address().to_string()).collect::<Vec<_>>();
         nine.start(|process| async move {
-            crate::clusters::links::join_as_learner(&bind(&process, cluster, 9).await, &seeds)
-                .await;
+            quorate_server::internals::clusters::links::join_as_learner(
+                &bind(&process, cluster, 9).await,
+                &seeds,
+            )
+            .await;
             std::future::pending().await
         });
         let at = SocketAddr::new(nine.ip(), 7501);

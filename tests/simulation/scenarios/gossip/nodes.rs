@@ -7,12 +7,14 @@ use quorate_api::{
     Action, Answer, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, Refusal,
     Revision,
 };
+use quorate_server::internals::clusters::gossip::{
+    Cluster, granted, join, soon, unregister, whereis,
+};
+use quorate_server::internals::clusters::register;
 use quorate_server::internals::net::{Direction, InjectedFault};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 use tokio::time::Instant;
 
-use crate::clusters::gossip::{Cluster, granted, join, soon, unregister, whereis};
-use crate::clusters::register;
 use crate::scenarios::{simulated, world_of};
 
 #[test]

@@ -6,13 +6,15 @@ use quorate_api::{
     Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome,
     Page, Query, Refusal, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
 };
+use quorate_server::internals::clusters::gossip::{
+    Cluster, create_lease, granted, join, soon, unregister, whereis,
+};
+use quorate_server::internals::clusters::register;
 use quorate_server::internals::net::{Direction, InjectedFault};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 use test_support::{text, variants};
 use tokio::time::Instant;
 
-use crate::clusters::gossip::{Cluster, create_lease, granted, join, soon, unregister, whereis};
-use crate::clusters::register;
 use crate::scenarios::{simulated, world_of};
 
 async fn batch(

@@ -8,16 +8,16 @@ use quorate_api::{
     Action, Answer, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId,
     Outcome, Position, Refusal, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
+use quorate_server::internals::clusters::gossip::{
+    Cluster, WATCH_HISTORY, create_lease, granted, join, names, soon, unregister,
+};
+use quorate_server::internals::clusters::register;
 use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
 use quorate_server::internals::{CommandOptions, Registry, WatchFailure, WatchStream};
 use test_support::text;
 use test_support::view::{View, kind};
 use tokio::time::Instant;
 
-use crate::clusters::gossip::{
-    Cluster, WATCH_HISTORY, create_lease, granted, join, names, soon, unregister,
-};
-use crate::clusters::register;
 use crate::machines::Process;
 use crate::scenarios::{raft, simulated, world_of};
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use quorate_api::{Action, Outcome, Refusal, Revision, Token};
+use quorate_server::internals::clusters::raft::{command_call, count_names, with_meta};
+use quorate_server::internals::clusters::register;
 use quorate_server::internals::{CommandFailure, Registry};
 use tokio::time::Instant;
 
 use super::start;
-use crate::clusters::raft::{command_call, count_names, with_meta};
-use crate::clusters::register;
 use crate::scenarios::simulated;
 
 #[test]

@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use quorate_api::{Answer, Consistency, FailureReason, Outcome, Query, Refusal, Revision};
+use quorate_server::internals::clusters::raft::{
+    command_call, is_granted, query_call, timing, whereis_in,
+};
+use quorate_server::internals::clusters::register;
 use quorate_server::internals::flaws::Flaw;
 use quorate_server::internals::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry,
@@ -10,8 +14,6 @@ use quorate_server::internals::{
 use tokio::time::Instant;
 
 use super::start;
-use crate::clusters::raft::{command_call, is_granted, query_call, timing, whereis_in};
-use crate::clusters::register;
 use crate::machines::Process;
 use crate::scenarios::simulated;
 

@@ -8,6 +8,10 @@ use quorate_api::{
     Action, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, NodeId,
     Outcome, Refusal, Token,
 };
+use quorate_server::internals::clusters::raft::{Cluster, command_call};
+use quorate_server::internals::clusters::raft_leases::{
+    KeepAliveResult, create, execute, id, keep, keep_all, status,
+};
 use quorate_server::internals::flaws::Flaw;
 use quorate_server::internals::raft::{
     Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, Step,
@@ -16,8 +20,6 @@ use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Regis
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
-use crate::clusters::raft::{Cluster, command_call};
-use crate::clusters::raft_leases::{KeepAliveResult, create, execute, id, keep, keep_all, status};
 use crate::machines::Process;
 use crate::scenarios::simulated;
 

@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_api::{Consistency, FailureReason, NodeId, Role};
+use quorate_server::internals::clusters::raft::{
+    ChangeResult, Cluster, addition, change, change_members, command_call,
+};
 use quorate_server::internals::raft::{ClusterMember, RaftConfig};
 use quorate_server::internals::{
     ChangeRefusal, CommandFailure, MembershipChange, MembershipOutcome,
@@ -11,9 +14,6 @@ use quorate_server::internals::{
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
-use crate::clusters::raft::{
-    ChangeResult, Cluster, addition, change, change_members, command_call,
-};
 use crate::scenarios::simulated;
 
 fn voters(cluster: &Cluster, at: NodeId) -> BTreeSet<NodeId> {

@@ -10,10 +10,10 @@ mod slow_followers;
 mod votes;
 mod watch_cluster;
 
+use quorate_server::internals::clusters::raft::Cluster;
 use quorate_server::internals::raft::RaftConfig;
 
 use super::world_of;
-use crate::clusters::raft::Cluster;
 use crate::machines::Process;
 
 pub async fn start(test: &Process, count: u64) -> Cluster {

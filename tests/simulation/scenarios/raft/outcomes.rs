@@ -9,13 +9,13 @@ use quorate_api::{
     Action, Answer, Change, Consistency, Entry, FailureReason, Filter, Holder, NodeId, Outcome,
     Page, Query, Revision, Token, WatchEvent, WatchFrom, WatchRequest,
 };
+use quorate_server::internals::clusters::raft::{command_call, query_call, timing, whereis};
+use quorate_server::internals::clusters::register;
 use quorate_server::internals::raft::{RaftNode, RaftRegistry};
 use quorate_server::internals::{CommandFailure, Registry};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
-use crate::clusters::raft::{command_call, query_call, timing, whereis};
-use crate::clusters::register;
 use crate::scenarios::simulated;
 
 fn unregister(name: &str) -> Action {

@@ -5,13 +5,15 @@ use std::io;
 use std::time::Duration;
 
 use quorate_api::{Answer, Consistency, NodeId, Query};
+use quorate_server::internals::clusters::raft::{
+    change_members, command_call, query_call, with_meta,
+};
 use quorate_server::internals::raft::Barrier;
 use quorate_server::internals::world::DiskFile;
 use quorate_server::internals::{MembershipChange, Registry};
 use tokio::time::Instant;
 
 use super::start_tuned;
-use crate::clusters::raft::{change_members, command_call, query_call, with_meta};
 use crate::machines::wait_for;
 use crate::scenarios::simulated;
 

@@ -7,15 +7,17 @@ use quorate_api::{
     Action, Condition, FailureReason, Filter, NodeId, Outcome, Reply, Revision, WatchEvent,
     WatchFrom, WatchRequest,
 };
+use quorate_server::internals::clusters::raft::{Cluster, command_call};
+use quorate_server::internals::clusters::raft_watches::{
+    Reader, TIMEOUT, begin, fold, names, next, number, revision,
+};
+use quorate_server::internals::clusters::register;
 use quorate_server::internals::flaws::Flaw;
 use quorate_server::internals::raft::RaftConfig;
 use quorate_server::internals::{CommandFailure, Registry, WatchFailure, WatchStream};
 use tokio::time::Instant;
 
 use super::{start, start_tuned};
-use crate::clusters::raft::{Cluster, command_call};
-use crate::clusters::raft_watches::{Reader, TIMEOUT, begin, fold, names, next, number, revision};
-use crate::clusters::register;
 use crate::machines::Process;
 use crate::scenarios::simulated;
 

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use quorate_api::NodeId;
-use quorate_server::World;
-use quorate_server::internals::net::{
+use tokio::time::Instant;
+
+use crate::World;
+use crate::internals::net::{
     Direction, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose, SeedAnswer,
     SeedQuestion, ask, to_payload,
 };
-use tokio::time::Instant;
 
 /// Binds the links of one incarnation of a node, and waits if the port is still in use.
 pub async fn bind(world: &World, node: NodeId, incarnation: u64, at: &str) -> Links {

@@ -10,16 +10,15 @@ use quorate_api::{
     Action, Answer, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query,
     Refusal, Reply, Token,
 };
-use quorate_server::World;
-use quorate_server::internals::gossip::{self, GossipConfig, GossipNode};
-use quorate_server::internals::net::{Direction, InjectedFault, Links};
-use quorate_server::internals::world::Clock;
-use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
-use test_support::temporary;
 use tokio::time::Instant;
 
 use super::links::{bind, isolate};
-use super::{register, test_world};
+use super::{register, temporary, test_world};
+use crate::World;
+use crate::internals::gossip::{self, GossipConfig, GossipNode};
+use crate::internals::net::{Direction, InjectedFault, Links};
+use crate::internals::world::Clock;
+use crate::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 
 /// A watcher that lags by more events is disconnected.
 pub const WATCH_HISTORY: usize = 200;

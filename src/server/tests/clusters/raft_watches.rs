@@ -8,12 +8,12 @@ use quorate_api::{
     Answer, Change, ChangeSet, Consistency, Entry, Filter, Holder, Page, Query, Revision,
     WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
-use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
-use quorate_server::internals::raft::RaftNode;
-use quorate_server::internals::{Registry, WatchFailure, WatchStream};
 use tokio::time::Instant;
 
 use super::raft::query_call;
+use crate::internals::flaws::{Flaw, FlawedRegistry};
+use crate::internals::raft::RaftNode;
+use crate::internals::{Registry, WatchFailure, WatchStream};
 
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -7,22 +7,19 @@ use std::time::Duration;
 use quorate_api::{
     Action, Answer, Condition, Consistency, FailureReason, NodeId, Outcome, Page, Query, Refusal,
 };
-use quorate_server::World;
-use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
-use quorate_server::internals::net::{Direction, InjectedFault, Links};
-use quorate_server::internals::raft::{
-    ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start,
-};
-use quorate_server::internals::{
-    ChangeRefusal, CommandFailure, CommandOptions, MembershipChange, MembershipOutcome,
-    QueryFailure, QueryOptions, Registry,
-};
 use tempfile::TempDir;
-use test_support::temporary;
 use tokio::time::Instant;
 
 use super::links::{bind, isolate};
-use super::{register, test_world};
+use super::{register, temporary, test_world};
+use crate::World;
+use crate::internals::flaws::{Flaw, FlawedRegistry};
+use crate::internals::net::{Direction, InjectedFault, Links};
+use crate::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
+use crate::internals::{
+    ChangeRefusal, CommandFailure, CommandOptions, MembershipChange, MembershipOutcome,
+    QueryFailure, QueryOptions, Registry,
+};
 
 /// Short timeouts for fast tests, in the same ratios as the defaults.
 pub fn timing() -> Timing {

@@ -4,9 +4,9 @@ use quorate_api::{
     Action, Answer, Consistency, KeepAliveReply, LeaseId, LeaseStatus, NodeId, Outcome, Page,
     Query, Refusal,
 };
-use quorate_server::internals::{CommandFailure, KeepAlive, Registry};
 
 use super::raft::{Cluster, command_call, query_call};
+use crate::internals::{CommandFailure, KeepAlive, Registry};
 
 pub fn id(text: &str) -> LeaseId {
     text.parse().unwrap()
