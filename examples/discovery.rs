@@ -14,7 +14,7 @@ use quorate_client::{Client, Group, Mode};
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Registers this address until Ctrl-C.
-pub async fn serve(client: Client, address: String) -> Result<(), Failure> {
+async fn serve(client: Client, address: String) -> Result<(), Failure> {
     // The client rejoins automatically if the membership is lost.
     let membership =
         Group::new(&client, "web")?.join(address.as_str(), "{}", Duration::from_secs(10)).await?;
@@ -24,15 +24,16 @@ pub async fn serve(client: Client, address: String) -> Result<(), Failure> {
 }
 
 /// Returns the addresses of all servers.
-pub async fn find(client: Client) -> Result<Vec<String>, Failure> {
+async fn find(client: Client) -> Result<Vec<String>, Failure> {
     let members = Group::new(&client, "web")?.members().await?;
     Ok(members.iter().map(|member| member.holder_text().to_owned()).collect())
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
-    let endpoints = ["http://127.0.0.1:7401", "http://127.0.0.1:7402"];
-    let client = Client::builder().endpoints(endpoints).mode(Mode::Ap).build()?;
+    let endpoints = std::env::var("QUORATE_ENDPOINTS");
+    let endpoints = endpoints.as_deref().unwrap_or("http://127.0.0.1:7401,http://127.0.0.1:7402");
+    let client = Client::builder().endpoints(endpoints.split(',')).mode(Mode::Ap).build()?;
     match std::env::args().nth(1) {
         Some(address) => serve(client, address).await,
         None => {

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Campaigns, and then works for as long as this worker is the leader.
-pub async fn lead(client: Client, me: String) -> Result<(), Failure> {
+async fn lead(client: Client, me: String) -> Result<(), Failure> {
     let leader = Election::new(&client, "scheduler", me.as_str())?.campaign().await?;
     while leader.is_held() {
         println!("{me} is the leader, fencing token {}", leader.token());
@@ -27,9 +27,8 @@ pub async fn lead(client: Client, me: String) -> Result<(), Failure> {
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     let me = std::env::args().nth(1).ok_or("usage: cargo run --example election -- NAME")?;
-    lead(
-        Client::builder().endpoints(["http://127.0.0.1:7401", "http://127.0.0.1:7402"]).build()?,
-        me,
-    )
-    .await
+    let endpoints = std::env::var("QUORATE_ENDPOINTS");
+    let endpoints = endpoints.as_deref().unwrap_or("http://127.0.0.1:7401,http://127.0.0.1:7402");
+    let client = Client::builder().endpoints(endpoints.split(',')).build()?;
+    lead(client, me).await
 }

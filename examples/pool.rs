@@ -17,7 +17,7 @@ use tokio::time::sleep;
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Works on this worker's share of the shards until `shutdown` completes.
-pub async fn work(client: Client, me: &str, shutdown: impl Future) -> Result<(), Failure> {
+async fn work(client: Client, me: &str, shutdown: impl Future) -> Result<(), Failure> {
     let deliver = async |shard: Shard| {
         while shard.is_active() {
             println!("shard {}, fencing token {}", shard.index(), shard.token());
@@ -29,7 +29,7 @@ pub async fn work(client: Client, me: &str, shutdown: impl Future) -> Result<(),
 }
 
 /// Does a heavy step, which at most two workers may do at a time.
-pub async fn warm_up(client: Client, me: &str) -> Result<(), Failure> {
+async fn warm_up(client: Client, me: &str) -> Result<(), Failure> {
     let permit = Semaphore::new(&client, "imports", me, 2)?.acquire().await?;
     tokio::select! {
         () = import() => permit.release().await?,
@@ -43,7 +43,7 @@ async fn import() {
 }
 
 /// Counts the start of a worker, and returns the number of starts so far.
-pub async fn count_start(client: Client) -> Result<u64, Failure> {
+async fn count_start(client: Client) -> Result<u64, Failure> {
     #[derive(Default, Serialize, Deserialize)]
     struct Stats {
         starts: u64,
@@ -67,8 +67,9 @@ pub async fn count_start(client: Client) -> Result<u64, Failure> {
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     let me = std::env::args().nth(1).ok_or("usage: cargo run --example pool -- NAME")?;
-    let client =
-        Client::builder().endpoints(["http://127.0.0.1:7401", "http://127.0.0.1:7402"]).build()?;
+    let endpoints = std::env::var("QUORATE_ENDPOINTS");
+    let endpoints = endpoints.as_deref().unwrap_or("http://127.0.0.1:7401,http://127.0.0.1:7402");
+    let client = Client::builder().endpoints(endpoints.split(',')).build()?;
     println!("this is start number {}", count_start(client.clone()).await?);
     warm_up(client.clone(), &me).await?;
 

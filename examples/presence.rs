@@ -13,11 +13,7 @@ use quorate_client::{Client, Entry, Group, Mode};
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Stays in the room until Ctrl-C, and shows the members whenever they change.
-pub async fn be_there(
-    client: Client,
-    me: String,
-    show: impl Fn(Vec<Entry>),
-) -> Result<(), Failure> {
+async fn be_there(client: Client, me: String, show: impl Fn(Vec<Entry>)) -> Result<(), Failure> {
     let room = Group::new(&client, "room-7")?;
     let membership = room.join(me.as_str(), r#"{"typing":false}"#, Duration::from_secs(10)).await?;
     let mut members = room.local_copy();
@@ -34,8 +30,9 @@ pub async fn be_there(
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     let me = std::env::args().nth(1).ok_or("usage: cargo run --example presence -- NAME")?;
-    let endpoints = ["http://127.0.0.1:7401", "http://127.0.0.1:7402"];
-    let client = Client::builder().endpoints(endpoints).mode(Mode::Ap).build()?;
+    let endpoints = std::env::var("QUORATE_ENDPOINTS");
+    let endpoints = endpoints.as_deref().unwrap_or("http://127.0.0.1:7401,http://127.0.0.1:7402");
+    let client = Client::builder().endpoints(endpoints.split(',')).mode(Mode::Ap).build()?;
     be_there(client, me, |here| {
         println!("here: {}", here.iter().map(Entry::holder_text).collect::<Vec<_>>().join(", "));
     })

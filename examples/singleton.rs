@@ -31,38 +31,32 @@ type Failure = Box<dyn Error + Send + Sync>;
 /// A resource for one writer at a time. It remembers the newest fencing token, and rejects older
 /// ones. In a database, this is one more condition in the update: `… WHERE token <= $1`.
 #[derive(Debug, Default)]
-pub struct Resource {
+struct Resource {
     newest: Option<Token>,
-    /// The time and the worker of each write.
-    pub written: Vec<(BootInstant, String)>,
-    pub refused: usize,
+    /// The worker of each write.
+    written: Vec<String>,
+    refused: usize,
 }
 
 impl Resource {
     /// Writes to the resource. Returns false if the fencing token is stale.
-    pub fn write(&mut self, token: Token, worker: &str) -> bool {
+    fn write(&mut self, token: Token, worker: &str) -> bool {
         if self.newest.is_some_and(|newest| token < newest) {
             self.refused += 1;
             return false;
         }
         self.newest = Some(token);
-        self.written.push((BootInstant::now(), worker.to_owned()));
+        self.written.push(worker.to_owned());
         true
     }
 }
 
-/// A worker, its fencing token, and the times of its first and last write.
-pub type Shift = (String, Token, BootInstant, BootInstant);
-
-/// What happened, so that a test can check it.
-#[derive(Debug, Default)]
-pub struct Record {
-    pub resource: Mutex<Resource>,
-    pub shifts: Mutex<Vec<Shift>>,
-}
-
 /// Runs a worker that is active only while it holds the name.
-async fn worker(client: Client, me: &'static str, record: Arc<Record>) -> Result<(), Failure> {
+async fn worker(
+    client: Client,
+    me: &'static str,
+    resource: Arc<Mutex<Resource>>,
+) -> Result<(), Failure> {
     let election = Election::new(&client, JOB, me)?.ttl(TTL);
     loop {
         let held = election.campaign().await?;
@@ -73,13 +67,11 @@ async fn worker(client: Client, me: &'static str, record: Arc<Record>) -> Result
         // Check before each step. The result is correct even after the process or machine was
         // suspended.
         while held.is_held() {
-            if !record.resource.lock().unwrap().write(token, me) {
+            if !resource.lock().unwrap().write(token, me) {
                 println!("{me}: the resource rejected fencing token {token}");
                 break;
             }
             acted = BootInstant::now();
-            record.shifts.lock().unwrap().retain(|shift| shift.1 != token);
-            record.shifts.lock().unwrap().push((me.to_owned(), token, begun, acted));
             tokio::select! {
                 why = held.lost() => println!("{me} stops: {why}"),
                 () = sleep(STEP) => {}
@@ -91,16 +83,16 @@ async fn worker(client: Client, me: &'static str, record: Arc<Record>) -> Result
 
 /// Waits for a write by this worker, ignoring the first `after` writes. Returns the newest fencing
 /// token.
-async fn writes_by(record: &Record, me: &str, after: usize) -> Result<Token, Failure> {
+async fn writes_by(resource: &Mutex<Resource>, me: &str, after: usize) -> Result<Token, Failure> {
     let until = Instant::now() + TIMEOUT;
     loop {
         let newest = {
-            let resource = record.resource.lock().unwrap();
+            let resource = resource.lock().unwrap();
             resource
                 .written
                 .iter()
                 .skip(after)
-                .any(|(_, worker)| worker == me)
+                .any(|worker| worker == me)
                 .then_some(resource.newest)
         };
         if let Some(newest) = newest {
@@ -129,20 +121,20 @@ async fn isolate(node: &Caller, cut: bool) -> Result<(), Failure> {
 
 /// Runs the example on three servers with faults enabled. One worker uses the first server, and the
 /// other worker uses the other two.
-pub async fn play(endpoints: &[String]) -> Result<Arc<Record>, Failure> {
-    let record = Arc::new(Record::default());
+async fn play(endpoints: &[String]) -> Result<(), Failure> {
+    let resource = Arc::new(Mutex::new(Resource::default()));
     let client = |urls: &[String]| Client::builder().endpoints(urls).mode(Mode::Cp).build();
     let node = Caller::new(&endpoints[0])?;
-    let alice = tokio::spawn(worker(client(&endpoints[..1])?, "alice", record.clone()));
-    let old = writes_by(&record, "alice", 0).await?;
-    let bob = tokio::spawn(worker(client(&endpoints[1..])?, "bob", record.clone()));
+    let alice = tokio::spawn(worker(client(&endpoints[..1])?, "alice", resource.clone()));
+    let old = writes_by(&resource, "alice", 0).await?;
+    let bob = tokio::spawn(worker(client(&endpoints[1..])?, "bob", resource.clone()));
 
     println!("-- alice's server is partitioned from the others");
     isolate(&node, true).await?;
-    let before = record.resource.lock().unwrap().written.len();
-    writes_by(&record, "bob", before).await?;
+    let before = resource.lock().unwrap().written.len();
+    writes_by(&resource, "bob", before).await?;
     // A late write of the first worker arrives.
-    let late = record.resource.lock().unwrap().write(old, "alice");
+    let late = resource.lock().unwrap().write(old, "alice");
     println!(
         "-- a late write with fencing token {old}: {}",
         if late { "accepted!" } else { "rejected" }
@@ -151,22 +143,21 @@ pub async fn play(endpoints: &[String]) -> Result<Arc<Record>, Failure> {
     println!("-- the partition is healed");
     isolate(&node, false).await?;
     // The second worker keeps the job.
-    let before = record.resource.lock().unwrap().written.len();
-    writes_by(&record, "bob", before + 20).await?;
+    let before = resource.lock().unwrap().written.len();
+    writes_by(&resource, "bob", before + 20).await?;
     alice.abort();
     bob.abort();
-    Ok(record)
+
+    let resource = resource.lock().unwrap();
+    println!("{} writes accepted, {} rejected", resource.written.len(), resource.refused);
+    Ok(())
 }
 
 #[tokio::main]
-#[allow(dead_code, reason = "a test includes this file as a module")]
 async fn main() -> Result<(), Failure> {
     let mut endpoints = std::env::args().skip(1).collect::<Vec<_>>();
     if endpoints.is_empty() {
         endpoints = [7401, 7402, 7403].map(|port| format!("http://127.0.0.1:{port}")).to_vec();
     }
-    let record = play(&endpoints).await?;
-    let resource = record.resource.lock().unwrap();
-    println!("{} writes accepted, {} rejected", resource.written.len(), resource.refused);
-    Ok(())
+    play(&endpoints).await
 }

@@ -1,118 +1,138 @@
-//! Runs the examples against real nodes.
-
-#[allow(dead_code, reason = "its main function is for the command line")]
-#[path = "../../examples/discovery.rs"]
-mod discovery;
-#[allow(dead_code, reason = "its main function is for the command line")]
-#[path = "../../examples/election.rs"]
-mod election;
-#[allow(dead_code, reason = "its main function is for the command line")]
-#[path = "../../examples/pool.rs"]
-mod pool;
-#[allow(dead_code, reason = "its main function is for the command line")]
-#[path = "../../examples/presence.rs"]
-mod presence;
-#[path = "../../examples/singleton.rs"]
-mod singleton;
+//! Runs the examples as programs against real nodes.
+//!
+//! Cargo builds the examples only if no `--test` is given, so select these tests with
+//! `cargo test-system examples::`.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::time::Duration;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
 
-use quorate_api::{Entry, Mode};
-use quorate_client::{Client, Group};
-use test_support::nodes::Nodes;
-use tokio::sync::mpsc::unbounded_channel;
-use tokio::time::{sleep, timeout};
+use rustix::process::{Pid, Signal, kill_process};
+use test_support::nodes::{Nodes, http, quorate_path, stderr};
+use test_support::until;
 
 const SOON: Duration = Duration::from_secs(30);
 
-fn urls(nodes: &Nodes) -> Vec<String> {
-    nodes.ports.iter().map(|(http, _)| format!("http://127.0.0.1:{http}")).collect()
+fn url(nodes: &Nodes, at: usize) -> String {
+    format!("http://127.0.0.1:{}", nodes.http_port(at))
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn only_one_of_two_workers_acts_despite_network_faults() {
-    let nodes = Nodes::start(3, &["--enable-faults"]);
-    let record = singleton::play(&urls(&nodes)).await.unwrap();
-    let resource = record.resource.lock().unwrap();
-    assert!(resource.refused > 0, "the late write was let through");
-    // The resource saw alice, then bob, and never alice again.
-    let workers = resource.written.iter().map(|(_, worker)| worker.as_str()).collect::<Vec<_>>();
-    let first_bob = workers.iter().position(|worker| *worker == "bob").unwrap();
-    assert!(workers[..first_bob].iter().all(|worker| *worker == "alice"));
-    assert!(workers[first_bob..].iter().all(|worker| *worker == "bob"));
-    // Measured on a single clock, two workers never acted at the same time.
-    let mut shifts = record.shifts.lock().unwrap().clone();
-    shifts.sort_by_key(|(_, _, begun, _)| *begun);
-    for pair in shifts.windows(2) {
-        assert!(pair[0].3 <= pair[1].2, "{pair:?} overlap");
-        assert!(pair[0].1 < pair[1].1, "{pair:?}: the later token is not the greater one");
+fn command(name: &str, endpoints: &str, args: &[&str]) -> Command {
+    let program = Path::new(quorate_path()).with_file_name("examples").join(name);
+    assert!(program.exists(), "the examples are not built: run `cargo test-system examples::`");
+    let mut command = Command::new(program);
+    command.args(args).env("QUORATE_ENDPOINTS", endpoints).stdin(Stdio::null());
+    command
+}
+
+/// Runs an example until it exits successfully, and returns its output.
+fn output(name: &str, endpoints: &str, args: &[&str]) -> String {
+    let output = command(name, endpoints, args).output().unwrap();
+    assert!(output.status.success(), "{}", stderr(&output));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// A running example. It is killed when it is dropped.
+struct Example {
+    child: Child,
+    lines: Receiver<String>,
+}
+
+impl Example {
+    fn start(name: &str, endpoints: &str, args: &[&str]) -> Self {
+        let mut child = command(name, endpoints, args).stdout(Stdio::piped()).spawn().unwrap();
+        let output = BufReader::new(child.stdout.take().unwrap());
+        let (sender, lines) = channel();
+        std::thread::spawn(move || {
+            output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        Self { child, lines }
     }
-    assert!(shifts.len() >= 2);
+
+    /// Skips the output up to a line that satisfies the condition.
+    #[track_caller]
+    fn wait_for(&self, is_wanted: impl Fn(&str) -> bool) {
+        let deadline = Instant::now() + SOON;
+        while !is_wanted(&self.lines.recv_timeout(deadline - Instant::now()).unwrap()) {}
+    }
+
+    /// Sends Ctrl-C, and waits until the example has exited successfully.
+    fn interrupt(mut self) {
+        kill_process(Pid::from_child(&self.child), Signal::INT).unwrap();
+        until("the example exits", || self.child.try_wait().unwrap().is_some());
+        assert!(self.child.wait().unwrap().success());
+    }
 }
 
-fn client(url: &str, mode: Mode) -> Client {
-    Client::builder().endpoints([url]).mode(mode).build().unwrap()
+impl Drop for Example {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn joins_and_leaves_are_seen_at_another_node() {
+#[test]
+fn only_one_of_two_workers_acts_despite_network_faults() {
+    let nodes = Nodes::start(3, &["--enable-faults"]);
+    let urls = [0, 1, 2].map(|at| url(&nodes, at));
+    let printed = output("singleton", "", &urls.each_ref().map(String::as_str));
+
+    let holders = printed.lines().filter_map(|line| {
+        let (worker, token) = line.split_once(" holds nightly-job, fencing token ")?;
+        Some((worker, token.parse::<u64>().unwrap()))
+    });
+    let (mut workers, tokens): (Vec<_>, Vec<_>) = holders.unzip();
+    workers.dedup();
+    assert_eq!(workers, ["alice", "bob"], "{printed}");
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{printed}");
+
+    // If the workers had ever acted together, the resource would have rejected more writes.
+    assert!(printed.contains(": rejected\n"), "the late write was let through: {printed}");
+    assert!(printed.ends_with(" accepted, 1 rejected\n"), "{printed}");
+}
+
+#[test]
+fn joins_and_leaves_are_seen_at_another_node() {
     let nodes = Nodes::start(2, &[]);
-    let (sender, mut heard) = unbounded_channel();
-    let [one, two] =
-        <[String; 2]>::try_from(urls(&nodes)).unwrap().map(|url| client(&url, Mode::Ap));
-    let alice = tokio::spawn(presence::be_there(one, "alice".to_owned(), move |here| {
-        sender.send(here.iter().map(Entry::holder_text).collect::<Vec<_>>().join(" ")).unwrap();
-    }));
-    let mut until = async |wanted: &str| {
-        while heard.recv().await.expect("alice is gone") != wanted {}
-    };
-    timeout(SOON, until("alice")).await.unwrap();
-    let bob = Group::new(&two, "room-7").unwrap().join("bob", "{}", SOON).await.unwrap();
-    timeout(SOON, until("alice bob")).await.unwrap();
-    bob.leave().await.unwrap();
-    timeout(SOON, until("alice")).await.unwrap();
-    alice.abort();
+    let alice = Example::start("presence", &url(&nodes, 0), &["alice"]);
+    alice.wait_for(|line| line == "here: alice");
+
+    let bob = Example::start("presence", &url(&nodes, 1), &["bob"]);
+    bob.wait_for(|line| line == "here: alice, bob");
+    alice.wait_for(|line| line == "here: alice, bob");
+
+    bob.interrupt();
+    alice.wait_for(|line| line == "here: alice");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_server_is_found_and_a_worker_leads() {
+#[test]
+fn a_server_is_found_and_a_worker_leads() {
     let nodes = Nodes::start(1, &[]);
-    let url = &urls(&nodes)[0];
-    let found = client(url, Mode::Ap);
-    let server = tokio::spawn(discovery::serve(found.clone(), "10.0.0.5:8080".to_owned()));
-    let worker = tokio::spawn(election::lead(client(url, Mode::Cp), "worker-1".to_owned()));
-    let both = async {
-        while discovery::find(found.clone()).await.unwrap() != ["10.0.0.5:8080"]
-            || client(url, Mode::Cp).whereis("scheduler").await.unwrap().is_none()
-        {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(SOON, both).await.unwrap();
-    server.abort();
-    worker.abort();
+    let url = url(&nodes, 0);
+    let _server = Example::start("discovery", &url, &["10.0.0.5:8080"]);
+    until("the server is found", || output("discovery", &url, &[]) == "10.0.0.5:8080\n");
+
+    let worker = Example::start("election", &url, &["worker-1"]);
+    worker.wait_for(|line| line.starts_with("worker-1 is the leader"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_lone_worker_owns_all_shards_and_releases_them_when_it_stops() {
+#[test]
+fn a_lone_worker_owns_all_shards_and_releases_them_when_it_stops() {
     let nodes = Nodes::start(1, &[]);
-    let client = client(&urls(&nodes)[0], Mode::Cp);
-    assert_eq!(pool::count_start(client.clone()).await.unwrap(), 1);
-    pool::warm_up(client.clone(), "worker-1").await.unwrap();
+    let worker = Example::start("pool", &url(&nodes, 0), &["worker-1"]);
+    worker.wait_for(|line| line == "this is start number 1");
+    worker.wait_for(|line| line.starts_with("shard "));
 
-    let shards = async || {
-        let names = client.names(Default::default()).await.unwrap().items;
-        names.iter().filter(|name| name.lease.is_some()).count()
+    let shards = || {
+        let page = http(nodes.http_port(0), "GET", "/v1/cp/names", "").unwrap().json();
+        page["names"].as_array().unwrap().iter().filter(|name| name["lease"].is_string()).count()
     };
-    let all_are_owned = async {
-        while shards().await < 12 {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(SOON, pool::work(client.clone(), "worker-1", all_are_owned)).await.unwrap().unwrap();
-    assert_eq!(shards().await, 0);
+    until("all shards are owned", || shards() == 12);
+    worker.interrupt();
+    assert_eq!(shards(), 0);
 }
 
 /// Returns a text without indentation and empty lines.
