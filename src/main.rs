@@ -1,8 +1,9 @@
 //! The `quorate` command.
 
-// Unlike the standard macros, these do not panic when the reader of a pipe has exited, as `head`
-// does. A command therefore finishes its work, and keeps its exit code.
-#[macro_use(eprintln, println)]
+// Commands print with these macros. Unlike the standard ones, they do not panic when the reader of
+// a pipe has exited, as `head` does, so a command finishes its work and keeps its exit code. Only a
+// command that must never block, because it serves or holds a lease, uses `LogQueue` instead.
+#[macro_use(eprint, eprintln, println)]
 extern crate anstream;
 
 mod cli;

@@ -11,7 +11,7 @@ use quorate_client::{Client, ServerReport};
 use serde::Serialize;
 
 use super::connect::{self, Connect};
-use super::output::{Format, print, print_json};
+use super::output::{Format, print_json};
 use super::{Exit, survey};
 
 /// The result of the command, and its JSON.
@@ -117,14 +117,14 @@ fn print_verdict(
     target: &str,
 ) {
     let word = if *can_stop { "yes" } else { "no" };
-    print(&format!(
+    println!(
         "{word}: without {target}, {remaining} of the voters would be ready, and the quorum is \
          {quorum}"
-    ));
+    );
     for problem in problems {
-        print(problem);
+        println!("{problem}");
     }
     if !can_stop && problems.is_empty() {
-        print("a cluster needs three voters to survive the loss of one: add servers first");
+        println!("a cluster needs three voters to survive the loss of one: add servers first");
     }
 }

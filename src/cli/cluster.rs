@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::Exit;
 use super::connect::{self, Connect};
-use super::output::{Format, print, print_json, table};
+use super::output::{Format, print_json, table};
 use super::survey;
 
 #[derive(Args, Debug)]
@@ -175,66 +175,61 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     };
     let cluster = &status.cluster;
     let version = status.cluster_version;
-    print(&format!(
+    println!(
         "cluster {cluster}, version {version}, seen from node {} ({})",
         status.node, status.release
-    ));
+    );
     if version > 0 && status.nodes.iter().all(|node| node.version > Some(version)) {
-        print(
+        println!(
             "all nodes support a newer version: when you no longer need to roll back, run quorate \
-             cluster upgrade",
+             cluster upgrade"
         );
     }
     if let Some(why) = &status.suspended {
-        print(&format!("this server is not serving requests: {why}"));
+        println!("this server is not serving requests: {why}");
     }
     let ClusterStatus { cp, ap, term, applied, committed, .. } = status;
     if status.disk.full && *term == 0 {
-        print(
-            "cp: not started on this node, because its disk is full; ask another server about cp",
+        println!(
+            "cp: not started on this node, because its disk is full; ask another server about cp"
         );
     } else {
-        print(&format!("cp: {leader}, term {term}, applied {applied} of {committed} committed"));
+        println!("cp: {leader}, term {term}, applied {applied} of {committed} committed");
         if let Some(tolerance) = status.failure_tolerance {
             let voters = status.voters().count();
             let healthy = status.voters().filter(|voter| voter.is_healthy()).count();
-            print(&format!(
-                "cp: {healthy} of {voters} voters are healthy, {tolerance} more may fail"
-            ));
+            println!("cp: {healthy} of {voters} voters are healthy, {tolerance} more may fail");
         }
         let log = size(cp.log_bytes);
-        print(&format!(
-            "cp: {} names, {} members, {} leases, log {log}",
-            cp.names, cp.members, cp.leases
-        ));
+        println!("cp: {} names, {} members, {} leases, log {log}", cp.names, cp.members, cp.leases);
     }
-    print(&format!(
+    println!(
         "ap: {} names, {} members, {} leases, {} conflict records, digest {}",
         ap.names, ap.members, ap.leases, ap.conflicts, ap.digest
-    ));
+    );
     if let Some(line) = explain_unsure(status) {
-        print(&line);
+        println!("{line}");
     }
     for (mode, table) in [("cp", status.memory.cp_table), ("ap", status.memory.ap_table)] {
         if table.has_only_reserve() {
             let used = size(table.used_bytes);
-            print(&format!(
+            println!(
                 "{mode}: full at {used}, except for its reserve: see who uses it with `quorate \
                  usage`"
-            ));
+            );
         }
     }
-    print(&format!("disk: {}", disk(&status.disk)));
+    println!("disk: {}", disk(&status.disk));
     if status.disk.full {
-        print("disk: full, so cp has stopped on this node; it resumes when you make room");
+        println!("disk: full, so cp has stopped on this node; it resumes when you make room");
     } else if status.disk.table_limit_bytes == Some(0) {
-        print("disk: no room for more data in cp on this node: make room on that disk");
+        println!("disk: no room for more data in cp on this node: make room on that disk");
     } else if status
         .disk
         .table_limit_bytes
         .is_some_and(|limit| status.memory.cp_table.used_bytes >= without_reserve(limit))
     {
-        print("disk: no room for more data in cp on this node: make room, or delete entries");
+        println!("disk: no room for more data in cp on this node: make room, or delete entries");
     }
     let rows = status.nodes.iter().map(|node| {
         vec![
@@ -255,10 +250,16 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
             node.refused.clone().unwrap_or_default(),
         ]
     });
-    print(&table(
-        &["node", "name", "role", "state", "ap", "behind", "release", "peer", "http", "refused"],
-        rows,
-    ));
+    println!(
+        "{}",
+        table(
+            &[
+                "node", "name", "role", "state", "ap", "behind", "release", "peer", "http",
+                "refused"
+            ],
+            rows,
+        )
+    );
     exit
 }
 
@@ -351,7 +352,7 @@ fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Ex
     let error = match result {
         Ok(result) => {
             match format {
-                Format::Text => print(&result.describe()),
+                Format::Text => println!("{}", result.describe()),
                 Format::Json => print_json(&write::bytes(128, result)),
             }
             return Exit::Yes;

@@ -6,7 +6,7 @@ use quorate_client::{Call, Error};
 
 use super::Exit;
 use super::connect::{self, Connect};
-use super::output::{Format, print, print_json, print_list, print_refusal};
+use super::output::{Format, print_json, print_list, print_refusal};
 use super::registry::PartArgs;
 
 #[derive(Args, Debug)]
@@ -72,10 +72,13 @@ fn acknowledge(id: &RecordId, connect: &Connect) -> anyhow::Result<Exit> {
     connect::run(connect.client().map(|client| async move {
         Ok(match client.acknowledge_conflict(id).await {
             Ok(()) => {
-                print(&match format {
-                    Format::Json => "{\"acknowledged\":true}".to_owned(),
-                    Format::Text => format!("{id} acknowledged"),
-                });
+                println!(
+                    "{}",
+                    match format {
+                        Format::Json => "{\"acknowledged\":true}".to_owned(),
+                        Format::Text => format!("{id} acknowledged"),
+                    }
+                );
                 Exit::Yes
             }
             Err(Error::Refused(refusal)) => {

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::Exit;
 use super::connect;
-use super::output::{Format, UNSURE_NOTE, print, print_provenance};
+use super::output::{Format, UNSURE_NOTE, print_provenance};
 
 /// The flags that select entries by prefix, instead of the positional argument with the id `key`.
 #[derive(Args, Clone, Debug)]
@@ -73,14 +73,14 @@ pub(super) async fn run(client: &Client, mut request: DeletePrefixBody, format: 
     };
 
     match format {
-        Format::Json => print(&json!(totals).to_string()),
+        Format::Json => println!("{}", json!(totals).to_string()),
         Format::Text if totals.complete => {
-            print(&format!(
+            println!(
                 "{} in {}, {} with a lease",
                 totals.describe(request.target),
                 client.mode(),
                 totals.leased
-            ));
+            );
         }
         Format::Text => {}
     }

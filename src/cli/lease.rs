@@ -11,7 +11,7 @@ use quorate_client::Call;
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::hold::{hold_lease, parse_ttl, reporting_client};
-use super::output::{Format, print, print_answer, print_json, print_outcome, print_refusal_in};
+use super::output::{Format, print_answer, print_json, print_outcome, print_refusal_in};
 use super::registry::PartArgs;
 use super::tenants::{RevokeAllArgs, revoke_all};
 
@@ -175,14 +175,14 @@ fn print_keep_alive(
     if format == Format::Json {
         print_json(&lease::kept_alive(reply));
     } else {
-        print(&format!("lease {lease} is valid for another {} ms", reply.expires_in_ms));
-        reply.ended.iter().for_each(|token| print(&format!("ended: token {token}")));
+        println!("lease {lease} is valid for another {} ms", reply.expires_in_ms);
+        reply.ended.iter().for_each(|token| println!("ended: token {token}"));
         reply
             .unconfirmed
             .iter()
-            .for_each(|token| print(&format!("not shown at this server: token {token}")));
+            .for_each(|token| println!("not shown at this server: token {token}"));
         for lost in &reply.lost {
-            print(&format!("lost: {} to {}, record {}", lost.name, lost.winner.owner, lost.id));
+            println!("lost: {} to {}, record {}", lost.name, lost.winner.owner, lost.id);
         }
     }
     if reply.holds_all() { Exit::Yes } else { Exit::No }

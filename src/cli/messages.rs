@@ -12,7 +12,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::hold::reporting_client;
-use super::output::{Format, print, print_json, print_refusal_in};
+use super::output::{Format, print_json, print_refusal_in};
 use super::watch::interruption;
 
 #[derive(Args, Debug)]
@@ -99,9 +99,9 @@ pub(super) fn publish(args: PublishArgs) -> anyhow::Result<Exit> {
 fn print_sent(receivers: u64, format: Format) -> Exit {
     match (format, receivers) {
         (Format::Json, _) => print_json(&write::bytes(32, &SentBody { receivers })),
-        (Format::Text, 0) => print("sent, but nobody is reading"),
-        (Format::Text, 1) => print("delivered to 1 inbox"),
-        (Format::Text, _) => print(&format!("delivered to {receivers} inboxes")),
+        (Format::Text, 0) => println!("sent, but nobody is reading"),
+        (Format::Text, 1) => println!("delivered to 1 inbox"),
+        (Format::Text, _) => println!("delivered to {receivers} inboxes"),
     }
     Exit::Yes
 }

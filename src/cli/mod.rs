@@ -218,6 +218,9 @@ pub fn main() -> ExitCode {
             return if wanted { Exit::Yes } else { Exit::Usage }.into();
         }
     };
+    // By default, the macros strip control characters from piped output, which would alter metadata.
+    // clap has printed its help by now, and nothing else uses colours.
+    anstream::ColorChoice::AlwaysAnsi.write_global();
     if let Command::Serve(_) = cli.command {
         quorate_server::purge_in_background();
     }

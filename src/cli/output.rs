@@ -1,7 +1,5 @@
 //! Prints write outcomes, query results and rejections, as text or as the API's JSON.
 
-use std::io::Write;
-
 use comfy_table::{Table, presets};
 use quorate_api::{
     Action, Answer, EndTime, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query,
@@ -20,13 +18,8 @@ pub(super) enum Format {
     Json,
 }
 
-/// Prints a line. A closed pipe, as with `| head`, does not stop the command.
-pub(super) fn print(text: &str) {
-    let _ = writeln!(std::io::stdout().lock(), "{text}");
-}
-
 pub(super) fn print_json(json: &[u8]) {
-    print(&String::from_utf8_lossy(json));
+    println!("{}", String::from_utf8_lossy(json));
 }
 
 /// Prints the outcome of a command.
@@ -59,24 +52,24 @@ fn print_outcome_json(action: &Action, outcome: &Outcome) -> Exit {
 pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode) -> Exit {
     match outcome {
         Outcome::Granted { entry, hides } => {
-            print(&format!("{}, fencing token {}", describe(entry), entry.token));
+            println!("{}, fencing token {}", describe(entry), entry.token);
             if let Some(hidden) = hides {
-                print(&format!(
+                println!(
                     "{} may still own the name on an unreachable node: if so, one of the two \
                      owners loses it when the partition heals",
                     hidden.owner
-                ));
+                );
             }
         }
         Outcome::Held { entry } => {
-            print(&format!("{} already, fencing token {}", describe(entry), entry.token))
+            println!("{} already, fencing token {}", describe(entry), entry.token)
         }
-        Outcome::LeaseCreated { lease, ttl_ms } => print(&format!("lease {lease}, {ttl_ms} ms")),
+        Outcome::LeaseCreated { lease, ttl_ms } => println!("lease {lease}, {ttl_ms} ms"),
         Outcome::LeaseHeld { lease, ttl_ms } => {
-            print(&format!("lease {lease} already exists, {ttl_ms} ms"))
+            println!("lease {lease} already exists, {ttl_ms} ms")
         }
-        Outcome::Ended(EndTime::Now) => print("ended"),
-        Outcome::Ended(EndTime::Before) => print("already ended; nothing was done"),
+        Outcome::Ended(EndTime::Now) => println!("ended"),
+        Outcome::Ended(EndTime::Before) => println!("already ended; nothing was done"),
         Outcome::Refused(refusal) => {
             let exit = print_refusal_in(mode, refusal, subject(action, refusal), Format::Text);
             if let (Refusal::NameTaken { current }, Action::Register { name, owner, .. }) =
@@ -104,7 +97,7 @@ pub(super) fn print_answer(query: &Query, reply: &Reply<Answer>, format: Format)
         (answer, Format::Json) => print_answer_json(query, answer, reply),
         (answer, Format::Text) => {
             match is_empty_list(answer) {
-                true => print(&format!("none {}", which_registry(mode))),
+                true => println!("none {}", which_registry(mode)),
                 false => print_answer_text(answer),
             }
             print_provenance(&reply.provenance);
@@ -147,10 +140,10 @@ fn print_answer_json(query: &Query, answer: &Answer, reply: &Reply<Answer>) {
 
 fn print_answer_text(answer: &Answer) {
     match answer {
-        Answer::Entry(entry) => print(&entry_table(&[entry])),
+        Answer::Entry(entry) => println!("{}", entry_table(&[entry])),
         Answer::Entries { entries, next } => {
             let table = || entry_table(&entries.iter().collect::<Vec<_>>());
-            print(&if entries.is_empty() { "none".to_owned() } else { table() });
+            println!("{}", if entries.is_empty() { "none".to_owned() } else { table() });
             print_next(next.as_deref());
         }
         Answer::Groups { groups, next } => {
@@ -161,9 +154,9 @@ fn print_answer_text(answer: &Answer) {
         Answer::Lease(status) => {
             let LeaseInfo { lease, ttl_ms, credential } = &status.info;
             let by = credential.as_ref().map_or(String::new(), |by| format!(", created by {by}"));
-            print(&format!("lease {lease}, {ttl_ms} ms, {} ms left{by}", status.expires_in_ms));
+            println!("lease {lease}, {ttl_ms} ms, {} ms left{by}", status.expires_in_ms);
             if !status.entries.is_empty() {
-                print(&bound_table(&status.entries));
+                println!("{}", bound_table(&status.entries));
             }
             print_next(status.next.as_deref());
         }
@@ -184,13 +177,13 @@ pub(super) fn print_list(
     rows: impl ExactSizeIterator<Item = Vec<String>>,
     next: Option<&str>,
 ) {
-    print(&if rows.len() == 0 { "none".to_owned() } else { table(head, rows) });
+    println!("{}", if rows.len() == 0 { "none".to_owned() } else { table(head, rows) });
     print_next(next);
 }
 
 fn print_next(next: Option<&str>) {
     if let Some(next) = next {
-        print(&format!("more with --after {next}"));
+        println!("more with --after {next}");
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_server::number;
 use super::Exit;
 use super::cluster::size;
 use super::connect::{self, Servers, UsageError, report};
-use super::output::{print, print_json, table};
+use super::output::{print_json, table};
 
 /// The number of revoked leases between two lines of progress.
 const PROGRESS_EVERY: u64 = 10_000;
@@ -103,7 +103,7 @@ fn print_usage(usage: &UsageBody) {
         ];
         sections.push(advice.join("\n"));
     }
-    print(&sections.join("\n\n"));
+    println!("{}", sections.join("\n\n"));
 }
 
 /// Returns a heading, and the tables by credential and by prefix unless they are empty.
@@ -193,13 +193,13 @@ async fn revoke_in(
             match client.call(Call::revoke_leases_of(mode, credential, after.as_deref())).await {
                 Ok(page) => page,
                 Err(error) => {
-                    print(&format!("{mode}: failed after {revoked} leases of {credential}"));
+                    println!("{mode}: failed after {revoked} leases of {credential}");
                     return (revoked, Some(report(&error)));
                 }
             };
         revoked += page.revoked;
         if page.next.is_none() {
-            print(&format!("{mode}: revoked {revoked} leases of {credential}"));
+            println!("{mode}: revoked {revoked} leases of {credential}");
             return (revoked, None);
         }
         if revoked % PROGRESS_EVERY < page.revoked {
