@@ -1,4 +1,6 @@
 //! The files of `examples/systems`, built into the program. Each `NAME.toml` is a system.
+//!
+//! `files` is a symbolic link to that directory, so that the package of this crate contains it.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +11,7 @@ use crate::systems::environment::create_dir;
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => {
-        &[$(($name, include_str!(concat!("../../../../examples/systems/", $name)))),*]
+        &[$(($name, include_str!(concat!("files/", $name)))),*]
     };
 }
 
