@@ -195,7 +195,7 @@ impl Inbox {
             }
             Err(cause) => match &cause {
                 Cause::Rejected { code, .. }
-                    if matches!(code.row().kind, CodeKind::Rejection | CodeKind::Refusal) =>
+                    if matches!(code.row().kind, CodeKind::RequestError | CodeKind::Refusal) =>
                 {
                     Err(Error::Unanswered(self.stream.causes(cause)))
                 }

@@ -85,7 +85,7 @@ pub enum CodeKind {
     /// The registry rejected the request. A retry gets the same response until an entry changes.
     Refusal,
     /// The request was rejected before it reached the registry, and will never be accepted.
-    Rejection,
+    RequestError,
     /// The request was rejected temporarily, and can be retried.
     Deferral,
     /// The request produced no result. It can be retried if it was not applied, or if it is
@@ -230,7 +230,7 @@ pub static CODE_TABLE: &[CodeRow] = {
         row(
             RevisionCompacted,
             "revision_compacted",
-            Rejection,
+            RequestError,
             410,
             None,
             "The history no longer goes back to that revision.",
@@ -251,20 +251,27 @@ pub static CODE_TABLE: &[CodeRow] = {
             None,
             "The registry has used its share of memory or disk.",
         ),
-        row(Malformed, "malformed", Rejection, 400, None, "The request is malformed."),
+        row(Malformed, "malformed", RequestError, 400, None, "The request is malformed."),
         row(
             Unauthorized,
             "unauthorized",
-            Rejection,
+            RequestError,
             401,
             None,
             "This server requires a valid access token.",
         ),
-        row(Forbidden, "forbidden", Rejection, 403, None, "Your credential does not allow this."),
+        row(
+            Forbidden,
+            "forbidden",
+            RequestError,
+            403,
+            None,
+            "Your credential does not allow this.",
+        ),
         row(
             ForeignOrigin,
             "foreign_origin",
-            Rejection,
+            RequestError,
             403,
             None,
             "Web pages from that origin may not call this server.",
@@ -272,7 +279,7 @@ pub static CODE_TABLE: &[CodeRow] = {
         row(
             UnknownHost,
             "unknown_host",
-            Rejection,
+            RequestError,
             403,
             None,
             "This server does not accept requests for that host name.",
@@ -286,21 +293,21 @@ pub static CODE_TABLE: &[CodeRow] = {
             None,
             "This server belongs to another cluster.",
         ),
-        row(NoSuchRoute, "no_such_route", Rejection, 404, None, "There is no such path."),
+        row(NoSuchRoute, "no_such_route", RequestError, 404, None, "There is no such path."),
         row(
             MethodNotAllowed,
             "method_not_allowed",
-            Rejection,
+            RequestError,
             405,
             None,
             "The path does not support this method.",
         ),
         row(BodyLate, "body_late", Deferral, 408, None, "The request body did not arrive in time."),
-        row(TooLarge, "too_large", Rejection, 413, None, "The request body is too large."),
+        row(TooLarge, "too_large", RequestError, 413, None, "The request body is too large."),
         row(
             WrongShape,
             "wrong_shape",
-            Rejection,
+            RequestError,
             422,
             None,
             "The body is JSON, but not what this path expects.",
@@ -408,7 +415,7 @@ impl Code {
     /// Returns whether the same request is safe to retry and may succeed.
     pub fn retryable(self, certainty: Certainty, is_idempotent: bool) -> bool {
         match (self.row().kind, certainty) {
-            (CodeKind::Refusal | CodeKind::Rejection, _) => false,
+            (CodeKind::Refusal | CodeKind::RequestError, _) => false,
             (CodeKind::Deferral, _) | (CodeKind::Failure, Certainty::NotApplied) => true,
             (CodeKind::Failure, Certainty::Unknown) => is_idempotent,
         }
@@ -499,7 +506,7 @@ pub fn format_code_table() -> String {
             None => "-".to_owned(),
         };
         let again = match row.kind {
-            CodeKind::Refusal | CodeKind::Rejection => "same result",
+            CodeKind::Refusal | CodeKind::RequestError => "same result",
             CodeKind::Deferral => "safe",
             CodeKind::Failure => "safe / if safe",
         };

@@ -15,7 +15,7 @@ use quorate_api::host::{is_allowed, is_same_name, without_port};
 use tokio::sync::watch;
 
 use super::HttpState;
-use super::rejection::Rejection;
+use super::request_error::RequestError;
 use crate::service::{OpenConnections, Principal, StreamTicket, Usage};
 
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
@@ -88,12 +88,12 @@ impl Permit {
     }
 
     /// Takes an amount, or rejects the request.
-    pub fn take_or_reject(&self, resource: Resource, amount: usize) -> Result<(), Rejection> {
+    pub fn take_or_reject(&self, resource: Resource, amount: usize) -> Result<(), RequestError> {
         match self.take(resource, amount) {
             true => Ok(()),
-            false => {
-                Err(Rejection::overloaded("the request was not processed; try again in a moment"))
-            }
+            false => Err(RequestError::overloaded(
+                "the request was not processed; try again in a moment",
+            )),
         }
     }
 
@@ -167,10 +167,14 @@ impl Streams {
     }
 
     /// Returns a permit for one more stream, or rejects the request.
-    pub fn acquire(&self, kind: StreamKind, caller: &Principal) -> Result<StreamPermit, Rejection> {
+    pub fn acquire(
+        &self,
+        kind: StreamKind,
+        caller: &Principal,
+    ) -> Result<StreamPermit, RequestError> {
         let ticket = self.connections.open_stream(caller, self.max);
         let ticket = ticket.ok_or_else(|| {
-            Rejection::overloaded("this server has reached its limit of open streams")
+            RequestError::overloaded("this server has reached its limit of open streams")
         })?;
         Ok(StreamPermit {
             stop: self.stop.subscribe(),
@@ -219,9 +223,9 @@ pub(super) fn is_known_origin(state: &HttpState, origin: &HeaderValue) -> bool {
         || state.service.node_urls().any(|(_, url)| is_node(&url))
 }
 
-pub(super) fn foreign_origin() -> Rejection {
+pub(super) fn foreign_origin() -> RequestError {
     let detail = "start the server with --allow-origin to allow requests from that origin";
-    Rejection { code: Code::ForeignOrigin, detail: detail.into() }
+    RequestError { code: Code::ForeignOrigin, detail: detail.into() }
 }
 
 /// Rejects a Host that is not a name of this server, to prevent DNS rebinding.
@@ -232,7 +236,7 @@ pub(super) fn check_host(
     state: &HttpState,
     uri: &Uri,
     headers: &HeaderMap,
-) -> Result<(), Rejection> {
+) -> Result<(), RequestError> {
     let host = uri.host().or_else(|| headers.get(HOST)?.to_str().ok().map(without_port));
     let Some(host) = host.map(|host| host.trim_end_matches('.')) else { return Ok(()) };
     let is_in = |url: &str| split_url(url).is_some_and(|(_, known, _)| is_same_name(known, host));
@@ -244,7 +248,7 @@ pub(super) fn check_host(
     }
     let detail =
         format!("if {host} is a name of this server, start the server with --allow-host {host}");
-    Err(Rejection { code: Code::UnknownHost, detail: detail.into() })
+    Err(RequestError { code: Code::UnknownHost, detail: detail.into() })
 }
 
 /// Responds to a CORS preflight request.

@@ -6,7 +6,7 @@ use axum::http::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, Method, Response};
 use quorate_api::Code;
 
-use super::rejection::Rejection;
+use super::request_error::RequestError;
 use crate::service::{Principal, Service};
 
 const BEARER: &[u8] = b"Bearer ";
@@ -49,7 +49,7 @@ impl AuthError {
             }
         };
         let mut response =
-            Rejection { code: Code::Unauthorized, detail: detail.into() }.respond(method);
+            RequestError { code: Code::Unauthorized, detail: detail.into() }.respond(method);
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
         response
     }

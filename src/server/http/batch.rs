@@ -8,8 +8,8 @@ use quorate_api::{
 
 use super::admission::Resource;
 use super::params::WRITE_OPTIONS;
-use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
+use super::request_error::RequestError;
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
 use crate::registry::{REFUSED_META_LEN_MAX, limit_refused_metas};
@@ -59,7 +59,7 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
         let why = format!(
             "pass a prefix of 1 to {IDENT_LEN_MAX} bytes: an empty one would delete everything"
         );
-        return Err(Rejection::malformed(why));
+        return Err(RequestError::malformed(why));
     }
     request.caller().check_write(&deletion.prefix)?;
     // The request is short, but the node holds a whole page until the batch is applied.
@@ -84,22 +84,22 @@ async fn apply(request: HttpRequest) -> HandlerResult {
         .respond(result, false, |outcomes, revision| json(200, batch::results(outcomes, revision))))
 }
 
-fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, Rejection> {
+fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, RequestError> {
     let BatchBody { commands } = parse_json(&sent)?;
     if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
-        return Err(Rejection::malformed(format!(
+        return Err(RequestError::malformed(format!(
             "commands must contain 1 to {BATCH_LEN_MAX} items"
         )));
     }
     let action = |(at, item)| {
         let action = batch::read_command(request.mode, item)
-            .map_err(|why| Rejection::malformed(format!("commands[{at}]: {why}")))?;
+            .map_err(|why| RequestError::malformed(format!("commands[{at}]: {why}")))?;
         // The service checks this too, but only after memory for the response has been reserved.
         request.caller().check_action(&action)?;
         Ok(action)
     };
     let actions =
-        commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, Rejection>>()?;
+        commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, RequestError>>()?;
     // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
     let rejected = (actions.len() * META_LEN_MAX).min(REFUSED_META_LEN_MAX);
     request.permit().take_or_reject(Resource::ResponseBytes, sent.len() + rejected)?;

@@ -7,8 +7,8 @@ use quorate_api::{
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
 use super::params::{AFTER, Kind, LIMIT, Param, TIMEOUT};
-use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
+use super::request_error::RequestError;
 use super::response::{json, node_failure};
 use super::route::{HandlerResult, JSON, NODE_FAILURES, Route, response};
 
@@ -130,7 +130,7 @@ async fn acknowledge(request: HttpRequest) -> HandlerResult {
     request.deadline()?;
     match request.service().acknowledge_conflict(request.caller(), &request.segment(&RECORD)?)? {
         Ok(true) => Ok(json(200, write::bytes(32, &AcknowledgedBody { acknowledged: true }))),
-        Ok(false) => Err(Rejection {
+        Ok(false) => Err(RequestError {
             code: Code::NotFound,
             detail: "this node has no conflict record with that id".into(),
         }),
@@ -164,28 +164,28 @@ async fn probe(request: HttpRequest) -> HandlerResult {
 }
 
 /// Returns the faults, or rejects the request on a server without fault injection.
-fn active_faults(request: &HttpRequest) -> Result<Faults, Rejection> {
-    request.service().faults(request.caller())?.ok_or(Rejection::not_enabled(FAULTS_OFF))
+fn active_faults(request: &HttpRequest) -> Result<Faults, RequestError> {
+    request.service().faults(request.caller())?.ok_or(RequestError::not_enabled(FAULTS_OFF))
 }
 
 fn activate_faults(request: &HttpRequest, faults: &Faults) -> HandlerResult {
     match request.service().set_faults(request.caller(), faults.clone())? {
         true => Ok(json(200, write::bytes(256, faults))),
-        false => Err(Rejection::not_enabled(FAULTS_OFF)),
+        false => Err(RequestError::not_enabled(FAULTS_OFF)),
     }
 }
 
-fn check_faults(faults: &Faults) -> Result<(), Rejection> {
+fn check_faults(faults: &Faults) -> Result<(), RequestError> {
     if faults.disk.sync_delay_ms > DELAY_MS_MAX {
-        return Err(Rejection::wrong_shape("sync_delay_ms must be at most 60,000"));
+        return Err(RequestError::wrong_shape("sync_delay_ms must be at most 60,000"));
     }
     let links = faults.peers.values().flat_map(|faults| [&faults.outgoing, &faults.incoming]);
     for LinkFault { drop: _, delay_ms, loss } in links {
         if !(0.0..=1.0).contains(loss) {
-            return Err(Rejection::wrong_shape("loss must be between 0 and 1"));
+            return Err(RequestError::wrong_shape("loss must be between 0 and 1"));
         }
         if *delay_ms > DELAY_MS_MAX {
-            return Err(Rejection::wrong_shape("delay_ms must be at most 60,000"));
+            return Err(RequestError::wrong_shape("delay_ms must be at most 60,000"));
         }
     }
     Ok(())

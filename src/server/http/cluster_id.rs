@@ -4,7 +4,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use quorate_api::path::quote;
 use quorate_api::{Code, header};
 
-use super::rejection::Rejection;
+use super::request_error::RequestError;
 
 /// The id of this node's cluster, encoded once so that a response only has to clone it.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ impl ClusterIdHeader {
     ///
     /// This rejection has to take precedence over those that depend on a cluster's settings, such
     /// as its access tokens. Clients treat those rejections as final, and would not fail over.
-    pub fn check(&self, request: &HeaderMap) -> Result<(), Rejection> {
+    pub fn check(&self, request: &HeaderMap) -> Result<(), RequestError> {
         let is_other = |id: &&HeaderValue| !id.is_empty() && **id != self.value;
         let Some(expected) = request.get_all(&self.name).iter().find(is_other) else {
             return Ok(());
@@ -40,6 +40,6 @@ impl ClusterIdHeader {
         let detail = format!(
             "the request is for cluster {expected:.64}, but this server belongs to cluster {actual}"
         );
-        Err(Rejection { code: Code::WrongCluster, detail: detail.into() })
+        Err(RequestError { code: Code::WrongCluster, detail: detail.into() })
     }
 }

@@ -13,8 +13,8 @@ use super::params::{
     AFTER, ENTRY_OPTIONS, GROUP, Kind, LIMIT, LIST_OPTIONS, MEMBER, PREFIX, Param, TOKEN,
     WRITE_OPTIONS,
 };
-use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_optional_json};
+use super::request_error::RequestError;
 use super::response::json;
 use super::route::{
     ENTRY_REJECTIONS, FAILURES, HandlerResult, JSON, LEASE_REJECTIONS, Route, reference, response,
@@ -166,13 +166,15 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let allow_unsure = params.flag(&ALLOW_UNSURE)?;
     if allow_unsure && request.mode == Mode::Cp {
-        return Err(Rejection::malformed("allow_unsure= is only valid in ap: cp is never unsure"));
+        return Err(RequestError::malformed(
+            "allow_unsure= is only valid in ap: cp is never unsure",
+        ));
     }
     let result = all_targets(&request, request.segment(&GROUP)?, &options).await?;
     let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
     Ok(request.found(result, |targets, _| match is_unsure && !allow_unsure {
         true => {
-            Rejection { code: Code::Unsure, detail: UNSURE_DETAIL.into() }.respond(&Method::GET)
+            RequestError { code: Code::Unsure, detail: UNSURE_DETAIL.into() }.respond(&Method::GET)
         }
         false => json(200, targets.json()),
     }))

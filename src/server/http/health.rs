@@ -7,8 +7,8 @@ use quorate_api::{Code, FailureReason, Mode, ReadyBody, write};
 use super::admission::{Resource, StreamKind};
 use super::auth::{AuthError, bearer_token};
 use super::params::{Kind, Param, TIMEOUT};
-use super::rejection::Rejection;
 use super::request::HttpRequest;
+use super::request_error::RequestError;
 use super::response::{json, node_failure, typed};
 use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_schema};
 use crate::metrics::exposition::{CONTENT_TYPE, HttpLoad, Scrape, WaitingScrape};
@@ -63,7 +63,7 @@ async fn readyz(request: HttpRequest) -> HandlerResult {
     let deadline = params.deadline()?;
     let mode = params.parsed(&MODE, str::parse::<Mode>)?;
     let service = request.service();
-    let not_ready = |why: String| Err(Rejection { code: Code::Starting, detail: why.into() });
+    let not_ready = |why: String| Err(RequestError { code: Code::Starting, detail: why.into() });
     if let Some(why) = service.suspension() {
         return not_ready(why);
     }

@@ -12,8 +12,8 @@ use quorate_api::{
 use super::params::{
     AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS,
 };
-use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json, parse_optional_json};
+use super::request_error::RequestError;
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, LEASE_REJECTIONS, Route};
 use crate::registry::KeepAlive;
@@ -146,9 +146,9 @@ async fn create(request: HttpRequest) -> HandlerResult {
     }
 }
 
-pub(super) fn check_ttl(ttl_ms: u64) -> Result<(), Rejection> {
+pub(super) fn check_ttl(ttl_ms: u64) -> Result<(), RequestError> {
     if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
-        return Err(Rejection::malformed(format!(
+        return Err(RequestError::malformed(format!(
             "ttl_ms must be from {TTL_MS_MIN} to {TTL_MS_MAX}"
         )));
     }
@@ -207,7 +207,7 @@ async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
     let (options, _, sent) = request.read_command().await?;
     let KeepAliveEachBody { leases, seen } = parse_json(&sent)?;
     if leases.is_empty() {
-        return Err(Rejection::malformed("leases must contain at least one id"));
+        return Err(RequestError::malformed("leases must contain at least one id"));
     }
     let leases = parse_list("leases", &leases, str::parse::<LeaseId>)?;
     let keep = KeepAlive {
@@ -227,9 +227,9 @@ fn parse_list<T>(
     field: &str,
     texts: &[String],
     parse: impl Fn(&str) -> Result<T, IdentError>,
-) -> Result<Vec<T>, Rejection> {
+) -> Result<Vec<T>, RequestError> {
     if texts.len() > KEEP_ALIVE_LEN_MAX {
-        return Err(Rejection::malformed(format!(
+        return Err(RequestError::malformed(format!(
             "{field} must contain at most {KEEP_ALIVE_LEN_MAX} items"
         )));
     }

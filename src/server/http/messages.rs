@@ -11,8 +11,8 @@ use serde_json::value::RawValue;
 use super::admission::StreamKind;
 use super::openapi::InboxEventSchema;
 use super::params::{FORWARD, GROUP, IDENT, NAME, Param, TIMEOUT};
-use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
+use super::request_error::RequestError;
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
 use crate::messages::{Delivery, InboxReader};
@@ -65,16 +65,16 @@ async fn publish(request: HttpRequest) -> HandlerResult {
 
 async fn send_to(
     request: &HttpRequest,
-    recipient: impl FnOnce() -> Result<Recipient, Rejection>,
+    recipient: impl FnOnce() -> Result<Recipient, RequestError>,
 ) -> HandlerResult {
     let (options, _, sent) = request.read_command().await?;
     let to = recipient()?;
     let MessageBody { message } = parse_json(&sent)?;
     if message.get().len() > MESSAGE_LEN_MAX {
-        return Err(Rejection::too_large("a message must be at most 64 KiB"));
+        return Err(RequestError::too_large("a message must be at most 64 KiB"));
     }
     let text = portable_json("a message", message.get())
-        .map_err(|why| Rejection::wrong_shape(why.to_string()))?
+        .map_err(|why| RequestError::wrong_shape(why.to_string()))?
         .into();
     let result =
         request.service().send(request.caller(), request.mode, to, text, options.deadline).await?;

@@ -13,7 +13,7 @@ use quorate_api::{Code, header};
 
 use super::admission::{self, Permit, Resource};
 use super::endpoint::{Admitted, Endpoint, RequestSource};
-use super::rejection::Rejection;
+use super::request_error::RequestError;
 use super::response::is_command;
 use super::unread_body::UnreadBody;
 use super::{ApiContext, auth};
@@ -73,7 +73,7 @@ impl Endpoint {
         let service = &self.context.state.service;
         let method = request.method();
         let headers = request.headers();
-        let reject = |rejection: Rejection| Box::new(rejection.respond(method));
+        let reject = |error: RequestError| Box::new(error.respond(method));
         if headers.contains_key(ORIGIN) {
             if !origin_is_known {
                 return Err(reject(admission::foreign_origin()));
@@ -102,28 +102,28 @@ impl Endpoint {
         let permit = Permit::new(&self.context.limits, &caller);
         let taken = match from.is_none_or(|from| from.ticket.admit(&caller)) {
             true => permit.take_or_reject(Resource::Requests, 1),
-            false => Err(Rejection::overloaded(
+            false => Err(RequestError::overloaded(
                 "this node has reached its connection limit; the request was not processed",
             )),
         };
-        if let Err(rejection) = taken
+        if let Err(error) = taken
             && !admission::is_unlimited(&self.template)
         {
             service.connections().note_rejection(&caller);
-            return Err(reject(rejection));
+            return Err(reject(error));
         }
         if self.mode.is_some()
             && let Some(why) = service.suspension()
         {
-            return Err(reject(Rejection { code: Code::Starting, detail: why.into() }));
+            return Err(reject(RequestError { code: Code::Starting, detail: why.into() }));
         }
         Ok(permit)
     }
 
     /// Turns a handler's response into the one that the client gets.
     fn complete(&self, mut response: Response, method: &Method, caller: &Principal) -> Response {
-        if let Some(rejection) = response.extensions().get::<Rejection>() {
-            response = rejection.respond(method);
+        if let Some(error) = response.extensions().get::<RequestError>() {
+            response = error.respond(method);
         }
         if let Some(mode) = self.mode {
             response.headers_mut().insert(MODE, HeaderValue::from_static(mode.as_str()));
@@ -151,7 +151,7 @@ impl Endpoint {
         let permit = Permit::new(&self.context.limits, caller);
         // A command may have been applied, so the response must not claim that it was not.
         if !permit.take(Resource::ResponseBytes, len as usize) && !is_command(method) {
-            return Rejection::overloaded(
+            return RequestError::overloaded(
                 "too many responses are waiting to be read by clients; try again in a moment",
             )
             .respond(method);

@@ -10,7 +10,7 @@
 //! - [`cluster_id`]: the cluster id in responses, and the check of the id in requests
 //! - [`auth`]: authentication by access token
 //! - [`route`], [`params`]: a route and its parameters, declared once for serving and describing
-//! - [`request`], [`rejection`]: the extractor for path, parameters and body, and its errors
+//! - [`request`], [`request_error`]: the extractor for path, parameters and body, and its errors
 //! - [`pipeline`]: the steps from a request to the [`Service`] that the routes of a mode share
 //! - [`response`]: responses, errors and streams
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
@@ -35,8 +35,8 @@ mod openapi;
 mod page;
 mod params;
 mod pipeline;
-mod rejection;
 mod request;
+mod request_error;
 mod response;
 mod route;
 mod router;

@@ -10,8 +10,8 @@ use super::params::{
     self, AFTER, ENTRY_OPTIONS, Kind, LIMIT, LIST_OPTIONS, NAME, PREFIX, Param, Params, TOKEN,
     WRITE_OPTIONS,
 };
-use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_json};
+use super::request_error::RequestError;
 use super::response::json;
 use super::route::{ENTRY_REJECTIONS, FAILURES, HandlerResult, LEASE_REJECTIONS, Route};
 
@@ -93,7 +93,7 @@ async fn changed(request: HttpRequest) -> HandlerResult {
     let (options, mut params) = request.read_query()?;
     let names = match (params.parsed(&ONE_NAME, str::parse)?, params.take(&PREFIX)) {
         (Some(_), Some(_)) => {
-            return Err(Rejection::malformed("name and prefix are mutually exclusive"));
+            return Err(RequestError::malformed("name and prefix are mutually exclusive"));
         }
         (Some(name), None) => NameSelection::One(name),
         (None, prefix) => NameSelection::Prefix(prefix.unwrap_or_default().into_owned()),
@@ -139,7 +139,7 @@ async fn unregister(request: HttpRequest) -> HandlerResult {
 }
 
 /// Reads the condition of a registration. Errors use the HTTP names of the parameters and headers.
-fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, Rejection> {
+fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, RequestError> {
     let takeover = params.flag(&TAKEOVER)?;
     let token = params.take(&IF_TOKEN);
     let tag = request.header(&IF_MATCH)?;
@@ -154,20 +154,20 @@ fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, Re
     fields.parse(request.mode).map_err(|error| match error {
         InvalidCondition::Token(why) => params::invalid(&IF_TOKEN, token.unwrap_or_default(), why),
         InvalidCondition::IfMatch(why) => {
-            Rejection::malformed(format!("If-Match: {}: {why}", tag.unwrap_or_default()))
+            RequestError::malformed(format!("If-Match: {}: {why}", tag.unwrap_or_default()))
         }
-        InvalidCondition::IfNoneMatch => Rejection::malformed("If-None-Match accepts only *"),
-        InvalidCondition::Several => Rejection::malformed(
+        InvalidCondition::IfNoneMatch => RequestError::malformed("If-None-Match accepts only *"),
+        InvalidCondition::Several => RequestError::malformed(
             "takeover, token, If-Match and If-None-Match are mutually exclusive",
         ),
     })
 }
 
-fn parse_entity_tag(tag: &str) -> Result<IfMatch<'_>, Rejection> {
+fn parse_entity_tag(tag: &str) -> Result<IfMatch<'_>, RequestError> {
     match tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         None if tag == "*" => Ok(IfMatch::Any),
         Some(revision) if !revision.contains('"') => Ok(IfMatch::Revision(revision)),
-        _ => Err(Rejection::malformed(
+        _ => Err(RequestError::malformed(
             "If-Match takes * or one strong ETag: a revision in double quotes",
         )),
     }

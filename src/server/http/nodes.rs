@@ -14,8 +14,8 @@ use quorate_api::{
 use utoipa::openapi::schema::{KnownFormat, SchemaFormat};
 
 use super::params::{Kind, Param, TIMEOUT};
-use super::rejection::Rejection;
 use super::request::{HttpRequest, parse_optional_json};
+use super::request_error::RequestError;
 use super::response::{json, node_failure};
 use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_header, text_schema};
 use crate::cluster::{Backup, ChangeRefusal, MembershipChange, MembershipOutcome};
@@ -167,7 +167,7 @@ async fn backup(request: HttpRequest) -> HandlerResult {
 /// Applies the membership change that `read` parses from the request body.
 async fn change(
     request: &HttpRequest,
-    read: impl FnOnce(&[u8]) -> Result<MembershipChange, Rejection>,
+    read: impl FnOnce(&[u8]) -> Result<MembershipChange, RequestError>,
 ) -> HandlerResult {
     let deadline = request.deadline()?;
     request.caller().check_admin()?;
@@ -207,7 +207,7 @@ fn outcome_response(outcome: MembershipOutcome) -> Response<Body> {
     }
 }
 
-fn refused(refusal: &ChangeRefusal) -> Rejection {
+fn refused(refusal: &ChangeRefusal) -> RequestError {
     let (code, detail): (_, Cow<'static, str>) = match refusal {
         ChangeRefusal::Unknown { node } => {
             (Code::NodeUnknown, format!("there is no node {node}").into())
@@ -238,16 +238,20 @@ fn refused(refusal: &ChangeRefusal) -> Rejection {
             (Code::ChangeUnderWay, "the request was not processed; try again in a moment".into())
         }
     };
-    Rejection { code, detail }
+    RequestError { code, detail }
 }
 
 /// Parses the node id in the path. Only the canonical form is accepted: 7, but not +7 or 07.
-fn path_id(request: &HttpRequest) -> Result<NodeId, Rejection> {
+fn path_id(request: &HttpRequest) -> Result<NodeId, RequestError> {
     let text = request.quoted_segment(&NODE).unwrap_or_default();
     let id = text.parse().ok().filter(|id: &NodeId| id.to_string() == text);
     check_id(id.unwrap_or_default())
 }
 
-fn check_id(id: u64) -> Result<NodeId, Rejection> {
-    if id == 0 { Err(Rejection::malformed("a node id must be a positive integer")) } else { Ok(id) }
+fn check_id(id: u64) -> Result<NodeId, RequestError> {
+    if id == 0 {
+        Err(RequestError::malformed("a node id must be a positive integer"))
+    } else {
+        Ok(id)
+    }
 }

@@ -11,7 +11,7 @@ use quorate_api::{
 };
 use tokio::time::Instant;
 
-use super::rejection::Rejection;
+use super::request_error::RequestError;
 use crate::registry::QueryOptions;
 use crate::service::WriteOptions;
 
@@ -149,17 +149,18 @@ impl<'q> Params<'q> {
         query: Option<&'q str>,
         declared: &[Param],
         mode: Mode,
-    ) -> Result<Self, Rejection> {
+    ) -> Result<Self, RequestError> {
         let known = || declared.iter().filter(|param| param.place == Place::Query);
         let mut given: Vec<(&'static str, Cow<'q, str>)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let unreadable =
-                |why| Rejection::malformed(format!("the parameter {name:?} cannot be read: {why}"));
+            let unreadable = |why| {
+                RequestError::malformed(format!("the parameter {name:?} cannot be read: {why}"))
+            };
             let name = unquote_parameter(name).map_err(unreadable)?;
             let Some(param) = known().find(|param| param.name == name) else {
                 let known = known().map(|param| param.name).collect::<Vec<_>>().join(", ");
-                return Err(Rejection::malformed(format!(
+                return Err(RequestError::malformed(format!(
                     "unknown parameter {name:?}; this path accepts: {known}"
                 )));
             };
@@ -167,7 +168,9 @@ impl<'q> Params<'q> {
             if param.kind != Kind::Repeated
                 && given.iter().any(|(earlier, _)| *earlier == param.name)
             {
-                return Err(Rejection::malformed(format!("the parameter {name:?} is given twice")));
+                return Err(RequestError::malformed(format!(
+                    "the parameter {name:?} is given twice"
+                )));
             }
             given.push((param.name, value));
         }
@@ -193,14 +196,14 @@ impl<'q> Params<'q> {
         &mut self,
         param: &Param,
         parse: impl FnOnce(&str) -> Result<T, E>,
-    ) -> Result<Option<T>, Rejection> {
+    ) -> Result<Option<T>, RequestError> {
         self.take(param)
             .map(|text| parse(&text).map_err(|why| invalid(param, &text, why)))
             .transpose()
     }
 
     /// Removes and parses a whole number, within the bounds of its declaration.
-    fn number(&mut self, param: &Param) -> Result<Option<u64>, Rejection> {
+    fn number(&mut self, param: &Param) -> Result<Option<u64>, RequestError> {
         let Kind::Number { max } = param.kind else {
             unreachable!("{} is declared as a number", param.name)
         };
@@ -215,30 +218,32 @@ impl<'q> Params<'q> {
     }
 
     /// Removes and parses a boolean parameter. The default is `false`.
-    pub fn flag(&mut self, param: &Param) -> Result<bool, Rejection> {
+    pub fn flag(&mut self, param: &Param) -> Result<bool, RequestError> {
         match self.take(param).as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(_) => Err(Rejection::malformed(format!("{}= must be true or false", param.name))),
+            Some(_) => {
+                Err(RequestError::malformed(format!("{}= must be true or false", param.name)))
+            }
         }
     }
 
-    pub fn position(&mut self, param: &Param) -> Result<Option<Position>, Rejection> {
+    pub fn position(&mut self, param: &Param) -> Result<Option<Position>, RequestError> {
         let mode = self.mode;
         self.parsed(param, |text| Position::parse(mode, text))
     }
 
-    pub fn token(&mut self) -> Result<Option<Token>, Rejection> {
+    pub fn token(&mut self) -> Result<Option<Token>, RequestError> {
         let mode = self.mode;
         self.parsed(&TOKEN, |text| Token::parse(mode, text))
     }
 
-    pub fn limit(&mut self) -> Result<usize, Rejection> {
+    pub fn limit(&mut self) -> Result<usize, RequestError> {
         Ok(self.number(&LIMIT)?.map_or(PAGE_LIMIT_DEFAULT, |limit| limit as usize))
     }
 
     /// Reads `limit`, `prefix` and `after`.
-    pub fn page(&mut self) -> Result<Page, Rejection> {
+    pub fn page(&mut self) -> Result<Page, RequestError> {
         Ok(Page {
             limit: self.limit()?,
             prefix: self.take(&PREFIX).unwrap_or_default().into_owned(),
@@ -247,15 +252,15 @@ impl<'q> Params<'q> {
     }
 
     /// Returns the deadline of a request that begins now.
-    pub fn deadline(&mut self) -> Result<Instant, Rejection> {
+    pub fn deadline(&mut self) -> Result<Instant, RequestError> {
         Ok(Instant::now() + self.number(&TIMEOUT)?.map_or(TIMEOUT_DEFAULT, Duration::from_millis))
     }
 
     /// Reads the [`WRITE_OPTIONS`].
-    pub fn write_options(&mut self) -> Result<WriteOptions, Rejection> {
+    pub fn write_options(&mut self) -> Result<WriteOptions, RequestError> {
         let acks = self.number(&ACKS)?;
         if acks.is_some() && self.mode == Mode::Cp {
-            return Err(Rejection::malformed(
+            return Err(RequestError::malformed(
                 "w= is only valid in ap: cp always waits for a majority",
             ));
         }
@@ -264,7 +269,7 @@ impl<'q> Params<'q> {
     }
 
     /// Reads the [`ENTRY_OPTIONS`], or those of them that the route has.
-    pub fn query_options(&mut self) -> Result<QueryOptions, Rejection> {
+    pub fn query_options(&mut self) -> Result<QueryOptions, RequestError> {
         Ok(QueryOptions {
             deadline: self.deadline()?,
             consistency: self.consistency()?,
@@ -274,18 +279,18 @@ impl<'q> Params<'q> {
         })
     }
 
-    fn include_hidden(&mut self) -> Result<bool, Rejection> {
+    fn include_hidden(&mut self) -> Result<bool, RequestError> {
         match (self.mode, self.take(&INCLUDE).as_deref()) {
             (_, None) => Ok(false),
             (Mode::Ap, Some("hidden")) => Ok(true),
-            (Mode::Ap, Some(_)) => Err(Rejection::malformed("include= can only be hidden")),
+            (Mode::Ap, Some(_)) => Err(RequestError::malformed("include= can only be hidden")),
             (Mode::Cp, Some(_)) => {
-                Err(Rejection::malformed("include= is only valid in ap: cp hides nothing"))
+                Err(RequestError::malformed("include= is only valid in ap: cp hides nothing"))
             }
         }
     }
 
-    fn consistency(&mut self) -> Result<Consistency, Rejection> {
+    fn consistency(&mut self) -> Result<Consistency, RequestError> {
         let level = self.take(&CONSISTENCY);
         let nodes = self.number(&READ_NODES)?.map(|nodes| nodes as usize);
         match (self.mode, level.as_deref(), nodes) {
@@ -294,29 +299,29 @@ impl<'q> Params<'q> {
             (Mode::Cp, Some("stale"), None) => Ok(Consistency::Stale),
             (Mode::Ap, Some("local"), None) => Ok(Consistency::Local),
             (Mode::Ap, Some("quorum"), Some(nodes)) => Ok(Consistency::Quorum(nodes)),
-            (Mode::Cp, _, Some(_)) => Err(Rejection::malformed("r= is only valid in ap")),
-            (Mode::Ap, Some("quorum"), None) => {
-                Err(Rejection::malformed("consistency=quorum needs r=, the number of nodes to ask"))
-            }
+            (Mode::Cp, _, Some(_)) => Err(RequestError::malformed("r= is only valid in ap")),
+            (Mode::Ap, Some("quorum"), None) => Err(RequestError::malformed(
+                "consistency=quorum needs r=, the number of nodes to ask",
+            )),
             (Mode::Ap, None | Some("local"), Some(_)) => {
-                Err(Rejection::malformed("r= needs consistency=quorum"))
+                Err(RequestError::malformed("r= needs consistency=quorum"))
             }
-            (Mode::Cp, Some(_), None) => Err(Rejection::malformed(
+            (Mode::Cp, Some(_), None) => Err(RequestError::malformed(
                 "cp supports consistency=linearizable and consistency=stale",
             )),
-            (Mode::Ap, Some(_), _) => Err(Rejection::malformed(
+            (Mode::Ap, Some(_), _) => Err(RequestError::malformed(
                 "ap supports consistency=local, and consistency=quorum with r=",
             )),
         }
     }
 
     /// Returns whether this node may forward the request to the leader.
-    fn forward(&mut self) -> Result<bool, Rejection> {
+    fn forward(&mut self) -> Result<bool, RequestError> {
         match (self.mode, self.take(&FORWARD).as_deref()) {
             (_, None) => Ok(true),
             (Mode::Cp, Some("redirect")) => Ok(false),
-            (Mode::Cp, Some(_)) => Err(Rejection::malformed("forward= can only be redirect")),
-            (Mode::Ap, Some(_)) => Err(Rejection::malformed(
+            (Mode::Cp, Some(_)) => Err(RequestError::malformed("forward= can only be redirect")),
+            (Mode::Ap, Some(_)) => Err(RequestError::malformed(
                 "forward= is only valid in cp: ap never forwards a request",
             )),
         }
@@ -324,8 +329,8 @@ impl<'q> Params<'q> {
 }
 
 /// Rejects the value of a query parameter.
-pub(super) fn invalid(param: &Param, value: &str, why: impl Display) -> Rejection {
-    Rejection::malformed(format!("{}={value}: {why}", param.name))
+pub(super) fn invalid(param: &Param, value: &str, why: impl Display) -> RequestError {
+    RequestError::malformed(format!("{}={value}: {why}", param.name))
 }
 
 #[cfg(test)]
@@ -334,7 +339,7 @@ mod tests {
 
     const UP_TO_7: Param = Param::query("limit", Kind::Number { max: 7 }, "");
 
-    fn parse(query: &str) -> Result<Params<'_>, Rejection> {
+    fn parse(query: &str) -> Result<Params<'_>, RequestError> {
         Params::parse(Some(query), &[NAME, UP_TO_7, PREFIX], Mode::Cp)
     }
 

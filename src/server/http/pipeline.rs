@@ -9,8 +9,8 @@ use quorate_api::{Action, Consistency, Query, Revision};
 
 use super::leases::check_ttl;
 use super::params::{self, GROUP, MIN_REVISION, NAME, Param, Params};
-use super::rejection::Rejection;
 use super::request::HttpRequest;
+use super::request_error::RequestError;
 use super::route::HandlerResult;
 use crate::registry::QueryOptions;
 use crate::service::WriteOptions;
@@ -19,7 +19,7 @@ impl HttpRequest {
     /// Reads a request that may change something: its options, the other parameters, and the body.
     pub async fn read_conditional_command(
         &self,
-    ) -> Result<(WriteOptions, Params<'_>, Bytes), Rejection> {
+    ) -> Result<(WriteOptions, Params<'_>, Bytes), RequestError> {
         let mut params = self.params()?;
         let options = params.write_options()?;
         self.check_key()?;
@@ -33,11 +33,11 @@ impl HttpRequest {
 
     /// Reads a command that supports neither `If-Match` nor `If-None-Match`. These headers are
     /// rejected, because ignoring them would apply a write that the client meant to be conditional.
-    pub async fn read_command(&self) -> Result<(WriteOptions, Params<'_>, Bytes), Rejection> {
+    pub async fn read_command(&self) -> Result<(WriteOptions, Params<'_>, Bytes), RequestError> {
         let read = self.read_conditional_command().await?;
         for name in [IF_MATCH, IF_NONE_MATCH] {
             if self.head.headers.contains_key(&name) {
-                return Err(Rejection::malformed(format!(
+                return Err(RequestError::malformed(format!(
                     "{name} is not supported here; use token= to select an entry by its fencing \
                      token"
                 )));
@@ -48,7 +48,7 @@ impl HttpRequest {
 
     /// Checks the write permission for the name or group in the path, before the body uses any
     /// memory. The service checks it again.
-    fn check_key(&self) -> Result<(), Rejection> {
+    fn check_key(&self) -> Result<(), RequestError> {
         if self.caller().is_admin() {
             return Ok(());
         }
@@ -75,7 +75,7 @@ impl HttpRequest {
     ) -> HandlerResult {
         let Some(ttl_ms) = ttl_ms else { return self.execute(action, options).await };
         if action.lease_bound_to().is_some() {
-            return Err(Rejection::malformed(
+            return Err(RequestError::malformed(
                 "pass either ttl_ms for a new lease, or lease for an existing one",
             ));
         }
@@ -89,7 +89,7 @@ impl HttpRequest {
     }
 
     /// Reads a request that changes nothing: its options, and the other parameters.
-    pub fn read_query(&self) -> Result<(QueryOptions, Params<'_>), Rejection> {
+    pub fn read_query(&self) -> Result<(QueryOptions, Params<'_>), RequestError> {
         let mut params = self.params()?;
         let options = params.query_options()?;
         if let Some(position) = &options.min_revision {
@@ -100,7 +100,7 @@ impl HttpRequest {
             && let Some(max) =
                 self.service().read_nodes_max(self.caller(), self.mode)?.filter(|max| nodes > *max)
         {
-            return Err(Rejection::malformed(format!(
+            return Err(RequestError::malformed(format!(
                 "r={nodes} is more than the cluster's size: use r={max} at most"
             )));
         }
@@ -108,7 +108,7 @@ impl HttpRequest {
     }
 
     /// Rejects a revision that the registry has never issued, such as one of the other mode.
-    pub fn check_revision(&self, param: &Param, revision: &Revision) -> Result<(), Rejection> {
+    pub fn check_revision(&self, param: &Param, revision: &Revision) -> Result<(), RequestError> {
         if self.service().may_have_issued(self.caller(), self.mode, revision)? {
             return Ok(());
         }

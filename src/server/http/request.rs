@@ -19,7 +19,7 @@ use super::ApiContext;
 use super::admission::{Permit, Resource};
 use super::endpoint::Admitted;
 use super::params::{Param, Params};
-use super::rejection::Rejection;
+use super::request_error::RequestError;
 use crate::service::{Principal, Service};
 
 /// The longest body, in bytes.
@@ -69,12 +69,12 @@ impl HttpRequest {
     }
 
     /// Parses the query string. A route that never calls this ignores its query string.
-    pub fn params(&self) -> Result<Params<'_>, Rejection> {
+    pub fn params(&self) -> Result<Params<'_>, RequestError> {
         Params::parse(self.head.uri.query(), &self.admitted.endpoint.params, self.mode)
     }
 
     /// Returns the deadline of a request whose only query parameter is `timeout_ms`.
-    pub fn deadline(&self) -> Result<Instant, Rejection> {
+    pub fn deadline(&self) -> Result<Instant, RequestError> {
         self.params()?.deadline()
     }
 
@@ -93,53 +93,53 @@ impl HttpRequest {
     }
 
     /// Parses a parameter of the path.
-    pub fn segment<T: FromStr<Err = IdentError>>(&self, param: &Param) -> Result<T, Rejection> {
+    pub fn segment<T: FromStr<Err = IdentError>>(&self, param: &Param) -> Result<T, RequestError> {
         let quoted =
             self.quoted_segment(param).expect("a handler reads the parameters of its own path");
         let text = unquote(quoted)
-            .map_err(|why| Rejection::malformed(format!("the path cannot be read: {why}")))?;
+            .map_err(|why| RequestError::malformed(format!("the path cannot be read: {why}")))?;
         Ok(text.parse()?)
     }
 
     /// Returns a header that may be given once, without the space around it.
-    pub fn header(&self, Param { name, .. }: &Param) -> Result<Option<&str>, Rejection> {
+    pub fn header(&self, Param { name, .. }: &Param) -> Result<Option<&str>, RequestError> {
         let mut values = self.head.headers.get_all(*name).iter();
         let value = values.next().map(|value| value.to_str().map(str::trim));
         match (value, values.next()) {
             (None, _) => Ok(None),
             (Some(Ok(text)), None) => Ok(Some(text)),
             (Some(Err(_)), None) => {
-                Err(Rejection::malformed(format!("{name} is not visible ASCII")))
+                Err(RequestError::malformed(format!("{name} is not visible ASCII")))
             }
-            (Some(_), Some(_)) => Err(Rejection::malformed(format!("{name} is given twice"))),
+            (Some(_), Some(_)) => Err(RequestError::malformed(format!("{name} is given twice"))),
         }
     }
 
     /// Reads the whole body. Its bytes count against the permit as they arrive, until the request
     /// ends.
-    pub async fn read_body(&self, deadline: Instant) -> Result<Bytes, Rejection> {
+    pub async fn read_body(&self, deadline: Instant) -> Result<Bytes, RequestError> {
         let body = self.body.lock().expect("no panic while held").take();
         let body = body.expect("a handler reads its body once");
         if body.size_hint().lower() > BODY_LEN_MAX as u64 {
             return Err(too_large());
         }
         let whole = timeout_at(deadline, collect_body(body, self.permit())).await;
-        let whole = whole.map_err(|_| Rejection::body_late())??;
+        let whole = whole.map_err(|_| RequestError::body_late())??;
         // A client could delay its body until after its access token has been revoked.
         if self.service().is_revoked(self.caller()) {
             let detail = "the access token was revoked or changed before the body arrived; nothing \
                 was applied";
-            return Err(Rejection { code: Code::BodyLate, detail: detail.into() });
+            return Err(RequestError { code: Code::BodyLate, detail: detail.into() });
         }
         Ok(whole)
     }
 }
 
-async fn collect_body(mut body: Body, permit: &Permit) -> Result<Bytes, Rejection> {
+async fn collect_body(mut body: Body, permit: &Permit) -> Result<Bytes, RequestError> {
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame
-            .map_err(|error| Rejection::malformed(format!("the body is incomplete: {error}")))?;
+            .map_err(|error| RequestError::malformed(format!("the body is incomplete: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
         if whole.len() + data.len() > BODY_LEN_MAX {
             return Err(too_large());
@@ -154,14 +154,14 @@ async fn collect_body(mut body: Body, permit: &Permit) -> Result<Bytes, Rejectio
     Ok(whole.into())
 }
 
-fn too_large() -> Rejection {
-    Rejection::too_large("the body must be at most 1 MiB")
+fn too_large() -> RequestError {
+    RequestError::too_large("the body must be at most 1 MiB")
 }
 
 /// Parses a body that must be a JSON object, regardless of its Content-Type.
-pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Rejection> {
+pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, RequestError> {
     if body.is_empty() {
-        return Err(Rejection::malformed("the body is empty: expected a JSON object"));
+        return Err(RequestError::malformed("the body is empty: expected a JSON object"));
     }
     // Serde would also read a struct from an array of its fields.
     let is_object = body.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'{');
@@ -172,17 +172,17 @@ pub(super) fn parse_json<'b, T: Deserialize<'b>>(body: &'b [u8]) -> Result<T, Re
     };
     // Serde stops at the first wrong field; what follows may not even be JSON.
     if std::str::from_utf8(body).is_err() {
-        return Err(Rejection::malformed("the body is not UTF-8"));
+        return Err(RequestError::malformed("the body is not UTF-8"));
     }
     match serde_json::from_slice::<IgnoredAny>(body) {
-        Ok(_) => Err(Rejection::wrong_shape(shape)),
-        Err(error) => Err(Rejection::malformed(format!("the body is not JSON: {error}"))),
+        Ok(_) => Err(RequestError::wrong_shape(shape)),
+        Err(error) => Err(RequestError::malformed(format!("the body is not JSON: {error}"))),
     }
 }
 
 /// Parses a body that may be omitted.
 pub(super) fn parse_optional_json<'b, T: Deserialize<'b> + Default>(
     body: &'b [u8],
-) -> Result<T, Rejection> {
+) -> Result<T, RequestError> {
     if body.is_empty() { Ok(T::default()) } else { parse_json(body) }
 }

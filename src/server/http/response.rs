@@ -21,8 +21,8 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::admission::StreamPermit;
-use super::rejection::Rejection;
 use super::request::HttpRequest;
+use super::request_error::RequestError;
 use crate::registry::{CommandFailure, QueryFailure, StreamBacklog, WatchFailure};
 use crate::service::Revocation;
 
@@ -48,7 +48,7 @@ const PREAMBLE: &[u8] = b"retry: 1000\n\n";
 /// A comment, which readers ignore.
 const COMMENT: &[u8] = b":\n\n";
 
-impl Rejection {
+impl RequestError {
     /// Returns the response to a request of this method.
     pub fn respond(&self, method: &Method) -> Response<Body> {
         let outcome = is_command(method).then_some(Certainty::NotApplied);

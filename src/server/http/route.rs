@@ -26,7 +26,7 @@ use utoipa::openapi::{Content, Ref, RefOr, Required};
 
 use super::ApiContext;
 use super::params::Param;
-use super::rejection::Rejection;
+use super::request_error::RequestError;
 
 pub const JSON: &str = "application/json";
 
@@ -43,7 +43,7 @@ pub const LEASE_REJECTIONS: &[Code] = &[Code::LeaseUnknown, Code::LeaseExpired, 
 pub const ENTRY_REJECTIONS: &[Code] = &[Code::NotFound, Code::TokenStale];
 
 /// A response, or a rejection that becomes an `application/problem+json` response.
-pub(super) type HandlerResult = Result<Response, Rejection>;
+pub(super) type HandlerResult = Result<Response, RequestError>;
 
 /// Schemas by their names.
 pub(super) type Schemas = Vec<(String, RefOr<Schema>)>;

@@ -17,7 +17,7 @@ use tower_service::Service;
 
 use super::endpoint::Endpoint;
 use super::middleware::admit_and_count;
-use super::rejection::Rejection;
+use super::request_error::RequestError;
 use super::route::Route;
 use super::{
     ApiContext, HttpState, admission, batch, cluster, groups, health, leases, messages, names,
@@ -75,18 +75,18 @@ pub fn router(state: HttpState) -> HttpApi {
     HttpApi { context, router }
 }
 
-async fn unknown_path(uri: Uri) -> Rejection {
+async fn unknown_path(uri: Uri) -> RequestError {
     let detail = format!("{} is not a path of this API; /openapi.json lists them", uri.path());
-    Rejection { code: Code::NoSuchRoute, detail: detail.into() }
+    RequestError { code: Code::NoSuchRoute, detail: detail.into() }
 }
 
 /// Rejects a method that the path does not have. axum adds the `Allow` header.
-async fn wrong_method(method: Method, uri: Uri) -> Rejection {
+async fn wrong_method(method: Method, uri: Uri) -> RequestError {
     let detail = format!(
         "{} does not support {method}; the Allow header lists the supported methods",
         uri.path()
     );
-    Rejection { code: Code::MethodNotAllowed, detail: detail.into() }
+    RequestError { code: Code::MethodNotAllowed, detail: detail.into() }
 }
 
 /// The whole API. [`super::serve_with`] serves it on a listener.
@@ -134,7 +134,7 @@ impl HttpApi {
 
     /// Rejects a Host that is not a name of this server. With credentials any name is accepted,
     /// because an attacker's web page has no access token.
-    pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Rejection> {
+    pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), RequestError> {
         match self.context.state.service.anybody() {
             None => Ok(()),
             Some(_) => admission::check_host(&self.context.state, uri, headers),

@@ -28,7 +28,7 @@ use super::buffers::ConnectionBuffers;
 use super::cluster_id::ClusterIdHeader;
 use super::endpoint::RequestSource;
 use super::health::waiting_metrics;
-use super::rejection::Rejection;
+use super::request_error::RequestError;
 use super::response::{StreamHandle, close_after, json};
 use super::router::HttpApi;
 use super::socket::{IdleTimer, Socket, WriteTimeout};
@@ -387,10 +387,10 @@ impl ApiSlot {
         let mut response = match self.api_for(&request, encryption) {
             Ok(api) => api.respond(request).await,
             Err(mut response) => {
-                if let Some(Err(rejection)) =
+                if let Some(Err(error)) =
                     self.cluster_id.get().map(|id| id.check(request.headers()))
                 {
-                    *response = rejection.respond(request.method());
+                    *response = error.respond(request.method());
                 }
                 if let Some(unread) = UnreadBody::of(&mut request) {
                     unread.discard(&mut response).await;
@@ -414,9 +414,9 @@ impl ApiSlot {
         request: &Request<Body>,
         encryption: Encryption,
     ) -> Result<&HttpApi, Box<Response<Body>>> {
-        let reject = |rejection: Rejection| Box::new(rejection.respond(request.method()));
+        let reject = |error: RequestError| Box::new(error.respond(request.method()));
         if encryption == Encryption::Missing {
-            return Err(reject(Rejection::malformed("this server requires TLS: use https://")));
+            return Err(reject(RequestError::malformed("this server requires TLS: use https://")));
         }
         if let Some(api) = self.api.get() {
             if encryption == Encryption::Plain {
@@ -443,7 +443,7 @@ impl ApiSlot {
 
     fn not_serving(&self, request: &Request<Body>) -> Response<Body> {
         let detail = self.waiting.borrow().clone().into();
-        Rejection { code: Code::Starting, detail }.respond(request.method())
+        RequestError { code: Code::Starting, detail }.respond(request.method())
     }
 
     fn end_streams(&self) {

@@ -11,8 +11,8 @@ use quorate_api::{
 use super::admission::StreamKind;
 use super::openapi::WatchEventSchema;
 use super::params::{Kind, Param, Params, TIMEOUT};
-use super::rejection::Rejection;
 use super::request::HttpRequest;
+use super::request_error::RequestError;
 use super::route::{FAILURES, HandlerResult, Route};
 use crate::registry::WatchItem;
 use crate::service::{Principal, VisibleWatch};
@@ -104,7 +104,7 @@ async fn watch(request: HttpRequest) -> HandlerResult {
     })
 }
 
-fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest, Rejection> {
+fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest, RequestError> {
     let after = params.position(&AFTER)?;
     let initial = params.flag(&INITIAL)?;
     let filter = Filter {
@@ -118,12 +118,12 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
         + filter.groups.len()
         + filter.group_prefixes.len();
     if len > FILTER_LEN_MAX {
-        return Err(Rejection::malformed(format!(
+        return Err(RequestError::malformed(format!(
             "a watch may select at most {FILTER_LEN_MAX} names, groups and prefixes"
         )));
     }
     if after.is_some() && initial {
-        return Err(Rejection::malformed("after and initial are mutually exclusive"));
+        return Err(RequestError::malformed("after and initial are mutually exclusive"));
     }
     // A browser that reconnects sends its first URL again, so the position in the header wins.
     let (from, initial) = match (last_event_id(request)?, after) {
@@ -139,7 +139,7 @@ fn read_watch(request: &HttpRequest, params: &mut Params) -> Result<WatchRequest
 fn readable<T: FromStr<Err = IdentError>>(
     texts: Vec<String>,
     caller: &Principal,
-) -> Result<Vec<T>, Rejection> {
+) -> Result<Vec<T>, RequestError> {
     let parse = |text: String| {
         caller.check_read(&text)?;
         Ok(text.parse()?)
@@ -147,17 +147,18 @@ fn readable<T: FromStr<Err = IdentError>>(
     texts.into_iter().map(parse).collect()
 }
 
-fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, Rejection> {
+fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, RequestError> {
     let Some(value) = request.head.headers.get(LAST_EVENT_ID.name) else { return Ok(None) };
-    let text =
-        value.to_str().map_err(|_| Rejection::malformed("Last-Event-ID is not visible ASCII"))?;
+    let text = value
+        .to_str()
+        .map_err(|_| RequestError::malformed("Last-Event-ID is not visible ASCII"))?;
     // Browsers send an empty one if no event had an id.
     if text.is_empty() {
         return Ok(None);
     }
     Position::parse(request.mode, text)
         .map(Some)
-        .map_err(|why| Rejection::malformed(format!("Last-Event-ID: {why}")))
+        .map_err(|why| RequestError::malformed(format!("Last-Event-ID: {why}")))
 }
 
 /// Writes the messages of a watch as events.

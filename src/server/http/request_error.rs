@@ -11,12 +11,12 @@ use crate::service::Forbidden;
 
 /// A rejected request. Nothing was applied.
 #[derive(Clone, Debug)]
-pub(super) struct Rejection {
+pub(super) struct RequestError {
     pub code: Code,
     pub detail: Cow<'static, str>,
 }
 
-impl Rejection {
+impl RequestError {
     pub fn malformed(detail: impl Into<Cow<'static, str>>) -> Self {
         Self { code: Code::Malformed, detail: detail.into() }
     }
@@ -45,26 +45,26 @@ impl Rejection {
 
 /// The body of an error depends on the request's method, so the [`middleware`](super::middleware)
 /// replaces this response.
-impl IntoResponse for Rejection {
+impl IntoResponse for RequestError {
     fn into_response(self) -> Response {
         (StatusCode::INTERNAL_SERVER_ERROR, Extension(self)).into_response()
     }
 }
 
-impl From<Forbidden> for Rejection {
+impl From<Forbidden> for RequestError {
     fn from(forbidden: Forbidden) -> Self {
         Self { code: Code::Forbidden, detail: forbidden.to_string().into() }
     }
 }
 
-impl From<IdentError> for Rejection {
+impl From<IdentError> for RequestError {
     fn from(error: IdentError) -> Self {
         Self::malformed(error.to_string())
     }
 }
 
 /// Applies to single commands. In a batch, every invalid command is reported as `malformed`.
-impl From<InvalidCommand> for Rejection {
+impl From<InvalidCommand> for RequestError {
     fn from(error: InvalidCommand) -> Self {
         match error {
             InvalidCommand::Meta(IdentError::TooLong { .. }) => {
