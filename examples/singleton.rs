@@ -35,14 +35,14 @@ struct Resource {
     newest: Option<Token>,
     /// The worker of each write.
     written: Vec<String>,
-    refused: usize,
+    rejected: usize,
 }
 
 impl Resource {
     /// Writes to the resource. Returns false if the fencing token is stale.
     fn write(&mut self, token: Token, worker: &str) -> bool {
         if self.newest.is_some_and(|newest| token < newest) {
-            self.refused += 1;
+            self.rejected += 1;
             return false;
         }
         self.newest = Some(token);
@@ -149,7 +149,7 @@ async fn play(endpoints: &[String]) -> Result<(), Failure> {
     bob.abort();
 
     let resource = resource.lock().unwrap();
-    println!("{} writes accepted, {} rejected", resource.written.len(), resource.refused);
+    println!("{} writes accepted, {} rejected", resource.written.len(), resource.rejected);
     Ok(())
 }
 

@@ -24,7 +24,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | a command, and its result | [`Action`], [`Outcome`], [`Refusal`] |
+//! | a command, and its result | [`Action`], [`Outcome`], [`Rejection`] |
 //! | a query, and its result | [`Query`], [`Answer`], [`Entry`] |
 //! | what a watch reports | [`WatchEvent`], [`Change`] |
 //! | error codes, and their HTTP statuses | [`Code`], [`CODE_TABLE`] |
@@ -59,7 +59,7 @@ pub use crate::model::lease::{
     TokenDigest,
 };
 pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
-pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Refusal};
+pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Rejection};
 pub use crate::model::query::{
     Answer, GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page,
     Query, cut_page,
@@ -96,7 +96,7 @@ pub use crate::wire::message::{GapBody, InboxMessageBody, MessageBody, SentBody}
 pub use crate::wire::read::ReceivedProblem;
 pub use crate::wire::status::{
     CODE_TABLE, Certainty, Code, CodeKind, CodeRow, REDIRECT_STATUS, format_code_table,
-    outcome_status, refusal_code,
+    outcome_status, rejection_code,
 };
 pub use crate::wire::usage::{
     ConnectionUsage, CredentialUsage, PrefixUsage, RegistryUsage, RevokedLeasesBody, UsageBody,
@@ -151,7 +151,7 @@ pub mod path {
 
 /// Parses response bodies.
 pub mod read {
-    pub use crate::wire::read::{answer, outcome, problem, refusal};
+    pub use crate::wire::read::{answer, outcome, problem, rejection};
 }
 
 /// Server-sent events.

@@ -43,8 +43,8 @@ pub(super) fn run(args: BatchArgs) -> anyhow::Result<Exit> {
 fn print_outcomes(actions: &[Action], reply: &Reply<Vec<Outcome>>, format: Format) -> Exit {
     if format == Format::Json {
         print_json(&results(&reply.value, &reply.revision));
-        let refused = reply.value.iter().any(|outcome| matches!(outcome, Outcome::Refused(_)));
-        return if refused { Exit::No } else { Exit::Yes };
+        let rejected = reply.value.iter().any(|outcome| matches!(outcome, Outcome::Rejected(_)));
+        return if rejected { Exit::No } else { Exit::Yes };
     }
     let mode = reply.revision.mode();
     let exits = actions

@@ -247,7 +247,7 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
             node.release.clone().unwrap_or_else(|| "-".to_owned()),
             node.peer.clone(),
             node.http.clone().unwrap_or_default(),
-            node.refused.clone().unwrap_or_default(),
+            node.rejected.clone().unwrap_or_default(),
         ]
     });
     println!(

@@ -6,7 +6,7 @@ use quorate_client::{Call, Error};
 
 use super::Exit;
 use super::connect::{self, Connect};
-use super::output::{Format, print_json, print_list, print_refusal};
+use super::output::{Format, print_json, print_list, print_rejection};
 use super::registry::PartArgs;
 
 #[derive(Args, Debug)]
@@ -81,9 +81,9 @@ fn acknowledge(id: &RecordId, connect: &Connect) -> anyhow::Result<Exit> {
                 );
                 Exit::Yes
             }
-            Err(Error::Refused(refusal)) => {
+            Err(Error::Rejected(rejection)) => {
                 let subject = format!("conflict record {id} (quorate conflicts lists them)");
-                print_refusal(&refusal, &subject, format)
+                print_rejection(&rejection, &subject, format)
             }
             Err(error) => connect::report(&error),
         })

@@ -242,7 +242,7 @@ pub(super) fn explain(error: &Error, without_majority: &str) -> (String, Exit) {
         Error::NotApplied(causes) => ("not applied", causes, Exit::NotDone),
         Error::Unanswered(causes) => ("no response", causes, Exit::NotDone),
         Error::Unknown(causes) => ("unknown, perhaps applied", causes, Exit::Unknown),
-        Error::Refused(_) => return (error.to_string(), Exit::No),
+        Error::Rejected(_) => return (error.to_string(), Exit::No),
         Error::Invalid(_) => return (error.to_string(), Exit::Usage),
         _ => return (error.to_string(), Exit::Unknown),
     };

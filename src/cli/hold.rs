@@ -17,7 +17,7 @@ use quorate_server::{STDERR, STDOUT};
 
 use super::Exit;
 use super::connect::{Connect, UsageError, explain, explain_wait};
-use super::output::{Format, describe, print_refusal};
+use super::output::{Format, describe, print_rejection};
 use super::serve::stop_signal;
 
 /// Returns the client for a long-running command. It reports background actions, such as a
@@ -97,8 +97,8 @@ pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
 pub(super) async fn hold_name(election: Election, format: Format) -> Exit {
     let held = match election.try_now().await {
         Ok(held) => held,
-        Err(Error::Refused(refusal)) => {
-            return print_refusal(&refusal, election.name().as_str(), format);
+        Err(Error::Rejected(rejection)) => {
+            return print_rejection(&rejection, election.name().as_str(), format);
         }
         Err(error) => return report(&error),
     };

@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use quorate_api::{Action, Answer, Condition, Entry, Outcome, Query, Refusal, Reply};
+use quorate_api::{Action, Answer, Condition, Entry, Outcome, Query, Rejection, Reply};
 use quorate_client::{Client, Error};
 
 /// Applies a registration or a join without erasing metadata. All requests share one timeout.
@@ -43,8 +43,8 @@ pub(super) async fn execute(client: &Client, action: &Action) -> Result<Reply<Ou
 
         current = match &reply.value {
             _ if condition_of(&attempt) == condition_of(action) => return Ok(reply),
-            Outcome::Refused(Refusal::NameExists { current }) => Some(current.clone()),
-            Outcome::Refused(Refusal::RevisionStale { current }) => current.clone(),
+            Outcome::Rejected(Rejection::NameExists { current }) => Some(current.clone()),
+            Outcome::Rejected(Rejection::RevisionStale { current }) => current.clone(),
             _ => return Ok(reply),
         };
         if let Some(value) =
@@ -85,7 +85,7 @@ fn outcome_without_write(client: &Client, action: &Action, current: &Entry) -> O
     match action {
         Action::Register { owner, condition: Condition::Free, .. } => {
             if !has_same_lease || owner.as_str() != current.holder_text() {
-                return Some(Outcome::Refused(Refusal::NameTaken { current: current.clone() }));
+                return Some(Outcome::Rejected(Rejection::NameTaken { current: current.clone() }));
             }
         }
         Action::Join { .. } if has_same_lease => {}

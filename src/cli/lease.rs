@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use quorate_api::{
-    Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Refusal, lease,
+    Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Rejection, lease,
 };
 use quorate_client::Call;
 
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::hold::{hold_lease, parse_ttl, reporting_client};
-use super::output::{Format, print_answer, print_json, print_outcome, print_refusal_in};
+use super::output::{Format, print_answer, print_json, print_outcome, print_rejection_in};
 use super::registry::PartArgs;
 use super::tenants::{RevokeAllArgs, revoke_all};
 
@@ -146,7 +146,7 @@ fn query(connect: &Connect, query: &Query) -> anyhow::Result<Exit> {
 fn print_keep_alives(
     mode: Mode,
     leases: &[LeaseId],
-    results: &[Result<KeepAliveReply, Refusal>],
+    results: &[Result<KeepAliveReply, Rejection>],
     format: Format,
 ) -> Exit {
     if format == Format::Json {
@@ -165,12 +165,12 @@ fn print_keep_alives(
 fn print_keep_alive(
     mode: Mode,
     lease: &LeaseId,
-    result: &Result<KeepAliveReply, Refusal>,
+    result: &Result<KeepAliveReply, Rejection>,
     format: Format,
 ) -> Exit {
     let reply = match result {
         Ok(reply) => reply,
-        Err(refusal) => return print_refusal_in(mode, refusal, lease.as_str(), format),
+        Err(rejection) => return print_rejection_in(mode, rejection, lease.as_str(), format),
     };
     if format == Format::Json {
         print_json(&lease::kept_alive(reply));

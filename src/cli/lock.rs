@@ -12,7 +12,7 @@ use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_api::{Entry, Meta, Mode, Name, Owner, Page, Refusal};
+use quorate_api::{Entry, Meta, Mode, Name, Owner, Page, Rejection};
 use quorate_client::{
     BootInstant, Client, Election, Error, HeldEntryLoss, LeaseLoss, Permit, PermitLoss,
     RecipeError, Semaphore, WaitReason,
@@ -258,8 +258,8 @@ async fn semaphore_limit(client: &Client, name: &Name) -> Option<u64> {
 }
 
 fn holder(error: &Error) -> Option<&Entry> {
-    match error.refusal()? {
-        Refusal::NameTaken { current } => Some(current),
+    match error.rejection()? {
+        Rejection::NameTaken { current } => Some(current),
         _ => None,
     }
 }

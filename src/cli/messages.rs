@@ -12,7 +12,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::hold::reporting_client;
-use super::output::{Format, print_json, print_refusal_in};
+use super::output::{Format, print_json, print_rejection_in};
 use super::watch::interruption;
 
 #[derive(Args, Debug)]
@@ -75,8 +75,8 @@ pub(super) fn send(args: SendArgs) -> anyhow::Result<Exit> {
     connect::run(parsed.map(|(message, client)| async move {
         Ok(match client.send(&name, &message).await {
             Ok(receivers) => print_sent(receivers, format),
-            Err(Error::Refused(refusal)) => {
-                print_refusal_in(client.mode(), &refusal, name.as_str(), format)
+            Err(Error::Rejected(rejection)) => {
+                print_rejection_in(client.mode(), &rejection, name.as_str(), format)
             }
             Err(error) => connect::report(&error),
         })

@@ -3,7 +3,7 @@
 use comfy_table::{Table, presets};
 use quorate_api::{
     Action, Answer, EndTime, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query,
-    Refusal, Reply, lease, write,
+    Rejection, Reply, lease, write,
 };
 
 use super::Exit;
@@ -42,8 +42,8 @@ fn print_outcome_json(action: &Action, outcome: &Outcome) -> Exit {
         Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms } => {
             print_json(&lease::created(lease, *ttl_ms, *ttl_ms));
         }
-        Outcome::Refused(refusal) => {
-            return print_refusal(refusal, subject(action, refusal), Format::Json);
+        Outcome::Rejected(rejection) => {
+            return print_rejection(rejection, subject(action, rejection), Format::Json);
         }
     }
     Exit::Yes
@@ -70,10 +70,11 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
         }
         Outcome::Ended(EndTime::Now) => println!("ended"),
         Outcome::Ended(EndTime::Before) => println!("already ended; nothing was done"),
-        Outcome::Refused(refusal) => {
-            let exit = print_refusal_in(mode, refusal, subject(action, refusal), Format::Text);
-            if let (Refusal::NameTaken { current }, Action::Register { name, owner, .. }) =
-                (refusal, action)
+        Outcome::Rejected(rejection) => {
+            let exit =
+                print_rejection_in(mode, rejection, subject(action, rejection), Format::Text);
+            if let (Rejection::NameTaken { current }, Action::Register { name, owner, .. }) =
+                (rejection, action)
                 && matches!(&current.holder, Holder::Owner(_, holder) if holder == owner)
             {
                 eprintln!("the lease differs: unregister {name} first, or add --takeover");
@@ -91,8 +92,8 @@ pub(super) fn print_answer(query: &Query, reply: &Reply<Answer>, format: Format)
         eprintln!("{UNSURE_NOTE}");
     }
     match (&reply.value, format) {
-        (Answer::Refused(refusal), _) => {
-            return print_refusal_in(mode, refusal, query_subject(query), format);
+        (Answer::Rejected(rejection), _) => {
+            return print_rejection_in(mode, rejection, query_subject(query), format);
         }
         (answer, Format::Json) => print_answer_json(query, answer, reply),
         (answer, Format::Text) => {
@@ -111,7 +112,7 @@ fn is_empty_list(answer: &Answer) -> bool {
         Answer::Entries { entries, next } => entries.is_empty() && next.is_none(),
         Answer::Groups { groups, next } => groups.is_empty() && next.is_none(),
         Answer::Leases { leases, next } => leases.is_empty() && next.is_none(),
-        Answer::Entry(_) | Answer::Lease(_) | Answer::Refused(_) => false,
+        Answer::Entry(_) | Answer::Lease(_) | Answer::Rejected(_) => false,
     }
 }
 
@@ -134,7 +135,7 @@ fn print_answer_json(query: &Query, answer: &Answer, reply: &Reply<Answer>) {
         (Answer::Groups { groups, next }, _) => write::groups(groups, next.as_deref(), revision),
         (Answer::Lease(status), _) => lease::status(status, revision),
         (Answer::Leases { leases, next }, _) => lease::list(leases, next.as_deref(), revision),
-        (Answer::Refused(_), _) => return,
+        (Answer::Rejected(_), _) => return,
     });
 }
 
@@ -167,7 +168,7 @@ fn print_answer_text(answer: &Answer) {
             });
             print_list(&["lease", "ttl_ms", "credential"], rows, next.as_deref());
         }
-        Answer::Refused(_) => {}
+        Answer::Rejected(_) => {}
     }
 }
 
@@ -207,9 +208,11 @@ pub(super) fn describe(entry: &Entry) -> String {
 }
 
 /// Returns the name, member or lease that a rejection refers to.
-fn subject<'a>(action: &'a Action, refusal: &Refusal) -> &'a str {
-    if let (Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::LeaseForeign, Some(lease)) =
-        (refusal, action.lease_bound_to())
+fn subject<'a>(action: &'a Action, rejection: &Rejection) -> &'a str {
+    if let (
+        Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::LeaseForeign,
+        Some(lease),
+    ) = (rejection, action.lease_bound_to())
     {
         return lease.as_str();
     }
@@ -232,23 +235,23 @@ fn query_subject(query: &Query) -> &str {
 }
 
 /// Prints a rejection. If an entry or lease was not found, also names the registry.
-pub(super) fn print_refusal_in(
+pub(super) fn print_rejection_in(
     mode: Mode,
-    refusal: &Refusal,
+    rejection: &Rejection,
     subject: &str,
     format: Format,
 ) -> Exit {
-    match refusal {
-        Refusal::NotFound | Refusal::LeaseUnknown => {
-            print_refusal(refusal, &format!("{subject} {}", which_registry(mode)), format)
+    match rejection {
+        Rejection::NotFound | Rejection::LeaseUnknown => {
+            print_rejection(rejection, &format!("{subject} {}", which_registry(mode)), format)
         }
-        _ => print_refusal(refusal, subject, format),
+        _ => print_rejection(rejection, subject, format),
     }
 }
 
 /// Prints a rejection by the registry.
-pub(super) fn print_refusal(refusal: &Refusal, subject: &str, format: Format) -> Exit {
-    let problem = Problem::refused(refusal, None);
+pub(super) fn print_rejection(rejection: &Rejection, subject: &str, format: Format) -> Exit {
+    let problem = Problem::rejected(rejection, None);
     let row = problem.code.row();
     match (format, problem.current) {
         (Format::Json, _) => print_json(&write::problem(&problem)),

@@ -10,7 +10,7 @@ use quorate_api::{
     AcknowledgedBody, Action, Answer, ChangedBody, ClusterStatus, ConflictsBody, CredentialBody,
     CredentialName, DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
     MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query, ReadyBody, Recipient,
-    RecordId, Refusal, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token, TransferBody,
+    RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token, TransferBody,
     UpgradeBody, UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
@@ -150,7 +150,7 @@ impl<'a> Call<'a, (), ()> {
                     batch::read_results(mode, actions, body)
                 })?;
                 Ok(Reply {
-                    value: not_refused(reply.value)?,
+                    value: not_rejected(reply.value)?,
                     revision: reply.revision,
                     provenance: reply.provenance,
                 })
@@ -178,7 +178,7 @@ impl<'a> Call<'a, (), ()> {
                 Ok(serde_json::from_slice::<DeletedPageBody>(body)?)
             })?;
             Ok(Reply {
-                value: not_refused(reply.value)?,
+                value: not_rejected(reply.value)?,
                 revision: reply.revision,
                 provenance: reply.provenance,
             })
@@ -219,7 +219,7 @@ impl<'a> Call<'a, (), ()> {
         id: &'a LeaseId,
         tokens: &'a [Token],
         seen: &'a [RecordId],
-    ) -> Call<'a, Result<KeepAliveReply, Refusal>, CommandError> {
+    ) -> Call<'a, Result<KeepAliveReply, Rejection>, CommandError> {
         let Call { request, read, resend, target, token } =
             Call::keep_alive_reply(mode, id, tokens, seen);
         Call {
@@ -237,7 +237,7 @@ impl<'a> Call<'a, (), ()> {
         id: &'a LeaseId,
         tokens: &'a [Token],
         seen: &'a [RecordId],
-    ) -> Call<'a, Reply<Result<KeepAliveReply, Refusal>>, CommandError> {
+    ) -> Call<'a, Reply<Result<KeepAliveReply, Rejection>>, CommandError> {
         let path = move || format!("/v1/{mode}/leases/{}/keepalive", quote(id.as_str()));
         Call::new(
             Resend::Always,
@@ -255,7 +255,7 @@ impl<'a> Call<'a, (), ()> {
         mode: Mode,
         ids: &'a [LeaseId],
         seen: &'a [RecordId],
-    ) -> Call<'a, Vec<Result<KeepAliveReply, Refusal>>, CommandError> {
+    ) -> Call<'a, Vec<Result<KeepAliveReply, Rejection>>, CommandError> {
         let path = move || format!("/v1/{mode}/leases/keepalive");
         let read = move |body: &[u8]| lease::read_kept_alive_each(mode, ids, body);
         Call::new(
@@ -263,7 +263,7 @@ impl<'a> Call<'a, (), ()> {
             move |options| {
                 Ok(request::post(mode, path(), lease::keep_alive_each(ids, seen), options))
             },
-            move |response| not_refused(response::result(mode, response, read)?.value),
+            move |response| not_rejected(response::result(mode, response, read)?.value),
         )
     }
 
@@ -284,7 +284,7 @@ impl<'a> Call<'a, (), ()> {
         mode: Mode,
         to: &'a Recipient,
         text: &'a RawValue,
-    ) -> Call<'a, Result<u64, Refusal>, CommandError> {
+    ) -> Call<'a, Result<u64, Rejection>, CommandError> {
         let path = move || match to {
             Recipient::Name(name) => format!("/v1/{mode}/names/{}/messages", quote(name.as_str())),
             Recipient::Group(group) => {
@@ -432,10 +432,10 @@ fn change<'a, T: DeserializeOwned + 'a>(
 
 /// Treats the rejection of a whole multi-item request as an unknown outcome, because the registry
 /// only rejects individual items.
-fn not_refused<T>(result: Result<T, Refusal>) -> Result<T, CommandError> {
-    result.map_err(|refusal| {
+fn not_rejected<T>(result: Result<T, Rejection>) -> Result<T, CommandError> {
+    result.map_err(|rejection| {
         CommandError::Unknown(Cause::Garbled(format!(
-            "a rejection that does not match the request: {refusal:?}"
+            "a rejection that does not match the request: {rejection:?}"
         )))
     })
 }

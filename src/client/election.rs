@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, EndTime, Entry, Filter, Holder, Meta, Mode, Name, Owner, Refusal, Token,
+    Action, EndTime, Entry, Filter, Holder, Meta, Mode, Name, Owner, Rejection, Token,
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -117,7 +117,8 @@ impl Election {
         self
     }
 
-    /// Tries to acquire the name without waiting. Fails with [`Refusal::NameTaken`] if it is taken.
+    /// Tries to acquire the name without waiting. Fails with [`Rejection::NameTaken`] if it is
+    /// taken.
     pub async fn try_now(&self) -> Result<HeldEntry, Error> {
         HeldEntry::acquire(self.lease().await?, self.action()?).await
     }
@@ -159,18 +160,18 @@ impl Election {
         while lease.is_held() {
             match lease.bind(self.action()?).await {
                 Ok(bound) => return Ok(Some(bound)),
-                Err(error) => match error.refusal() {
-                    Some(Refusal::NameTaken { .. }) => {
+                Err(error) => match error.rejection() {
+                    Some(Rejection::NameTaken { .. }) => {
                         on_wait(&error);
                         tokio::select! {
                             waited = self.wait_until_free(lease) => waited?,
                             _ = lease.lost() => {}
                         }
                     }
-                    Some(Refusal::LeaseExpired | Refusal::LeaseUnknown) => return Ok(None),
+                    Some(Rejection::LeaseExpired | Rejection::LeaseUnknown) => return Ok(None),
                     // The name changed while it was being handed over from a former lease. Try
                     // again.
-                    Some(Refusal::TokenStale { .. }) => {}
+                    Some(Rejection::TokenStale { .. }) => {}
                     _ => pause_after(&self.client, error, on_wait).await?,
                 },
             }

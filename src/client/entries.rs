@@ -2,8 +2,8 @@
 
 use quorate_api::{
     Action, Answer, Code, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId,
-    Member, Meta, Name, Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, RecordId, Refusal,
-    Reply, Revision, Token,
+    Member, Meta, Name, Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, RecordId,
+    Rejection, Reply, Revision, Token,
 };
 
 use super::call::Call;
@@ -78,7 +78,7 @@ impl Client {
     ) -> Result<bool, Error> {
         match self.query(&Query::Whereis { name: ident(name)?, token: Some(token) }).await?.value {
             Answer::Entry(_) => Ok(true),
-            Answer::Refused(Refusal::NotFound | Refusal::TokenStale { .. }) => Ok(false),
+            Answer::Rejected(Rejection::NotFound | Rejection::TokenStale { .. }) => Ok(false),
             other => Err(unexpected_answer(other)),
         }
     }
@@ -100,7 +100,7 @@ impl Client {
             Error::Unanswered(causes)
                 if matches!(causes.first(), Cause::Rejected { code: Code::NotFound, .. }) =>
             {
-                Error::refused(Refusal::NotFound)
+                Error::rejected(Rejection::NotFound)
             }
             // A server that did not respond may have acknowledged the record.
             Error::Unanswered(causes) => Error::Unknown(causes),
@@ -314,7 +314,7 @@ pub(super) fn ended(reply: Reply<Outcome>) -> Result<EndTime, Error> {
 fn single(reply: Reply<Answer>) -> Result<Option<Entry>, Error> {
     match reply.value {
         Answer::Entry(entry) => Ok(Some(entry)),
-        Answer::Refused(Refusal::NotFound) => Ok(None),
+        Answer::Rejected(Rejection::NotFound) => Ok(None),
         other => Err(unexpected_answer(other)),
     }
 }
@@ -331,7 +331,7 @@ fn entries(reply: Reply<Answer>) -> Result<ListPage<Entry>, Error> {
 /// Returns the error for a rejection, or for a result that does not match the query.
 pub(super) fn unexpected_answer(answer: Answer) -> Error {
     match answer {
-        Answer::Refused(refusal) => Error::refused(refusal),
+        Answer::Rejected(rejection) => Error::rejected(rejection),
         other => Error::Unanswered(garbled(format!("it does not match the query: {other:?}"))),
     }
 }
@@ -340,7 +340,7 @@ pub(super) fn unexpected_answer(answer: Answer) -> Error {
 /// mismatched outcome does not prove that nothing was applied.
 pub(super) fn unexpected_outcome(outcome: Outcome) -> Error {
     match outcome {
-        Outcome::Refused(refusal) => Error::refused(refusal),
+        Outcome::Rejected(rejection) => Error::rejected(rejection),
         other => Error::Unknown(garbled(format!("it does not match the command: {other:?}"))),
     }
 }

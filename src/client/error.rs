@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use quorate_api::{Code, FailureReason, IdentError, Refusal, refusal_code};
+use quorate_api::{Code, FailureReason, IdentError, Rejection, rejection_code};
 
 /// Why a request failed. The variant says whether it may have been applied (protocol C3).
 ///
@@ -16,7 +16,7 @@ use quorate_api::{Code, FailureReason, IdentError, Refusal, refusal_code};
 pub enum Error {
     /// The registry rejected the request because of its current state. An earlier attempt of the
     /// same request may have been applied, and since undone by another client.
-    Refused(Box<Refusal>),
+    Rejected(Box<Rejection>),
     /// The request was not applied, and never will be.
     NotApplied(Causes),
     /// The request may have been applied, or may still be applied until its deadline.
@@ -30,7 +30,9 @@ pub enum Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::Refused(refusal) => write!(f, "rejected: {}", refusal_code(refusal).row().title),
+            Error::Rejected(rejection) => {
+                write!(f, "rejected: {}", rejection_code(rejection).row().title)
+            }
             Error::NotApplied(causes) => write!(f, "not applied: {causes}"),
             Error::Unknown(causes) => write!(f, "unknown, perhaps applied: {causes}"),
             Error::Unanswered(causes) => write!(f, "no response: {causes}"),
@@ -98,9 +100,9 @@ pub struct Causes(Vec<(String, Cause)>);
 
 impl Error {
     /// Returns the registry's rejection, if this error is one.
-    pub fn refusal(&self) -> Option<&Refusal> {
+    pub fn rejection(&self) -> Option<&Rejection> {
         match self {
-            Error::Refused(refusal) => Some(refusal),
+            Error::Rejected(rejection) => Some(rejection),
             Error::NotApplied(_) | Error::Unknown(_) | Error::Unanswered(_) | Error::Invalid(_) => {
                 None
             }
@@ -113,7 +115,7 @@ impl Error {
             Error::NotApplied(causes) | Error::Unknown(causes) | Error::Unanswered(causes) => {
                 Some(causes.first())
             }
-            Error::Refused(_) | Error::Invalid(_) => None,
+            Error::Rejected(_) | Error::Invalid(_) => None,
         }
     }
 
@@ -123,8 +125,8 @@ impl Error {
         self.cause().is_some_and(|cause| !matches!(cause, Cause::Rejected { .. }))
     }
 
-    pub(super) fn refused(refusal: Refusal) -> Self {
-        Error::Refused(Box::new(refusal))
+    pub(super) fn rejected(rejection: Rejection) -> Self {
+        Error::Rejected(Box::new(rejection))
     }
 }
 

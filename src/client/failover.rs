@@ -366,7 +366,7 @@ pub(super) fn is_temporary(cause: &Cause) -> bool {
         | Cause::Server(_) => true,
         Cause::Rejected { code, .. } => match code.row().kind {
             CodeKind::Deferral | CodeKind::Failure => true,
-            CodeKind::Refusal | CodeKind::RequestError => false,
+            CodeKind::Rejection | CodeKind::RequestError => false,
         },
     }
 }

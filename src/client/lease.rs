@@ -41,7 +41,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] if the lease has expired, or belongs to another credential.
+    /// [`Error::Rejected`] if the lease has expired, or belongs to another credential.
     pub async fn resume_membership_lease(
         &self,
         id: &LeaseId,

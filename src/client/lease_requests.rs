@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, EndTime, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome, Page, Query,
-    Refusal, Reply, Token,
+    Rejection, Reply, Token,
 };
 
 use super::call::{Call, Resend};
@@ -65,7 +65,7 @@ impl Client {
         lease: &LeaseId,
         tokens: &[Token],
     ) -> Result<KeepAliveReply, Error> {
-        self.call(Call::keep_alive(self.mode(), lease, tokens, &[])).await?.map_err(Error::refused)
+        self.call(Call::keep_alive(self.mode(), lease, tokens, &[])).await?.map_err(Error::rejected)
     }
 
     /// Revokes a lease, and deletes everything bound to it.
@@ -81,9 +81,9 @@ impl Client {
     ) -> Result<Option<LeaseStatus>, Error> {
         match self.query(&Query::Lease { lease: ident(lease)?, page }).await?.value {
             Answer::Lease(status) => Ok(Some(status)),
-            Answer::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::NotFound) => {
-                Ok(None)
-            }
+            Answer::Rejected(
+                Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::NotFound,
+            ) => Ok(None),
             other => Err(unexpected_answer(other)),
         }
     }

@@ -78,7 +78,7 @@ pub use quorate_api::{
     Action, Answer, Change, ChangeSet, Code, Condition, ConflictRecord, Consistency, EndReason,
     EndTime, Entry, FailureReason, Filter, Group as GroupName, GroupCount, HiddenOwner, Holder,
     IdentError, InboxMessage, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Member, Meta, Mode,
-    Name, Outcome, Owner, Page, Position, Provenance, Query, Recipient, RecordId, Refusal, Reply,
+    Name, Outcome, Owner, Page, Position, Provenance, Query, Recipient, RecordId, Rejection, Reply,
     Revision, Token, UnixMillis,
 };
 

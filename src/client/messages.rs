@@ -65,7 +65,7 @@ impl Client {
         message: &(impl Serialize + ?Sized),
     ) -> Result<u64, Error> {
         let message = to_json(message)?;
-        self.call(Call::message(self.mode(), &to, &message)).await?.map_err(Error::refused)
+        self.call(Call::message(self.mode(), &to, &message)).await?.map_err(Error::rejected)
     }
 
     /// Returns the inbox of an owner of names, or member of groups. Nothing is sent before
@@ -195,7 +195,7 @@ impl Inbox {
             }
             Err(cause) => match &cause {
                 Cause::Rejected { code, .. }
-                    if matches!(code.row().kind, CodeKind::RequestError | CodeKind::Refusal) =>
+                    if matches!(code.row().kind, CodeKind::RequestError | CodeKind::Rejection) =>
                 {
                     Err(Error::Unanswered(self.stream.causes(cause)))
                 }

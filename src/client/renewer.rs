@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_api::{
     Action, Answer, Condition, EndTime, Entry, FailureReason, Holder, KEEP_ALIVE_LEN_MAX,
-    KeepAliveReply, LeaseId, Mode, Page, Query, Refusal, Reply, Token, TokenDigest,
+    KeepAliveReply, LeaseId, Mode, Page, Query, Rejection, Reply, Token, TokenDigest,
 };
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -100,7 +100,7 @@ fn random_id(client: &Client) -> LeaseId {
 
 /// Returns whether a server rejected a request because it does not have the lease.
 pub(super) fn lacks_lease(error: &Error) -> bool {
-    matches!(error.refusal(), Some(Refusal::LeaseUnknown | Refusal::LeaseExpired))
+    matches!(error.rejection(), Some(Rejection::LeaseUnknown | Rejection::LeaseExpired))
 }
 
 /// Returns whether any server has rejected a command because the registry is full.
@@ -209,8 +209,8 @@ impl LeaseRenewer {
             *lease = Some(to.clone());
         }
         let result = client.execute(&action).await.and_then(granted);
-        match result.as_ref().err().and_then(Error::refusal) {
-            Some(Refusal::NameTaken { current })
+        match result.as_ref().err().and_then(Error::rejection) {
+            Some(Rejection::NameTaken { current })
                 if current.lease.as_ref().is_some_and(|lease| self.bindings().is_former(lease)) =>
             {
                 let client = client.with_timeout(
@@ -341,28 +341,29 @@ impl LeaseRenewer {
                 self.change_bindings(|bindings| bindings.apply_keep_alive(&reply));
                 Ok(reply)
             }
-            Err(refusal) => {
-                if self.is_final(&refusal, server, standing).await {
-                    let is_unknown = client.mode() == Mode::Ap && refusal == Refusal::LeaseUnknown;
+            Err(rejection) => {
+                if self.is_final(&rejection, server, standing).await {
+                    let is_unknown =
+                        client.mode() == Mode::Ap && rejection == Rejection::LeaseUnknown;
                     self.validity().lose(if is_unknown {
                         LeaseLoss::Unknown
                     } else {
                         LeaseLoss::Ended
                     });
                 }
-                Err(Error::refused(refusal))
+                Err(Error::rejected(rejection))
             }
         }
     }
 
     /// Returns whether a rejected keep-alive means that the lease is lost. In `ap`, the client may
     /// move to another server instead.
-    async fn is_final(&self, refusal: &Refusal, server: Position, standing: Standing) -> bool {
-        match (self.client.mode(), self.recovery, refusal) {
+    async fn is_final(&self, rejection: &Rejection, server: Position, standing: Standing) -> bool {
+        match (self.client.mode(), self.recovery, rejection) {
             // Another server may have the lease, and an unsure server may receive it before the
             // deadline. But a sure server that lacks the lease would grant its names to the next
             // client.
-            (Mode::Ap, Recovery::Never, Refusal::LeaseUnknown) => {
+            (Mode::Ap, Recovery::Never, Rejection::LeaseUnknown) => {
                 let is_any_sure = AtomicBool::new(standing == Standing::Sure);
                 let reason = |reply: &Reply<Answer>| {
                     is_any_sure
@@ -515,7 +516,7 @@ impl LeaseRenewer {
         loop {
             let Some((token, holder)) = self.bindings().next_stray() else { return Ok(()) };
             match self.end(&holder, token).await {
-                Ok(_) | Err(Error::Refused(_)) => self.bindings().forget_stray(token),
+                Ok(_) | Err(Error::Rejected(_)) => self.bindings().forget_stray(token),
                 Err(error) => return Err(error),
             }
         }
@@ -538,7 +539,7 @@ impl LeaseRenewer {
                 self.change_bindings(|bindings| bindings.bind_again(granted.entry, lease))
             }
             Err(error) => {
-                let Some(Refusal::NameTaken { current }) = error.refusal() else {
+                let Some(Rejection::NameTaken { current }) = error.rejection() else {
                     return Err(error);
                 };
                 // The owner may have registered the name with the next lease meanwhile.

@@ -4,7 +4,7 @@
 use hyper::HeaderMap;
 use quorate_api::{
     Action, Answer, Certainty, Code, DecodeError, FailureReason, Mode, Outcome, Provenance, Query,
-    ReceivedProblem, Refusal, Reply, Revision, header, read,
+    ReceivedProblem, Rejection, Reply, Revision, header, read,
 };
 use serde::de::DeserializeOwned;
 
@@ -19,7 +19,7 @@ pub fn outcome(
 ) -> Result<Reply<Outcome>, CommandError> {
     let Reply { value, revision, provenance } =
         result(mode, response, |body| read::outcome(mode, action, response.status, body))?;
-    Ok(Reply { value: value.unwrap_or_else(Outcome::Refused), revision, provenance })
+    Ok(Reply { value: value.unwrap_or_else(Outcome::Rejected), revision, provenance })
 }
 
 /// Parses the response to a write. `read` parses the body of a successful response.
@@ -27,18 +27,18 @@ pub fn result<T>(
     mode: Mode,
     response: &Response,
     read: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
-) -> Result<Reply<Result<T, Refusal>>, CommandError> {
+) -> Result<Reply<Result<T, Rejection>>, CommandError> {
     let garbled = |why: DecodeError| CommandError::Unknown(unreadable(response, &why));
     if response.status < 300 {
         let value = read(&response.body).map_err(garbled)?;
         return reply(mode, response, Ok(value)).map_err(CommandError::Unknown);
     }
     let problem = read::problem(mode, &response.body).map_err(garbled)?;
-    if let Some(refusal) = read::refusal(mode, &problem).map_err(garbled)? {
+    if let Some(rejection) = read::rejection(mode, &problem).map_err(garbled)? {
         if problem.code.row().status != response.status {
             return Err(garbled(DecodeError::Status(response.status)));
         }
-        return reply(mode, response, Err(refusal)).map_err(CommandError::Unknown);
+        return reply(mode, response, Err(rejection)).map_err(CommandError::Unknown);
     }
     Err(command_error(mode, response, problem))
 }
@@ -51,8 +51,8 @@ pub fn answer(mode: Mode, query: &Query, response: &Response) -> Result<Reply<An
         return reply(mode, response, value);
     }
     let problem = read::problem(mode, &response.body).map_err(garbled)?;
-    match read::refusal(mode, &problem).map_err(garbled)? {
-        Some(refusal) => reply(mode, response, Answer::Refused(refusal)),
+    match read::rejection(mode, &problem).map_err(garbled)? {
+        Some(rejection) => reply(mode, response, Answer::Rejected(rejection)),
         None => Err(cause(mode, problem)),
     }
 }

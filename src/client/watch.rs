@@ -359,7 +359,7 @@ impl Watch {
                     self.resync();
                     return Ok(());
                 }
-                (_, _, CodeKind::RequestError | CodeKind::Refusal) => {
+                (_, _, CodeKind::RequestError | CodeKind::Rejection) => {
                     return Err(WatchError::Rejected(self.stream.causes(cause)));
                 }
                 (_, _, CodeKind::Deferral | CodeKind::Failure) => {}

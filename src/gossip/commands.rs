@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_api::{
     Action, ApToken, Condition, CredentialName, EndTime, Entry, HiddenOwner, Holder, LeaseId, Meta,
-    Name, Outcome, Owner, Refusal, Token, UnixMillis,
+    Name, Outcome, Owner, Rejection, Token, UnixMillis,
 };
 
 use crate::contacts::Liveness;
@@ -23,7 +23,7 @@ use crate::leases::{LeaseHandler, may_act};
 const UNSEEN_MAX: usize = 4_096;
 
 /// Boxed because entries are large and rejections are rare.
-type Refused = Box<Refusal>;
+type Rejected = Box<Rejection>;
 
 /// The facts about a name's current holder that are needed to check a registration.
 struct CurrentHolder {
@@ -45,21 +45,21 @@ impl CommandHandler<'_> {
     /// leases. If `by` is `None`, it may use any lease.
     pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action) -> Executed {
         let leases = self.leases.view();
-        let live = action.lease_bound_to().filter(|lease| leases.refusal(lease).is_none());
+        let live = action.lease_bound_to().filter(|lease| leases.rejection(lease).is_none());
         if live.and_then(|lease| leases.terms(lease)).is_some_and(|terms| !may_act(by, &terms)) {
-            return Refusal::LeaseForeign.into();
+            return Rejection::LeaseForeign.into();
         }
         match action {
             Action::Register { name, owner, meta, lease, condition } => self
                 .register(name, owner, meta, lease.as_ref(), condition)
-                .unwrap_or_else(|refusal| Executed::from(*refusal)),
+                .unwrap_or_else(|rejection| Executed::from(*rejection)),
             Action::Unregister { name, token } => {
                 self.end(GrantKey::Name(name.clone()), token.as_ref())
             }
             Action::Join { group, member, meta, lease } => {
                 let holder = Holder::Member(group.clone(), member.clone());
                 self.join(holder, meta, lease.as_ref())
-                    .unwrap_or_else(|refusal| Executed::from(*refusal))
+                    .unwrap_or_else(|rejection| Executed::from(*rejection))
             }
             Action::Leave { group, member, token } => {
                 self.end(GrantKey::Member(group.clone(), member.clone()), token.as_ref())
@@ -78,12 +78,12 @@ impl CommandHandler<'_> {
         meta: &Meta,
         lease: Option<&LeaseId>,
         condition: &Condition,
-    ) -> Result<Executed, Refused> {
+    ) -> Result<Executed, Rejected> {
         self.check_lease(lease)?;
         let holder = Holder::Owner(name.clone(), owner.clone());
         let current = self.current_holder(&holder, lease, condition);
         if let (Condition::Absent, Some(current)) = (condition, &current) {
-            return Err(Box::new(Refusal::NameExists { current: current.entry.clone() }));
+            return Err(Box::new(Rejection::NameExists { current: current.entry.clone() }));
         }
         if let Some(current) = &current
             && let Some(own_grant) = current.own_grant
@@ -94,10 +94,10 @@ impl CommandHandler<'_> {
             let entry = current.entry.clone();
             match condition {
                 Condition::Token(_) if !current.token_matches && !current.token_superseded => {
-                    return Err(Box::new(Refusal::TokenStale { current: Some(entry) }));
+                    return Err(Box::new(Rejection::TokenStale { current: Some(entry) }));
                 }
                 Condition::Unchanged(revision) if *revision != entry.revision => {
-                    return Err(Box::new(Refusal::RevisionStale { current: Some(entry) }));
+                    return Err(Box::new(Rejection::RevisionStale { current: Some(entry) }));
                 }
                 _ => return Ok(self.keep(&holder, own_grant, meta)),
             }
@@ -106,15 +106,15 @@ impl CommandHandler<'_> {
         match (condition, &current) {
             (Condition::Token(_), Some(current)) if current.token_matches => {}
             (Condition::Token(_), _) => {
-                return Err(Box::new(Refusal::TokenStale { current: entry }));
+                return Err(Box::new(Rejection::TokenStale { current: entry }));
             }
             (Condition::Unchanged(revision), Some(current))
                 if *revision == current.entry.revision => {}
             (Condition::Unchanged(_), _) | (Condition::Present, None) => {
-                return Err(Box::new(Refusal::RevisionStale { current: entry }));
+                return Err(Box::new(Rejection::RevisionStale { current: entry }));
             }
             (Condition::Free | Condition::Absent, Some(current)) => {
-                return Err(Box::new(Refusal::NameTaken { current: current.entry.clone() }));
+                return Err(Box::new(Rejection::NameTaken { current: current.entry.clone() }));
             }
             (Condition::Present, Some(_)) | (Condition::Takeover, _) | (_, None) => {}
         }
@@ -132,7 +132,7 @@ impl CommandHandler<'_> {
         holder: Holder,
         meta: &Meta,
         lease: Option<&LeaseId>,
-    ) -> Result<Executed, Refused> {
+    ) -> Result<Executed, Rejected> {
         self.check_lease(lease)?;
         let siblings = self.shown(&holder).map(|shown| shown.siblings).unwrap_or_default();
         let own_grant = siblings
@@ -155,10 +155,10 @@ impl CommandHandler<'_> {
         stamp.id
     }
 
-    fn check_lease(&self, lease: Option<&LeaseId>) -> Result<(), Refused> {
-        match lease.and_then(|lease| self.leases.view().refusal(lease)) {
+    fn check_lease(&self, lease: Option<&LeaseId>) -> Result<(), Rejected> {
+        match lease.and_then(|lease| self.leases.view().rejection(lease)) {
             None => Ok(()),
-            Some(refusal) => Err(Box::new(refusal)),
+            Some(rejection) => Err(Box::new(rejection)),
         }
     }
 
@@ -256,7 +256,7 @@ impl CommandHandler<'_> {
         let holder = match token {
             None => match self.current(&key) {
                 Some(shown) => shown.best.grant.holder.clone(),
-                None => return Refusal::NotFound.into(),
+                None => return Rejection::NotFound.into(),
             },
             Some(Token::Ap(token)) => match grants.get(OpId::of(token)) {
                 Some(grant) if GrantKey::of(&grant.holder) == key && grant.token() == *token => {
@@ -306,7 +306,7 @@ impl CommandHandler<'_> {
     }
 
     fn token_stale(&self, key: &GrantKey) -> Executed {
-        Refusal::TokenStale { current: self.current(key).map(|shown| shown.entry()) }.into()
+        Rejection::TokenStale { current: self.current(key).map(|shown| shown.entry()) }.into()
     }
 
     fn current(&self, key: &GrantKey) -> Option<ShownEntry<'_>> {

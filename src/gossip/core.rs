@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
     Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAlive, KeepAliveReply,
-    LeaseId, NodeId, PeerState, Provenance, Query, RecordId, Refusal, Revision,
+    LeaseId, NodeId, PeerState, Provenance, Query, RecordId, Rejection, Revision,
 };
 
 use crate::clock::{HybridClock, Now};
@@ -222,7 +222,7 @@ impl Core {
         &mut self,
         keep: &KeepAlive,
         now: Now,
-    ) -> Vec<Result<KeepAliveReply, Refusal>> {
+    ) -> Vec<Result<KeepAliveReply, Rejection>> {
         let replies = self.lease_handler(now).keep_alive(keep);
         flaw!(let replies = self.flaws.damage_replies(replies));
         replies

@@ -1,6 +1,6 @@
 //! The results of a step of the core: the outcome of a command, and effects for the runtime.
 
-use quorate_api::{NodeId, Outcome, Refusal};
+use quorate_api::{NodeId, Outcome, Rejection};
 
 use crate::crdt::version_vector::{OpId, VersionVector};
 use crate::message::{Message, Relay};
@@ -12,9 +12,9 @@ pub struct Executed {
     pub operation: Option<OpId>,
 }
 
-impl From<Refusal> for Executed {
-    fn from(refusal: Refusal) -> Self {
-        Self { outcome: Outcome::Refused(refusal), operation: None }
+impl From<Rejection> for Executed {
+    fn from(rejection: Rejection) -> Self {
+        Self { outcome: Outcome::Rejected(rejection), operation: None }
     }
 }
 

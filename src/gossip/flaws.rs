@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId, Refusal, Token};
+use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId, Rejection, Token};
 
 use crate::conflicts::UndecidedNames;
 use crate::contacts::Liveness;
@@ -192,8 +192,8 @@ impl FlawInjector {
 
     pub fn damage_replies(
         &self,
-        mut replies: Vec<Result<KeepAliveReply, Refusal>>,
-    ) -> Vec<Result<KeepAliveReply, Refusal>> {
+        mut replies: Vec<Result<KeepAliveReply, Rejection>>,
+    ) -> Vec<Result<KeepAliveReply, Rejection>> {
         for reply in replies.iter_mut().flatten() {
             if self.flaws.leases == Some(LeaseFlaw::DoubtsAbsentHome) {
                 reply.unconfirmed.clear();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_api::{
     Answer, CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseId,
-    LeaseInfo, LeaseStatus, Outcome, Page, Refusal, TTL_MS_MAX, Token, cut_page, lease,
+    LeaseInfo, LeaseStatus, Outcome, Page, Rejection, TTL_MS_MAX, Token, cut_page, lease,
 };
 
 use crate::clock::Now;
@@ -112,17 +112,17 @@ impl LeaseView<'_> {
     /// Returns why a lease cannot be read, kept alive or bound to, or `None` if it is live. A
     /// hidden lease is rejected too, because a keep-alive must not revive a lease that has expired
     /// here (protocol A2).
-    pub fn refusal(&self, lease: &LeaseId) -> Option<Refusal> {
+    pub fn rejection(&self, lease: &LeaseId) -> Option<Rejection> {
         match self.replica.map.timers.state(lease) {
             LeaseState::Live => None,
-            LeaseState::Absent if self.has_ended(lease) => Some(Refusal::LeaseExpired),
-            LeaseState::Hidden | LeaseState::Absent => Some(Refusal::LeaseUnknown),
+            LeaseState::Absent if self.has_ended(lease) => Some(Rejection::LeaseExpired),
+            LeaseState::Hidden | LeaseState::Absent => Some(Rejection::LeaseUnknown),
         }
     }
 
     /// Returns whether a request that needs this lease can stop waiting to learn of it.
     pub fn is_decided(&self, lease: &LeaseId) -> bool {
-        self.refusal(lease) != Some(Refusal::LeaseUnknown)
+        self.rejection(lease) != Some(Rejection::LeaseUnknown)
             || self.contacts.peers_in_reach().is_empty()
     }
 
@@ -174,8 +174,8 @@ impl LeaseView<'_> {
 
     /// Returns a live lease with a page of its entries.
     pub fn status(&self, lease: &LeaseId, page: &Page, now: Now) -> Answer {
-        if let Some(refusal) = self.refusal(lease) {
-            return Answer::Refused(refusal);
+        if let Some(rejection) = self.rejection(lease) {
+            return Answer::Rejected(rejection);
         }
         let terms = self.terms(lease).expect("a live lease has a timer");
         let bound = self.replica.map.grants.bound_after(lease, page.after.as_deref());
@@ -226,7 +226,7 @@ impl LeaseHandler<'_> {
     }
 
     /// Keeps leases alive. Each lease succeeds or fails separately.
-    pub fn keep_alive(&mut self, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Refusal>> {
+    pub fn keep_alive(&mut self, keep: &KeepAlive) -> Vec<Result<KeepAliveReply, Rejection>> {
         let ttls = keep
             .leases
             .iter()
@@ -278,7 +278,7 @@ impl LeaseHandler<'_> {
         &mut self,
         lease: &LeaseId,
         by: Option<&CredentialName>,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, Rejection> {
         // After a pause, thousands of expired timers may be queued for removal, so check this one
         // now.
         if let Some((timer, _)) =
@@ -286,10 +286,10 @@ impl LeaseHandler<'_> {
         {
             self.end_timers(vec![timer]);
         }
-        self.view().refusal(lease).map_or(Ok(()), Err)?;
+        self.view().rejection(lease).map_or(Ok(()), Err)?;
         let terms = self.view().terms(lease).expect("a live lease has a timer");
         if !may_act(by, &terms) {
-            return Err(Refusal::LeaseForeign);
+            return Err(Rejection::LeaseForeign);
         }
         match self.view().own_timer(lease) {
             Some((timer, deadline_ms)) => {
@@ -409,7 +409,7 @@ impl LeaseHandler<'_> {
     ) -> Executed {
         if let Some(lease) = lease {
             while self.clear_for_reuse(lease, credential) {}
-            let is_live = self.view().refusal(lease).is_none();
+            let is_live = self.view().rejection(lease).is_none();
             match self.view().terms(lease) {
                 Some(timer)
                     if is_live
@@ -419,12 +419,14 @@ impl LeaseHandler<'_> {
                     let outcome = Outcome::LeaseHeld { lease: lease.clone(), ttl_ms };
                     return Executed { outcome, operation: Some(timer.id) };
                 }
-                Some(_) => return Refusal::LeaseTaken.into(),
+                Some(_) => return Rejection::LeaseTaken.into(),
                 // A generated id names the operation that created the lease, and `has_ended` relies
                 // on that. So a client must not make up an id of this form.
-                None if OpId::parse(lease.as_str()).is_some() => return Refusal::LeaseTaken.into(),
+                None if OpId::parse(lease.as_str()).is_some() => {
+                    return Rejection::LeaseTaken.into();
+                }
                 None if self.replica.map.grants.orphaned().contains_key(lease) => {
-                    return Refusal::LeaseTaken.into();
+                    return Rejection::LeaseTaken.into();
                 }
                 None => {}
             }
@@ -471,11 +473,11 @@ impl LeaseHandler<'_> {
         let Some(terms) = self.view().terms(lease) else {
             return match self.view().has_ended(lease) {
                 true => Executed { outcome: Outcome::Ended(EndTime::Before), operation: None },
-                false => Refusal::LeaseUnknown.into(),
+                false => Rejection::LeaseUnknown.into(),
             };
         };
         if !may_act(by, &terms) {
-            return Refusal::LeaseForeign.into();
+            return Rejection::LeaseForeign.into();
         }
         Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(self.revoke_some(lease)) }
     }

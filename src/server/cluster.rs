@@ -21,7 +21,7 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Returns the reason if a majority of the peers rejects this node, in which case its writes
     /// would not be replicated.
-    fn refused(&self) -> Option<String> {
+    fn rejected(&self) -> Option<String> {
         None
     }
 
@@ -42,7 +42,7 @@ pub trait Cluster: Send + Sync + 'static {
         &self,
         change: MembershipChange,
         call: &CommandOptions,
-    ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>;
+    ) -> Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure>;
 
     /// Returns the usage of a registry, computed from this node's local copy.
     async fn usage(&self, mode: Mode, deadline: Instant) -> Result<RegistryUsage, FailureReason>;
@@ -141,7 +141,7 @@ pub enum MembershipOutcome {
 
 /// Why a change was rejected. Nothing has changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ChangeRefusal {
+pub enum MembershipRejection {
     /// There was never a node with that id.
     Unknown { node: NodeId },
     /// The node was removed.

@@ -126,7 +126,7 @@ impl MessageRouter {
                 let message = RoutedMessage { mode, to: Recipient::Name(name), text, receivers };
                 Some(self.deliver(&message, deadline).await)
             }
-            Answer::Refused(_) => None,
+            Answer::Rejected(_) => None,
             other => return Err(CommandFailure::NotApplied(unexpected(&other))),
         };
         Ok(Reply { value: taken, revision: reply.revision, provenance: reply.provenance })

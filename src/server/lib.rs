@@ -78,7 +78,7 @@ pub mod identity {
 #[doc(hidden)]
 pub mod internals {
     pub use crate::budget::Budget;
-    pub use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
+    pub use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
     pub use crate::feed::Feed;
     pub use crate::registry::{
         CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
     Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, Meta, Mode,
-    Name, Outcome, Position, Query, Refusal, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Name, Outcome, Position, Query, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -55,7 +55,7 @@ pub trait Registry: Send + Sync + 'static {
         &self,
         keep: KeepAlive,
         call: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure>;
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure>;
 
     /// Opens a watch. The deadline applies only to opening it.
     async fn watch(
@@ -212,26 +212,26 @@ impl From<CommandFailure> for FailureReason {
 
 /// Maximum bytes of metadata in the rejections of one batch. A short command can be rejected with a
 /// large existing entry.
-pub const REFUSED_META_LEN_MAX: usize = 1 << 20;
+pub const REJECTED_META_LEN_MAX: usize = 1 << 20;
 
-/// Empties the metadata of a batch's rejections beyond [`REFUSED_META_LEN_MAX`].
+/// Empties the metadata of a batch's rejections beyond [`REJECTED_META_LEN_MAX`].
 ///
 /// Outcomes leave a node in two places, and each has to bound its own buffer: the HTTP response in
 /// either mode, and the Raft leader's response to a follower that has forwarded the batch.
-pub fn limit_refused_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outcome>) {
+pub fn limit_rejected_metas<'a>(outcomes: impl IntoIterator<Item = &'a mut Outcome>) {
     let mut len = 0;
     for outcome in outcomes {
-        let Outcome::Refused(
-            Refusal::NameTaken { current }
-            | Refusal::NameExists { current }
-            | Refusal::TokenStale { current: Some(current) }
-            | Refusal::RevisionStale { current: Some(current) },
+        let Outcome::Rejected(
+            Rejection::NameTaken { current }
+            | Rejection::NameExists { current }
+            | Rejection::TokenStale { current: Some(current) }
+            | Rejection::RevisionStale { current: Some(current) },
         ) = outcome
         else {
             continue;
         };
         len += current.meta.size();
-        if len > REFUSED_META_LEN_MAX {
+        if len > REJECTED_META_LEN_MAX {
             current.meta = Meta::empty();
         }
     }

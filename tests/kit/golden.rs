@@ -16,6 +16,16 @@ use crate::root;
 /// A byte that repeats at least this often is written once, with its count: `07*70000`.
 const RUN_LEN_MIN: usize = 32;
 
+/// The labels of types and variants that were renamed after their golden files were recorded: the
+/// name in the code, and the name in the files.
+const FORMER_NAMES: &[(&str, &str)] = &[
+    ("MembershipRejection", "ChangeRefusal"),
+    ("Rejection", "Refusal"),
+    ("HelloReply::Rejected", "HelloReply::Refused"),
+    ("Outcome::Rejected", "Outcome::Refused"),
+    ("RaftResponse::Rejected", "RaftResponse::Refused"),
+];
+
 /// Compares the golden bytes of one format with this build's encoding of the same cases.
 pub struct Golden {
     path: PathBuf,
@@ -46,7 +56,7 @@ impl Golden {
 
     /// Records this build's encoding of a case. Returns the golden bytes, for the caller to decode.
     pub fn bytes(&mut self, label: &str, written: &[u8]) -> Vec<u8> {
-        let prefix = format!("{label}: ");
+        let prefix = format!("{}: ", recorded_label(label));
         assert!(
             !self.lines.lines().any(|line| line.starts_with(&prefix)),
             "two cases are called {label}"
@@ -124,6 +134,18 @@ impl Golden {
             self.path.display(),
             self.constant
         )
+    }
+}
+
+/// Returns a label such as `Type::Variant` as the golden files spell it.
+fn recorded_label(label: &str) -> String {
+    let former = |name| FORMER_NAMES.iter().find(|(now, _)| *now == name).map(|(_, then)| *then);
+    if let Some(label) = former(label) {
+        return label.to_owned();
+    }
+    match label.split_once("::") {
+        Some((kind, variant)) => format!("{}::{variant}", former(kind).unwrap_or(kind)),
+        None => label.to_owned(),
     }
 }
 

@@ -149,7 +149,7 @@ fn an_operation_that_timed_out_is_not_rejected_and_a_read_is_never_unknown() {
         log.set_error(error);
     }
     let small = cp(log).availability.of(Period::SmallSide).calls;
-    assert_eq!((small.answered, small.refused, small.no_answer, small.unknown), (0, 2, 2, 1));
+    assert_eq!((small.answered, small.rejected, small.no_answer, small.unknown), (0, 2, 2, 1));
 }
 
 #[test]

@@ -486,7 +486,7 @@ impl Table {
 
     fn create_lease(&mut self, id: &str, ttl: Duration, now: Instant) -> CreateLeaseResult {
         if self.leases.contains_key(id) {
-            return CreateLeaseResult::Refused;
+            return CreateLeaseResult::Rejected;
         }
         self.leases.insert(id.to_owned(), Lease { ttl, expires_at: Some(now + ttl) });
         CreateLeaseResult::Made

@@ -363,7 +363,7 @@ async fn respond(mut link: Link, purpose: Purpose, heard: Payloads, mut rng: Std
                 RaftResponse::Vote(VoteResponse::new(vote, None, rng.random_bool(0.5)))
             }
             Ok(RaftRequest::Other(_) | RaftRequest::Piece(_)) => {
-                RaftResponse::Refused("no".to_owned())
+                RaftResponse::Rejected("no".to_owned())
             }
             Err(_) => continue,
         };

@@ -134,8 +134,8 @@ fn each_event_changes_its_metric() {
         until(&nodes, 0, "quorate_http_streams", &[kind], |open| open == 1.0);
     }
     assert_eq!(http(port(0), "GET", "/v1/cp/watch", "").unwrap().status, 429);
-    until(&nodes, 0, "quorate_http_requests_total", &["code=\"overloaded\""], |refused| {
-        refused == 1.0
+    until(&nodes, 0, "quorate_http_requests_total", &["code=\"overloaded\""], |rejected| {
+        rejected == 1.0
     });
     drop(streams);
 

@@ -209,7 +209,7 @@ fn t9_neither_a_crash_loop_nor_a_second_process_gets_an_honest_node_rejected() {
     twin.restart(1);
     assert!(!twin.wait_ended(1).success());
     assert!(twin.log(1).contains("node 2 is still running at"), "{}", twin.log(1));
-    until("the refusal is over", || {
+    until("the rejection is over", || {
         [0, 2].iter().all(|at| status(&nodes, *at)["nodes"][1]["refused"].is_null())
     });
     // Node 3 repeats its handshake, and then needs node 2 for a quorum.

@@ -108,7 +108,7 @@ async fn deploy(caller: &Caller, mode: Mode, version: &str) -> anyhow::Result<()
 
     for (step, action) in actions.iter().enumerate() {
         let outcome = execute(caller, mode, action).await;
-        let is_done = !matches!(outcome, None | Some(Outcome::Refused(_)));
+        let is_done = !matches!(outcome, None | Some(Outcome::Rejected(_)));
         ensure!(
             is_done,
             "a full registry stops a deploy: step {step} in {mode} has the outcome {outcome:?}"

@@ -288,7 +288,7 @@ impl Running for SimulatedSystem {
             "it serves cp from a disk that was rolled back"
         );
         node.machine.kill();
-        Ok(CorruptionOutcome::Refused("its peers have rejected its disk".to_owned()))
+        Ok(CorruptionOutcome::Rejected("its peers have rejected its disk".to_owned()))
     }
 
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use quorate_api::{
-    Answer, ChangedBody, Consistency, Mode, Name, NameSelection, Query, Refusal, Revision,
+    Answer, ChangedBody, Consistency, Mode, Name, NameSelection, Query, Rejection, Revision,
 };
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -310,7 +310,7 @@ pub(super) async fn read_key(
             }
             Ok((Some(key), reply.revision))
         }
-        Answer::Refused(Refusal::NotFound) => Ok((None, reply.revision)),
+        Answer::Rejected(Rejection::NotFound) => Ok((None, reply.revision)),
         other => Err(ApiError::unexpected(&other)),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use quorate_api::{Action, Answer, Mode, Outcome, Page, Query, Refusal, TTL_MS_MAX};
+use quorate_api::{Action, Answer, Mode, Outcome, Page, Query, Rejection, TTL_MS_MAX};
 use quorate_client::Call;
 use serde_json::{Map, Value, json};
 
@@ -67,8 +67,8 @@ pub(super) async fn renew(
     let keep_alive = Call::keep_alive(api.client.mode(), &lease, &[], &[]);
     match registry.call(keep_alive).await? {
         Ok(_) => Ok(request.json(&[describe(&api, &session)])),
-        Err(Refusal::LeaseUnknown | Refusal::LeaseExpired) => Err(not_found()),
-        Err(Refusal::LeaseForeign) => Err(foreign_session()),
+        Err(Rejection::LeaseUnknown | Rejection::LeaseExpired) => Err(not_found()),
+        Err(Rejection::LeaseForeign) => Err(foreign_session()),
         Err(other) => Err(ApiError::unexpected(&other)),
     }
 }
@@ -81,10 +81,11 @@ pub(super) async fn destroy(
     request.allow(&[])?;
     let action = Action::RevokeLease { lease: parse_id(&id)?.lease(), by: None };
     match api.registry(&request.token).execute(&action).await? {
-        Outcome::Ended(_) | Outcome::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired) => {
+        Outcome::Ended(_)
+        | Outcome::Rejected(Rejection::LeaseUnknown | Rejection::LeaseExpired) => {
             Ok(request.json(&true))
         }
-        Outcome::Refused(Refusal::LeaseForeign) => Err(foreign_session()),
+        Outcome::Rejected(Rejection::LeaseForeign) => Err(foreign_session()),
         other => Err(ApiError::unexpected(&other)),
     }
 }
@@ -138,10 +139,10 @@ async fn state(registry: &Registry<'_>, session: &SessionId) -> Result<SessionSt
             let has_lapsed = lapse_time(registry, session).is_some_and(|delay| left < delay);
             Ok(if has_lapsed { SessionState::Ended } else { SessionState::Alive })
         }
-        Answer::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired | Refusal::NotFound) => {
-            Ok(SessionState::Ended)
-        }
-        Answer::Refused(Refusal::LeaseForeign) => Ok(SessionState::Foreign),
+        Answer::Rejected(
+            Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::NotFound,
+        ) => Ok(SessionState::Ended),
+        Answer::Rejected(Rejection::LeaseForeign) => Ok(SessionState::Foreign),
         other => Err(ApiError::unexpected(&other)),
     }
 }

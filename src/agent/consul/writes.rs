@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use quorate_api::{Action, Condition, EndTime, Name, Outcome, Refusal};
+use quorate_api::{Action, Condition, EndTime, Name, Outcome, Rejection};
 use quorate_client::Call;
 use tokio::time::{Instant, sleep};
 
@@ -200,15 +200,15 @@ impl KeyWrite {
                     _,
                 ) => return Ok(true),
                 (
-                    Outcome::Refused(Refusal::LeaseUnknown | Refusal::LeaseExpired),
+                    Outcome::Rejected(Rejection::LeaseUnknown | Rejection::LeaseExpired),
                     Self::Acquire { session, .. },
                 ) => {
                     return Err(invalid_session(session));
                 }
-                (Outcome::Refused(Refusal::LeaseForeign), _) => {
+                (Outcome::Rejected(Rejection::LeaseForeign), _) => {
                     return Err(sessions::foreign_session());
                 }
-                (Outcome::Refused(_) | Outcome::Ended(EndTime::Before), _) => {}
+                (Outcome::Rejected(_) | Outcome::Ended(EndTime::Before), _) => {}
                 (other @ (Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. }), _) => {
                     return Err(ApiError::unexpected(&other));
                 }

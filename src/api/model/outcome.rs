@@ -29,7 +29,7 @@ pub enum Outcome {
         lease: LeaseId,
         ttl_ms: u64,
     },
-    Refused(Refusal),
+    Rejected(Rejection),
 }
 
 /// `ap` only: a grant from the other side of a partition that the new grant hides. One of the two
@@ -52,7 +52,7 @@ pub enum EndTime {
 
 /// The reason why the registry rejected a command. A rejected command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum Rejection {
     /// The name is held by another owner, or by the same owner with another lease.
     NameTaken { current: Entry },
     /// There is no such entry.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::entry::Entry;
 use super::ident::{CredentialName, Group, LeaseId, Member, Name, NodeId, Token};
 use super::lease::{LeaseInfo, LeaseStatus};
-use super::outcome::Refusal;
+use super::outcome::Rejection;
 
 /// Maximum number of items on a page.
 pub const PAGE_LIMIT_MAX: usize = 1_000;
@@ -133,7 +133,7 @@ pub enum Answer {
         next: Option<String>,
     },
     /// There is no such entry, or the fencing token is not current.
-    Refused(Refusal),
+    Rejected(Rejection),
 }
 
 impl Answer {

@@ -50,7 +50,7 @@ pub struct BatchResultsBody<'a> {
 pub enum BatchResultBody<'a> {
     Granted(GrantedBody<'a>),
     Ended(EndedResultBody),
-    Refused(ProblemBody<'a>),
+    Rejected(ProblemBody<'a>),
 }
 
 impl<'de: 'a, 'a> Deserialize<'de> for BatchResultBody<'a> {
@@ -65,7 +65,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for BatchResultBody<'a> {
         let read = || match serde_json::from_str(body)? {
             Kind { entry: Some(_), .. } => serde_json::from_str(body).map(Self::Granted),
             Kind { ended: Some(_), .. } => serde_json::from_str(body).map(Self::Ended),
-            Kind { .. } => serde_json::from_str(body).map(Self::Refused),
+            Kind { .. } => serde_json::from_str(body).map(Self::Rejected),
         };
         read().map_err(D::Error::custom)
     }
@@ -135,8 +135,8 @@ impl<'a> BatchResultBody<'a> {
             }),
             Outcome::Held { entry } => Self::Granted(GrantedBody { status, entry: entry.into() }),
             Outcome::Ended(ended) => Self::Ended(EndedResultBody { status, ended: *ended }),
-            Outcome::Refused(refusal) => Self::Refused(
-                (&Problem::refused(refusal, Some(Certainty::NotApplied)).of_mode(mode)).into(),
+            Outcome::Rejected(rejection) => Self::Rejected(
+                (&Problem::rejected(rejection, Some(Certainty::NotApplied)).of_mode(mode)).into(),
             ),
             Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
                 unreachable!("a batch cannot contain lease commands")
@@ -164,10 +164,10 @@ pub fn read_results(
             BatchResultBody::Ended(EndedResultBody { status: 200, ended }) if !is_grant => {
                 Ok(Outcome::Ended(ended))
             }
-            BatchResultBody::Refused(body) => {
+            BatchResultBody::Rejected(body) => {
                 let status = body.status;
-                let refusal = read::refusal(mode, &read::received(mode, body)?)?;
-                refusal.map(Outcome::Refused).ok_or(DecodeError::Status(status))
+                let rejection = read::rejection(mode, &read::received(mode, body)?)?;
+                rejection.map(Outcome::Rejected).ok_or(DecodeError::Status(status))
             }
             BatchResultBody::Granted(GrantedBody { status, .. })
             | BatchResultBody::Ended(EndedResultBody { status, .. }) => {

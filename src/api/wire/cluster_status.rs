@@ -190,7 +190,8 @@ pub struct NodeStatus {
     pub disk_stalled_ms: Option<u64>,
     /// The reason why the last handshake with the server was rejected, if it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub refused: Option<String>,
+    #[serde(rename = "refused")]
+    pub rejected: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -222,7 +223,7 @@ impl NodeStatus {
     /// rejected, and its disk does not hang.
     pub fn is_healthy(&self) -> bool {
         let responds = !matches!(self.state, PeerState::Down | PeerState::Unknown);
-        responds && self.refused.is_none() && self.disk_stalled_ms.is_none()
+        responds && self.rejected.is_none() && self.disk_stalled_ms.is_none()
     }
 }
 

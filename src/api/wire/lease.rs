@@ -8,11 +8,11 @@ use super::body::{EntryBody, entries};
 use super::cluster::ConflictBody;
 use super::error::DecodeError;
 use super::json::{NumberText, bytes};
-use super::status::{Code, code_refusal};
+use super::status::{Code, code_rejection};
 use super::write::Problem;
 use crate::model::ident::{LeaseId, Mode, RecordId, Revision, Token};
 use crate::model::lease::{KeepAliveReply, LeaseInfo, LeaseStatus};
-use crate::model::outcome::Refusal;
+use crate::model::outcome::Rejection;
 
 /// The request to create a lease.
 #[derive(Debug, Serialize, Deserialize)]
@@ -246,7 +246,7 @@ pub fn kept_alive(kept: &KeepAliveReply) -> Vec<u8> {
 pub fn kept_alive_each(
     mode: Mode,
     leases: &[LeaseId],
-    results: &[Result<KeepAliveReply, Refusal>],
+    results: &[Result<KeepAliveReply, Rejection>],
 ) -> Vec<u8> {
     let results = leases
         .iter()
@@ -256,7 +256,7 @@ pub fn kept_alive_each(
 }
 
 impl KeepAliveResultBody {
-    fn of(mode: Mode, lease: &LeaseId, result: &Result<KeepAliveReply, Refusal>) -> Self {
+    fn of(mode: Mode, lease: &LeaseId, result: &Result<KeepAliveReply, Rejection>) -> Self {
         let lease = lease.to_string();
         match result {
             Ok(kept) => Self {
@@ -267,8 +267,8 @@ impl KeepAliveResultBody {
                 lost: kept.lost.iter().map(ConflictBody::of).collect(),
                 ..Self::default()
             },
-            Err(refusal) => {
-                let problem = Problem::refused(refusal, None).of_mode(mode);
+            Err(rejection) => {
+                let problem = Problem::rejected(rejection, None).of_mode(mode);
                 let row = problem.code.row();
                 Self {
                     lease,
@@ -282,7 +282,7 @@ impl KeepAliveResultBody {
         }
     }
 
-    fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Refusal>, DecodeError> {
+    fn read(self, mode: Mode) -> Result<Result<KeepAliveReply, Rejection>, DecodeError> {
         match (self.status, self.expires_in_ms.zip(self.digest), self.code) {
             (200, Some((expires_in_ms, digest)), _) => {
                 KeptAliveBody { expires_in_ms, digest, lost: self.lost, ..KeptAliveBody::default() }
@@ -291,7 +291,7 @@ impl KeepAliveResultBody {
             }
             (status, _, Some(code)) => {
                 let code = Code::parse(&code).ok_or(DecodeError::Code(code))?;
-                code_refusal(code, None)?.map(Err).ok_or(DecodeError::Status(status))
+                code_rejection(code, None)?.map(Err).ok_or(DecodeError::Status(status))
             }
             (status, _, None) => Err(DecodeError::Status(status)),
         }
@@ -327,7 +327,7 @@ pub fn read_kept_alive_each(
     mode: Mode,
     leases: &[LeaseId],
     body: &[u8],
-) -> Result<Vec<Result<KeepAliveReply, Refusal>>, DecodeError> {
+) -> Result<Vec<Result<KeepAliveReply, Rejection>>, DecodeError> {
     let KeptAliveEachBody { results } = serde_json::from_slice(body)?;
     if results.len() != leases.len()
         || results.iter().zip(leases).any(|(of, lease)| of.lease != lease.as_str())

@@ -5,10 +5,10 @@ use super::body::{
 };
 use super::error::DecodeError;
 use super::lease::{self, LeaseBody};
-use super::status::{Certainty, Code, code_refusal};
+use super::status::{Certainty, Code, code_rejection};
 use crate::model::command::Action;
 use crate::model::ident::{Mode, NodeId, Revision};
-use crate::model::outcome::{Outcome, Refusal};
+use crate::model::outcome::{Outcome, Rejection};
 use crate::model::query::{Answer, GroupCount, Query};
 
 /// A problem body as a client has parsed it.
@@ -43,8 +43,11 @@ pub(super) fn received(
 
 /// Converts a problem to the registry's reason for rejecting the request, if it is such a
 /// rejection.
-pub fn refusal(mode: Mode, problem: &ReceivedProblem) -> Result<Option<Refusal>, DecodeError> {
-    code_refusal(problem.code, problem.current.as_ref().map(|entry| entry.entry(mode)).transpose()?)
+pub fn rejection(mode: Mode, problem: &ReceivedProblem) -> Result<Option<Rejection>, DecodeError> {
+    code_rejection(
+        problem.code,
+        problem.current.as_ref().map(|entry| entry.entry(mode)).transpose()?,
+    )
 }
 
 /// Parses the outcome of a command from a response with a status below 300.

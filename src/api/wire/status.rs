@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use super::error::DecodeError;
 use crate::model::entry::Entry;
-use crate::model::outcome::{Outcome, Refusal};
+use crate::model::outcome::{Outcome, Rejection};
 
 /// The `code` of a problem body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,7 +83,7 @@ impl Certainty {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CodeKind {
     /// The registry rejected the request. A retry gets the same response until an entry changes.
-    Refusal,
+    Rejection,
     /// The request was rejected before it reached the registry, and will never be accepted.
     RequestError,
     /// The request was rejected temporarily, and can be retried.
@@ -126,12 +126,12 @@ pub static CODE_TABLE: &[CodeRow] = {
     use Code::*;
     use CodeKind::*;
     &[
-        row(NameTaken, "name_taken", Refusal, 409, None, "The name is taken."),
-        row(NotFound, "not_found", Refusal, 404, None, "Not found."),
+        row(NameTaken, "name_taken", Rejection, 409, None, "The name is taken."),
+        row(NotFound, "not_found", Rejection, 404, None, "Not found."),
         row(
             TokenStale,
             "token_stale",
-            Refusal,
+            Rejection,
             412,
             None,
             "The fencing token does not match the current grant.",
@@ -139,17 +139,17 @@ pub static CODE_TABLE: &[CodeRow] = {
         row(
             RevisionStale,
             "revision_stale",
-            Refusal,
+            Rejection,
             412,
             None,
             "The entry has changed since that revision.",
         ),
-        row(NameExists, "name_exists", Refusal, 412, None, "The name is already registered."),
-        row(LeaseUnknown, "lease_unknown", Refusal, 404, None, "There is no lease with that id."),
+        row(NameExists, "name_exists", Rejection, 412, None, "The name is already registered."),
+        row(LeaseUnknown, "lease_unknown", Rejection, 404, None, "There is no lease with that id."),
         row(
             LeaseExpired,
             "lease_expired",
-            Refusal,
+            Rejection,
             410,
             None,
             "The lease has expired or was revoked.",
@@ -157,7 +157,7 @@ pub static CODE_TABLE: &[CodeRow] = {
         row(
             LeaseTaken,
             "lease_taken",
-            Refusal,
+            Rejection,
             409,
             None,
             "That lease id is in use with another TTL or credential, or across a partition. Choose \
@@ -166,7 +166,7 @@ pub static CODE_TABLE: &[CodeRow] = {
         row(
             LeaseForeign,
             "lease_foreign",
-            Refusal,
+            Rejection,
             403,
             None,
             "The lease belongs to another credential.",
@@ -174,7 +174,7 @@ pub static CODE_TABLE: &[CodeRow] = {
         row(
             NodeUnknown,
             "node_unknown",
-            Refusal,
+            Rejection,
             404,
             None,
             "The cluster has no node with that id.",
@@ -182,7 +182,7 @@ pub static CODE_TABLE: &[CodeRow] = {
         row(
             NodeRemoved,
             "node_removed",
-            Refusal,
+            Rejection,
             410,
             None,
             "That node was removed. Its id cannot be used again.",
@@ -190,7 +190,7 @@ pub static CODE_TABLE: &[CodeRow] = {
         row(
             NodeUnfit,
             "node_unfit",
-            Refusal,
+            Rejection,
             409,
             None,
             "A node does not meet the requirements for this change.",
@@ -415,7 +415,7 @@ impl Code {
     /// Returns whether the same request is safe to retry and may succeed.
     pub fn retryable(self, certainty: Certainty, is_idempotent: bool) -> bool {
         match (self.row().kind, certainty) {
-            (CodeKind::Refusal | CodeKind::RequestError, _) => false,
+            (CodeKind::Rejection | CodeKind::RequestError, _) => false,
             (CodeKind::Deferral, _) | (CodeKind::Failure, Certainty::NotApplied) => true,
             (CodeKind::Failure, Certainty::Unknown) => is_idempotent,
         }
@@ -426,35 +426,35 @@ impl Code {
 pub const REDIRECT_STATUS: u16 = 307;
 
 /// Returns the error code for a rejection by the registry.
-pub fn refusal_code(refusal: &Refusal) -> Code {
-    match refusal {
-        Refusal::NameTaken { .. } => Code::NameTaken,
-        Refusal::NotFound => Code::NotFound,
-        Refusal::TokenStale { .. } => Code::TokenStale,
-        Refusal::RevisionStale { .. } => Code::RevisionStale,
-        Refusal::NameExists { .. } => Code::NameExists,
-        Refusal::LeaseUnknown => Code::LeaseUnknown,
-        Refusal::LeaseExpired => Code::LeaseExpired,
-        Refusal::LeaseTaken => Code::LeaseTaken,
-        Refusal::LeaseForeign => Code::LeaseForeign,
+pub fn rejection_code(rejection: &Rejection) -> Code {
+    match rejection {
+        Rejection::NameTaken { .. } => Code::NameTaken,
+        Rejection::NotFound => Code::NotFound,
+        Rejection::TokenStale { .. } => Code::TokenStale,
+        Rejection::RevisionStale { .. } => Code::RevisionStale,
+        Rejection::NameExists { .. } => Code::NameExists,
+        Rejection::LeaseUnknown => Code::LeaseUnknown,
+        Rejection::LeaseExpired => Code::LeaseExpired,
+        Rejection::LeaseTaken => Code::LeaseTaken,
+        Rejection::LeaseForeign => Code::LeaseForeign,
     }
 }
 
 /// Converts an error code to the registry's reason for a rejection, if it denotes one.
-pub(super) fn code_refusal(
+pub(super) fn code_rejection(
     code: Code,
     current: Option<Entry>,
-) -> Result<Option<Refusal>, DecodeError> {
+) -> Result<Option<Rejection>, DecodeError> {
     Ok(Some(match code {
-        Code::NameTaken => Refusal::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
-        Code::NotFound => Refusal::NotFound,
-        Code::TokenStale => Refusal::TokenStale { current },
-        Code::RevisionStale => Refusal::RevisionStale { current },
-        Code::NameExists => Refusal::NameExists { current: current.ok_or(DecodeError::NoEntry)? },
-        Code::LeaseUnknown => Refusal::LeaseUnknown,
-        Code::LeaseExpired => Refusal::LeaseExpired,
-        Code::LeaseTaken => Refusal::LeaseTaken,
-        Code::LeaseForeign => Refusal::LeaseForeign,
+        Code::NameTaken => Rejection::NameTaken { current: current.ok_or(DecodeError::NoEntry)? },
+        Code::NotFound => Rejection::NotFound,
+        Code::TokenStale => Rejection::TokenStale { current },
+        Code::RevisionStale => Rejection::RevisionStale { current },
+        Code::NameExists => Rejection::NameExists { current: current.ok_or(DecodeError::NoEntry)? },
+        Code::LeaseUnknown => Rejection::LeaseUnknown,
+        Code::LeaseExpired => Rejection::LeaseExpired,
+        Code::LeaseTaken => Rejection::LeaseTaken,
+        Code::LeaseForeign => Rejection::LeaseForeign,
         Code::Malformed
         | Code::NodeUnknown
         | Code::NodeRemoved
@@ -492,7 +492,7 @@ pub fn outcome_status(outcome: &Outcome) -> u16 {
     match outcome {
         Outcome::Granted { .. } | Outcome::LeaseCreated { .. } => 201,
         Outcome::Held { .. } | Outcome::LeaseHeld { .. } | Outcome::Ended(_) => 200,
-        Outcome::Refused(refusal) => refusal_code(refusal).row().status,
+        Outcome::Rejected(rejection) => rejection_code(rejection).row().status,
     }
 }
 
@@ -506,7 +506,7 @@ pub fn format_code_table() -> String {
             None => "-".to_owned(),
         };
         let again = match row.kind {
-            CodeKind::Refusal | CodeKind::RequestError => "same result",
+            CodeKind::Rejection | CodeKind::RequestError => "same result",
             CodeKind::Deferral => "safe",
             CodeKind::Failure => "safe / if safe",
         };

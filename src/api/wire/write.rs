@@ -5,10 +5,10 @@ use super::body::{
 };
 use super::command::{JoinBody, RegisterBody};
 use super::json::{bytes, raw};
-use super::status::{Certainty, Code, refusal_code};
+use super::status::{Certainty, Code, rejection_code};
 use crate::model::entry::Entry;
 use crate::model::ident::{Group, LeaseId, Meta, Mode, NodeId, Owner, Revision};
-use crate::model::outcome::{EndTime, HiddenOwner, Refusal};
+use crate::model::outcome::{EndTime, HiddenOwner, Rejection};
 use crate::model::query::GroupCount;
 
 /// Writes an entry as the response to a registration, join or lookup.
@@ -102,18 +102,18 @@ impl<'a> Problem<'a> {
     }
 
     /// Returns the problem that describes a rejection by the registry.
-    pub fn refused(refusal: &'a Refusal, outcome: Option<Certainty>) -> Self {
-        let code = refusal_code(refusal);
-        let current = match refusal {
-            Refusal::NameTaken { current } | Refusal::NameExists { current } => Some(current),
-            Refusal::TokenStale { current } | Refusal::RevisionStale { current } => {
+    pub fn rejected(rejection: &'a Rejection, outcome: Option<Certainty>) -> Self {
+        let code = rejection_code(rejection);
+        let current = match rejection {
+            Rejection::NameTaken { current } | Rejection::NameExists { current } => Some(current),
+            Rejection::TokenStale { current } | Rejection::RevisionStale { current } => {
                 current.as_ref()
             }
-            Refusal::NotFound
-            | Refusal::LeaseUnknown
-            | Refusal::LeaseExpired
-            | Refusal::LeaseTaken
-            | Refusal::LeaseForeign => None,
+            Rejection::NotFound
+            | Rejection::LeaseUnknown
+            | Rejection::LeaseExpired
+            | Rejection::LeaseTaken
+            | Rejection::LeaseForeign => None,
         };
         Self {
             current,

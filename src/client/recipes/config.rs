@@ -81,7 +81,7 @@ impl<T: DeserializeOwned> SharedConfig<T> {
                 Ok(_) => return Ok(value),
                 // The client never resends a conditional write whose outcome is unknown, so the
                 // conflict cannot be with this update's own write.
-                Err(Error::Refused(_)) => {
+                Err(Error::Rejected(_)) => {
                     sleep(Duration::from_millis(random(client) % backoff_ms)).await
                 }
                 Err(error) => return Err(error.into()),

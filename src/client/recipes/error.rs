@@ -1,6 +1,6 @@
 //! The errors of the recipes.
 
-use crate::{Client, Error, IdentError, Mode, Name, Refusal};
+use crate::{Client, Error, IdentError, Mode, Name, Rejection};
 
 /// Why a semaphore, a pool of shards or a shared configuration has failed.
 #[derive(Debug, thiserror::Error)]
@@ -52,5 +52,5 @@ pub(super) fn require_cp(client: &Client, what: &'static str) -> Result<(), Reci
 /// Returns whether another attempt, with a new lease, may succeed.
 pub(super) fn may_retry(error: &Error) -> bool {
     error.is_transient()
-        || matches!(error.refusal(), Some(Refusal::LeaseExpired | Refusal::LeaseUnknown))
+        || matches!(error.rejection(), Some(Rejection::LeaseExpired | Rejection::LeaseUnknown))
 }

@@ -20,7 +20,7 @@ use super::random;
 use super::rank::SharedSetting;
 use crate::{
     Client, Election, Entry, Error, Filter, Group, HeldEntry, HeldMembership, Holder, IntoIdent,
-    Name, Owner, Refusal, Token,
+    Name, Owner, Rejection, Token,
 };
 
 /// The delay after a failed request, and before a handler that has returned is started again.
@@ -239,7 +239,9 @@ impl Shards {
                 }
                 RETRY_PAUSE
             }
-            Err(error) if matches!(error.refusal(), Some(Refusal::NameTaken { .. })) => RACE_PAUSE,
+            Err(error) if matches!(error.rejection(), Some(Rejection::NameTaken { .. })) => {
+                RACE_PAUSE
+            }
             Err(error) if may_retry(&error) => {
                 tracing::warn!(
                     shard = %election.name(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::{Answer, Entry, Group, GroupCount, Query, Refusal, Token, cut_page};
+use quorate_api::{Answer, Entry, Group, GroupCount, Query, Rejection, Token, cut_page};
 
 use super::entries::ShownEntry;
 use super::grants::GrantTable;
@@ -38,7 +38,7 @@ pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> Answer
                 page.limit,
             )
         }
-        Query::Lease { .. } => Answer::Refused(Refusal::LeaseUnknown),
+        Query::Lease { .. } => Answer::Rejected(Rejection::LeaseUnknown),
         Query::Leases { .. } => Answer::Leases { leases: Vec::new(), next: None },
         Query::Groups { page } => {
             let count = |group: &Group, count| {
@@ -58,8 +58,8 @@ fn found(shown: Option<ShownEntry>, token: Option<Token>) -> Answer {
         (Some(shown), None) => Answer::Entry(shown.entry()),
         (Some(shown), Some(Token::Ap(token))) if shown.has(&token) => Answer::Entry(shown.entry()),
         (shown, Some(_)) => {
-            Answer::Refused(Refusal::TokenStale { current: shown.map(|shown| shown.entry()) })
+            Answer::Rejected(Rejection::TokenStale { current: shown.map(|shown| shown.entry()) })
         }
-        (None, None) => Answer::Refused(Refusal::NotFound),
+        (None, None) => Answer::Rejected(Rejection::NotFound),
     }
 }

@@ -1,7 +1,7 @@
 //! State stays bounded while a member is down, across restarts, and with forged fencing tokens.
 
 use proptest::prelude::*;
-use quorate_api::{LeaseId, NodeId, Outcome, Refusal, Token};
+use quorate_api::{LeaseId, NodeId, Outcome, Rejection, Token};
 
 use super::world::{SimConfig, World, granted, unregister};
 use crate::crdt::version_vector::{ClosedIncarnations, Incarnation, OpId, Stamp, VersionVector};
@@ -111,10 +111,10 @@ fn a14_removals_of_grants_that_never_arrive_are_bounded_and_dropped_with_their_i
     let end = |number| {
         world.execute(2, unregister("x", Some(Token::Ap(OpId { incarnation, number }.token(1)))))
     };
-    let refused = (100..5_100)
+    let rejected = (100..5_100)
         .map(end)
-        .filter(|end| matches!(end, Outcome::Refused(Refusal::TokenStale { .. })));
-    assert_eq!(refused.count(), 5_000 - 4_096);
+        .filter(|end| matches!(end, Outcome::Rejected(Rejection::TokenStale { .. })));
+    assert_eq!(rejected.count(), 5_000 - 4_096);
     world.run(12_000);
     assert_eq!(world.nodes[&2].map().awaited().count(), 4_096, "the process lives");
     world.cut(&[&[1, 2], &[3]]);

@@ -296,7 +296,7 @@ fn works(world: &mut World, node: NodeId, round: u64) {
     assert_eq!(world.owner(node, &name).unwrap().holder_text(), "honest");
     assert_eq!(world.owner(node, &format!("{name}-leased")).unwrap().holder_text(), "honest");
     world.keep(node, &lease).unwrap();
-    assert!(matches!(world.register(node, &name, "next"), Outcome::Refused(_)));
+    assert!(matches!(world.register(node, &name, "next"), Outcome::Rejected(_)));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! detect.
 
 use quorate_api::{
-    Action, EndTime, KeepAlive, LeaseId, NodeId, Outcome, Refusal, Token, TokenDigest,
+    Action, EndTime, KeepAlive, LeaseId, NodeId, Outcome, Rejection, Token, TokenDigest,
 };
 
 use super::world::{SimConfig, World, granted, unregister};
@@ -96,7 +96,7 @@ fn stray(flaw: Option<LeaseFlaw>) -> Option<u64> {
     world.keep(2, &lease).unwrap();
     let mut differs = None;
     for at in 0..10 {
-        world.keep(1, &lease).unwrap_or_else(|refusal| panic!("{refusal:?}"));
+        world.keep(1, &lease).unwrap_or_else(|rejection| panic!("{rejection:?}"));
         // The other side's timer expires during this loop. Then the partition heals.
         if at == 8 {
             world.heal();
@@ -155,7 +155,7 @@ fn kept_alive_across_a_partition(flaw: Option<LeaseFlaw>) -> Option<String> {
     assert_eq!(world.owner(1, "x"), None, "here nobody has kept it alive");
     assert_eq!(
         world.keep(1, &lease),
-        Err(Refusal::LeaseUnknown),
+        Err(Rejection::LeaseUnknown),
         "and it may live on the other side"
     );
     world.heal();
@@ -389,7 +389,7 @@ fn a13_a_restart_does_not_revive_an_expired_lease() {
     assert_eq!(world.owners("x"), [None, None], "the lease has expired");
     world.restart(1);
     assert_eq!(differs_within(&mut world, 4_000, &[1, 2, 3], "x", None), None);
-    assert_eq!(world.keep(2, &lease), Err(Refusal::LeaseExpired));
+    assert_eq!(world.keep(2, &lease), Err(Rejection::LeaseExpired));
     assert_eq!((timers(&world, 2, &lease), bound(&world, 2, &lease)), (vec![], 0));
     world.holds();
 }
@@ -478,8 +478,11 @@ fn hidden_behind_a_competitor() -> (World, LeaseId) {
 #[test]
 fn a2_a_hidden_lease_is_not_kept_alive_or_bound_to_until_the_heal_shows_that_it_lives() {
     let (mut world, lease) = hidden_behind_a_competitor();
-    assert_eq!(world.keep(2, &lease), Err(Refusal::LeaseUnknown));
-    assert_eq!(world.register_with(3, "y", "o", &lease), Outcome::Refused(Refusal::LeaseUnknown));
+    assert_eq!(world.keep(2, &lease), Err(Rejection::LeaseUnknown));
+    assert_eq!(
+        world.register_with(3, "y", "o", &lease),
+        Outcome::Rejected(Rejection::LeaseUnknown)
+    );
     assert_eq!(differs_within(&mut world, 500, &[2, 3], "x", Some("competitor")), None);
     world.heal();
     world.run(500);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use quorate_api::{
     Action, Answer, Change, Condition, Entry, Holder, KeepAlive, LeaseId, NodeId, Outcome, Query,
-    Refusal,
+    Rejection,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -160,9 +160,9 @@ impl Storm {
         let reply =
             match self.world.with(node, |core, now, _| core.keep_alive(&keep, now)).remove(0) {
                 Ok(reply) => reply,
-                Err(refusal) => {
-                    client.is_renewing &=
-                        refusal == Refusal::LeaseUnknown && !client.has_expired(self.world.now_ms);
+                Err(rejection) => {
+                    client.is_renewing &= rejection == Rejection::LeaseUnknown
+                        && !client.has_expired(self.world.now_ms);
                     return Vec::new();
                 }
             };

@@ -2,7 +2,7 @@
 
 use quorate_api::{
     Action, Answer, CredentialName, EndTime, KeepAlive, LeaseId, LeaseStatus, Meta, Outcome, Page,
-    Query, Refusal,
+    Query, Rejection,
 };
 use test_kit::allocations::largest_allocation;
 
@@ -21,10 +21,10 @@ fn nobody(nodes: usize) -> Vec<Option<String>> {
     vec![None; nodes]
 }
 
-fn status(world: &World, node: u64, lease: &LeaseId) -> Result<LeaseStatus, Refusal> {
+fn status(world: &World, node: u64, lease: &LeaseId) -> Result<LeaseStatus, Rejection> {
     match world.query(node, &Query::Lease { lease: lease.clone(), page: Page::default() }) {
         Answer::Lease(status) => Ok(status),
-        Answer::Refused(refusal) => Err(refusal),
+        Answer::Rejected(rejection) => Err(rejection),
         other => panic!("{other:?}"),
     }
 }
@@ -57,11 +57,11 @@ fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
         for name in ["x", "y"] {
             assert_eq!(world.owners(name), nobody(3));
         }
-        assert_eq!(world.keep(1, &lease), Err(Refusal::LeaseExpired));
-        assert_eq!(world.keep(3, &lease), Err(Refusal::LeaseExpired));
-        assert_eq!(status(&world, 2, &lease), Err(Refusal::LeaseExpired));
-        let refused = world.register_with(2, "x", "o", &lease);
-        assert_eq!(refused, Outcome::Refused(Refusal::LeaseExpired));
+        assert_eq!(world.keep(1, &lease), Err(Rejection::LeaseExpired));
+        assert_eq!(world.keep(3, &lease), Err(Rejection::LeaseExpired));
+        assert_eq!(status(&world, 2, &lease), Err(Rejection::LeaseExpired));
+        let rejected = world.register_with(2, "x", "o", &lease);
+        assert_eq!(rejected, Outcome::Rejected(Rejection::LeaseExpired));
         granted(world.register(3, "x", "next"));
     }
 }
@@ -105,7 +105,7 @@ fn revoking_a_lease_deletes_all_its_entries_in_one_operation() {
     assert_eq!((world.owners("x"), world.owners("y")), (nobody(3), nobody(3)));
     for node in 1..=3 {
         assert_eq!(world.execute(node, revoke.clone()), Outcome::Ended(EndTime::Before));
-        assert_eq!(world.keep(node, &lease), Err(Refusal::LeaseExpired));
+        assert_eq!(world.keep(node, &lease), Err(Rejection::LeaseExpired));
         let Answer::Leases { leases, .. } =
             world.query(node, &Query::Leases { page: Page::default(), of: None })
         else {
@@ -132,11 +132,11 @@ fn creating_a_lease_with_a_chosen_id_is_idempotent() {
         let held = Outcome::LeaseHeld { lease: id.clone(), ttl_ms: 5_000 };
         assert_eq!(world.execute(node, create("worker-7", 5_000)), held);
         let taken = world.execute(node, create("worker-7", 6_000));
-        assert_eq!(taken, Outcome::Refused(Refusal::LeaseTaken));
+        assert_eq!(taken, Outcome::Rejected(Rejection::LeaseTaken));
     }
     // An id in the registry's own format would prove the end of a lease that never existed.
-    assert_eq!(world.execute(1, create("1.1.1", 5_000)), Outcome::Refused(Refusal::LeaseTaken));
-    assert_eq!(world.keep(2, &"never-made".parse().unwrap()), Err(Refusal::LeaseUnknown));
+    assert_eq!(world.execute(1, create("1.1.1", 5_000)), Outcome::Rejected(Rejection::LeaseTaken));
+    assert_eq!(world.keep(2, &"never-made".parse().unwrap()), Err(Rejection::LeaseUnknown));
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn a_node_without_a_majority_does_not_reuse_the_id_of_a_lease_that_may_live_on()
         };
         world.cut(&[&[1], &[2, 3]]);
         renew_for_5_s(&mut world);
-        assert_eq!(world.execute(1, create), Outcome::Refused(Refusal::LeaseTaken));
+        assert_eq!(world.execute(1, create), Outcome::Rejected(Rejection::LeaseTaken));
         world.heal();
         renew_for_5_s(&mut world);
         assert_eq!(world.owners("x"), all("o", 3));
@@ -196,8 +196,8 @@ fn the_id_of_a_hidden_lease_gives_a_new_and_empty_lease_but_not_to_another_crede
         world.run(50);
         world.kill(1);
         world.run(3_500);
-        assert_eq!(status(&world, 2, &id), Err(Refusal::LeaseUnknown));
-        assert_eq!(world.execute(2, create(ttl_ms, "b")), Outcome::Refused(Refusal::LeaseTaken));
+        assert_eq!(status(&world, 2, &id), Err(Rejection::LeaseUnknown));
+        assert_eq!(world.execute(2, create(ttl_ms, "b")), Outcome::Rejected(Rejection::LeaseTaken));
         assert_eq!(
             world.execute(2, create(ttl_ms, "a")),
             Outcome::LeaseCreated { lease: id.clone(), ttl_ms }
@@ -220,7 +220,7 @@ fn a_hidden_lease_with_a_generated_id_is_not_reported_as_held() {
     world.kill(1);
     world.run(2_500);
     let create = Action::CreateLease { lease: Some(lease), ttl_ms: 1_000, credential: None };
-    assert_eq!(world.execute(2, create), Outcome::Refused(Refusal::LeaseTaken));
+    assert_eq!(world.execute(2, create), Outcome::Rejected(Rejection::LeaseTaken));
 }
 
 #[test]
@@ -258,19 +258,19 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
             let keep = KeepAlive { leases: vec![lease.clone()], by, ..Default::default() };
             world.keep_all(node, &keep).remove(0).map(|_| ())
         };
-        assert_eq!(keep(&lease, name("b")), Err(Refusal::LeaseForeign));
-        assert_eq!(keep(&open, name("b")), Err(Refusal::LeaseForeign));
+        assert_eq!(keep(&lease, name("b")), Err(Rejection::LeaseForeign));
+        assert_eq!(keep(&open, name("b")), Err(Rejection::LeaseForeign));
         assert_eq!(keep(&lease, name("a")), Ok(()));
         assert_eq!(keep(&lease, None), Ok(()));
         let revoke = Action::RevokeLease { lease: lease.clone(), by: name("b") };
-        assert_eq!(world.execute(node, revoke), Outcome::Refused(Refusal::LeaseForeign));
+        assert_eq!(world.execute(node, revoke), Outcome::Rejected(Rejection::LeaseForeign));
         let group = "g".parse().unwrap();
         let member = "m".parse().unwrap();
         let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
         let mut join = |by: Option<CredentialName>| {
             world.with(node, |core, now, _| core.execute(by.as_ref(), &join, now)).outcome
         };
-        assert_eq!(join(name("b")), Outcome::Refused(Refusal::LeaseForeign));
+        assert_eq!(join(name("b")), Outcome::Rejected(Rejection::LeaseForeign));
         assert!(matches!(join(name("a")), Outcome::Granted { .. } | Outcome::Held { .. }));
     }
     let list = |of| match world

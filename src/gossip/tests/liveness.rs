@@ -1,6 +1,6 @@
 //! Whether a peer's process is alive (protocol A1): after a kill, a pause, and with few links left.
 
-use quorate_api::Refusal;
+use quorate_api::Rejection;
 
 use super::lease_scenarios::{bound_lease, differs_within};
 use super::world::{SimConfig, World, granted};
@@ -30,7 +30,7 @@ fn a1_a_node_that_was_paused_revives_no_lease_and_catches_up_before_it_counts_a_
     granted(world.register(2, "x", "next"));
     world.resume();
     // This keep-alive has waited in the socket.
-    assert_eq!(world.keep(1, &lease), Err(Refusal::LeaseUnknown));
+    assert_eq!(world.keep(1, &lease), Err(Rejection::LeaseUnknown));
     assert_eq!((world.liveness(1, 2), world.owner(1, "x")), (Liveness::Down, None));
     assert_eq!(differs_within(&mut world, 3_000, &[2], "x", Some("next")), None);
     assert_eq!((world.liveness(1, 2), world.losers(1)), (Liveness::Alive, vec![]));

@@ -2,7 +2,7 @@
 
 use quorate_api::{
     Action, Answer, ConflictRecord, Entry, HiddenOwner, KeepAlive, LeaseId, Meta, Outcome, Page,
-    Query, RecordId, Refusal, UnixMillis,
+    Query, RecordId, Rejection, UnixMillis,
 };
 
 use super::world::{SimConfig, World, granted, whereis};
@@ -171,7 +171,7 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
     world.cut(&[&[1], &[2]]);
     world.run_keeping(4_000, 1, &lease);
     let hidden = Entry { hidden: true, ..first.clone() };
-    assert_eq!(world.query(2, &whereis("x", None)), Answer::Refused(Refusal::NotFound));
+    assert_eq!(world.query(2, &whereis("x", None)), Answer::Rejected(Rejection::NotFound));
     for token in [None, Some(first.token)] {
         assert_eq!(world.query_hidden(2, &whereis("x", token)), Answer::Entry(hidden.clone()));
     }

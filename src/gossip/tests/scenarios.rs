@@ -2,7 +2,7 @@
 
 use quorate_api::{
     Action, Answer, ApToken, Condition, EndTime, Entry, HiddenOwner, Meta, Outcome, Page, Query,
-    Refusal, Token,
+    Rejection, Token,
 };
 
 use super::world::{SimConfig, World, granted, register, unregister, whereis};
@@ -293,10 +293,10 @@ fn a_fencing_token_that_was_never_issued_is_rejected() {
         Token::Ap(ApToken { hlc: 1, ..token }),
         Token::Cp(1),
     ] {
-        let refused = world.execute(2, unregister("x", Some(forged)));
+        let rejected = world.execute(2, unregister("x", Some(forged)));
         assert!(
-            matches!(refused, Outcome::Refused(Refusal::TokenStale { current: Some(_) })),
-            "{forged}: {refused:?}"
+            matches!(rejected, Outcome::Rejected(Rejection::TokenStale { current: Some(_) })),
+            "{forged}: {rejected:?}"
         );
     }
     assert_eq!(world.owners("x"), all("a", 2));
@@ -390,7 +390,7 @@ fn conditions_are_checked_in_the_contracts_order() {
     let mut world = healthy_cluster(1);
     let first = granted(world.execute(1, register("x", "a", Condition::Absent)));
     let exists = world.execute(1, register("x", "a", Condition::Absent));
-    assert!(matches!(exists, Outcome::Refused(Refusal::NameExists { .. })));
+    assert!(matches!(exists, Outcome::Rejected(Rejection::NameExists { .. })));
     assert_eq!(
         world.register(1, "x", "a"),
         Outcome::Held { entry: first.clone() },
@@ -404,7 +404,7 @@ fn conditions_are_checked_in_the_contracts_order() {
         "a retried hand-over finds its grant"
     );
     let stale = world.execute(1, register("x", "c", Condition::Token(first.token)));
-    assert!(matches!(stale, Outcome::Refused(Refusal::TokenStale { .. })));
+    assert!(matches!(stale, Outcome::Rejected(Rejection::TokenStale { .. })));
     let changed = world.execute(
         1,
         Action::Register {
@@ -419,11 +419,13 @@ fn conditions_are_checked_in_the_contracts_order() {
     assert_eq!((entry.token, entry.meta.as_str()), (handed.token, "{\"k\":1}"));
     assert_ne!(entry.revision, handed.revision);
     let stale = world.execute(1, register("x", "b", Condition::Unchanged(handed.revision)));
-    assert!(matches!(stale, Outcome::Refused(Refusal::RevisionStale { .. })));
+    assert!(matches!(stale, Outcome::Rejected(Rejection::RevisionStale { .. })));
     let taken = world.register(1, "x", "c");
-    assert!(matches!(taken, Outcome::Refused(Refusal::NameTaken { current }) if current == entry));
+    assert!(
+        matches!(taken, Outcome::Rejected(Rejection::NameTaken { current }) if current == entry)
+    );
     let absent = world.execute(1, register("y", "c", Condition::Present));
-    assert_eq!(absent, Outcome::Refused(Refusal::RevisionStale { current: None }));
+    assert_eq!(absent, Outcome::Rejected(Rejection::RevisionStale { current: None }));
     let leased = world.execute(
         1,
         Action::Join {
@@ -433,8 +435,8 @@ fn conditions_are_checked_in_the_contracts_order() {
             lease: Some("l1".parse().unwrap()),
         },
     );
-    assert_eq!(leased, Outcome::Refused(Refusal::LeaseUnknown));
-    assert_eq!(world.execute(1, unregister("y", None)), Outcome::Refused(Refusal::NotFound));
+    assert_eq!(leased, Outcome::Rejected(Rejection::LeaseUnknown));
+    assert_eq!(world.execute(1, unregister("y", None)), Outcome::Rejected(Rejection::NotFound));
     assert!(OpId::parse("x").is_none());
 }
 

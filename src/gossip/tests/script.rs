@@ -5,7 +5,7 @@ use std::error::Error;
 use std::path::Path;
 
 use goldenscript::{Command as Line, Context, Runner};
-use quorate_api::{Action, Change, EndReason, Entry, KeepAlive, NodeId, Outcome, Refusal};
+use quorate_api::{Action, Change, EndReason, Entry, KeepAlive, NodeId, Outcome, Rejection};
 
 use super::world::{SimConfig, World, unregister};
 
@@ -140,7 +140,7 @@ impl Script {
                         });
                         format!("{} ms left{}", reply.expires_in_ms, lost.collect::<String>())
                     }
-                    Err(refusal) => refusal_text(&refusal),
+                    Err(rejection) => rejection_text(&rejection),
                 }
             }
             ScriptCommand::Conflicts(node) => {
@@ -170,16 +170,16 @@ fn list(items: impl Iterator<Item = String>) -> String {
 fn outcome_text(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Granted { entry, .. } => format!("granted to {}", entry.holder_text()),
-        Outcome::Refused(refusal) => refusal_text(refusal),
+        Outcome::Rejected(rejection) => rejection_text(rejection),
         Outcome::LeaseCreated { ttl_ms, .. } => format!("created, {ttl_ms} ms"),
         Outcome::Ended(when) => format!("ended {when:?}").to_lowercase(),
         other => format!("{other:?}"),
     }
 }
 
-fn refusal_text(refusal: &Refusal) -> String {
-    match refusal {
-        Refusal::NameTaken { current } => format!("taken by {}", current.holder_text()),
+fn rejection_text(rejection: &Rejection) -> String {
+    match rejection {
+        Rejection::NameTaken { current } => format!("taken by {}", current.holder_text()),
         other => format!("{other:?}"),
     }
 }

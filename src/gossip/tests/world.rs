@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
     Action, Answer, ApStatus, ChangeSet, Condition, Entry, KeepAlive, KeepAliveReply, LeaseId,
-    Meta, NodeId, Outcome, Query, Refusal, Token,
+    Meta, NodeId, Outcome, Query, Rejection, Token,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -434,7 +434,7 @@ impl World {
     }
 
     /// Keeps a lease alive through a node.
-    pub fn keep(&mut self, node: NodeId, lease: &LeaseId) -> Result<KeepAliveReply, Refusal> {
+    pub fn keep(&mut self, node: NodeId, lease: &LeaseId) -> Result<KeepAliveReply, Rejection> {
         let keep = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
         self.keep_all(node, &keep).remove(0)
     }
@@ -452,7 +452,7 @@ impl World {
         &mut self,
         node: NodeId,
         keep: &KeepAlive,
-    ) -> Vec<Result<KeepAliveReply, Refusal>> {
+    ) -> Vec<Result<KeepAliveReply, Rejection>> {
         let is_decided = |world: &Self| {
             keep.leases.iter().all(|lease| world.nodes[&node].leases().is_decided(lease))
         };

@@ -79,7 +79,8 @@ pub fn minority(fault: &RecordedFault, nodes: &[NodeId]) -> Vec<NodeId> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OutcomeCount {
     pub answered: usize,
-    pub refused: usize,
+    #[serde(rename = "refused")]
+    pub rejected: usize,
     pub unknown: usize,
     pub no_answer: usize,
 }
@@ -88,14 +89,14 @@ impl OutcomeCount {
     pub fn add(&mut self, op: &ClientOp) {
         match ClientOutcome::of(op) {
             ClientOutcome::Answered => self.answered += 1,
-            ClientOutcome::Refused => self.refused += 1,
+            ClientOutcome::Rejected => self.rejected += 1,
             ClientOutcome::Unknown => self.unknown += 1,
             ClientOutcome::NoAnswer => self.no_answer += 1,
         }
     }
 
     pub fn all(&self) -> usize {
-        self.answered + self.refused + self.unknown + self.no_answer
+        self.answered + self.rejected + self.unknown + self.no_answer
     }
 
     /// Returns whether there were operations, and none of them was acknowledged.

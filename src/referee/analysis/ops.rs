@@ -60,7 +60,8 @@ pub enum ClientOutcome {
     Answered,
     /// The node rejected the request or refused the connection, so the operation was definitely not
     /// applied.
-    Refused,
+    #[serde(rename = "refused")]
+    Rejected,
     /// The operation may have been applied.
     Unknown,
     /// The operation timed out or lost its connection, and changed nothing. Most of these are
@@ -75,7 +76,7 @@ impl ClientOutcome {
             OpOutcome::Info if op.operation.is_read() => Self::NoAnswer,
             OpOutcome::Info => Self::Unknown,
             OpOutcome::Fail if op.error.is_some_and(means_no_response) => Self::NoAnswer,
-            OpOutcome::Fail => Self::Refused,
+            OpOutcome::Fail => Self::Rejected,
         }
     }
 }
@@ -257,7 +258,7 @@ impl<'a> ClientOp<'a> {
             Operation::CreateLease { lease, ttl_ms, result } => {
                 let result = match result {
                     Some(CreateLeaseResult::Made) => ": created",
-                    Some(CreateLeaseResult::Refused) => ": id already in use",
+                    Some(CreateLeaseResult::Rejected) => ": id already in use",
                     None => "",
                 };
                 format!("create lease {lease} with TTL {ttl_ms} ms{result}")
@@ -300,7 +301,7 @@ impl<'a> ClientOp<'a> {
         };
         match ClientOutcome::of(self) {
             ClientOutcome::Answered => {}
-            ClientOutcome::Refused => line.push_str(": rejected, not applied"),
+            ClientOutcome::Rejected => line.push_str(": rejected, not applied"),
             ClientOutcome::Unknown => line.push_str(": outcome unknown"),
             ClientOutcome::NoAnswer => line.push_str(": no response"),
         }

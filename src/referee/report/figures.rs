@@ -243,8 +243,11 @@ pub(super) fn some_cuts_without_ack(side: PeriodCounts) -> Option<String> {
 
 /// Summarises the requests without a result, as in "535 rejected, 16 unknown".
 pub(super) fn failures(count: OutcomeCount) -> String {
-    let kinds =
-        [(count.refused, "rejected"), (count.unknown, "unknown"), (count.no_answer, "no response")];
+    let kinds = [
+        (count.rejected, "rejected"),
+        (count.unknown, "unknown"),
+        (count.no_answer, "no response"),
+    ];
     kinds
         .iter()
         .filter(|(n, _)| *n > 0)

@@ -356,7 +356,8 @@ impl RegisterResult {
 pub enum CreateLeaseResult {
     Made,
     /// The id is not free.
-    Refused,
+    #[serde(rename = "refused")]
+    Rejected,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

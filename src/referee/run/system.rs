@@ -51,7 +51,7 @@ pub trait SystemClient: Send {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CorruptionOutcome {
     /// The node exited.
-    Refused(String),
+    Rejected(String),
     /// The node serves requests.
     Runs(String),
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX,
-    Mode, Name, Outcome, Position, Query, Refusal, Reply, Revision, Token, WatchRequest,
+    Mode, Name, Outcome, Position, Query, Rejection, Reply, Revision, Token, WatchRequest,
 };
 use quorate_gossip::{Core, Executed, Now, OpId, RevisionParts, VersionVector};
 use tokio::sync::Notify;
@@ -90,7 +90,7 @@ impl Registry for GossipRegistry {
         &self,
         keep: KeepAlive,
         call: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         self.await_leases(&keep.leases, call.deadline).await;
         let (time, reply) = self.command(|core, now| {
             let results = core.keep_alive(&keep, now);

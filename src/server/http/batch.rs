@@ -12,7 +12,7 @@ use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
-use crate::registry::{REFUSED_META_LEN_MAX, limit_refused_metas};
+use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -77,7 +77,7 @@ async fn apply(request: HttpRequest) -> HandlerResult {
     let mut result =
         request.service().batch(request.caller(), request.mode, actions, options).await?;
     if let Ok(reply) = &mut result {
-        limit_refused_metas(&mut reply.value);
+        limit_rejected_metas(&mut reply.value);
     }
     // A batch is never idempotent, because one command may have deleted what another registered.
     Ok(request
@@ -101,7 +101,7 @@ fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, RequestErr
     let actions =
         commands.into_iter().enumerate().map(action).collect::<Result<Vec<_>, RequestError>>()?;
     // Reserve memory for the response now, because a batch cannot be rejected once it is applied.
-    let rejected = (actions.len() * META_LEN_MAX).min(REFUSED_META_LEN_MAX);
+    let rejected = (actions.len() * META_LEN_MAX).min(REJECTED_META_LEN_MAX);
     request.permit().take_or_reject(Resource::ResponseBytes, sent.len() + rejected)?;
     Ok(actions)
 }

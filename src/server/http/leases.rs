@@ -5,7 +5,7 @@ use axum::http::Response;
 use quorate_api::{
     Action, Certainty, Code, CreateLeaseBody, EndedBody, ID_LEN_MAX, IdentError,
     KEEP_ALIVE_LEN_MAX, KeepAliveBody, KeepAliveEachBody, KeepAliveReply, KeptAliveBody,
-    KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeasesBody, Outcome, Query, Refusal,
+    KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeasesBody, Outcome, Query, Rejection,
     Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease, write,
 };
 
@@ -196,7 +196,7 @@ async fn keep_alive(request: HttpRequest) -> HandlerResult {
             .is_some_and(|token| kept.ended.contains(&token) || kept.unconfirmed.contains(&token))
         {
             // The error has no outcome, because the keep-alive itself was applied.
-            true => request.refused(&Refusal::TokenStale { current: None }, None),
+            true => request.rejected(&Rejection::TokenStale { current: None }, None),
             false => json(200, lease::kept_alive(kept)),
         }
     })
@@ -247,7 +247,7 @@ async fn renew_one(
         request.service().keep_alive(request.caller(), request.mode, keep, options).await?;
     Ok(request.respond(result, true, |results, _| match results.first() {
         Some(Ok(kept)) => respond(kept),
-        Some(Err(refusal)) => request.refused(refusal, Some(Certainty::NotApplied)),
+        Some(Err(rejection)) => request.rejected(rejection, Some(Certainty::NotApplied)),
         None => unreachable!("one result for each lease"),
     }))
 }

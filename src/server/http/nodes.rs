@@ -18,7 +18,7 @@ use super::request::{HttpRequest, parse_optional_json};
 use super::request_error::RequestError;
 use super::response::{json, node_failure};
 use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_header, text_schema};
-use crate::cluster::{Backup, ChangeRefusal, MembershipChange, MembershipOutcome};
+use crate::cluster::{Backup, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::registry::CommandFailure;
 
 const NODE: Param = Param::path("id", Kind::Number { max: u64::MAX }, "The node's id.");
@@ -181,7 +181,7 @@ async fn change(
         .await?
     {
         Ok(Ok(outcome)) => return Ok(outcome_response(outcome)),
-        Ok(Err(refusal)) => return Err(refused(&refusal)),
+        Ok(Err(rejection)) => return Err(rejected(&rejection)),
         Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
         Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
     };
@@ -207,34 +207,34 @@ fn outcome_response(outcome: MembershipOutcome) -> Response<Body> {
     }
 }
 
-fn refused(refusal: &ChangeRefusal) -> RequestError {
-    let (code, detail): (_, Cow<'static, str>) = match refusal {
-        ChangeRefusal::Unknown { node } => {
+fn rejected(rejection: &MembershipRejection) -> RequestError {
+    let (code, detail): (_, Cow<'static, str>) = match rejection {
+        MembershipRejection::Unknown { node } => {
             (Code::NodeUnknown, format!("there is no node {node}").into())
         }
-        ChangeRefusal::Removed { node } => {
+        MembershipRejection::Removed { node } => {
             (Code::NodeRemoved, format!("node {node} was removed").into())
         }
-        ChangeRefusal::Unfit { why } => (Code::NodeUnfit, why.clone().into()),
-        ChangeRefusal::Behind { node, entries } => (
+        MembershipRejection::Unfit { why } => (Code::NodeUnfit, why.clone().into()),
+        MembershipRejection::Behind { node, entries } => (
             Code::NodeBehind,
             format!("node {node} is {entries} log entries behind, or is unreachable").into(),
         ),
-        ChangeRefusal::QuorumAtRisk { voters, in_reach } => {
+        MembershipRejection::QuorumAtRisk { voters, in_reach } => {
             let detail = format!(
                 "only {in_reach} of {voters} voters would be reachable, which is not a majority: \
                  first bring the other nodes back, or remove those that are gone"
             );
             (Code::QuorumAtRisk, detail.into())
         }
-        ChangeRefusal::CannotLead { node: Some(node) } => (
+        MembershipRejection::CannotLead { node: Some(node) } => (
             Code::CannotLead,
             format!("node {node} is not a voter, is unreachable, or is behind").into(),
         ),
-        ChangeRefusal::CannotLead { node: None } => {
+        MembershipRejection::CannotLead { node: None } => {
             (Code::CannotLead, "there is no other voter to take over".into())
         }
-        ChangeRefusal::UnderWay => {
+        MembershipRejection::UnderWay => {
             (Code::ChangeUnderWay, "the request was not processed; try again in a moment".into())
         }
     };

@@ -15,7 +15,7 @@ use axum::http::{Method, Response, StatusCode, Uri};
 use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
     Answer, Certainty, Code, Entry, FailureReason, Group, NodeId, Outcome, Problem, Provenance,
-    REDIRECT_STATUS, Refusal, Reply, Revision, header, lease, outcome_status, write,
+    REDIRECT_STATUS, Rejection, Reply, Revision, header, lease, outcome_status, write,
 };
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -236,7 +236,9 @@ impl HttpRequest {
                 Outcome::LeaseCreated { lease, ttl_ms } | Outcome::LeaseHeld { lease, ttl_ms } => {
                     json(status, lease::created(lease, *ttl_ms, *ttl_ms))
                 }
-                Outcome::Refused(refusal) => self.refused(refusal, Some(Certainty::NotApplied)),
+                Outcome::Rejected(rejection) => {
+                    self.rejected(rejection, Some(Certainty::NotApplied))
+                }
             }
         })
     }
@@ -256,8 +258,8 @@ impl HttpRequest {
         self.failure(&reason, Some(certainty), retry_is_safe)
     }
 
-    pub fn refused(&self, refusal: &Refusal, outcome: Option<Certainty>) -> Response<Body> {
-        problem(&Problem::refused(refusal, outcome).of_mode(self.mode))
+    pub fn rejected(&self, rejection: &Rejection, outcome: Option<Certainty>) -> Response<Body> {
+        problem(&Problem::rejected(rejection, outcome).of_mode(self.mode))
     }
 
     /// Returns the response to a watch that could not begin.
@@ -290,7 +292,7 @@ impl HttpRequest {
             (Answer::Leases { leases, next }, _) => {
                 json(200, lease::list(leases, next.as_deref(), revision))
             }
-            (Answer::Refused(refusal), _) => self.refused(refusal, None),
+            (Answer::Rejected(rejection), _) => self.rejected(rejection, None),
         })
     }
 

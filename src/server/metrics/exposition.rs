@@ -115,11 +115,11 @@ impl Scrape {
             "1 for the state in which this node sees a peer",
             states,
         )?;
-        let refused = peers().map(|node| ([("peer", node.id)], node.refused.is_some()));
+        let rejected = peers().map(|node| ([("peer", node.id)], node.rejected.is_some()));
         page.gauges(
             "quorate_peer_refused",
             "1 while this node and a peer reject each other's connections",
-            refused,
+            rejected,
         )?;
         let rejected = &status.rejected;
         let name = "quorate_peer_connections_rejected";

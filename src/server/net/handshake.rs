@@ -76,7 +76,7 @@ pub enum HelloReply {
         has_start: bool,
     },
     /// Rejected, with a message for the operator of the dialling node.
-    Refused {
+    Rejected {
         why: String,
         /// True if the dialling node was permanently removed from this cluster.
         removed: bool,
@@ -186,9 +186,9 @@ pub(super) async fn dial(
             Err(invalid("the peer asked about a second incarnation".to_owned()).into())
         }
         HelloReply::Accepted { incarnation, info, proof, has_start } => {
-            let refused = |why: String| {
+            let rejected = |why: String| {
                 shared.rejections.add_by_me(to, &why);
-                DialError::Refused(why)
+                DialError::Rejected(why)
             };
             let mismatch =
                 certificate_mismatch(them, &info.name, certificate.as_ref()).or_else(|| {
@@ -196,12 +196,12 @@ pub(super) async fn dial(
                 });
             let version = mismatch
                 .map_or_else(|| choose_version(shared, them, &info), Err)
-                .map_err(refused)?;
+                .map_err(rejected)?;
             let admission = shared.admission(to, &info, purpose);
-            if let Admission::Refused(why) =
+            if let Admission::Rejected(why) =
                 shared.admit_start(admission, to, &info, hello.known_start, has_start)?
             {
-                return Err(refused(why));
+                return Err(rejected(why));
             }
             let peer = AdmittedPeer { id: to, incarnation, name: info.name.clone(), version };
             if to != NO_ID {
@@ -210,7 +210,7 @@ pub(super) async fn dial(
             shared.rejections.clear(to);
             Ok(shared.link(peer, purpose, reader, writer))
         }
-        HelloReply::Refused { why, removed } => {
+        HelloReply::Rejected { why, removed } => {
             // A report of removal can make this node leave the cluster, so it counts only if the
             // certificate proves that it comes from this peer.
             let is_peer = |certificate: PeerCertificate| {
@@ -218,7 +218,7 @@ pub(super) async fn dial(
             };
             let as_removed = removed && certificate.is_none_or(is_peer);
             shared.rejections.add_by_peer(to, PeerRejection { why: why.clone(), as_removed });
-            Err(DialError::Refused(why))
+            Err(DialError::Rejected(why))
         }
     }
 }
@@ -238,7 +238,7 @@ async fn dial_tls(
                  nodes with --peer-cert, or none"
             );
             shared.rejections.add_by_me(to, &why);
-            Err(DialError::Refused(why))
+            Err(DialError::Rejected(why))
         }
         Err(e) => Err(dial_error(shared, to, them, e)),
     }
@@ -255,7 +255,7 @@ fn dial_error(shared: &Shared, to: NodeId, them: &str, error: io::Error) -> Dial
         }
         _ => shared.rejections.add_by_me(to, &why),
     }
-    DialError::Refused(why)
+    DialError::Rejected(why)
 }
 
 /// Returns an error message if a peer's certificate lacks the name that the peer claims. Without
@@ -368,18 +368,18 @@ async fn accept(
     let (version, admission) =
         match mismatch.or(removal).map_or_else(|| choose_version(shared, them, &hello.info), Err) {
             Ok(version) => (version, wait_for_admission(shared, &hello).await),
-            Err(why) => (0, Admission::Refused(why)),
+            Err(why) => (0, Admission::Rejected(why)),
         };
     let known = shared
         .last_start(peer, hello.purpose)
-        .filter(|_| !matches!(admission, Admission::Refused(_)));
+        .filter(|_| !matches!(admission, Admission::Rejected(_)));
     let has_known = match known.zip(hello.info.start) {
         // This costs a few round trips, but only in the first handshakes after a restart.
         Some((known, start)) if start != known => {
             // The member itself may be healthy, so these rejections are not recorded under its id.
             match shared.check_succession(peer, known, start).await {
                 Ok(()) => {}
-                Err(DialError::Refused(why)) => {
+                Err(DialError::Rejected(why)) => {
                     shared.rejected.add(from, &why);
                     return reject(&mut writer, why, false).await;
                 }
@@ -394,7 +394,7 @@ async fn accept(
         Some(_) | None => true,
     };
     let admission = shared.admit_start(admission, peer, &hello.info, known, has_known)?;
-    if let Admission::Refused(why) = admission {
+    if let Admission::Rejected(why) = admission {
         shared.rejections.add_by_me(peer, &why);
         return reject(&mut writer, why, is_removed).await;
     }
@@ -512,7 +512,7 @@ async fn end_garbage(
 }
 
 async fn reject(writer: &mut WriteHalf, why: String, removed: bool) -> io::Result<()> {
-    send_message(writer, &HelloReply::Refused { why, removed }).await
+    send_message(writer, &HelloReply::Rejected { why, removed }).await
 }
 
 /// Sends one message over a connection that is not a link yet.

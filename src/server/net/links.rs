@@ -109,7 +109,7 @@ pub enum DialError {
     Unreachable(#[from] io::Error),
     /// One node rejected the other, for this reason.
     #[error("rejected: {0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl DialError {
@@ -118,7 +118,7 @@ impl DialError {
     pub fn is_rejection(&self) -> bool {
         match self {
             DialError::Unreachable(error) => error.kind() == io::ErrorKind::ConnectionRefused,
-            DialError::Refused(_) => true,
+            DialError::Rejected(_) => true,
         }
     }
 }
@@ -203,7 +203,7 @@ impl Links {
     pub async fn dial(&self, to: NodeId, addr: &str, purpose: Purpose) -> Result<Link, DialError> {
         let shared = &self.shared;
         if let Some(why) = shared.removal(to) {
-            return Err(DialError::Refused(why));
+            return Err(DialError::Rejected(why));
         }
         shared.faults.wait_until_healed(to, &[Direction::Outgoing, Direction::Incoming]).await;
         let newer = self.address(to);
@@ -481,7 +481,7 @@ impl Shared {
     ) -> Result<(), DialError> {
         let copies = || self.copies.lock().expect("no panic while held");
         if let Some((_, why)) = copies().iter().find(|(copy, _)| *copy == new) {
-            return Err(DialError::Refused(why.clone()));
+            return Err(DialError::Rejected(why.clone()));
         }
         match self.find_incarnation(peer, known).await {
             IncarnationState::Gone => Ok(()),
@@ -490,7 +490,7 @@ impl Shared {
                 let mut copies = copies();
                 copies.push_front((new, why.clone()));
                 copies.truncate(COPIES_MAX);
-                Err(DialError::Refused(why))
+                Err(DialError::Rejected(why))
             }
             IncarnationState::Unresponsive(address) => {
                 Err(DialError::Unreachable(io::Error::other(format!(
@@ -516,7 +516,7 @@ impl Shared {
             Admission::Member => true,
             // Do not record incarnations of unknown nodes, or anybody could lock out a node id.
             Admission::Guest | Admission::Later => known.is_some(),
-            Admission::Refused(_) => false,
+            Admission::Rejected(_) => false,
         };
         let (true, Some(rule), Some(start)) = (is_checked, self.rule.get(), info.start) else {
             return Ok(admission);
@@ -526,7 +526,7 @@ impl Shared {
                 Some(leader) if leader != peer => older_copy(peer),
                 Some(_) | None => older_copy_may_lead(peer, self.identity.node),
             };
-            return Ok(Admission::Refused(why));
+            return Ok(Admission::Rejected(why));
         }
         // Two copies of a directory list the same incarnations. Only the first to respond is
         // admitted.

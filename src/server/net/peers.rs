@@ -45,7 +45,7 @@ pub enum Admission {
     /// Not known as a member yet. The connection waits until the membership changes.
     Later,
     /// Rejected, with a message for both operators.
-    Refused(String),
+    Rejected(String),
 }
 
 /// Maximum number of ids for which rejections are remembered, because anybody can claim any id.

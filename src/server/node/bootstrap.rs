@@ -234,7 +234,7 @@ impl Newcomer {
                 round.add(address, reply);
             }
             for (_, error) in survey.failures {
-                if let DialError::Refused(why) = error {
+                if let DialError::Rejected(why) = error {
                     round.rejection = Some(why);
                 }
             }
@@ -331,7 +331,7 @@ impl Newcomer {
         }
         match responded {
             Ok(SeedAnswer::Member(record)) => self.check(record),
-            Ok(SeedAnswer::Wait(why)) | Err(DialError::Refused(why)) => Err(Delay::rejected(why)),
+            Ok(SeedAnswer::Wait(why)) | Err(DialError::Rejected(why)) => Err(Delay::rejected(why)),
             Ok(_) => Err(Delay::brief("the leader is changing")),
             Err(DialError::Unreachable(_)) => Err(Delay::rejected(format!(
                 "the cluster's leader does not respond at {leader}: check that this address is \

@@ -20,8 +20,8 @@ use super::identity::{IdentityStore, check_version};
 use super::usage::registry_usage;
 use crate::budget::Budget;
 use crate::cluster::{
-    Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome, one_more_raises_quorum,
-    promotion_waits,
+    Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection,
+    one_more_raises_quorum, promotion_waits,
 };
 use crate::gossip::GossipNode;
 use crate::net::fault::{Direction, InjectedFault};
@@ -142,7 +142,7 @@ impl Cluster for NodeView {
             sure: if *id == me { Some(ap.sure) } else { self.gossip.is_peer_sure(*id) },
             behind: member.behind,
             disk_stalled_ms: member.disk_stall.map(|stall| stall.as_millis() as u64),
-            refused: rejections.of(*id).map(str::to_owned),
+            rejected: rejections.of(*id).map(str::to_owned),
         });
         let nodes = nodes.collect::<Vec<_>>();
         let voters = nodes.iter().filter(|node| node.role != Role::Learner);
@@ -173,14 +173,14 @@ impl Cluster for NodeView {
         }
     }
 
-    fn refused(&self) -> Option<String> {
+    fn rejected(&self) -> Option<String> {
         rejected_by_majority(&self.links, self.raft_status().members.into_keys())
     }
 
     fn joining(&self) -> Option<String> {
         const CATCHING_UP: &str =
             "this node has not joined its cluster yet: it becomes a voter once it has caught up";
-        let rejection = || self.status().nodes.into_iter().find_map(|node| node.refused);
+        let rejection = || self.status().nodes.into_iter().find_map(|node| node.rejected);
         self.is_joining().then(|| {
             self.promotion_obstacle().or_else(rejection).unwrap_or_else(|| CATCHING_UP.to_owned())
         })
@@ -194,7 +194,7 @@ impl Cluster for NodeView {
         &self,
         change: MembershipChange,
         call: &CommandOptions,
-    ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure> {
+    ) -> Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure> {
         self.cp.require().map_err(CommandFailure::NotApplied)?.registry.change(change, call).await
     }
 
@@ -359,15 +359,15 @@ impl Follower {
             let by_peers = rejections.borrow_and_update().by_peers.clone();
             let by = by_peers
                 .into_iter()
-                .filter(|(_, refusal)| refusal.as_removed)
+                .filter(|(_, rejection)| rejection.as_removed)
                 .collect::<BTreeMap<_, _>>();
             let is_majority = |voters: &BTreeSet<NodeId>| {
                 voters.iter().filter(|voter| by.contains_key(voter)).count() * 2 > voters.len()
             };
-            if let Some(refusal) = by.values().next()
+            if let Some(rejection) = by.values().next()
                 && self.cp.get().is_some_and(|cp| cp.voters().iter().any(is_majority))
             {
-                return refusal.why.clone();
+                return rejection.why.clone();
             }
             // The first rejections may come before the log has the voters.
             if let Ok(Err(_)) = timeout(REJECTIONS_CHECK_PERIOD, rejections.changed()).await {

@@ -7,7 +7,7 @@ use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, DiskStatus, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome,
-    Position, Query, Refusal, Reply, Token, WatchRequest,
+    Position, Query, Rejection, Reply, Token, WatchRequest,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -157,7 +157,7 @@ impl Registry for CpSlot {
         &self,
         keep: KeepAlive,
         call: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         self.registry().map_err(CommandFailure::NotApplied)?.keep_alive(keep, call).await
     }
 

@@ -53,7 +53,8 @@ pub struct StoredIdentity {
     /// The id of each peer's latest start, as received directly from that peer (protocol T9).
     last_starts: BTreeMap<NodeId, u64>,
     /// Peers that this node rejects permanently, and why.
-    refused: BTreeMap<NodeId, String>,
+    #[serde(rename = "refused")]
+    rejected: BTreeMap<NodeId, String>,
     /// The only proposal that this node supports while it is in no cluster (protocol T4).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commitment: Option<BootstrapProposal>,
@@ -73,7 +74,7 @@ impl StoredIdentity {
             joining: false,
             removed: BTreeSet::new(),
             last_starts: BTreeMap::new(),
-            refused: BTreeMap::new(),
+            rejected: BTreeMap::new(),
             commitment: None,
         }
     }
@@ -371,7 +372,7 @@ impl IdentityStore {
         next.removed.extend(removed);
         // Do not prune by `members`, because a log replay starts with old memberships.
         next.last_starts.retain(|node, _| !removed.contains(node));
-        next.refused.retain(|node, _| !removed.contains(node));
+        next.rejected.retain(|node, _| !removed.contains(node));
         if next != *identity {
             *identity = next;
             drop(identity);
@@ -457,17 +458,17 @@ impl AdmissionRule for IdentityStore {
         match (identity.members.get(&peer), purpose) {
             (_, Purpose::Founding) => Admission::Guest,
             _ if peer == NO_ID => {
-                Admission::Refused("a node without an id may only ask for its cluster".to_owned())
+                Admission::Rejected("a node without an id may only ask for its cluster".to_owned())
             }
             // The certificate proves the name, and the name determines the id.
             (Some(known), _) if known.name != info.name || known.disk != info.disk => {
-                Admission::Refused(format!(
+                Admission::Rejected(format!(
                     "a node with another name or disk claims to be node {peer}: find that process, \
                      and stop it"
                 ))
             }
-            _ if identity.refused.contains_key(&peer) => {
-                Admission::Refused(identity.refused[&peer].clone())
+            _ if identity.rejected.contains_key(&peer) => {
+                Admission::Rejected(identity.rejected[&peer].clone())
             }
             _ if identity.members.contains_key(&peer) => Admission::Member,
             (
@@ -511,7 +512,7 @@ impl AdmissionRule for IdentityStore {
         // Anyone who knows the cluster id can pose as an unknown node, and must not be able to get
         // that node's id banned.
         if identity.members.contains_key(&peer)
-            && identity.refused.insert(peer, why.to_owned()).is_none()
+            && identity.rejected.insert(peer, why.to_owned()).is_none()
         {
             self.changed.notify_one();
         }
@@ -589,7 +590,7 @@ mod tests {
             for (id, name, disk) in [(2, "b", 78), (2, "c", 77), (NO_ID, "b", 77)] {
                 assert!(matches!(
                     admission(&store, id, name, disk, Purpose::Election),
-                    Admission::Refused(_)
+                    Admission::Rejected(_)
                 ));
             }
         }

@@ -98,7 +98,7 @@ enum Event {
     HangingDisk { node: NodeId },
     DiskBack { node: NodeId },
     Snapshot { entry: u64, bytes: u64 },
-    Overload { refused: u64 },
+    Overload { count: u64 },
     Full { mode: Mode, bytes: u64 },
     HasRoom { mode: Mode },
 }
@@ -198,7 +198,7 @@ impl LastCheck {
             .map(|checks| checks + 1)
             .filter(|checks| *checks < OVERLOAD_PERIOD);
         if overloaded > self.overloaded && self.overload_logged.is_none() {
-            events.push(Event::Overload { refused: overloaded - self.overloaded });
+            events.push(Event::Overload { count: overloaded - self.overloaded });
             self.overloaded = overloaded;
             self.overload_logged = Some(0);
         }
@@ -231,7 +231,7 @@ impl LastCheck {
     }
 
     fn compare_peers(&mut self, nodes: &[NodeStatus], events: &mut Vec<Event>) {
-        for NodeStatus { id, peer, state, refused, .. } in nodes {
+        for NodeStatus { id, peer, state, rejected, .. } in nodes {
             match state {
                 PeerState::Me | PeerState::CatchingUp => {}
                 PeerState::Alive => {
@@ -244,7 +244,7 @@ impl LastCheck {
                     silence.checks += 1;
                     let is_down = *state == PeerState::Down || silence.checks >= CHECKS_UNTIL_DOWN;
                     // A rejected peer is logged separately, with the real cause.
-                    if is_down && !silence.is_logged && refused.is_none() {
+                    if is_down && !silence.is_logged && rejected.is_none() {
                         silence.is_logged = true;
                         events.push(Event::Down { node: *id, peer: peer.clone() });
                     }
@@ -407,8 +407,8 @@ impl Event {
                  server more --memory"
             ),
             Event::HasRoom { mode } => info!("{mode} has room again"),
-            Event::Overload { refused } => warn!(
-                refused,
+            Event::Overload { count } => warn!(
+                rejected = count,
                 holders = connections.describe_largest(),
                 "this node has rejected requests with 429 or evicted connections because of \
                  overload; /metrics shows which limit was reached"
@@ -458,7 +458,7 @@ mod tests {
             sure: Some(true),
             behind: None,
             disk_stalled_ms: None,
-            refused: None,
+            rejected: None,
         };
         ClusterStatus {
             cluster: String::new(),
@@ -561,7 +561,7 @@ mod tests {
         last.compare(&healthy(), 0);
         let events =
             (1..=100).flat_map(|check| last.compare(&healthy(), 10 * check)).collect::<Vec<_>>();
-        assert_eq!(events, [Event::Overload { refused: 10 }, Event::Overload { refused: 600 }]);
+        assert_eq!(events, [Event::Overload { count: 10 }, Event::Overload { count: 600 }]);
     }
 
     #[test]

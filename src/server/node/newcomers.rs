@@ -16,7 +16,7 @@ use super::seeds::{
     JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESPONSE_TIMEOUT, RESTORE, SeedAnswer, SeedQuestion,
     ask, wrong_cluster_id,
 };
-use crate::cluster::{ChangeRefusal, MembershipChange, MembershipOutcome};
+use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::net::link::{Link, from_payload, to_payload};
 use crate::net::links::Links;
 use crate::panics::contained;
@@ -198,7 +198,7 @@ async fn change(
 ) -> Result<MembershipOutcome, String> {
     match raft.registry.change(change, &CommandOptions::new(deadline)).await {
         Ok(Ok(outcome)) => Ok(outcome),
-        Ok(Err(ChangeRefusal::Unfit { why })) => Err(why),
+        Ok(Err(MembershipRejection::Unfit { why })) => Err(why),
         Ok(Err(_)) | Err(_) => Err(
             "the cluster cannot change its membership right now: check whether `quorate cluster` \
                 shows a majority"

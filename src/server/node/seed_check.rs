@@ -183,7 +183,7 @@ impl SeedCheck {
         for (address, error) in of_others.flat_map(|(survey, _)| &survey.failures) {
             let why = match error {
                 DialError::Unreachable(_) => "it does not respond: start it, or check the network",
-                DialError::Refused(why) => why,
+                DialError::Rejected(why) => why,
             };
             self.findings
                 .entry(address.clone())

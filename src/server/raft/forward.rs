@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_api::{FailureReason, KeepAliveReply, LeaseId, NodeId, Refusal, committed};
+use quorate_api::{FailureReason, KeepAliveReply, LeaseId, NodeId, Rejection, committed};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::batcher::{BatchLimits, Batcher};
 use super::leadership::Contacts;
 use super::types::{COMMANDS_WEIGHT_MAX, Proposal};
-use crate::cluster::{ChangeRefusal, MembershipOutcome};
+use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::net::batch_timer::BatchTimer;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
@@ -68,10 +68,10 @@ pub enum ForwardReply {
     Applied(Vec<CommandResult>),
     Index(u64),
     /// The result of a leadership transfer.
-    LeadDecided(Result<MembershipOutcome, ChangeRefusal>),
+    LeadDecided(Result<MembershipOutcome, MembershipRejection>),
     /// The result for each lease.
     KeptAlive {
-        leases: Vec<Result<KeepAliveReply, Refusal>>,
+        leases: Vec<Result<KeepAliveReply, Rejection>>,
         revision: u64,
     },
     /// A lease's remaining TTL, or `None` if it does not exist, along with the leader's read index.

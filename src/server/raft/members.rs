@@ -23,7 +23,8 @@ use super::registry::RaftRegistry;
 use super::state_machine::Raft;
 use super::types::{ClusterMember, RaftMembership, Roster, StoredMembership, TypeConfig};
 use crate::cluster::{
-    ChangeRefusal, MembershipChange, MembershipOutcome, one_more_raises_quorum, promotion_waits,
+    MembershipChange, MembershipOutcome, MembershipRejection, one_more_raises_quorum,
+    promotion_waits,
 };
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 
@@ -42,7 +43,7 @@ const PROMOTE_PERIOD: Duration = Duration::from_millis(200);
 /// The time within which a member must report the versions that it supports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Decision = Result<MembershipOutcome, ChangeRefusal>;
+type Decision = Result<MembershipOutcome, MembershipRejection>;
 type Changes = ChangeMembers<NodeId, ClusterMember>;
 
 /// The plan for a membership change.
@@ -77,7 +78,7 @@ impl RaftRegistry {
     ) -> Result<Decision, CommandFailure> {
         use CommandFailure::{NotApplied, Unknown};
         let Ok(_turn) = timeout_at(deadline, self.change.lock()).await else {
-            return Ok(Err(ChangeRefusal::UnderWay));
+            return Ok(Err(MembershipRejection::UnderWay));
         };
         // Once something has been proposed, a failure leaves the outcome unknown.
         let mut proposed = false;
@@ -122,7 +123,7 @@ impl RaftRegistry {
                 return if proposed {
                     Err(Unknown(FailureReason::Timeout))
                 } else {
-                    Ok(Err(ChangeRefusal::UnderWay))
+                    Ok(Err(MembershipRejection::UnderWay))
                 };
             }
             tokio::time::sleep(POLL_PERIOD).await;
@@ -475,22 +476,24 @@ fn to_uniform() -> Changes {
 
 // The planning functions below get a roster from a linearizable read.
 
-fn reject(refusal: ChangeRefusal) -> Plan {
-    Plan::Answer(Err(refusal))
+fn reject(rejection: MembershipRejection) -> Plan {
+    Plan::Answer(Err(rejection))
 }
 
 /// Returns a rejection if the node is not a member.
 fn check_member(node: NodeId, roster: &Roster) -> Option<Plan> {
     match roster.address(node) {
         Some(_) => None,
-        None if roster.removed.contains(&node) => Some(reject(ChangeRefusal::Removed { node })),
-        None => Some(reject(ChangeRefusal::Unknown { node })),
+        None if roster.removed.contains(&node) => {
+            Some(reject(MembershipRejection::Removed { node }))
+        }
+        None => Some(reject(MembershipRejection::Unknown { node })),
     }
 }
 
 fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) -> Plan {
     let ClusterMember { name, addr, .. } = new;
-    let unfit = |why| reject(ChangeRefusal::Unfit { why });
+    let unfit = |why| reject(MembershipRejection::Unfit { why });
     let members = roster.records();
     let version = roster.version();
     if let Some((node, known)) = members.iter().find(|(_, known)| known.name == *name) {
@@ -530,8 +533,8 @@ fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) ->
 }
 
 fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
-    if let Some(refusal) = check_member(node, roster) {
-        return refusal;
+    if let Some(rejection) = check_member(node, roster) {
+        return rejection;
     }
     let voters = roster.voters();
     let peer = roster.address(node).unwrap_or_default().to_owned();
@@ -544,15 +547,15 @@ fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan 
         }));
     }
     if !leader.is_caught_up(node) {
-        return reject(ChangeRefusal::Behind { node, entries: leader.lag(node) });
+        return reject(MembershipRejection::Behind { node, entries: leader.lag(node) });
     }
-    if let Some(refusal) = quorum_risk(voters.iter().copied().chain([node]), leader) {
-        return reject(refusal);
+    if let Some(rejection) = quorum_risk(voters.iter().copied().chain([node]), leader) {
+        return reject(rejection);
     }
     if one_more_raises_quorum(voters.len())
         && let Some(down) = voters.iter().find(|voter| !leader.is_reachable(**voter))
     {
-        return reject(ChangeRefusal::Unfit {
+        return reject(MembershipRejection::Unfit {
             why: promotion_waits(node, *down, &roster.records()[down].name),
         });
     }
@@ -564,8 +567,8 @@ fn plan_removal(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
     if roster.removed.contains(&node) {
         return Plan::Answer(Ok(MembershipOutcome::Removed { node, now: false }));
     }
-    if let Some(refusal) = check_member(node, roster) {
-        return refusal;
+    if let Some(rejection) = check_member(node, roster) {
+        return rejection;
     }
     let voters = roster.voters();
     let removed = MembershipOutcome::Removed { node, now: true };
@@ -579,15 +582,15 @@ fn plan_removal(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
         return Plan::TransferLead(successor);
     }
     match quorum_risk(voters.into_iter().filter(|voter| *voter != node), leader) {
-        Some(refusal) => reject(refusal),
-        None if node == leader.node => reject(ChangeRefusal::CannotLead { node: None }),
+        Some(rejection) => reject(rejection),
+        None if node == leader.node => reject(MembershipRejection::CannotLead { node: None }),
         None => Plan::Propose(ChangeMembers::RemoveVoters([node].into()), removed),
     }
 }
 
 fn plan_transfer(to: Option<NodeId>, roster: &Roster, leader: &RaftRegistry) -> Plan {
-    if let Some(refusal) = to.and_then(|node| check_member(node, roster)) {
-        return refusal;
+    if let Some(rejection) = to.and_then(|node| check_member(node, roster)) {
+        return rejection;
     }
     let successor = match to {
         Some(node) if node == leader.node => {
@@ -596,7 +599,8 @@ fn plan_transfer(to: Option<NodeId>, roster: &Roster, leader: &RaftRegistry) -> 
         Some(node) => to.filter(|_| roster.voters().contains(&node) && leader.is_caught_up(node)),
         None => leader.best_successor(roster),
     };
-    successor.map_or_else(|| reject(ChangeRefusal::CannotLead { node: to }), Plan::TransferLead)
+    successor
+        .map_or_else(|| reject(MembershipRejection::CannotLead { node: to }), Plan::TransferLead)
 }
 
 /// Plans a cluster upgrade. `speaks` has the highest version of each member that responds.
@@ -618,13 +622,13 @@ fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan
                 MembershipOutcome::Version { version, now: true },
             )
         }
-        (Some(_), name) => reject(ChangeRefusal::Unfit {
+        (Some(_), name) => reject(MembershipRejection::Unfit {
             why: format!(
                 "node {name} supports no version above {present}: start it with the new release \
                  first"
             ),
         }),
-        (None, name) => reject(ChangeRefusal::Unfit {
+        (None, name) => reject(MembershipRejection::Unfit {
             why: format!(
                 "node {name} does not respond: start it with the new release first, or remove it"
             ),
@@ -645,9 +649,9 @@ fn role(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Role {
 fn quorum_risk(
     voters: impl Iterator<Item = NodeId>,
     leader: &RaftRegistry,
-) -> Option<ChangeRefusal> {
+) -> Option<MembershipRejection> {
     let voters = voters.collect::<Vec<_>>();
     let in_reach = voters.iter().filter(|voter| leader.is_reachable(**voter)).count();
     (in_reach * 2 <= voters.len())
-        .then_some(ChangeRefusal::QuorumAtRisk { voters: voters.len(), in_reach })
+        .then_some(MembershipRejection::QuorumAtRisk { voters: voters.len(), in_reach })
 }

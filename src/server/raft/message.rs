@@ -102,7 +102,7 @@ pub enum RaftResponse {
     Transfer(TransferLeaderResponse<TypeConfig>),
     Snapshot(SnapshotResponse<TypeConfig>),
     /// The request was rejected, for this reason.
-    Refused(String),
+    Rejected(String),
     /// The response to a heartbeat that openraft has not processed. It confirms that the follower
     /// has not voted in a later term, and says how long its disk has been busy with one write.
     Alive {
@@ -186,7 +186,7 @@ enum ResponseRecord {
         actual: Option<LogId>,
     },
     SnapshotInstalled(#[serde(with = "as_record")] Vote),
-    Refused(String),
+    Rejected(String),
     Alive {
         stall_ms: u64,
     },
@@ -284,7 +284,7 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
         RaftResponse::Snapshot(SnapshotResponse { vote }) => {
             ResponseRecord::SnapshotInstalled(vote)
         }
-        RaftResponse::Refused(ref why) => ResponseRecord::Refused(why.clone()),
+        RaftResponse::Rejected(ref why) => ResponseRecord::Rejected(why.clone()),
         RaftResponse::Alive { stall_ms } => ResponseRecord::Alive { stall_ms },
         RaftResponse::WithRoom(room, ref response) => {
             return [encode(&ResponseRecord::Room(room)), encode_response(response)].concat();
@@ -321,7 +321,7 @@ fn to_response(record: ResponseRecord) -> Result<RaftResponse, Damage> {
         ResponseRecord::SnapshotInstalled(vote) => {
             RaftResponse::Snapshot(SnapshotResponse { vote })
         }
-        ResponseRecord::Refused(why) => RaftResponse::Refused(why),
+        ResponseRecord::Rejected(why) => RaftResponse::Rejected(why),
         ResponseRecord::Alive { stall_ms } => RaftResponse::Alive { stall_ms },
         ResponseRecord::Room(_) => {
             return Err(Damage("a Raft response reports the disk capacity twice".to_owned()));

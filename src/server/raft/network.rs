@@ -120,7 +120,7 @@ impl PeerConnection {
             _ = running.changed() => return Err(failed("this node is stopping")),
         };
         match result {
-            Ok(Ok(RaftResponse::Refused(why))) => Err(failed(why)),
+            Ok(Ok(RaftResponse::Rejected(why))) => Err(failed(why)),
             Ok(Ok(mut response)) => rpc::check_response(&mut response, self.peer, vote)
                 .map(|()| response)
                 .map_err(|why| {

@@ -15,7 +15,7 @@ use super::leadership::Leadership;
 use super::state_machine::Raft;
 use super::types::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::raft::step::{CommandResult, Step};
-use crate::registry::{CommandFailure, limit_refused_metas};
+use crate::registry::{CommandFailure, limit_rejected_metas};
 
 /// The results of a step's commands, or one failure for all.
 type StepResult = Result<Vec<CommandResult>, CommandFailure>;
@@ -74,7 +74,7 @@ fn share(proposed: StepResult, callers: usize) -> Vec<StepResult> {
         Ok(mut results) => {
             // Limit the results' size before they are sent to a follower together with other
             // results.
-            limit_refused_metas(results.iter_mut().map(|result| &mut result.outcome));
+            limit_rejected_metas(results.iter_mut().map(|result| &mut result.outcome));
             vec![Ok(results)]
         }
         Err(failure) => vec![Err(failure); callers],

@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder,
-    KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, Refusal,
+    KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, Rejection,
     Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -454,7 +454,7 @@ impl Registry for RaftRegistry {
         &self,
         mut keep: KeepAlive,
         call: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         // This mode has no conflict records.
         keep.seen.clear();
         let len = keep.leases.iter().map(|id| id.as_str().len()).sum::<usize>()

@@ -99,7 +99,7 @@ impl RpcServer {
                 Ok(()) => self.respond(request, &mut incoming).await,
                 Err(why) => {
                     tracing::warn!(peer = link.peer, "a Raft message was rejected: {why}");
-                    Some(RaftResponse::Refused(why))
+                    Some(RaftResponse::Rejected(why))
                 }
             };
             let Some(mut response) = response else { continue };
@@ -160,13 +160,13 @@ impl RpcServer {
         request: RaftRequest,
         incoming: &mut Option<IncomingSnapshot>,
     ) -> Option<RaftResponse> {
-        let refused = |e: &dyn std::fmt::Display| RaftResponse::Refused(e.to_string());
+        let rejected = |e: &dyn std::fmt::Display| RaftResponse::Rejected(e.to_string());
         Some(match request {
             RaftRequest::Heartbeat(request, report) => self.heartbeat(request, report).await,
             // Otherwise each request would hold its connection and its entries until the disk
             // recovers.
             _ if self.log.sync_times().stall() >= DISK_TIMEOUT => {
-                refused(&"this node's disk hangs")
+                rejected(&"this node's disk hangs")
             }
             RaftRequest::Append(request) => {
                 if self.later_vote(&request.vote).is_none() {
@@ -176,15 +176,15 @@ impl RpcServer {
                     && !self.disk.may_append()
                     && timeout(DISK_TIMEOUT / 2, self.disk.wait_to_append()).await.is_err()
                 {
-                    return Some(refused(&"this node's disk has no room for more entries"));
+                    return Some(rejected(&"this node's disk has no room for more entries"));
                 }
                 self.raft
                     .append_entries(request)
                     .await
-                    .map_or_else(|e| refused(&e), |result| RaftResponse::Append(result.into()))
+                    .map_or_else(|e| rejected(&e), |result| RaftResponse::Append(result.into()))
             }
             RaftRequest::Other(SmallRequest::Vote(request)) => {
-                self.elector.vote(request).await.map_or_else(|e| refused(&e), RaftResponse::Vote)
+                self.elector.vote(request).await.map_or_else(|e| rejected(&e), RaftResponse::Vote)
             }
             RaftRequest::Other(SmallRequest::PreVote(request)) => {
                 RaftResponse::Vote(self.elector.pre_vote(request))
@@ -193,7 +193,7 @@ impl RpcServer {
                 .raft
                 .handle_transfer_leader(request)
                 .await
-                .map_or_else(|e| refused(&e), RaftResponse::Transfer),
+                .map_or_else(|e| rejected(&e), RaftResponse::Transfer),
             RaftRequest::Other(SmallRequest::Snapshot { vote, meta, pieces }) => {
                 // Discard any incomplete snapshot on this connection.
                 *incoming = None;
@@ -204,14 +204,14 @@ impl RpcServer {
                             IncomingSnapshot { vote, meta, missing: pieces, draft, permit };
                         self.install_if_complete(incoming, snapshot).await?
                     }
-                    Err(e) => refused(&e),
+                    Err(e) => rejected(&e),
                 }
             }
             RaftRequest::Piece(piece) => {
                 let Some(IncomingSnapshot { vote, meta, missing, mut draft, permit }) =
                     incoming.take()
                 else {
-                    return Some(RaftResponse::Refused("no snapshot was announced".into()));
+                    return Some(RaftResponse::Rejected("no snapshot was announced".into()));
                 };
                 match self.snapshots.on_disk(move |_| draft.push(&piece).map(|()| draft)).await {
                     Ok(draft) => {
@@ -219,7 +219,7 @@ impl RpcServer {
                             IncomingSnapshot { vote, meta, missing: missing - 1, draft, permit };
                         self.install_if_complete(incoming, snapshot).await?
                     }
-                    Err(e) => refused(&e),
+                    Err(e) => rejected(&e),
                 }
             }
         })
@@ -247,7 +247,7 @@ impl RpcServer {
             {
                 return match response {
                     Ok(result) => RaftResponse::Append(result.into()),
-                    Err(e) => RaftResponse::Refused(e.to_string()),
+                    Err(e) => RaftResponse::Rejected(e.to_string()),
                 };
             }
         }
@@ -287,7 +287,7 @@ impl RpcServer {
         let snapshot = match self.snapshots.on_disk(move |_| arrived.draft.finish()).await {
             Ok(snapshot) => Snapshot { meta: arrived.meta, snapshot },
             Err(e) => {
-                return Some(RaftResponse::Refused(format!("the snapshot cannot be read: {e}")));
+                return Some(RaftResponse::Rejected(format!("the snapshot cannot be read: {e}")));
             }
         };
         Some(match self.raft.install_full_snapshot(arrived.vote, snapshot).await {
@@ -296,7 +296,7 @@ impl RpcServer {
                 drop(self.snapshots.on_disk(|store| store.delete_garbage()));
                 RaftResponse::Snapshot(response)
             }
-            Err(e) => RaftResponse::Refused(e.to_string()),
+            Err(e) => RaftResponse::Rejected(e.to_string()),
         })
     }
 }
@@ -378,7 +378,7 @@ pub fn check_response(
         RaftResponse::Append(AppendResponse::Success | AppendResponse::Conflict)
         | RaftResponse::Transfer(_)
         | RaftResponse::Alive { .. }
-        | RaftResponse::Refused(_) => return Ok(()),
+        | RaftResponse::Rejected(_) => return Ok(()),
     };
     let term = vote.leader_id().term;
     let own = sent.leader_id();

@@ -5,8 +5,8 @@
 //! lease that nobody keeps alive expires. The outcome of the request is that of the entry alone.
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, FailureReason, LeaseId, Mode, Outcome, Query, Refusal,
-    Reply,
+    Action, Answer, Condition, Consistency, FailureReason, LeaseId, Mode, Outcome, Query,
+    Rejection, Reply,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -60,7 +60,7 @@ impl Service {
         match result.as_ref().map(|reply| &reply.value) {
             Ok(Outcome::Granted { .. } | Outcome::Held { .. }) => {}
             // The second step took longer than the TTL. A new request can succeed.
-            Ok(Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown)) => {
+            Ok(Outcome::Rejected(Rejection::LeaseExpired | Rejection::LeaseUnknown)) => {
                 return Ok(Err(TOO_LATE));
             }
             // After an unknown outcome, this also frees a name that nobody knows they hold.
@@ -94,11 +94,11 @@ impl Service {
         let query = Query::Whereis { name: name.clone(), token: None };
         Ok(match self.query(caller, mode, query, &read).await? {
             Ok(Reply { value: Answer::Entry(current), revision, provenance }) => {
-                let refusal = match condition {
-                    Condition::Absent => Refusal::NameExists { current },
-                    _ => Refusal::NameTaken { current },
+                let rejection = match condition {
+                    Condition::Absent => Rejection::NameExists { current },
+                    _ => Rejection::NameTaken { current },
                 };
-                Some(Ok(Reply { value: Outcome::Refused(refusal), revision, provenance }))
+                Some(Ok(Reply { value: Outcome::Rejected(rejection), revision, provenance }))
             }
             Ok(_) => None,
             Err(QueryFailure(reason)) => Some(Err(CommandFailure::NotApplied(reason))),

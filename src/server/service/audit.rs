@@ -122,11 +122,11 @@ impl<'a> AuditedRequest<'a> {
         // Commands that have changed nothing would be a cheap way to flood the log.
         self.is_notable &= !matches!(
             result,
-            Ok(Outcome::Refused(_) | Outcome::Ended(EndTime::Before))
+            Ok(Outcome::Rejected(_) | Outcome::Ended(EndTime::Before))
                 | Err(CommandFailure::NotApplied(_))
         );
         self.end(match result {
-            Ok(Outcome::Refused(_)) => "refused",
+            Ok(Outcome::Rejected(_)) => "refused",
             Ok(Outcome::Ended(EndTime::Before)) => "ended before",
             Ok(_) => "done",
             Err(failure) => result_of(failure),

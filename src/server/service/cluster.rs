@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::audit::{AuditedRequest, result_of};
 use super::principal::{Forbidden, Principal};
 use super::{Service, by_deadline};
-use crate::cluster::{Backup, ChangeRefusal, MembershipChange, MembershipOutcome};
+use crate::cluster::{Backup, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::registry::{CommandFailure, CommandOptions};
 
 /// Maximum number of conflict records that a node keeps.
@@ -36,13 +36,13 @@ impl Service {
     /// Returns the reason if a majority of the peers rejects this node. Like [`Service::ready`],
     /// this needs no authentication.
     pub fn rejected_by_peers(&self) -> Option<String> {
-        self.backends.cluster.refused()
+        self.backends.cluster.rejected()
     }
 
     /// Returns the reason if this node and some member reject each other. This needs no
     /// authentication.
     pub fn any_rejection(&self) -> Option<String> {
-        self.backends.cluster.status().nodes.into_iter().find_map(|node| node.refused)
+        self.backends.cluster.status().nodes.into_iter().find_map(|node| node.rejected)
     }
 
     /// Returns what this node is waiting for, if it is still joining the cluster.
@@ -62,7 +62,8 @@ impl Service {
         caller: &Principal,
         change: MembershipChange,
         deadline: Instant,
-    ) -> Result<Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>, Forbidden> {
+    ) -> Result<Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure>, Forbidden>
+    {
         caller.check_admin()?;
         let options = CommandOptions::new(deadline);
         let late = CommandFailure::Unknown(FailureReason::Timeout);

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Answer, FailureReason, KeepAliveReply, Mode, Outcome, Owner, Query, Recipient, Refusal,
-    Reply, Revision, WatchRequest,
+    Action, Answer, FailureReason, KeepAliveReply, Mode, Outcome, Owner, Query, Recipient,
+    Rejection, Reply, Revision, WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -96,7 +96,7 @@ impl Service {
         mode: Mode,
         keep: KeepAlive,
         options: WriteOptions,
-    ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Refusal>>>, Forbidden> {
+    ) -> Result<CommandResult<Vec<Result<KeepAliveReply, Rejection>>>, Forbidden> {
         let options = options.on_behalf_of(caller)?;
         let keep = KeepAlive { by: options.by.clone(), ..keep };
         Ok(by_deadline(

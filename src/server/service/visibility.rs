@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Position, Query, Refusal, Reply, Subject,
+    Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Position, Query, Rejection, Reply, Subject,
     WatchEvent, WatchMessage,
 };
 
@@ -94,13 +94,13 @@ fn hide_foreign_lease(answer: &mut Answer, caller: &Principal) {
         Answer::Lease(status) if status.info.credential == caller.name() => {
             status.entries.retain(|entry| may_read(caller, entry));
         }
-        Answer::Lease(_) => *answer = Answer::Refused(Refusal::LeaseForeign),
+        Answer::Lease(_) => *answer = Answer::Rejected(Rejection::LeaseForeign),
         // The client may read what it has asked for, or the query would have been rejected.
         Answer::Entry(_)
         | Answer::Entries { .. }
         | Answer::Groups { .. }
         | Answer::Leases { .. }
-        | Answer::Refused(_) => {}
+        | Answer::Rejected(_) => {}
     }
 }
 
@@ -210,7 +210,7 @@ fn room(answer: &Answer, limit: usize) -> usize {
         }
         Answer::Groups { groups, next: None } => limit.saturating_sub(groups.len()),
         Answer::Entries { .. } | Answer::Groups { .. } => 0,
-        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Refused(_) => 0,
+        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Rejected(_) => 0,
     }
 }
 
@@ -224,7 +224,7 @@ fn set_next(answer: &mut Answer) {
             *next = groups.last().map(|last| last.group.to_string())
         }
         Answer::Entries { .. } | Answer::Groups { .. } => {}
-        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Refused(_) => {}
+        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Rejected(_) => {}
     }
 }
 
@@ -247,7 +247,7 @@ fn clear(answer: &mut Answer) {
     match answer {
         Answer::Entries { entries, next } => (entries.clear(), *next = None),
         Answer::Groups { groups, next } => (groups.clear(), *next = None),
-        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Refused(_) => {
+        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Rejected(_) => {
             ((), ())
         }
     };

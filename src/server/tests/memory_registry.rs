@@ -7,8 +7,8 @@ use std::sync::{Mutex, MutexGuard};
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode,
-    Outcome, PAGE_LIMIT_MAX, Page, Position, Provenance, Query, Refusal, Reply, Revision, Subject,
-    Token, UnixMillis, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Outcome, PAGE_LIMIT_MAX, Page, Position, Provenance, Query, Rejection, Reply, Revision,
+    Subject, Token, UnixMillis, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use tokio::time::Instant;
 
@@ -130,7 +130,7 @@ impl Registry for Reference {
         &self,
         keep: KeepAlive,
         _: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         Ok(self.with(|table, _| {
             let kept = |(lease, tokens)| {
                 Ok(table.keep_alive_reply(&table.renewable(lease, keep.by.as_ref())?, tokens))

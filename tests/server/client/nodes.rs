@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{EndTime, Mode, Page, Refusal};
+use quorate_api::{EndTime, Mode, Page, Rejection};
 use quorate_client::{Call, Cause, Client, Error};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -41,10 +41,10 @@ async fn requests_fail_over_to_the_remaining_servers() {
         let client = client(all.clone(), mode);
         let granted = client.register("billing", "a").meta(r#"{"at":"b2"}"#).send().await.unwrap();
         assert!(granted.new);
-        let refused = client.register("billing", "b").send().await.unwrap_err();
+        let rejected = client.register("billing", "b").send().await.unwrap_err();
         assert!(matches!(
-            refused.refusal(),
-            Some(Refusal::NameTaken { current }) if current.token == granted.entry.token
+            rejected.rejection(),
+            Some(Rejection::NameTaken { current }) if current.token == granted.entry.token
         ));
         let found = client.whereis("billing").await.unwrap().unwrap();
         assert_eq!((found.holder_text(), found.meta.as_str()), ("a", r#"{"at":"b2"}"#));

@@ -221,7 +221,7 @@ async fn lie(process: Process, at: SocketAddr) -> String {
         let mut stream = port.streams.lock().await.accept().await.unwrap();
         let why = "you were removed from this cluster permanently".to_owned();
         let mut response = BytesMut::new();
-        encode_frame(&to_payload(&HelloReply::Refused { why, removed: true }), &mut response)
+        encode_frame(&to_payload(&HelloReply::Rejected { why, removed: true }), &mut response)
             .unwrap();
         tokio::spawn(async move {
             stream.writer.write_all(&response).await?;
@@ -288,7 +288,7 @@ fn an_outsiders_handshake_does_not_block_a_node_id() {
         for (id, node) in &nodes.nodes {
             let address = node.peer_address().to_string();
             let dial = outsider.dial(*id, &address, Purpose::Election).await;
-            assert!(!matches!(dial, Err(DialError::Refused(_))));
+            assert!(!matches!(dial, Err(DialError::Rejected(_))));
             // Only members may send commands.
             let dial = outsider.dial(*id, &address, Purpose::Forward);
             assert!(!matches!(timeout(Duration::from_millis(300), dial).await, Ok(Ok(_))));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{EndTime, Holder, Mode, Page, Refusal};
+use quorate_api::{EndTime, Holder, Mode, Page, Rejection};
 use quorate_client::{Client, ClientEvent, Election, Group, HeldEntryLoss, LeaseLoss, NameLoss};
 use tokio::time::{sleep, timeout};
 
@@ -26,8 +26,8 @@ fn a_name_has_one_holder_and_the_next_candidate_gets_it_immediately() {
             let first = election("a").campaign().await.unwrap();
             let taken = election("b").try_now().await.unwrap_err();
             assert!(matches!(
-                taken.refusal(),
-                Some(Refusal::NameTaken { current }) if current.token == first.token()
+                taken.rejection(),
+                Some(Rejection::NameTaken { current }) if current.token == first.token()
             ));
             // The candidate that failed has revoked its lease.
             assert_eq!(client.leases(Page::default()).await.unwrap().items.len(), 1);

@@ -222,7 +222,7 @@ async fn corrupt_disks(run: &RunContext, nodes: &[NodeId], seed: u64) -> ActionR
     let corrupt = |node| run.running.corrupt(node, seed);
     let results = on_each(nodes, "corrupting", RESTART_TIMEOUT, corrupt).await?;
     let details = nodes.iter().zip(results).map(|(node, result)| match result {
-        CorruptionOutcome::Refused(detail) => detail,
+        CorruptionOutcome::Rejected(detail) => detail,
         CorruptionOutcome::Runs(detail) => {
             run.active_faults().set_running(*node);
             detail

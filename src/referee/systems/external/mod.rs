@@ -487,7 +487,7 @@ impl Running for ExternalCluster {
             return Ok(CorruptionOutcome::Runs(format!("{damage}; it still serves requests")));
         };
         let StartFailure(message) = error.downcast()?;
-        Ok(CorruptionOutcome::Refused(format!("{damage}; {message}")))
+        Ok(CorruptionOutcome::Rejected(format!("{damage}; {message}")))
     }
 
     /// Restores the damaged file. The referee cannot replace a member of another system, and a

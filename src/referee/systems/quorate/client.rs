@@ -10,7 +10,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, Condition, ConflictRecord, Consistency, Contender, EndTime, Entry, Group,
-    Holder, LeaseId, Meta, Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, RecordId, Refusal,
+    Holder, LeaseId, Meta, Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, RecordId, Rejection,
     Reply, Revision, Token,
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
@@ -93,8 +93,8 @@ impl RegistryClient {
                 lost: reply.lost.into_iter().map(to_conflict).collect(),
                 digest: Some(reply.digest.to_string()),
             },
-            Ok(Err(Refusal::LeaseExpired)) => KeepAliveResult::Ended,
-            Ok(Err(Refusal::LeaseUnknown)) => KeepAliveResult::Unknown,
+            Ok(Err(Rejection::LeaseExpired)) => KeepAliveResult::Ended,
+            Ok(Err(Rejection::LeaseUnknown)) => KeepAliveResult::Unknown,
             Ok(Err(other)) => return Completion::Info(misfit(other)),
             Err(error) => return without_outcome(error),
         };
@@ -113,7 +113,7 @@ fn to_completion(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
     };
     // Such a command wrote nothing that others could confirm, so it always has one ack.
     let wrote_nothing =
-        matches!(reply.value, Outcome::Refused(_) | Outcome::Ended(EndTime::Before));
+        matches!(reply.value, Outcome::Rejected(_) | Outcome::Ended(EndTime::Before));
     match reply.provenance.acks {
         // Too few nodes have the write, but it is not rolled back (protocol A8).
         Some((have, wanted)) if have < wanted && !wrote_nothing => {
@@ -163,12 +163,12 @@ fn is_about(outcome: &Outcome, operation: &Operation) -> bool {
             Operation::Join { group, member, .. },
         ) => has_group(entry, group) && entry.holder_text() == member,
         (
-            Outcome::Refused(Refusal::NameTaken { current }),
+            Outcome::Rejected(Rejection::NameTaken { current }),
             Operation::Register { name, .. } | Operation::Renew { name, .. },
         ) => has_name(current, name),
         // The request had no fencing token, so it cannot have had a stale one.
         (
-            Outcome::Refused(Refusal::TokenStale { .. }),
+            Outcome::Rejected(Rejection::TokenStale { .. }),
             Operation::Register { .. }
             | Operation::Unregister { token: None, .. }
             | Operation::Leave { token: None, .. },
@@ -280,10 +280,10 @@ fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operati
         Operation::CreateLease { result, .. } => {
             *result = Some(match outcome {
                 Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => CreateLeaseResult::Made,
-                Outcome::Refused(Refusal::LeaseTaken | Refusal::LeaseExpired) => {
-                    CreateLeaseResult::Refused
+                Outcome::Rejected(Rejection::LeaseTaken | Rejection::LeaseExpired) => {
+                    CreateLeaseResult::Rejected
                 }
-                Outcome::Refused(_)
+                Outcome::Rejected(_)
                 | Outcome::Ended(_)
                 | Outcome::Granted { .. }
                 | Outcome::Held { .. } => {
@@ -295,10 +295,10 @@ fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operati
             let (token, new, no_lease) = match outcome {
                 Outcome::Granted { entry, .. } => (entry.token.to_string(), true, false),
                 Outcome::Held { entry } => (entry.token.to_string(), false, false),
-                Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown) => {
+                Outcome::Rejected(Rejection::LeaseExpired | Rejection::LeaseUnknown) => {
                     (String::new(), false, true)
                 }
-                Outcome::Refused(_)
+                Outcome::Rejected(_)
                 | Outcome::Ended(_)
                 | Outcome::LeaseCreated { .. }
                 | Outcome::LeaseHeld { .. } => {
@@ -319,13 +319,15 @@ fn registered(outcome: &Outcome) -> Option<RegisterResult> {
             RegisterResult::Granted { token: entry.token.to_string() }
         }
         Outcome::Held { entry } => RegisterResult::Held { token: entry.token.to_string() },
-        Outcome::Refused(Refusal::NameTaken { current }) => RegisterResult::Taken {
+        Outcome::Rejected(Rejection::NameTaken { current }) => RegisterResult::Taken {
             owner: current.holder_text().to_owned(),
             token: current.token.to_string(),
         },
-        Outcome::Refused(Refusal::TokenStale { .. }) => RegisterResult::Stale,
-        Outcome::Refused(Refusal::LeaseExpired | Refusal::LeaseUnknown) => RegisterResult::NoLease,
-        Outcome::Refused(_)
+        Outcome::Rejected(Rejection::TokenStale { .. }) => RegisterResult::Stale,
+        Outcome::Rejected(Rejection::LeaseExpired | Rejection::LeaseUnknown) => {
+            RegisterResult::NoLease
+        }
+        Outcome::Rejected(_)
         | Outcome::Ended(_)
         | Outcome::LeaseCreated { .. }
         | Outcome::LeaseHeld { .. } => {
@@ -337,11 +339,11 @@ fn registered(outcome: &Outcome) -> Option<RegisterResult> {
 fn revoked(outcome: &Outcome) -> Option<EndResult> {
     match outcome {
         Outcome::Ended(EndTime::Now) => Some(EndResult::Now),
-        Outcome::Ended(EndTime::Before) | Outcome::Refused(Refusal::LeaseExpired) => {
+        Outcome::Ended(EndTime::Before) | Outcome::Rejected(Rejection::LeaseExpired) => {
             Some(EndResult::Before)
         }
-        Outcome::Refused(Refusal::LeaseUnknown) => Some(EndResult::Absent),
-        Outcome::Refused(_)
+        Outcome::Rejected(Rejection::LeaseUnknown) => Some(EndResult::Absent),
+        Outcome::Rejected(_)
         | Outcome::Granted { .. }
         | Outcome::Held { .. }
         | Outcome::LeaseCreated { .. }
@@ -353,9 +355,9 @@ fn ended(outcome: &Outcome) -> Option<EndResult> {
     match outcome {
         Outcome::Ended(EndTime::Now) => Some(EndResult::Now),
         Outcome::Ended(EndTime::Before) => Some(EndResult::Before),
-        Outcome::Refused(Refusal::NotFound) => Some(EndResult::Absent),
-        Outcome::Refused(Refusal::TokenStale { .. }) => Some(EndResult::Never),
-        Outcome::Refused(_)
+        Outcome::Rejected(Rejection::NotFound) => Some(EndResult::Absent),
+        Outcome::Rejected(Rejection::TokenStale { .. }) => Some(EndResult::Never),
+        Outcome::Rejected(_)
         | Outcome::Granted { .. }
         | Outcome::Held { .. }
         | Outcome::LeaseCreated { .. }
@@ -372,7 +374,7 @@ fn with_response(operation: &Operation, reply: &Reply<Answer>) -> Option<Operati
             let token = entry.token.to_string();
             *result = Some(WhereisResult { owner: Some(owner), token: Some(token) });
         }
-        (Operation::Whereis { result, .. }, Answer::Refused(Refusal::NotFound)) => {
+        (Operation::Whereis { result, .. }, Answer::Rejected(Rejection::NotFound)) => {
             *result = Some(WhereisResult { owner: None, token: None });
         }
         (Operation::Members { group, result }, Answer::Entries { entries, next: None })
@@ -570,7 +572,7 @@ mod tests {
             token: Some("1".to_owned()),
             result: None,
         };
-        let taken = Outcome::Refused(Refusal::NameTaken { current: entry() });
+        let taken = Outcome::Rejected(Rejection::NameTaken { current: entry() });
         assert!(matches!(with_one_ack(register("job", "bob"), taken), Completion::Ok(_)));
         assert!(matches!(
             with_one_ack(unregister(), Outcome::Ended(EndTime::Before)),

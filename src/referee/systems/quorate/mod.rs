@@ -290,10 +290,10 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
 }
 
 /// Returns whether a node rejects one of its peers, or is rejected by one.
-async fn is_refused(node: &Node) -> bool {
+async fn is_rejected(node: &Node) -> bool {
     let status =
         node.caller.call(Call::cluster(), &CallOptions::with_timeout(RESPONSE_TIMEOUT)).await;
-    status.is_ok_and(|status| status.nodes.iter().any(|peer| peer.refused.is_some()))
+    status.is_ok_and(|status| status.nodes.iter().any(|peer| peer.rejected.is_some()))
 }
 
 #[async_trait]
@@ -380,7 +380,7 @@ impl Running for Cluster {
         node.start(&self.environment)?;
         // Peers may permanently reject a node that has lost writes. The analysis decides whether
         // that is a violation.
-        while !self.is_ready(node).await && !is_refused(node).await {
+        while !self.is_ready(node).await && !is_rejected(node).await {
             if node.process.exit_status()?.is_some() {
                 let last_line = node.process.last_log_line();
                 // The node is not to blame if another program has taken its port.
@@ -466,7 +466,7 @@ impl Running for Cluster {
         // The caller has a timeout for this.
         loop {
             if node.process.check_alive().is_err() {
-                return Ok(CorruptionOutcome::Refused(format!(
+                return Ok(CorruptionOutcome::Rejected(format!(
                     "{damage}; it exited with: {}",
                     node.process.last_log_line()
                 )));

@@ -1,7 +1,7 @@
 //! A registration with a new lease, when each of its steps fails.
 
 use quorate_api::FailureReason::{Full, NoLeader, Timeout};
-use quorate_api::{Action, Answer, Mode, Outcome, Provenance, Refusal, Reply, Revision};
+use quorate_api::{Action, Answer, Mode, Outcome, Provenance, Rejection, Reply, Revision};
 use test_support::raw;
 
 use super::support::{Asked, CommandResult, Scripted, Server, state};
@@ -52,7 +52,7 @@ async fn the_outcome_is_unknown_only_if_the_entry_may_have_been_written() {
         (vec![Some(Err(Unknown(Timeout)))], "503 not_applied true create"),
         (vec![shared], "500 not_applied true create"),
         (
-            vec![created(), applied(Outcome::Refused(Refusal::LeaseExpired))],
+            vec![created(), applied(Outcome::Rejected(Rejection::LeaseExpired))],
             "503 not_applied true register",
         ),
         (vec![created(), Some(Err(NotApplied(Full)))], "507 not_applied true revoke"),
@@ -60,7 +60,7 @@ async fn the_outcome_is_unknown_only_if_the_entry_may_have_been_written() {
         (vec![created(), Some(Err(NotApplied(NoLeader))), None], "503 not_applied true revoke"),
         (vec![created(), None, None], "504 unknown false revoke"),
     ] {
-        let free = Ok(reply(Answer::Refused(Refusal::NotFound)));
+        let free = Ok(reply(Answer::Rejected(Rejection::NotFound)));
         assert_eq!(acquire(free, commands).await, expected);
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_api::path::quote;
 use quorate_api::{
     Action, Answer, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query,
-    Refusal, format_code_table,
+    Rejection, format_code_table,
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use test_support::{raw, root};
@@ -192,7 +192,7 @@ async fn two_writers_cannot_silently_overwrite_each_others_metadata() {
     let one = caller.call(Call::execute(Mode::Cp, &update(r#"{"by":1}"#)), &options).await.unwrap();
     assert!(matches!(one.value, Outcome::Held { .. }));
     let two = caller.call(Call::execute(Mode::Cp, &update(r#"{"by":2}"#)), &options).await.unwrap();
-    let Outcome::Refused(Refusal::RevisionStale { current: Some(current) }) = two.value else {
+    let Outcome::Rejected(Rejection::RevisionStale { current: Some(current) }) = two.value else {
         panic!("{two:?}")
     };
     assert_eq!(current.meta.as_str(), r#"{"by":1}"#);

@@ -5,8 +5,8 @@ use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
     Action, Answer, ApToken, Condition, EndTime, Entry, FailureReason, GroupCount, HiddenOwner,
-    Holder, LeaseId, Meta, Mode, Outcome, Page, Provenance, Query, Refusal, Reply, Revision, Token,
-    UnixMillis,
+    Holder, LeaseId, Meta, Mode, Outcome, Page, Provenance, Query, Rejection, Reply, Revision,
+    Token, UnixMillis,
 };
 
 use crate::registry::{CommandFailure, QueryFailure};
@@ -81,15 +81,15 @@ fn entry(mode: Mode, name: bool) -> impl Strategy<Value = Entry> {
     })
 }
 
-pub fn refusal(mode: Mode, name: bool) -> impl Strategy<Value = Refusal> {
+pub fn rejection(mode: Mode, name: bool) -> impl Strategy<Value = Rejection> {
     prop_oneof![
-        entry(mode, name).prop_map(|current| Refusal::NameTaken { current }),
-        Just(Refusal::NotFound),
-        option::of(entry(mode, name)).prop_map(|current| Refusal::TokenStale { current }),
-        option::of(entry(mode, name)).prop_map(|current| Refusal::RevisionStale { current }),
-        entry(mode, name).prop_map(|current| Refusal::NameExists { current }),
-        Just(Refusal::LeaseUnknown),
-        Just(Refusal::LeaseExpired),
+        entry(mode, name).prop_map(|current| Rejection::NameTaken { current }),
+        Just(Rejection::NotFound),
+        option::of(entry(mode, name)).prop_map(|current| Rejection::TokenStale { current }),
+        option::of(entry(mode, name)).prop_map(|current| Rejection::RevisionStale { current }),
+        entry(mode, name).prop_map(|current| Rejection::NameExists { current }),
+        Just(Rejection::LeaseUnknown),
+        Just(Rejection::LeaseExpired),
     ]
 }
 
@@ -116,14 +116,14 @@ pub fn command(
                 Outcome::Granted { entry, hides: hides.filter(|_| name) }
             }),
             entry(mode, name).prop_map(|entry| Outcome::Held { entry }),
-            refusal(mode, name).prop_map(Outcome::Refused),
+            rejection(mode, name).prop_map(Outcome::Rejected),
         ]
     };
     let end = move |name: bool| {
         prop_oneof![
             Just(Outcome::Ended(EndTime::Now)),
             Just(Outcome::Ended(EndTime::Before)),
-            refusal(mode, name).prop_map(Outcome::Refused),
+            rejection(mode, name).prop_map(Outcome::Rejected),
         ]
     };
     let register = (ident(), ident(), meta(), lease(), condition(mode)).prop_map(
@@ -164,7 +164,7 @@ pub fn query(mode: Mode) -> impl Strategy<Value = (Query, Result<Reply<Answer>, 
     let found = move |name: bool| {
         prop_oneof![
             entry(mode, name).prop_map(Answer::Entry),
-            refusal(mode, name).prop_map(Answer::Refused),
+            rejection(mode, name).prop_map(Answer::Rejected),
         ]
     };
     let entries = move |name: bool| {

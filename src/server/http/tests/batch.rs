@@ -115,7 +115,7 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
                 let outcome = said.ok().unwrap_or(if ended {
                     Outcome::Ended(EndTime::Now)
                 } else {
-                    Outcome::Refused(quorate_api::Refusal::LeaseExpired)
+                    Outcome::Rejected(quorate_api::Rejection::LeaseExpired)
                 });
                 (action, outcome)
             };

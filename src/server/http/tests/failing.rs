@@ -9,14 +9,14 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use quorate_api::{
     Action, Answer, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason,
-    Faults, Holder, KeepAliveReply, Mode, NodeId, Outcome, Query, Recipient, RecordId, Refusal,
-    RegistryUsage, RejectedStatus, Reply, Revision, Token, WatchRequest,
+    Faults, Holder, KeepAliveReply, Mode, NodeId, Outcome, Query, Recipient, RecordId,
+    RegistryUsage, RejectedStatus, Rejection, Reply, Revision, Token, WatchRequest,
 };
 use test_support::raw;
 use tokio::time::Instant;
 
 use super::support::{Server, backends, reference, state_of, valid_body};
-use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
+use crate::cluster::{Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::http::HttpState;
 use crate::messages::{InboxReader, Messaging};
 use crate::registry::{
@@ -91,7 +91,7 @@ impl Registry for Broken {
         &self,
         _: KeepAlive,
         _: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         Err(self.failure().await)
     }
 
@@ -157,7 +157,7 @@ impl Cluster for Broken {
         &self,
         _: MembershipChange,
         _: &CommandOptions,
-    ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure> {
+    ) -> Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure> {
         Err(self.failure().await)
     }
 

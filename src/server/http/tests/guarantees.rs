@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Change, Condition, EndReason, EndTime, Entry, Filter, Holder, LeaseId, Meta,
-    Mode, Outcome, Page, Query, Refusal, Revision, Token, TokenDigest,
+    Mode, Outcome, Page, Query, Rejection, Revision, Token, TokenDigest,
 };
 use tokio::time::Instant;
 
@@ -93,9 +93,9 @@ fn held(outcome: Outcome) -> Entry {
     }
 }
 
-fn refused(outcome: Outcome) -> Refusal {
+fn rejected(outcome: Outcome) -> Rejection {
     match outcome {
-        Outcome::Refused(refusal) => refusal,
+        Outcome::Rejected(rejection) => rejection,
         other => panic!("not refused: {other:?}"),
     }
 }
@@ -120,12 +120,12 @@ fn never_issued(mode: Mode) -> Token {
 }
 
 async fn a_name_has_one_owner(subject: &dyn Subject) {
-    assert_eq!(subject.query(whereis("own", None)).await, Answer::Refused(Refusal::NotFound));
-    assert_eq!(refused(subject.execute(unregister("own", None)).await), Refusal::NotFound);
+    assert_eq!(subject.query(whereis("own", None)).await, Answer::Rejected(Rejection::NotFound));
+    assert_eq!(rejected(subject.execute(unregister("own", None)).await), Rejection::NotFound);
     let first = granted(subject.execute(register("own", "a", None, Condition::Free)).await);
     assert_eq!(held(subject.execute(register("own", "a", None, Condition::Free)).await), first);
-    match refused(subject.execute(register("own", "b", None, Condition::Free)).await) {
-        Refusal::NameTaken { current } => assert_eq!(current, first),
+    match rejected(subject.execute(register("own", "b", None, Condition::Free)).await) {
+        Rejection::NameTaken { current } => assert_eq!(current, first),
         other => panic!("{other:?}"),
     }
     assert_eq!(
@@ -146,25 +146,25 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
     );
     assert_eq!(subject.query(whereis("own", None)).await, Answer::Entry(second.clone()));
     match subject.query(whereis("own", Some(first.token))).await {
-        Answer::Refused(Refusal::TokenStale { current }) => {
+        Answer::Rejected(Rejection::TokenStale { current }) => {
             assert_eq!(current, Some(second.clone()))
         }
         other => panic!("{other:?}"),
     }
     if subject.mode() == Mode::Cp {
         let never = subject.execute(unregister("own", Some(never_issued(Mode::Cp)))).await;
-        assert!(matches!(refused(never), Refusal::TokenStale { .. }));
+        assert!(matches!(rejected(never), Rejection::TokenStale { .. }));
     }
     assert_eq!(subject.execute(unregister("own", None)).await, Outcome::Ended(EndTime::Now));
 }
 
 async fn a_write_is_rejected_unless_its_condition_holds(subject: &dyn Subject) {
     let with = |owner: &str, condition| register("cond", owner, None, condition);
-    let absent = refused(subject.execute(with("a", Condition::Present)).await);
-    assert_eq!(absent, Refusal::RevisionStale { current: None });
+    let absent = rejected(subject.execute(with("a", Condition::Present)).await);
+    assert_eq!(absent, Rejection::RevisionStale { current: None });
     let first = granted(subject.execute(with("a", Condition::Absent)).await);
-    let exists = refused(subject.execute(with("a", Condition::Absent)).await);
-    assert_eq!(exists, Refusal::NameExists { current: first.clone() });
+    let exists = rejected(subject.execute(with("a", Condition::Absent)).await);
+    assert_eq!(exists, Rejection::NameExists { current: first.clone() });
     // Handover: a new owner presents the current token, and retries as if the response was lost.
     let second = granted(subject.execute(with("b", Condition::Token(first.token))).await);
     assert!(second.token > first.token);
@@ -172,8 +172,8 @@ async fn a_write_is_rejected_unless_its_condition_holds(subject: &dyn Subject) {
         held(subject.execute(with("b", Condition::Token(first.token))).await).token,
         second.token
     );
-    let stale = refused(subject.execute(with("c", Condition::Token(first.token))).await);
-    assert_eq!(stale, Refusal::TokenStale { current: Some(second.clone()) });
+    let stale = rejected(subject.execute(with("c", Condition::Token(first.token))).await);
+    assert_eq!(stale, Rejection::TokenStale { current: Some(second.clone()) });
     // Compare and set: the entry is unchanged, so another owner may take it.
     let third =
         granted(subject.execute(with("c", Condition::Unchanged(second.revision.clone()))).await);
@@ -190,8 +190,8 @@ async fn a_write_is_rejected_unless_its_condition_holds(subject: &dyn Subject) {
     let changed = held(subject.execute(update(r#"{"v":1}"#, &third.revision)).await);
     assert_eq!((changed.token, changed.meta.as_str()), (third.token, r#"{"v":1}"#));
     assert_ne!(changed.revision, third.revision);
-    let lost = refused(subject.execute(update(r#"{"v":3}"#, &third.revision)).await);
-    assert_eq!(lost, Refusal::RevisionStale { current: Some(changed.clone()) });
+    let lost = rejected(subject.execute(update(r#"{"v":3}"#, &third.revision)).await);
+    assert_eq!(lost, Rejection::RevisionStale { current: Some(changed.clone()) });
     let taken = granted(subject.execute(with("d", Condition::Takeover)).await);
     assert!(taken.token > changed.token);
     assert_eq!(subject.query(whereis("cond", None)).await, Answer::Entry(taken));
@@ -233,7 +233,7 @@ async fn a_group_has_its_members(subject: &dyn Subject) {
     assert_eq!(subject.execute(leave(Some(joined.token))).await, Outcome::Ended(EndTime::Before));
     assert_eq!(texts(subject.query(members()).await), ["a", "b"]);
     assert_eq!(subject.execute(leave(Some(again.token))).await, Outcome::Ended(EndTime::Now));
-    assert_eq!(refused(subject.execute(leave(None)).await), Refusal::NotFound);
+    assert_eq!(rejected(subject.execute(leave(None)).await), Rejection::NotFound);
 }
 
 async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
@@ -242,10 +242,10 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
         Mode::Ap => "1.1.ffff".parse().unwrap(),
     };
     assert_eq!(
-        refused(subject.execute(register("bound", "a", Some(&unknown), Condition::Free)).await),
-        Refusal::LeaseUnknown
+        rejected(subject.execute(register("bound", "a", Some(&unknown), Condition::Free)).await),
+        Rejection::LeaseUnknown
     );
-    assert_eq!(subject.keep_alive(&unknown, vec![]).await, Err(Refusal::LeaseUnknown));
+    assert_eq!(subject.keep_alive(&unknown, vec![]).await, Err(Rejection::LeaseUnknown));
     // With an id that the client chose, the request can be retried.
     let own = lease(subject, Some("own-lease"), 60_000).await;
     let again = Action::CreateLease { lease: Some(own.clone()), ttl_ms: 60_000, credential: None };
@@ -254,7 +254,7 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
         Outcome::LeaseHeld { lease: own.clone(), ttl_ms: 60_000 }
     );
     let other = Action::CreateLease { lease: Some(own.clone()), ttl_ms: 50_000, credential: None };
-    assert_eq!(refused(subject.execute(other).await), Refusal::LeaseTaken);
+    assert_eq!(rejected(subject.execute(other).await), Rejection::LeaseTaken);
     let chosen = lease(subject, None, 60_000).await;
     assert_ne!(chosen, own);
     granted(subject.execute(register("bound", "a", Some(&own), Condition::Free)).await);
@@ -278,7 +278,7 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     }
     let revoke = Action::RevokeLease { lease: own.clone(), by: None };
     assert_eq!(subject.execute(revoke.clone()).await, Outcome::Ended(EndTime::Now));
-    assert_eq!(subject.query(whereis("bound", None)).await, Answer::Refused(Refusal::NotFound));
+    assert_eq!(subject.query(whereis("bound", None)).await, Answer::Rejected(Rejection::NotFound));
     assert!(matches!(subject.query(whereis("kept", None)).await, Answer::Entry(_)));
     let members =
         Query::Members { group: "bound".parse().unwrap(), page: Page::default(), node: None };
@@ -286,13 +286,13 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     // An id that the client chose proves nothing to an `ap` node. Other nodes may know the lease,
     // and it may or may not have ended there.
     let (again, gone) = match subject.mode() {
-        Mode::Cp => (Outcome::Ended(EndTime::Before), Refusal::LeaseExpired),
-        Mode::Ap => (Outcome::Refused(Refusal::LeaseUnknown), Refusal::LeaseUnknown),
+        Mode::Cp => (Outcome::Ended(EndTime::Before), Rejection::LeaseExpired),
+        Mode::Ap => (Outcome::Rejected(Rejection::LeaseUnknown), Rejection::LeaseUnknown),
     };
     assert_eq!(subject.execute(revoke).await, again, "revoking again does no harm");
     assert_eq!(subject.keep_alive(&own, vec![]).await, Err(gone.clone()));
     assert_eq!(
-        refused(subject.execute(register("bound", "a", Some(&own), Condition::Free)).await),
+        rejected(subject.execute(register("bound", "a", Some(&own), Condition::Free)).await),
         gone
     );
     // If the registry chose the id, every mode knows for certain that the lease has ended.
@@ -300,7 +300,7 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     for ended in [EndTime::Now, EndTime::Before] {
         assert_eq!(subject.execute(revoke.clone()).await, Outcome::Ended(ended));
     }
-    assert_eq!(subject.keep_alive(&chosen, vec![]).await, Err(Refusal::LeaseExpired));
+    assert_eq!(subject.keep_alive(&chosen, vec![]).await, Err(Rejection::LeaseExpired));
 }
 
 async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
@@ -316,7 +316,7 @@ async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
         .await;
     assert_eq!(outcomes.len(), 6);
     let first = granted(outcomes[0].clone());
-    assert_eq!(refused(outcomes[1].clone()), Refusal::NameTaken { current: first.clone() });
+    assert_eq!(rejected(outcomes[1].clone()), Rejection::NameTaken { current: first.clone() });
     let second = granted(outcomes[2].clone());
     assert_eq!(outcomes[3], Outcome::Ended(EndTime::Now));
     let third = granted(outcomes[4].clone());
@@ -460,7 +460,7 @@ async fn a_lease_expires_after_its_ttl_and_not_before(subject: &dyn Subject) {
                 sent = now;
             }
             // If the machine stalls for a whole TTL, this proves nothing.
-            Err(Refusal::LeaseExpired) if now.duration_since(sent) >= ttl => return,
+            Err(Rejection::LeaseExpired) if now.duration_since(sent) >= ttl => return,
             Err(other) => panic!("{other:?} after {:?}", now.duration_since(sent)),
         }
     }
@@ -470,7 +470,7 @@ async fn a_lease_expires_after_its_ttl_and_not_before(subject: &dyn Subject) {
         let after = sent.elapsed();
         match answer {
             Answer::Entry(_) => assert!(Instant::now() < deadline, "the lease never expired"),
-            Answer::Refused(Refusal::NotFound) => {
+            Answer::Rejected(Rejection::NotFound) => {
                 assert!(after >= ttl, "the lease expired {after:?} after the keep-alive was sent");
                 break;
             }
@@ -478,5 +478,5 @@ async fn a_lease_expires_after_its_ttl_and_not_before(subject: &dyn Subject) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert_eq!(subject.keep_alive(&lease, vec![]).await, Err(Refusal::LeaseExpired));
+    assert_eq!(subject.keep_alive(&lease, vec![]).await, Err(Rejection::LeaseExpired));
 }

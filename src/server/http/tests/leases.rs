@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_api::{
     Action, Answer, ConflictRecord, Contender, EndTime, FailureReason, KeepAliveReply, LeaseInfo,
-    LeaseStatus, Mode, Outcome, Page, Provenance, Query, RecordId, Refusal, Reply, Revision, Token,
-    UnixMillis, lease,
+    LeaseStatus, Mode, Outcome, Page, Provenance, Query, RecordId, Rejection, Reply, Revision,
+    Token, UnixMillis, lease,
 };
 use test_support::raw::{self, HttpResponse};
 
@@ -67,7 +67,7 @@ async fn creating_the_same_lease_again_keeps_it_alive() {
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
     // The lease expires between the two steps. In the next case, the keep-alive's outcome is
     // unknown.
-    *cp.kept.lock().unwrap() = Ok(reply(vec![Err(Refusal::LeaseExpired)]));
+    *cp.kept.lock().unwrap() = Ok(reply(vec![Err(Rejection::LeaseExpired)]));
     let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
     assert_eq!((response.status, response.code().as_str()), (410, "lease_expired"));
     *cp.kept.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
@@ -97,7 +97,7 @@ async fn an_invalid_lease_is_rejected_with_the_reason() {
     *cp.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
     let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000}"#).await;
     assert_eq!((response.status, response.json()["retryable"].as_bool()), (504, Some(false)));
-    *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Refused(Refusal::LeaseTaken)));
+    *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Rejected(Rejection::LeaseTaken)));
     let response = send(&server, "POST", "/v1/cp/leases", r#"{"ttl_ms":5000,"lease":"l"}"#).await;
     assert_eq!((response.status, response.code().as_str()), (409, "lease_taken"));
     for (method, path, allow) in [
@@ -162,12 +162,12 @@ async fn a_keep_alive_has_a_digest_and_lists_what_the_lease_has_lost() {
         (200, r#"{"expires_in_ms":7,"digest":"0000000000000000"}"#)
     );
 
-    for (refusal, status, code) in [
-        (Refusal::LeaseUnknown, 404, "lease_unknown"),
-        (Refusal::LeaseExpired, 410, "lease_expired"),
-        (Refusal::LeaseForeign, 403, "lease_foreign"),
+    for (rejection, status, code) in [
+        (Rejection::LeaseUnknown, 404, "lease_unknown"),
+        (Rejection::LeaseExpired, 410, "lease_expired"),
+        (Rejection::LeaseForeign, 403, "lease_foreign"),
     ] {
-        *cp.kept.lock().unwrap() = Ok(reply(vec![Err(refusal)]));
+        *cp.kept.lock().unwrap() = Ok(reply(vec![Err(rejection)]));
         let response = send(&server, "POST", "/v1/cp/leases/l/keepalive", "").await;
         assert_eq!((response.status, response.code().as_str()), (status, code));
         assert_eq!(response.json()["retryable"], false);
@@ -196,8 +196,8 @@ async fn a_bulk_keep_alive_has_one_result_per_lease() {
             digest: [7].into_iter().collect(),
             ..kept(5)
         }),
-        Err(Refusal::LeaseExpired),
-        Err(Refusal::LeaseUnknown),
+        Err(Rejection::LeaseExpired),
+        Err(Rejection::LeaseUnknown),
     ];
     *cp.kept.lock().unwrap() = Ok(reply(results.clone()));
     let leases = ["a", "b", "c"].map(|id| id.parse().unwrap());
@@ -266,7 +266,7 @@ async fn leases_are_read_listed_and_revoked() {
         answer.body,
         r#"{"leases":[{"lease":"l","ttl_ms":5000,"credential":null}],"next":"l","revision":"9"}"#
     );
-    *cp.answer.lock().unwrap() = Ok(reply(Answer::Refused(Refusal::LeaseUnknown)));
+    *cp.answer.lock().unwrap() = Ok(reply(Answer::Rejected(Rejection::LeaseUnknown)));
     let answer = send(&server, "GET", "/v1/cp/leases/l", "").await;
     assert_eq!((answer.status, answer.code().as_str()), (404, "lease_unknown"));
     assert_eq!(send(&server, "GET", "/v1/cp/leases/l?prefix=x", "").await.status, 400);
@@ -289,9 +289,11 @@ async fn a_node_of_ap_may_not_have_heard_of_a_lease_yet() {
     let cp = Scripted::new(Mode::Cp);
     let ap = Scripted::new(Mode::Ap);
     let server = Server::start(state(cp.clone(), ap.clone())).await;
-    *cp.kept.lock().unwrap() = Ok(reply(vec![Err(Refusal::LeaseUnknown)]));
-    *ap.kept.lock().unwrap() =
-        Ok(Reply { revision: Revision::Ap("x".into()), ..reply(vec![Err(Refusal::LeaseUnknown)]) });
+    *cp.kept.lock().unwrap() = Ok(reply(vec![Err(Rejection::LeaseUnknown)]));
+    *ap.kept.lock().unwrap() = Ok(Reply {
+        revision: Revision::Ap("x".into()),
+        ..reply(vec![Err(Rejection::LeaseUnknown)])
+    });
     for (mode, retryable) in [("cp", false), ("ap", true)] {
         let response = send(&server, "POST", &format!("/v1/{mode}/leases/l/keepalive"), "").await;
         assert_eq!(

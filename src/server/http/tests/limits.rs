@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use quorate_api::{
-    Answer, Entry, Holder, Mode, Outcome, Provenance, Refusal, Reply, Revision, Token, UnixMillis,
+    Answer, Entry, Holder, Mode, Outcome, Provenance, Rejection, Reply, Revision, Token, UnixMillis,
 };
 use test_support::raw;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -216,7 +216,7 @@ async fn a_command_gets_its_response_even_over_the_response_limit() {
 async fn the_rejections_of_a_batch_contain_at_most_a_mebibyte_of_metadata() {
     let cp = Scripted::new(Mode::Cp);
     *cp.batched.lock().unwrap() = Ok(reply(
-        (0..100).map(|at| Outcome::Refused(Refusal::NameTaken { current: entry(at) })).collect(),
+        (0..100).map(|at| Outcome::Rejected(Rejection::NameTaken { current: entry(at) })).collect(),
     ));
     let server = Server::start(state(cp, Scripted::new(Mode::Ap))).await;
     let body = format!(

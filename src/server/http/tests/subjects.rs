@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, ChangeSet, Consistency, Entry, Filter, KeepAliveReply, LeaseId, Mode, Outcome,
-    Position, Query, Refusal, Token, WatchEvent, WatchFrom, WatchRequest,
+    Position, Query, Rejection, Token, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
 use tokio::time::{Instant, timeout};
@@ -30,7 +30,7 @@ pub trait Subject: Send + Sync {
         &self,
         lease: &LeaseId,
         tokens: Vec<Token>,
-    ) -> Result<KeepAliveReply, Refusal>;
+    ) -> Result<KeepAliveReply, Rejection>;
     /// Opens a watch that begins with the state, or after a position.
     async fn watch(&self, filter: Filter, after: Option<Position>) -> Box<dyn SuiteWatch>;
 }
@@ -77,7 +77,7 @@ impl Subject for Direct {
         &self,
         lease: &LeaseId,
         tokens: Vec<Token>,
-    ) -> Result<KeepAliveReply, Refusal> {
+    ) -> Result<KeepAliveReply, Rejection> {
         let keep = KeepAlive { leases: vec![lease.clone()], tokens, ..KeepAlive::default() };
         self.0.keep_alive(keep, &command_call()).await.unwrap().value.remove(0)
     }
@@ -142,7 +142,7 @@ impl Subject for Remote {
         &self,
         lease: &LeaseId,
         tokens: Vec<Token>,
-    ) -> Result<KeepAliveReply, Refusal> {
+    ) -> Result<KeepAliveReply, Rejection> {
         self.caller
             .call(Call::keep_alive(self.mode(), lease, &tokens, &[]), &options())
             .await

@@ -9,15 +9,16 @@ use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus,
     DiskStatus, FailureReason, Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId,
-    NodeStatus, Outcome, PeerState, Provenance, Query, Recipient, RecordId, Refusal, RegistryUsage,
-    RejectedStatus, Reply, Revision, Role, Token, UnixMillis, WatchMessage, WatchRequest,
+    NodeStatus, Outcome, PeerState, Provenance, Query, Recipient, RecordId, RegistryUsage,
+    RejectedStatus, Rejection, Reply, Revision, Role, Token, UnixMillis, WatchMessage,
+    WatchRequest,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::budget::Budget;
-use crate::cluster::{Backup, ChangeRefusal, Cluster, MembershipChange, MembershipOutcome};
+use crate::cluster::{Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::http::{HttpApi, HttpState, ServeOptions, router, serve_with};
 use crate::messages::{InboxQueue, InboxReader, Messaging};
 use crate::metrics::Meter;
@@ -53,7 +54,7 @@ pub struct Scripted {
 pub type CommandResult = Result<Reply<Outcome>, CommandFailure>;
 
 /// The result of one lease's keep-alive.
-pub type KeepAliveResult = Result<KeepAliveReply, Refusal>;
+pub type KeepAliveResult = Result<KeepAliveReply, Rejection>;
 
 /// The messages of one watch.
 pub type WatchScript = mpsc::Receiver<WatchMessage>;
@@ -135,7 +136,7 @@ impl Registry for Scripted {
         &self,
         keep: KeepAlive,
         _: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         *self.asked.lock().unwrap() = Some(Asked::KeepAlive(keep));
         self.kept.lock().unwrap().clone()
     }
@@ -198,7 +199,7 @@ impl Registry for Silent {
         &self,
         _: KeepAlive,
         _: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         std::future::pending().await
     }
 
@@ -246,7 +247,7 @@ impl Cluster for FixedCluster {
             sure: (id == 1).then_some(false),
             behind: None,
             disk_stalled_ms: None,
-            refused: None,
+            rejected: None,
         };
         ClusterStatus {
             cluster: "still".to_owned(),
@@ -273,16 +274,18 @@ impl Cluster for FixedCluster {
         &self,
         change: MembershipChange,
         _: &CommandOptions,
-    ) -> Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure> {
-        let refused = |refusal| Ok(Err(refusal));
+    ) -> Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure> {
+        let rejected = |rejection| Ok(Err(rejection));
         match change {
             MembershipChange::Add { .. } => unreachable!("no route adds a node"),
             MembershipChange::Upgrade => {
                 Ok(Ok(MembershipOutcome::Version { version: 2, now: true }))
             }
-            MembershipChange::Promote { node: 9 } => refused(ChangeRefusal::Removed { node: 9 }),
+            MembershipChange::Promote { node: 9 } => {
+                rejected(MembershipRejection::Removed { node: 9 })
+            }
             MembershipChange::Promote { node: 4 } => {
-                refused(ChangeRefusal::Behind { node: 4, entries: 5_000 })
+                rejected(MembershipRejection::Behind { node: 4, entries: 5_000 })
             }
             MembershipChange::Promote { node } => Ok(Ok(MembershipOutcome::Member {
                 node,
@@ -291,12 +294,14 @@ impl Cluster for FixedCluster {
                 now: true,
             })),
             MembershipChange::Remove { node: 1 } => {
-                refused(ChangeRefusal::QuorumAtRisk { voters: 2, in_reach: 1 })
+                rejected(MembershipRejection::QuorumAtRisk { voters: 2, in_reach: 1 })
             }
             MembershipChange::Remove { node: leader @ 2..=3 } => {
                 Err(CommandFailure::NotApplied(FailureReason::NotLeader { leader: Some(leader) }))
             }
-            MembershipChange::Remove { node: 8 } => refused(ChangeRefusal::Unknown { node: 8 }),
+            MembershipChange::Remove { node: 8 } => {
+                rejected(MembershipRejection::Unknown { node: 8 })
+            }
             MembershipChange::Remove { node } => {
                 Ok(Ok(MembershipOutcome::Removed { node, now: node != 9 }))
             }

@@ -74,7 +74,7 @@ async fn incompatible_nodes_reject_each_other_with_a_reason() {
     for (identity, to, expected) in misfits {
         let misfit = links(identity).await;
         match misfit.dial(to, &at, Purpose::Forward).await {
-            Err(DialError::Refused(why)) => {
+            Err(DialError::Rejected(why)) => {
                 assert!(why.contains(expected), "{why}");
                 assert!(!why.contains('\n'));
                 assert!(
@@ -129,7 +129,7 @@ async fn a_dial_to_a_node_without_a_cluster_ends_as_soon_as_the_node_has_one() {
     assert!(timeout(BRIEFLY, &mut dialling).await.is_err(), "it is not rejected");
     two.close();
     let ended = timeout(Duration::from_secs(2), dialling).await.expect("it may dial anew").unwrap();
-    assert!(!matches!(ended, Ok(()) | Err(DialError::Refused(_))), "{ended:?}");
+    assert!(!matches!(ended, Ok(()) | Err(DialError::Rejected(_))), "{ended:?}");
 }
 
 #[tokio::test]

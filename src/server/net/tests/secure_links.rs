@@ -120,13 +120,13 @@ async fn frames_and_faults_are_the_same_through_tls() {
     assert!(one.probe(2, &two.local_addr().to_string(), Instant::now() + SOON).await);
 }
 
-async fn refusal(from: &Links, at: &Links) -> String {
+async fn rejection(from: &Links, at: &Links) -> String {
     let to = at.identity().node;
     match timeout(SOON, from.dial(to, &at.local_addr().to_string(), Purpose::Forward))
         .await
         .unwrap()
     {
-        Err(DialError::Refused(why)) => {
+        Err(DialError::Rejected(why)) => {
             assert!(!why.contains('\n'), "{why}");
             assert_eq!(from.rejections().borrow().of(to), Some(why.as_str()));
             why
@@ -156,14 +156,14 @@ async fn a_certificate_must_name_the_node_that_presents_it() {
     let _taken = two.accept(Purpose::Forward);
     // A node claims to be node 1, but presents node 9's certificate.
     let thief = bind(identity(1, 100), Some(security(cluster.tls(9), &key(1)))).await;
-    let why = refusal(&thief, &two).await;
+    let why = rejection(&thief, &two).await;
     assert!(why.contains("node-1.quorate"), "{why}");
     assert_eq!(two.rejections().borrow().of(1), Some(why.as_str()));
     // A node responds as node 2, but presents node 9's certificate.
     let impostor = bind(identity(2, 200), Some(security(cluster.tls(9), &key(1)))).await;
     let _taken = impostor.accept(Purpose::Forward);
     let one = cluster.node(1, 100).await;
-    assert!(refusal(&one, &impostor).await.contains("node-2.quorate"));
+    assert!(rejection(&one, &impostor).await.contains("node-2.quorate"));
     // The operator is warned when the node starts.
     let files = cluster.authority.issue(cluster.dir.path(), "own", &certificate_name("node-9"));
     let ca = cluster.authority.file(cluster.dir.path(), "ca");
@@ -181,13 +181,13 @@ async fn a_node_without_the_cluster_key_is_rejected_in_both_directions() {
     let one = cluster.node(1, 100).await;
     let _taken = one.accept(Purpose::Forward);
     let thief = bind(identity(77, 1), Some(security(cluster.tls(77), &key(2)))).await;
-    let why = refusal(&thief, &one).await;
+    let why = rejection(&thief, &one).await;
     assert!(why.contains("--cluster-key-file"), "{why}");
     // This node accepts the right key, but creates its own proof with a wrong key.
     let both = format!("{}\n{}", key(2), key(1));
     let impostor = bind(identity(2, 200), Some(security(cluster.tls(2), &both))).await;
     let _taken = impostor.accept(Purpose::Forward);
-    let why = refusal(&one, &impostor).await;
+    let why = rejection(&one, &impostor).await;
     assert!(why.contains("--cluster-key-file"), "{why}");
 }
 
@@ -197,16 +197,16 @@ async fn a_node_without_a_certificate_from_the_ca_is_rejected_and_both_sides_rep
     let other = Cluster::new();
     let two = cluster.node(2, 200).await;
     let foreign = other.node(1, 100).await;
-    assert!(refusal(&foreign, &two).await.contains("certificates"));
+    assert!(rejection(&foreign, &two).await.contains("certificates"));
     assert!(rejection_at(&two).await.contains("TLS"));
     // A node with TLS and a node without TLS reject each other.
     let two = cluster.node(2, 200).await;
     let plain = bind(identity(1, 100), None).await;
-    assert!(refusal(&plain, &two).await.contains("--peer-cert"));
+    assert!(rejection(&plain, &two).await.contains("--peer-cert"));
     assert!(rejection_at(&two).await.contains("TLS"));
     let one = cluster.node(1, 100).await;
     let plain = bind(identity(2, 200), None).await;
-    assert!(refusal(&one, &plain).await.contains("--peer-cert"));
+    assert!(rejection(&one, &plain).await.contains("--peer-cert"));
     assert!(rejection_at(&plain).await.contains("--peer-cert"));
 }
 
@@ -247,5 +247,5 @@ async fn the_cluster_key_is_changed_while_nodes_run() {
         }
     }
     set_keys(0, &old);
-    assert!(refusal(&one, &two).await.contains("--cluster-key-file"));
+    assert!(rejection(&one, &two).await.contains("--cluster-key-file"));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::{
     Action, Answer, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Name,
-    Outcome, Position, Provenance, Query, Refusal, Reply, Revision, TTL_MS_MAX, Token, WatchFrom,
+    Outcome, Position, Provenance, Query, Rejection, Reply, Revision, TTL_MS_MAX, Token, WatchFrom,
     WatchRequest,
 };
 use tokio::time::{Instant, timeout};
@@ -92,7 +92,7 @@ impl FlawedRegistry {
             }
             _ if !self.has(Flaw::NoFencing) => {}
             Outcome::Granted { entry, .. } | Outcome::Held { entry } => entry.token = ONLY_TOKEN,
-            Outcome::Refused(Refusal::NameTaken { current }) => current.token = ONLY_TOKEN,
+            Outcome::Rejected(Rejection::NameTaken { current }) => current.token = ONLY_TOKEN,
             _ => {}
         }
     }
@@ -181,7 +181,7 @@ impl Registry for FlawedRegistry {
         &self,
         keep: KeepAlive,
         call: &CommandOptions,
-    ) -> Result<Reply<Vec<Result<KeepAliveReply, Refusal>>>, CommandFailure> {
+    ) -> Result<Reply<Vec<Result<KeepAliveReply, Rejection>>>, CommandFailure> {
         let mut reply = self.inner.keep_alive(keep, call).await?;
         reply.value.iter_mut().flatten().for_each(|kept| self.disguise(&mut kept.expires_in_ms));
         Ok(reply)

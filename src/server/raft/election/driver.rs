@@ -142,7 +142,7 @@ impl Elector {
         {
             match dialled {
                 Ok(link) => return ProbeResult::Accepted { incarnation: link.peer_incarnation },
-                Err(DialError::Refused(_)) => return ProbeResult::Inconclusive,
+                Err(DialError::Rejected(_)) => return ProbeResult::Inconclusive,
                 Err(DialError::Unreachable(e)) if e.kind() == ErrorKind::ConnectionRefused => {
                     return ProbeResult::PortClosed;
                 }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use quorate_api::{
-    Change, EndReason, EndTime, Entry, Group, Holder, Member, Outcome, Page, Refusal, Token,
+    Change, EndReason, EndTime, Entry, Group, Holder, Member, Outcome, Page, Rejection, Token,
 };
 use serde::de::{Error, MapAccess, Visitor};
 use serde::ser::SerializeMap;
@@ -147,8 +147,8 @@ impl Table {
         new: Grant,
         events: &mut Events,
     ) -> Outcome {
-        if let Some(refusal) = new.lease.as_ref().and_then(|lease| self.leases.refusal(lease)) {
-            return Outcome::Refused(refusal);
+        if let Some(rejection) = new.lease.as_ref().and_then(|lease| self.leases.rejection(lease)) {
+            return Outcome::Rejected(rejection);
         }
         let holder = Holder::Member(group.clone(), member.clone());
         let key = || Key::Member(group.clone(), member.clone());
@@ -197,9 +197,9 @@ impl Table {
                 Outcome::Ended(EndTime::Now)
             }
             Ok(EndTime::Before) => Outcome::Ended(EndTime::Before),
-            Err(NeverIssued) => Outcome::Refused(match token {
-                Some(_) => Refusal::TokenStale { current: self.member(group, member) },
-                None => Refusal::NotFound,
+            Err(NeverIssued) => Outcome::Rejected(match token {
+                Some(_) => Rejection::TokenStale { current: self.member(group, member) },
+                None => Rejection::NotFound,
             }),
         }
     }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use quorate_api::{
     Change, CredentialName, EndReason, EndTime, Group, KeepAliveReply, LeaseId, LeaseInfo, Member,
-    Name, Outcome, Page, Refusal, Token, TokenDigest,
+    Name, Outcome, Page, Rejection, Token, TokenDigest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -228,11 +228,11 @@ impl Leases {
     }
 
     /// Returns why the lease cannot be used. None if the lease is live.
-    pub fn refusal(&self, lease: &LeaseId) -> Option<Refusal> {
+    pub fn rejection(&self, lease: &LeaseId) -> Option<Rejection> {
         match () {
             () if self.live.contains_key(lease) => None,
-            () if self.ended.contains_key(lease) => Some(Refusal::LeaseExpired),
-            () => Some(Refusal::LeaseUnknown),
+            () if self.ended.contains_key(lease) => Some(Rejection::LeaseExpired),
+            () => Some(Rejection::LeaseUnknown),
         }
     }
 
@@ -360,7 +360,7 @@ impl Table {
             return if same {
                 Outcome::LeaseHeld { lease, ttl_ms }
             } else {
-                Outcome::Refused(Refusal::LeaseTaken)
+                Outcome::Rejected(Rejection::LeaseTaken)
             };
         }
         let number = self.revision + 1;
@@ -386,7 +386,7 @@ impl Table {
         events: &mut Events,
     ) -> Outcome {
         match self.leases.live.get(lease) {
-            Some(live) if !live.may_change(by) => Outcome::Refused(Refusal::LeaseForeign),
+            Some(live) if !live.may_change(by) => Outcome::Rejected(Rejection::LeaseForeign),
             Some(live) => {
                 let number = live.number;
                 match release {
@@ -400,7 +400,7 @@ impl Table {
             }
             // This is probably a retry.
             None if self.leases.ended.contains_key(lease) => Outcome::Ended(EndTime::Before),
-            None => Outcome::Refused(Refusal::LeaseUnknown),
+            None => Outcome::Rejected(Rejection::LeaseUnknown),
         }
     }
 
@@ -488,11 +488,11 @@ impl Table {
         &self,
         lease: &LeaseId,
         by: Option<&CredentialName>,
-    ) -> Result<LeaseFacts, Refusal> {
+    ) -> Result<LeaseFacts, Rejection> {
         match self.leases.live.get(lease) {
             Some(live) if live.may_change(by) => Ok(self.leases.facts(&live)),
-            Some(_) => Err(Refusal::LeaseForeign),
-            None => Err(self.leases.refusal(lease).expect("it is not live")),
+            Some(_) => Err(Rejection::LeaseForeign),
+            None => Err(self.leases.rejection(lease).expect("it is not live")),
         }
     }
 
@@ -538,10 +538,10 @@ impl Table {
     }
 
     /// Returns the number and the public description of a live lease.
-    pub(super) fn lease_info(&self, id: &LeaseId) -> Result<(u64, LeaseInfo), Refusal> {
+    pub(super) fn lease_info(&self, id: &LeaseId) -> Result<(u64, LeaseInfo), Rejection> {
         match self.leases.live.get(id) {
             Some(lease) => Ok((lease.number, lease.info(id))),
-            None => Err(self.leases.refusal(id).expect("it is not live")),
+            None => Err(self.leases.rejection(id).expect("it is not live")),
         }
     }
 }

@@ -268,9 +268,9 @@ impl Table {
     ) -> Outcome {
         if by.is_some()
             && let Some(lease) = command.action.lease_bound_to()
-            && let Err(refusal) = self.renewable(lease, by)
+            && let Err(rejection) = self.renewable(lease, by)
         {
-            return Outcome::Refused(refusal);
+            return Outcome::Rejected(rejection);
         }
         self.apply(command, events)
     }

@@ -1,8 +1,8 @@
 //! Registering and unregistering names.
 
 use quorate_api::{
-    Change, Condition, EndReason, EndTime, Entry, Holder, Name, Outcome, Owner, Refusal, Revision,
-    Token,
+    Change, Condition, EndReason, EndTime, Entry, Holder, Name, Outcome, Owner, Rejection,
+    Revision, Token,
 };
 
 use super::leases::Key;
@@ -29,13 +29,13 @@ impl Table {
         condition: &Condition,
         events: &mut Events,
     ) -> Outcome {
-        if let Some(refusal) = new.lease.as_ref().and_then(|lease| self.leases.refusal(lease)) {
-            return Outcome::Refused(refusal);
+        if let Some(rejection) = new.lease.as_ref().and_then(|lease| self.leases.rejection(lease)) {
+            return Outcome::Rejected(rejection);
         }
         let held = self.held(name);
         if let (Condition::Absent, Some((owner, grant))) = (condition, &held) {
             let current = grant.entry(Holder::Owner(name.clone(), owner.clone()));
-            return Outcome::Refused(Refusal::NameExists { current });
+            return Outcome::Rejected(Rejection::NameExists { current });
         }
         // For idempotence, a retry must find its own grant before other conditions are checked.
         if let Some((holder, grant)) = &held
@@ -43,8 +43,8 @@ impl Table {
             && grant.lease == new.lease
             && *condition != Condition::Takeover
         {
-            if let Some(refusal) = self.own_refusal(name, grant, condition) {
-                return Outcome::Refused(refusal);
+            if let Some(rejection) = self.own_rejection(name, grant, condition) {
+                return Outcome::Rejected(rejection);
             }
             let previous = grant.entry(Holder::Owner(name.clone(), owner.clone()));
             if grant.meta == new.meta {
@@ -58,9 +58,9 @@ impl Table {
             return Outcome::Held { entry };
         }
         let superseded =
-            match self.others_refusal(name, held.as_ref().map(|(_, grant)| grant), condition) {
+            match self.others_rejection(name, held.as_ref().map(|(_, grant)| grant), condition) {
                 Ok(superseded) => superseded,
-                Err(refusal) => return Outcome::Refused(refusal),
+                Err(rejection) => return Outcome::Rejected(rejection),
             };
         let grant = Grant { superseded, ..new };
         let entry = grant.entry(Holder::Owner(name.clone(), owner.clone()));
@@ -74,16 +74,21 @@ impl Table {
     }
 
     /// Checks the condition of a registration by the current owner and lease.
-    fn own_refusal(&self, name: &Name, grant: &Grant, condition: &Condition) -> Option<Refusal> {
+    fn own_rejection(
+        &self,
+        name: &Name,
+        grant: &Grant,
+        condition: &Condition,
+    ) -> Option<Rejection> {
         match condition {
             Condition::Token(token) => {
                 let issued =
                     [Some(grant.token), grant.superseded].map(|token| token.map(Token::Cp));
-                let stale = || Refusal::TokenStale { current: self.name(name) };
+                let stale = || Rejection::TokenStale { current: self.name(name) };
                 (!issued.contains(&Some(*token))).then(stale)
             }
             Condition::Unchanged(revision) => {
-                let stale = || Refusal::RevisionStale { current: self.name(name) };
+                let stale = || Rejection::RevisionStale { current: self.name(name) };
                 (*revision != Revision::Cp(grant.changed)).then(stale)
             }
             Condition::Free | Condition::Present | Condition::Absent | Condition::Takeover => None,
@@ -92,28 +97,28 @@ impl Table {
 
     /// Checks the condition of a registration by a new owner or lease. Returns the fencing token of
     /// the grant that is handed over, if any.
-    fn others_refusal(
+    fn others_rejection(
         &self,
         name: &Name,
         held: Option<&Grant>,
         condition: &Condition,
-    ) -> Result<Option<u64>, Refusal> {
+    ) -> Result<Option<u64>, Rejection> {
         match (condition, held) {
             (Condition::Token(token), Some(grant)) if *token == Token::Cp(grant.token) => {
                 Ok(Some(grant.token))
             }
-            (Condition::Token(_), _) => Err(Refusal::TokenStale { current: self.name(name) }),
+            (Condition::Token(_), _) => Err(Rejection::TokenStale { current: self.name(name) }),
             (Condition::Unchanged(revision), Some(grant))
                 if *revision == Revision::Cp(grant.changed) =>
             {
                 Ok(None)
             }
             (Condition::Unchanged(_), _) | (Condition::Present, None) => {
-                Err(Refusal::RevisionStale { current: self.name(name) })
+                Err(Rejection::RevisionStale { current: self.name(name) })
             }
             (Condition::Present, Some(_)) | (Condition::Takeover, _) | (_, None) => Ok(None),
             (Condition::Free | Condition::Absent, Some(_)) => {
-                Err(Refusal::NameTaken { current: self.name(name).expect("it is held") })
+                Err(Rejection::NameTaken { current: self.name(name).expect("it is held") })
             }
         }
     }
@@ -132,9 +137,9 @@ impl Table {
                 Outcome::Ended(EndTime::Now)
             }
             Ok(EndTime::Before) => Outcome::Ended(EndTime::Before),
-            Err(NeverIssued) => Outcome::Refused(match token {
-                Some(_) => Refusal::TokenStale { current: self.name(name) },
-                None => Refusal::NotFound,
+            Err(NeverIssued) => Outcome::Rejected(match token {
+                Some(_) => Rejection::TokenStale { current: self.name(name) },
+                None => Rejection::NotFound,
             }),
         }
     }

@@ -1,7 +1,7 @@
 //! Read-only queries of the table.
 
 use quorate_api::{
-    Answer, Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, Refusal, Token,
+    Answer, Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, Rejection, Token,
     cut_page, lease,
 };
 
@@ -59,7 +59,7 @@ impl Table {
                     let (entries, next) = cut_page(bound, page.limit, |entry| entry.meta.size());
                     Answer::Lease(LeaseStatus { info, expires_in_ms, entries, next })
                 }
-                Err(refusal) => Answer::Refused(refusal),
+                Err(rejection) => Answer::Rejected(rejection),
             },
             Query::Leases { page, of } => {
                 // Filter before paginating, or `next` could reveal a lease of another credential.
@@ -101,7 +101,7 @@ pub fn found(entry: Option<Entry>, token: Option<Token>) -> Answer {
     match (entry, token) {
         (Some(entry), None) => Answer::Entry(entry),
         (Some(entry), Some(token)) if entry.token == token => Answer::Entry(entry),
-        (current, Some(_)) => Answer::Refused(Refusal::TokenStale { current }),
-        (None, None) => Answer::Refused(Refusal::NotFound),
+        (current, Some(_)) => Answer::Rejected(Rejection::TokenStale { current }),
+        (None, None) => Answer::Rejected(Rejection::NotFound),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_api::{Action, FailureReason, Holder, Outcome, Refusal};
+use quorate_api::{Action, FailureReason, Holder, Outcome, Rejection};
 
 use crate::registry::{CommandFailure, Registry};
 use crate::tests::clusters::raft::{Cluster, command_call, count_names, with_meta};
@@ -29,7 +29,9 @@ async fn a_thousand_large_commands_succeed_at_any_node_and_survive_a_cluster_res
     let follower = leader % 3 + 1;
     let reply =
         cluster.nodes[&follower].registry.batch(again, &command_call(20_000)).await.unwrap();
-    assert!(reply.value.iter().all(|o| matches!(o, Outcome::Refused(Refusal::NameTaken { .. }))));
+    assert!(
+        reply.value.iter().all(|o| matches!(o, Outcome::Rejected(Rejection::NameTaken { .. })))
+    );
     for id in 1..=3 {
         cluster.stop(id).await;
     }

@@ -18,14 +18,14 @@ use openraft::raft::{
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use quorate_api::{
     Action, ApToken, Command, Condition, ConflictRecord, Contender, EndReason, EndTime, Entry,
-    FailureReason, HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Refusal, Revision, Role,
+    FailureReason, HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Rejection, Revision, Role,
     Token, UnixMillis,
 };
 use test_support::golden::Golden;
 use test_support::{temporary, text, variants};
 
 use super::storage::{all, close, open, open_with};
-use crate::cluster::{ChangeRefusal, MembershipOutcome};
+use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
 use crate::raft::backup::{self, BackupDraft};
 use crate::raft::disk_budget::DiskRoom;
@@ -269,7 +269,7 @@ fn add_raft_responses(golden: &mut Golden) {
         Vote => RaftResponse::Vote(VoteResponse::new(later, Some(id(7, 300)), true)),
         Transfer => RaftResponse::Transfer(Ok(())),
         Snapshot => RaftResponse::Snapshot(SnapshotResponse::new(vote)),
-        Refused => RaftResponse::Refused("why".to_owned()),
+        Rejected => RaftResponse::Rejected("why".to_owned()),
         Alive => RaftResponse::Alive { stall_ms: 900 },
         WithRoom => RaftResponse::WithRoom(
             DiskRoom::Table(300),
@@ -338,12 +338,15 @@ fn add_forwarded_requests(golden: &mut Golden) {
         Index => ForwardReply::Index(300),
         LeadDecided => ForwardReply::LeadDecided(Ok(MembershipOutcome::Leads { node: 3 })),
         KeptAlive => ForwardReply::KeptAlive {
-            leases: vec![Ok(renewed), Err(Refusal::LeaseExpired)],
+            leases: vec![Ok(renewed), Err(Rejection::LeaseExpired)],
             revision: 8,
         },
         Lease => ForwardReply::Lease { index: 300, left_ms: Some(4_000) },
     });
-    replies.push(("a refused transfer", ForwardReply::LeadDecided(Err(ChangeRefusal::UnderWay))));
+    replies.push((
+        "a refused transfer",
+        ForwardReply::LeadDecided(Err(MembershipRejection::UnderWay)),
+    ));
     let failures = variants!(CommandFailure {
         NotApplied => CommandFailure::NotApplied(FailureReason::NoQuorum),
         Unknown => CommandFailure::Unknown(FailureReason::Timeout),
@@ -376,21 +379,21 @@ fn add_outcomes(golden: &mut Golden) {
         Ended => Outcome::Ended(EndTime::Before),
         LeaseCreated => Outcome::LeaseCreated { lease: text("w1"), ttl_ms: 5_000 },
         LeaseHeld => Outcome::LeaseHeld { lease: text("w1"), ttl_ms: 5_000 },
-        Refused => Outcome::Refused(Refusal::NotFound),
+        Rejected => Outcome::Rejected(Rejection::NotFound),
     });
     golden.parts(outcomes);
-    let refusals = variants!(Refusal {
-        NameTaken => Refusal::NameTaken { current: entry() },
-        NotFound => Refusal::NotFound,
-        TokenStale => Refusal::TokenStale { current: Some(entry()) },
-        RevisionStale => Refusal::RevisionStale { current: Some(entry()) },
-        NameExists => Refusal::NameExists { current: entry() },
-        LeaseUnknown => Refusal::LeaseUnknown,
-        LeaseExpired => Refusal::LeaseExpired,
-        LeaseTaken => Refusal::LeaseTaken,
-        LeaseForeign => Refusal::LeaseForeign,
+    let rejections = variants!(Rejection {
+        NameTaken => Rejection::NameTaken { current: entry() },
+        NotFound => Rejection::NotFound,
+        TokenStale => Rejection::TokenStale { current: Some(entry()) },
+        RevisionStale => Rejection::RevisionStale { current: Some(entry()) },
+        NameExists => Rejection::NameExists { current: entry() },
+        LeaseUnknown => Rejection::LeaseUnknown,
+        LeaseExpired => Rejection::LeaseExpired,
+        LeaseTaken => Rejection::LeaseTaken,
+        LeaseForeign => Rejection::LeaseForeign,
     });
-    golden.parts(refusals);
+    golden.parts(rejections);
     let member = Holder::Member(text("workers"), text("m"));
     golden.parts(variants!(Holder { Owner => entry().holder, Member => member }));
     golden.parts(variants!(EndTime { Now => EndTime::Now, Before => EndTime::Before }));
@@ -421,16 +424,16 @@ fn add_membership_results(golden: &mut Golden) {
         Version => MembershipOutcome::Version { version: 2, now: true },
     });
     golden.parts(outcomes);
-    let refusals = variants!(ChangeRefusal {
-        Unknown => ChangeRefusal::Unknown { node },
-        Removed => ChangeRefusal::Removed { node },
-        Unfit => ChangeRefusal::Unfit { why: "why".to_owned() },
-        Behind => ChangeRefusal::Behind { node, entries: 2_000 },
-        QuorumAtRisk => ChangeRefusal::QuorumAtRisk { voters: 4, in_reach: 2 },
-        CannotLead => ChangeRefusal::CannotLead { node: Some(node) },
-        UnderWay => ChangeRefusal::UnderWay,
+    let rejections = variants!(MembershipRejection {
+        Unknown => MembershipRejection::Unknown { node },
+        Removed => MembershipRejection::Removed { node },
+        Unfit => MembershipRejection::Unfit { why: "why".to_owned() },
+        Behind => MembershipRejection::Behind { node, entries: 2_000 },
+        QuorumAtRisk => MembershipRejection::QuorumAtRisk { voters: 4, in_reach: 2 },
+        CannotLead => MembershipRejection::CannotLead { node: Some(node) },
+        UnderWay => MembershipRejection::UnderWay,
     });
-    golden.parts(refusals);
+    golden.parts(rejections);
     golden.parts(
         variants!(Role { Leader => Role::Leader, Voter => Role::Voter, Learner => Role::Learner }),
     );

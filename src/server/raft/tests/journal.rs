@@ -14,7 +14,9 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use tempfile::TempDir;
 
-use super::storage::{all, as_killed, close, directory, entries, entry, open, open_with, refusal};
+use super::storage::{
+    all, as_killed, close, directory, entries, entry, open, open_with, rejection,
+};
 use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
 use crate::raft::log::journal;
 use crate::raft::log::layout::{DATA_FORMAT, JOURNAL, META};
@@ -298,11 +300,11 @@ async fn a_damaged_or_missing_wal_is_rejected_and_left_unchanged() {
         let mut flipped = whole.clone();
         flipped[at] ^= 1;
         fs::write(&journal, &flipped).unwrap();
-        refusal(open_with(&killed, true, Fdatasync));
+        rejection(open_with(&killed, true, Fdatasync));
         assert!(fs::read(&journal).unwrap() == flipped, "the journal was changed");
     }
     fs::remove_file(&journal).unwrap();
-    refusal(open_with(&killed, true, Fdatasync));
+    rejection(open_with(&killed, true, Fdatasync));
     // The file is left unchanged, so that it can be repaired.
     fs::write(&journal, whole).unwrap();
     assert_eq!(all(&mut open_with(&killed, true, Fdatasync).unwrap().0).await, entries(1, 0..3));
@@ -321,7 +323,7 @@ async fn a_log_with_another_format_or_without_a_wal_generation_is_rejected() {
         let mut disk = SledDatabase::open(&SystemDisk, data.path(), Box::new(Fdatasync)).unwrap();
         change(&disk).and_then(|()| disk.commit()).unwrap();
         drop(disk);
-        let line = refusal(open_with(data.path(), true, Fdatasync));
+        let line = rejection(open_with(data.path(), true, Fdatasync));
         assert!(line.contains(why), "{line}");
     }
 }

@@ -8,7 +8,9 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 
-use super::storage::{all, as_killed, close, directory, entries, entry, open, open_with, refusal};
+use super::storage::{
+    all, as_killed, close, directory, entries, entry, open, open_with, rejection,
+};
 use crate::raft::encoding::Encodable;
 use crate::raft::log::durable::{Fdatasync, SledDatabase};
 use crate::raft::log::journal;
@@ -184,7 +186,7 @@ async fn any_missing_piece_is_reported_as_damage() {
             .unwrap();
         disk.commit().unwrap();
         drop(disk);
-        let line = refusal(open_with(&copy, true, Fdatasync));
+        let line = rejection(open_with(&copy, true, Fdatasync));
         let why = if piece == 0 { "has no beginning" } else { "lacks piece" };
         assert!(line.contains("the log from entry 1 on") && line.contains(why), "{line}");
     }
@@ -200,7 +202,7 @@ async fn a_missing_end_of_the_last_acknowledged_entry_is_reported_as_damage() {
     disk.remove(&piece_key(1, 2)).unwrap();
     disk.commit().unwrap();
     drop(disk);
-    let line = refusal(open_with(data.path(), true, Fdatasync));
+    let line = rejection(open_with(data.path(), true, Fdatasync));
     assert!(line.contains("is damaged"), "{line}");
 }
 

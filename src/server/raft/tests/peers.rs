@@ -207,7 +207,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     ];
     for (at_which, (purpose, frames)) in said.iter().enumerate() {
         let response = say(&links, victim, &at, *purpose, frames).await;
-        assert!(matches!(response, RaftResponse::Refused(_)), "{at_which} was taken in");
+        assert!(matches!(response, RaftResponse::Rejected(_)), "{at_which} was taken in");
     }
     let contacts = Arc::new(Contacts::default());
     let address = cluster.address(leader);

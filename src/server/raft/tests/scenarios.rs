@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_api::{Action, Consistency, EndTime, Outcome, Refusal};
+use quorate_api::{Action, Consistency, EndTime, Outcome, Rejection};
 
 use crate::flaws::Flaw;
 use crate::registry::Registry;
@@ -29,7 +29,7 @@ async fn rejections_of_a_lagging_node_are_linearizable(flaws: &[Flaw]) -> Result
             return Err(format!("{name} was acknowledged, and is not found"));
         }
         let taken = cluster.register(late, &name, "b").await.unwrap();
-        assert!(matches!(taken, Outcome::Refused(Refusal::NameTaken { .. })), "{taken:?}");
+        assert!(matches!(taken, Outcome::Rejected(Rejection::NameTaken { .. })), "{taken:?}");
         let ended = cluster.nodes[&leader]
             .registry
             .execute(unregister(&name), &command_call(5_000))
@@ -45,7 +45,7 @@ async fn rejections_of_a_lagging_node_are_linearizable(flaws: &[Flaw]) -> Result
             .execute(unregister(&name), &command_call(5_000))
             .await
             .unwrap();
-        assert_eq!(again.value, Outcome::Refused(Refusal::NotFound));
+        assert_eq!(again.value, Outcome::Rejected(Rejection::NotFound));
         let granted = cluster.register(late, &name, "b").await.unwrap();
         assert!(matches!(granted, Outcome::Granted { .. }), "{granted:?}");
     }

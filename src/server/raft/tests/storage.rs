@@ -471,7 +471,7 @@ async fn a_torn_sled_index_is_rebuilt() {
     assert_eq!(all(&mut again).await.len(), 30);
 }
 
-pub fn refusal(result: Result<(LogStore, CloseSignal), RaftStartError>) -> String {
+pub fn rejection(result: Result<(LogStore, CloseSignal), RaftStartError>) -> String {
     let line = match result {
         Ok(_) => panic!("it was opened"),
         Err(e) => e.to_string(),
@@ -499,12 +499,12 @@ async fn a_flipped_bit_and_a_hole_are_rejected_with_a_one_line_error() {
     store.0.clone().blocking_append(entries(1, 0..10)).await.unwrap();
     close(store);
     write_raw(data.path(), 12, chunk(12..14));
-    let line = refusal(open(data.path()));
+    let line = rejection(open(data.path()));
     assert!(line.contains("entry 10 is missing"), "{line}");
     let mut flipped = chunk(10..14);
     flipped[60] ^= 4;
     write_raw(data.path(), 10, flipped);
-    let line = refusal(open(data.path()));
+    let line = rejection(open(data.path()));
     assert!(line.contains("entry 10 on does not match its checksum"), "{line}");
     // The data is left unchanged, so that it can be repaired.
     write_raw(data.path(), 10, chunk(10..12));
@@ -564,7 +564,7 @@ async fn a_torn_database_is_rejected_and_left_unchanged() {
                     );
                     close(store);
                 }
-                rejected => drop(refusal(rejected)),
+                rejected => drop(rejection(rejected)),
             }
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query,
-    Refusal, Reply, Token,
+    Rejection, Reply, Token,
 };
 use tokio::time::Instant;
 
@@ -203,7 +203,7 @@ impl Cluster {
         match self.query(&self.nodes[&node], whereis(name), Consistency::Local).await.unwrap().value
         {
             Answer::Entry(entry) => Some(entry.holder_text().to_owned()),
-            Answer::Refused(Refusal::NotFound) => None,
+            Answer::Rejected(Rejection::NotFound) => None,
             other => panic!("{other:?}"),
         }
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, FailureReason, NodeId, Outcome, Page, Query, Refusal,
+    Action, Answer, Condition, Consistency, FailureReason, NodeId, Outcome, Page, Query, Rejection,
 };
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use crate::internals::flaws::{Flaw, FlawedRegistry};
 use crate::internals::net::{Direction, InjectedFault, Links};
 use crate::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
 use crate::internals::{
-    ChangeRefusal, CommandFailure, CommandOptions, MembershipChange, MembershipOutcome,
+    CommandFailure, CommandOptions, MembershipChange, MembershipOutcome, MembershipRejection,
     QueryFailure, QueryOptions, Registry,
 };
 
@@ -205,7 +205,7 @@ pub async fn whereis_in(
     match registry.query(query, &query_call(consistency, 3_000)).await {
         Ok(reply) => match reply.value {
             Answer::Entry(entry) => Ok(Some(entry.holder_text().to_owned())),
-            Answer::Refused(Refusal::NotFound) => Ok(None),
+            Answer::Rejected(Rejection::NotFound) => Ok(None),
             other => panic!("{other:?}"),
         },
         Err(QueryFailure(reason)) => Err(reason),
@@ -249,7 +249,7 @@ pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
     }
 }
 
-pub type ChangeResult = Result<Result<MembershipOutcome, ChangeRefusal>, CommandFailure>;
+pub type ChangeResult = Result<Result<MembershipOutcome, MembershipRejection>, CommandFailure>;
 
 /// Requests a membership change, and follows redirects to the leader as a client does.
 pub async fn change(
@@ -277,9 +277,9 @@ pub async fn change_members(
     loop {
         match change(cluster, through, wanted.clone()).await {
             Ok(Err(
-                ChangeRefusal::Behind { .. }
-                | ChangeRefusal::UnderWay
-                | ChangeRefusal::CannotLead { .. },
+                MembershipRejection::Behind { .. }
+                | MembershipRejection::UnderWay
+                | MembershipRejection::CannotLead { .. },
             ))
             | Err(CommandFailure::NotApplied(FailureReason::NoLeader))
             | Err(CommandFailure::Unknown(_))

@@ -2,7 +2,7 @@
 
 use quorate_api::{
     Action, Answer, Consistency, KeepAliveReply, LeaseId, LeaseStatus, NodeId, Outcome, Page,
-    Query, Refusal,
+    Query, Rejection,
 };
 
 use super::raft::{Cluster, command_call, query_call};
@@ -20,7 +20,7 @@ pub fn create(lease: &str, ttl_ms: u64) -> Action {
     Action::CreateLease { lease: Some(id(lease)), ttl_ms, credential: None }
 }
 
-pub type KeepAliveResult = Result<KeepAliveReply, Refusal>;
+pub type KeepAliveResult = Result<KeepAliveReply, Rejection>;
 
 pub async fn keep_all(
     cluster: &Cluster,
@@ -43,7 +43,11 @@ pub async fn keep(
     keep_all(cluster, node, keep).await.map(|mut kept| kept.pop().unwrap())
 }
 
-pub async fn status(cluster: &Cluster, node: NodeId, lease: &str) -> Result<LeaseStatus, Refusal> {
+pub async fn status(
+    cluster: &Cluster,
+    node: NodeId,
+    lease: &str,
+) -> Result<LeaseStatus, Rejection> {
     let query = Query::Lease { lease: id(lease), page: Page::default() };
     let reply = cluster.nodes[&node]
         .registry
@@ -51,7 +55,7 @@ pub async fn status(cluster: &Cluster, node: NodeId, lease: &str) -> Result<Leas
         .await;
     match reply.unwrap().value {
         Answer::Lease(status) => Ok(status),
-        Answer::Refused(refusal) => Err(refusal),
+        Answer::Rejected(rejection) => Err(rejection),
         other => panic!("{other:?}"),
     }
 }

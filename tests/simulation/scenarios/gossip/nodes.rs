@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, Refusal,
+    Action, Answer, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, Rejection,
     Revision,
 };
 use quorate_server::internals::clusters::gossip::{
@@ -26,7 +26,7 @@ fn a_name_registered_on_one_node_is_visible_on_all() {
         cluster.wait("all see it", |cluster| cluster.all_say("billing", Some("b1"))).await;
         assert!(matches!(
             cluster.register(2, "billing", "b2").await,
-            Outcome::Refused(Refusal::NameTaken { .. })
+            Outcome::Rejected(Rejection::NameTaken { .. })
         ));
         let reply = cluster.execute(3, unregister("billing", Some(entry.token)), 3).await;
         assert_eq!(reply.value, Outcome::Ended(EndTime::Now));
@@ -141,7 +141,7 @@ fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
         assert_eq!(cluster.owner(3, "b").await.as_deref(), Some("o"), "it has not heard of it");
         let all =
             cluster.query(&cluster.nodes[&3], whereis("b"), Consistency::Quorum(3)).await.unwrap();
-        assert_eq!(all.value, Answer::Refused(Refusal::NotFound));
+        assert_eq!(all.value, Answer::Rejected(Rejection::NotFound));
         let page = Page { limit: 2, ..Page::default() };
         let listed = cluster
             .query(&cluster.nodes[&3], Query::Names { page }, Consistency::Quorum(2))
@@ -161,7 +161,7 @@ fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
         };
         let registry = &cluster.nodes[&3].gossip.registry;
         let waited = registry.query(whereis("b"), &call(soon())).await.unwrap();
-        assert_eq!(waited.value, Answer::Refused(Refusal::NotFound));
+        assert_eq!(waited.value, Answer::Rejected(Rejection::NotFound));
         let never = Revision::Ap("1.2.3.4".into());
         let call = QueryOptions {
             min_revision: Some(never.into()),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome,
-    Page, Query, Refusal, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
+    Page, Query, Rejection, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_server::internals::clusters::gossip::{
     Cluster, create_lease, granted, join, soon, unregister, whereis,
@@ -59,11 +59,11 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
         };
         assert!(matches!(first, Outcome::Granted { .. }), "{first:?}");
         assert!(
-            matches!(taken, Outcome::Refused(Refusal::NameTaken { .. })),
+            matches!(taken, Outcome::Rejected(Rejection::NameTaken { .. })),
             "a rejected command does not stop the batch: {taken:?}"
         );
         assert!(matches!(second, Outcome::Granted { .. }), "{second:?}");
-        assert_eq!(*absent, Outcome::Refused(Refusal::NotFound));
+        assert_eq!(*absent, Outcome::Rejected(Rejection::NotFound));
         assert_eq!(*ended, Outcome::Ended(EndTime::Now));
         assert!(matches!(last, Outcome::Granted { .. }), "{last:?}");
         assert!(matches!(held, Outcome::Held { .. }), "{held:?}");
@@ -71,9 +71,9 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
         // Three acknowledgements mean that three nodes have the whole batch.
         assert!(cluster.all_say("y", Some("z")).await && cluster.all_say("x", None).await);
 
-        let refused = batch(&cluster, 1, vec![unregister("nobody", None)], 3).await;
+        let rejected = batch(&cluster, 1, vec![unregister("nobody", None)], 3).await;
         assert_eq!(
-            refused.provenance.acks,
+            rejected.provenance.acks,
             Some((1, 3)),
             "nothing was done, so nothing was confirmed"
         );
@@ -157,7 +157,7 @@ fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
             registry.query(whereis("x"), &call(applied, Duration::from_secs(20))).await.unwrap();
         assert_eq!(
             reached.value,
-            Answer::Refused(Refusal::NotFound),
+            Answer::Rejected(Rejection::NotFound),
             "the node can serve the revision that it reported"
         );
         cluster.heal();
@@ -216,7 +216,7 @@ async fn reads_of_all_nodes_have_the_last_write(cluster: &Cluster) {
             Answer::Entries { entries, .. } => !entries.is_empty(),
             Answer::Groups { groups, .. } => !groups.is_empty(),
             Answer::Leases { leases, .. } => !leases.is_empty(),
-            Answer::Refused(_) => false,
+            Answer::Rejected(_) => false,
         }
     };
     for (kind, query) in every_query(&lease) {

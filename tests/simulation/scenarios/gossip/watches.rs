@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId,
-    Outcome, Position, Refusal, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Outcome, Position, Rejection, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use quorate_server::internals::clusters::gossip::{
     Cluster, WATCH_HISTORY, create_lease, granted, join, names, soon, unregister,
@@ -280,7 +280,7 @@ fn a10_a_candidate_waits_for_a_name_by_the_revision_of_its_holder() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(world_of(&test), 2).await;
         cluster.execute(1, register("leader", "a"), 2).await;
-        let Outcome::Refused(Refusal::NameTaken { current }) =
+        let Outcome::Rejected(Rejection::NameTaken { current }) =
             cluster.register(2, "leader", "b").await
         else {
             panic!()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_api::{Action, Outcome, Refusal, Revision, Token};
+use quorate_api::{Action, Outcome, Rejection, Revision, Token};
 use quorate_server::internals::clusters::raft::{command_call, count_names, with_meta};
 use quorate_server::internals::clusters::register;
 use quorate_server::internals::{CommandFailure, Registry};
@@ -31,8 +31,8 @@ fn a_batch_is_applied_in_order_and_continues_after_a_rejection() {
         let kinds = reply.value.iter().map(|outcome| match outcome {
             Outcome::Granted { .. } => "granted",
             Outcome::Ended(_) => "ended",
-            Outcome::Refused(Refusal::NameTaken { .. }) => "taken",
-            Outcome::Refused(Refusal::NotFound) => "not found",
+            Outcome::Rejected(Rejection::NameTaken { .. }) => "taken",
+            Outcome::Rejected(Rejection::NotFound) => "not found",
             other => panic!("{other:?}"),
         });
         assert_eq!(
@@ -69,7 +69,7 @@ fn callers_that_share_a_log_entry_have_outcomes_and_revisions_of_their_own() {
                         assert_eq!(entry.token, Token::Cp(revision));
                         granted.push(revision);
                     }
-                    Outcome::Refused(Refusal::NameTaken { current }) => {
+                    Outcome::Rejected(Rejection::NameTaken { current }) => {
                         assert!(current.token <= Token::Cp(revision))
                     }
                     other => panic!("{other:?}"),

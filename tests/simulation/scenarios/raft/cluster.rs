@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_api::{Answer, Consistency, FailureReason, Outcome, Query, Refusal, Revision};
+use quorate_api::{Answer, Consistency, FailureReason, Outcome, Query, Rejection, Revision};
 use quorate_server::internals::clusters::raft::{
     command_call, is_granted, query_call, timing, whereis_in,
 };
@@ -32,7 +32,7 @@ fn a_write_through_any_node_is_read_on_every_node() {
             }
         }
         let taken = cluster.register(2, "name-1", "b").await;
-        assert!(matches!(taken, Ok(Outcome::Refused(Refusal::NameTaken { .. }))), "{taken:?}");
+        assert!(matches!(taken, Ok(Outcome::Rejected(Rejection::NameTaken { .. }))), "{taken:?}");
     });
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_api::{
     Action, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, NodeId,
-    Outcome, Refusal, Token,
+    Outcome, Rejection, Token,
 };
 use quorate_server::internals::clusters::raft::{Cluster, command_call};
 use quorate_server::internals::clusters::raft_leases::{
@@ -89,9 +89,9 @@ fn a_lease_is_kept_alive_through_any_node_and_expires_when_keep_alives_stop() {
         }
         let held = when_free(&cluster, 3, "x").await - sent;
         assert!((1_500..2_000).contains(&held.as_millis()), "ended after {held:?}");
-        assert_eq!(retry_keep_alive(&cluster, 2, &lease).await, Err(Refusal::LeaseExpired));
-        assert_eq!(retry_keep_alive(&cluster, 2, "never").await, Err(Refusal::LeaseUnknown));
-        assert_eq!(status(&cluster, 1, &lease).await, Err(Refusal::LeaseExpired));
+        assert_eq!(retry_keep_alive(&cluster, 2, &lease).await, Err(Rejection::LeaseExpired));
+        assert_eq!(retry_keep_alive(&cluster, 2, "never").await, Err(Rejection::LeaseUnknown));
+        assert_eq!(status(&cluster, 1, &lease).await, Err(Rejection::LeaseExpired));
     });
 }
 
@@ -198,7 +198,7 @@ fn a_lease_reports_its_entries_and_remaining_time_and_revoking_it_deletes_the_en
         assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(EndTime::Now));
         assert_eq!(holder(&cluster, 1, "x").await, None);
         assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(EndTime::Before));
-        assert_eq!(retry_keep_alive(&cluster, 1, "l").await, Err(Refusal::LeaseExpired));
+        assert_eq!(retry_keep_alive(&cluster, 1, "l").await, Err(Rejection::LeaseExpired));
     });
 }
 
@@ -223,9 +223,9 @@ fn a_holder_finds_a_takeover_at_any_node_and_nobody_else_renews_its_lease() {
             keep_all(&cluster, 3, keep)
         };
         let foreign = keep_alive(Some("bob".parse().unwrap()), Vec::new()).await.unwrap();
-        assert_eq!(foreign, [Err(Refusal::LeaseForeign), Err(Refusal::LeaseForeign)]);
+        assert_eq!(foreign, [Err(Rejection::LeaseForeign), Err(Rejection::LeaseForeign)]);
         let kept = keep_alive(alice(), vec![Token::Cp(3)]).await.unwrap();
-        assert_eq!(kept[1], Err(Refusal::LeaseForeign));
+        assert_eq!(kept[1], Err(Rejection::LeaseForeign));
         let kept = kept[0].clone().unwrap();
         assert_eq!((kept.digest, kept.ended), (Default::default(), vec![Token::Cp(3)]));
     });
@@ -274,11 +274,11 @@ fn nothing_is_bound_to_the_lease_of_another_credential() {
         let bob = call(Some("bob".parse().unwrap()));
         assert_eq!(
             registry.execute(bind(), &bob).await.unwrap().value,
-            Outcome::Refused(Refusal::LeaseForeign)
+            Outcome::Rejected(Rejection::LeaseForeign)
         );
         assert_eq!(
             registry.batch(vec![bind()], &bob).await.unwrap().value,
-            [Outcome::Refused(Refusal::LeaseForeign)]
+            [Outcome::Rejected(Rejection::LeaseForeign)]
         );
         assert!(matches!(
             registry.execute(bind(), &call(alice())).await.unwrap().value,

@@ -9,7 +9,7 @@ use quorate_server::internals::clusters::raft::{
 };
 use quorate_server::internals::raft::{ClusterMember, RaftConfig};
 use quorate_server::internals::{
-    ChangeRefusal, CommandFailure, MembershipChange, MembershipOutcome,
+    CommandFailure, MembershipChange, MembershipOutcome, MembershipRejection,
 };
 use tokio::time::Instant;
 
@@ -68,10 +68,10 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
         for taken in [same_name, addition(5, &peer)] {
             assert!(matches!(
                 change(&cluster, follower, taken).await,
-                Ok(Err(ChangeRefusal::Unfit { .. }))
+                Ok(Err(MembershipRejection::Unfit { .. }))
             ));
         }
-        let unknown = Ok(Err(ChangeRefusal::Unknown { node: 7 }));
+        let unknown = Ok(Err(MembershipRejection::Unknown { node: 7 }));
         assert_eq!(
             change(&cluster, follower, MembershipChange::Promote { node: 7 }).await,
             unknown
@@ -100,7 +100,7 @@ fn a_node_is_added_promoted_and_removed_through_any_node_and_its_id_never_return
             change(&cluster, leader, MembershipChange::Remove { node: follower }).await,
             removed(follower, false)
         );
-        let gone = Ok(Err(ChangeRefusal::Removed { node: follower }));
+        let gone = Ok(Err(MembershipRejection::Removed { node: follower }));
         assert_eq!(change(&cluster, 4, MembershipChange::Promote { node: follower }).await, gone);
 
         // A node that restarts from a snapshot, without the earlier log, also knows of the removal.
@@ -165,7 +165,7 @@ fn a_change_that_would_lose_the_majority_is_rejected_but_a_dead_node_can_be_remo
         // The node is considered unreachable after two election timeouts.
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         let outcome = change_members(&cluster, live, MembershipChange::Remove { node: live }).await;
-        assert_eq!(outcome, Ok(Err(ChangeRefusal::QuorumAtRisk { voters: 2, in_reach: 1 })));
+        assert_eq!(outcome, Ok(Err(MembershipRejection::QuorumAtRisk { voters: 2, in_reach: 1 })));
         let outcome =
             change_members(&cluster, live, MembershipChange::Lead { node: Some(live) }).await;
         assert_eq!(outcome, Ok(Ok(MembershipOutcome::Leads { node: live })));
@@ -186,7 +186,7 @@ fn a_change_that_would_lose_the_majority_is_rejected_but_a_dead_node_can_be_remo
             );
         }
         let last = change_members(&cluster, live, MembershipChange::Remove { node: live }).await;
-        assert_eq!(last, Ok(Err(ChangeRefusal::QuorumAtRisk { voters: 0, in_reach: 0 })));
+        assert_eq!(last, Ok(Err(MembershipRejection::QuorumAtRisk { voters: 0, in_reach: 0 })));
         assert!(cluster.register(live, "alone", "a").await.is_ok());
     });
 }

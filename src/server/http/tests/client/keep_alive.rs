@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_api::{
     Action, Answer, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason,
-    Holder, KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, Refusal,
+    Holder, KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, Rejection,
     Reply, Revision, Token, UnixMillis,
 };
 use quorate_client::{Call, Client, Lease, LeaseLoss, NameLoss};
@@ -60,7 +60,7 @@ async fn server(registry: &Arc<Scripted>) -> Server {
     .await
 }
 
-fn says(registry: &Scripted, result: Result<KeepAliveReply, Refusal>) {
+fn says(registry: &Scripted, result: Result<KeepAliveReply, Rejection>) {
     *registry.kept.lock().unwrap() = Ok(reply(registry.mode, vec![result]));
 }
 
@@ -115,8 +115,8 @@ async fn a_lease_without_keep_alives_is_lost_and_stays_lost() {
 async fn a_lease_that_the_registry_has_ended_is_lost_immediately() {
     let registry = Scripted::new(Mode::Cp);
     let server = server(&registry).await;
-    for refusal in [Refusal::LeaseExpired, Refusal::LeaseUnknown, Refusal::LeaseForeign] {
-        says(&registry, Err(refusal));
+    for rejection in [Rejection::LeaseExpired, Rejection::LeaseUnknown, Rejection::LeaseForeign] {
+        says(&registry, Err(rejection));
         let lease = lease(&registry, &[&server]).await;
         assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Ended));
     }
@@ -127,7 +127,7 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
     let unaware = Scripted::new(Mode::Ap);
     let aware = Scripted::new(Mode::Ap);
     let servers = [server(&unaware).await, server(&aware).await];
-    says(&unaware, Err(Refusal::LeaseUnknown));
+    says(&unaware, Err(Rejection::LeaseUnknown));
     says(&aware, Ok(kept()));
     let lease = client(&unaware, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
     let info = LeaseInfo { lease: lease.id(), ttl_ms: TTL.as_millis() as u64, credential: None };
@@ -137,7 +137,7 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
         .await;
     assert!(lease.is_held());
     // An unsure server may still hear of the lease, so it counts as lost only when its time is up.
-    *aware.kept.lock().unwrap() = Ok(unsure(vec![Err(Refusal::LeaseUnknown)]));
+    *aware.kept.lock().unwrap() = Ok(unsure(vec![Err(Rejection::LeaseUnknown)]));
     assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unrenewed));
 }
 
@@ -146,8 +146,8 @@ async fn a_single_lease_is_lost_when_another_server_is_sure_and_lacks_it_too() {
     let here = Scripted::new(Mode::Ap);
     let sure = Scripted::new(Mode::Ap);
     let servers = [server(&here).await, server(&sure).await];
-    *here.kept.lock().unwrap() = Ok(unsure(vec![Err(Refusal::LeaseUnknown)]));
-    *sure.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Refused(Refusal::LeaseUnknown)));
+    *here.kept.lock().unwrap() = Ok(unsure(vec![Err(Rejection::LeaseUnknown)]));
+    *sure.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Rejected(Rejection::LeaseUnknown)));
     let lease = client(&here, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
     assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unknown));
 }
@@ -167,7 +167,7 @@ async fn an_unconfirmed_name_is_registered_again_and_lost_if_somebody_else_has_i
     let registry = Scripted::new(Mode::Ap);
     let server = server(&registry).await;
     let lease = lease_with_name(&registry, &server).await;
-    does(&registry, Outcome::Refused(Refusal::NameTaken { current: entry("b") }));
+    does(&registry, Outcome::Rejected(Rejection::NameTaken { current: entry("b") }));
     says(&registry, Ok(KeepAliveReply { unconfirmed: vec![token(5)], ..kept() }));
     let loss = timeout(SOON, lease.next_loss()).await.unwrap();
     assert_eq!(loss, NameLoss::Taken { was: entry("a").holder, current: entry("b") });
@@ -249,7 +249,7 @@ async fn many_leases_are_kept_alive_in_one_request() {
     let server = server(&registry).await;
     let client = Client::builder().endpoints([server.url()]).build().unwrap();
     let leases = ["l1", "l2"].map(|id| id.parse().unwrap());
-    let results = vec![Ok(kept()), Err(Refusal::LeaseExpired)];
+    let results = vec![Ok(kept()), Err(Rejection::LeaseExpired)];
     *registry.kept.lock().unwrap() = Ok(reply(Mode::Cp, results.clone()));
     assert_eq!(client.call(Call::keep_alive_each(client.mode(), &leases, &[])).await, Ok(results));
     let wanted = KeepAlive { leases: leases.to_vec(), ..KeepAlive::default() };

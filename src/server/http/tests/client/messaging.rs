@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_api::{Code, FailureReason, Recipient, Refusal};
+use quorate_api::{Code, FailureReason, Recipient, Rejection};
 use quorate_client::{Cause, Error, InboxUpdate};
 use serde_json::json;
 use test_support::inbox::{SOON, client, next, next_received, text};
@@ -63,7 +63,10 @@ async fn a_message_arrives_in_every_inbox_and_failures_are_distinguished() {
         let InboxUpdate::Message(message) = next(inbox).await else { panic!() };
         assert_eq!((message.to, &*message.text), (Recipient::Group("n".parse().unwrap()), "\"x\""));
     }
-    assert_eq!(client.send("nobody", "x").await, Err(Error::Refused(Box::new(Refusal::NotFound))));
+    assert_eq!(
+        client.send("nobody", "x").await,
+        Err(Error::Rejected(Box::new(Rejection::NotFound)))
+    );
     let cut = client.with_timeout(Duration::from_millis(300)).send("cut", "x").await;
     assert_eq!(cut.unwrap_err().cause(), Some(&Cause::Server(FailureReason::NoQuorum)));
     assert!(matches!(client.send("n", &"x".repeat(65_535)).await, Err(Error::Invalid(_))));
@@ -96,14 +99,14 @@ async fn a_message_is_sent_again_only_if_it_was_certainly_not_sent() {
     // Here the message was certainly not sent, so the next server gets it.
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     assert_eq!(send_through(closed).await, Ok(1));
-    let refused = concat!(
+    let rejected = concat!(
         "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/problem+json\r\n\
          Quorate-Revision: 1\r\n",
         "Content-Length: 100\r\n\r\n",
         r#"{"title":"x","status":503,"code":"no_leader","outcome":"not_applied","#,
         r#""retryable":true, "detail":"x"}"#
     );
-    let (first, _) = responding(refused).await;
+    let (first, _) = responding(rejected).await;
     assert_eq!(send_through(first).await, Ok(1));
     // No message arrived twice.
     assert_eq!(client([url.as_str()]).send("n", "last").await, Ok(1));

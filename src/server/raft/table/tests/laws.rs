@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
-    Action, Answer, Change, Command, Condition, EndTime, LeaseId, Outcome, Page, Query, Refusal,
+    Action, Answer, Change, Command, Condition, EndTime, LeaseId, Outcome, Page, Query, Rejection,
     Revision, Token, UnixMillis,
 };
 
@@ -91,7 +91,7 @@ fn changes(outcome: &Outcome, before: &Table, command: &Command) -> bool {
         Outcome::Granted { .. } | Outcome::LeaseCreated { .. } | Outcome::Ended(EndTime::Now) => {
             true
         }
-        Outcome::Ended(EndTime::Before) | Outcome::LeaseHeld { .. } | Outcome::Refused(_) => false,
+        Outcome::Ended(EndTime::Before) | Outcome::LeaseHeld { .. } | Outcome::Rejected(_) => false,
         // `Held` is a change only if the entry differs from before.
         Outcome::Held { entry } => {
             let earlier = match &command.action {
@@ -154,14 +154,14 @@ proptest! {
                 Outcome::Granted { entry, .. } | Outcome::Held { entry } => {
                     prop_assert_eq!(found, Some(entry))
                 }
-                Outcome::Ended(EndTime::Now) | Outcome::Refused(Refusal::NotFound) => {
+                Outcome::Ended(EndTime::Now) | Outcome::Rejected(Rejection::NotFound) => {
                     prop_assert_eq!(found, None)
                 }
                 Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
                     prop_assert_eq!(found, None)
                 }
                 Outcome::Ended(EndTime::Before) => {}
-                Outcome::Refused(_) => {}
+                Outcome::Rejected(_) => {}
             }
         }
     }
@@ -192,7 +192,7 @@ proptest! {
                 Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. },
                 Outcome::LeaseHeld { .. },
             ) => {}
-            (Outcome::Refused(first), Outcome::Refused(second)) => prop_assert_eq!(first, second),
+            (Outcome::Rejected(first), Outcome::Rejected(second)) => prop_assert_eq!(first, second),
             (first, second) => prop_assert!(false, "{:?} then {:?}", first, second),
         }
     }
@@ -302,7 +302,7 @@ proptest! {
                         );
                         prop_assert_eq!(status.entries, named);
                     }
-                    Answer::Refused(_) => prop_assert!(named.is_empty()),
+                    Answer::Rejected(_) => prop_assert!(named.is_empty()),
                     other => prop_assert!(false, "{:?}", other),
                 }
             }
@@ -426,10 +426,10 @@ fn a_lease_that_ended_long_ago_is_forgotten() {
         done(&mut table, create(&lease));
         done(&mut table, Action::RevokeLease { lease: lease.parse().unwrap(), by: None });
     }
-    let refused = |at: usize, table: &Table| {
+    let rejected = |at: usize, table: &Table| {
         table.renewable(&format!("lease-{at}").parse().unwrap(), None).unwrap_err()
     };
-    assert_eq!(refused(0, &table), Refusal::LeaseUnknown);
-    assert_eq!(refused(1, &table), Refusal::LeaseExpired);
-    assert_eq!(refused(ENDED_KEPT_MAX, &table), Refusal::LeaseExpired);
+    assert_eq!(rejected(0, &table), Rejection::LeaseUnknown);
+    assert_eq!(rejected(1, &table), Rejection::LeaseExpired);
+    assert_eq!(rejected(ENDED_KEPT_MAX, &table), Rejection::LeaseExpired);
 }

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::{
     Action, Answer, Change, ChangeSet, Command, Condition, EndTime, Entry, Holder, LeaseId, Meta,
-    NodeId, Outcome, PAGE_LIMIT_DEFAULT, Page, Query, Refusal, Revision, Token, TokenDigest,
+    NodeId, Outcome, PAGE_LIMIT_DEFAULT, Page, Query, Rejection, Revision, Token, TokenDigest,
     UnixMillis,
 };
 
@@ -234,7 +234,7 @@ impl Script {
                             facts.number, facts.ttl_ms
                         )
                     }
-                    Err(refusal) => refusal_text(&refusal),
+                    Err(rejection) => rejection_text(&rejection),
                 }
             }
             ScriptCommand::Expire(ids) => {
@@ -302,7 +302,7 @@ impl Script {
                 leases.iter().map(|info| info.lease.to_string()).collect::<Vec<_>>().join("; "),
                 next,
             ),
-            Answer::Refused(refusal) => refusal_text(&refusal),
+            Answer::Rejected(rejection) => rejection_text(&rejection),
         }
     }
 }
@@ -376,24 +376,26 @@ fn outcome_text(outcome: &Outcome) -> String {
         Outcome::Ended(EndTime::Before) => "ended before".to_owned(),
         Outcome::LeaseCreated { lease, ttl_ms } => format!("lease {lease} created, {ttl_ms} ms"),
         Outcome::LeaseHeld { lease, ttl_ms } => format!("lease {lease} lives, {ttl_ms} ms"),
-        Outcome::Refused(refusal) => refusal_text(refusal),
+        Outcome::Rejected(rejection) => rejection_text(rejection),
     }
 }
 
-fn refusal_text(refusal: &Refusal) -> String {
+fn rejection_text(rejection: &Rejection) -> String {
     let now = |current: &Option<Entry>| match current {
         Some(entry) => format!("now it is {}", entry_text(entry)),
         None => "nobody has it now".to_owned(),
     };
-    match refusal {
-        Refusal::NameTaken { current } => format!("refused: taken by {}", entry_text(current)),
-        Refusal::NotFound => "refused: not found".to_owned(),
-        Refusal::TokenStale { current } => format!("refused: stale token, {}", now(current)),
-        Refusal::RevisionStale { current } => format!("refused: stale revision, {}", now(current)),
-        Refusal::NameExists { current } => format!("refused: there is {}", entry_text(current)),
-        Refusal::LeaseUnknown => "refused: no such lease".to_owned(),
-        Refusal::LeaseExpired => "refused: the lease has ended".to_owned(),
-        Refusal::LeaseTaken => "refused: another lease has that id".to_owned(),
-        Refusal::LeaseForeign => "refused: another's lease".to_owned(),
+    match rejection {
+        Rejection::NameTaken { current } => format!("refused: taken by {}", entry_text(current)),
+        Rejection::NotFound => "refused: not found".to_owned(),
+        Rejection::TokenStale { current } => format!("refused: stale token, {}", now(current)),
+        Rejection::RevisionStale { current } => {
+            format!("refused: stale revision, {}", now(current))
+        }
+        Rejection::NameExists { current } => format!("refused: there is {}", entry_text(current)),
+        Rejection::LeaseUnknown => "refused: no such lease".to_owned(),
+        Rejection::LeaseExpired => "refused: the lease has ended".to_owned(),
+        Rejection::LeaseTaken => "refused: another lease has that id".to_owned(),
+        Rejection::LeaseForeign => "refused: another's lease".to_owned(),
     }
 }
