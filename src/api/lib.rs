@@ -25,7 +25,7 @@
 //! | | |
 //! |---|---|
 //! | a command, and its result | [`Action`], [`Outcome`], [`Rejection`] |
-//! | a query, and its result | [`Query`], [`Answer`], [`Entry`] |
+//! | a query, and its result | [`Query`], [`QueryResult`], [`Entry`] |
 //! | what a watch reports | [`WatchEvent`], [`Change`] |
 //! | error codes, and their HTTP statuses | [`Code`], [`CODE_TABLE`] |
 //! | JSON | the types whose names end in `Body`, and the modules below |
@@ -61,8 +61,8 @@ pub use crate::model::lease::{
 pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
 pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Rejection};
 pub use crate::model::query::{
-    Answer, GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page,
-    Query, cut_page,
+    GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Query,
+    QueryResult, cut_page,
 };
 pub use crate::wire::batch::{
     BatchBody, BatchResultBody, BatchResultsBody, EndedResultBody, GrantedBody,
@@ -151,7 +151,7 @@ pub mod path {
 
 /// Parses response bodies.
 pub mod read {
-    pub use crate::wire::read::{answer, outcome, problem, rejection};
+    pub use crate::wire::read::{outcome, problem, query_result, rejection};
 }
 
 /// Server-sent events.

@@ -135,7 +135,7 @@ fn verify(file: &Path) -> anyhow::Result<Exit> {
 async fn download(client: Client, file: Option<&Path>) -> anyhow::Result<Exit> {
     let download = match client.backup().await {
         Ok(download) => download,
-        Err(error @ Error::Unanswered(_)) => return Ok(connect::report(&error)),
+        Err(error @ Error::NoResponse(_)) => return Ok(connect::report(&error)),
         Err(error) => return Err(error.into()),
     };
     match file {

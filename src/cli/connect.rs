@@ -240,7 +240,7 @@ pub(super) fn report_with(error: &Error, without_majority: &str) -> Exit {
 pub(super) fn explain(error: &Error, without_majority: &str) -> (String, Exit) {
     let (what, causes, exit) = match error {
         Error::NotApplied(causes) => ("not applied", causes, Exit::NotDone),
-        Error::Unanswered(causes) => ("no response", causes, Exit::NotDone),
+        Error::NoResponse(causes) => ("no response", causes, Exit::NotDone),
         Error::Unknown(causes) => ("unknown, perhaps applied", causes, Exit::Unknown),
         Error::Rejected(_) => return (error.to_string(), Exit::No),
         Error::Invalid(_) => return (error.to_string(), Exit::Usage),
@@ -256,7 +256,7 @@ pub(super) fn explain(error: &Error, without_majority: &str) -> (String, Exit) {
 /// Describes the failure of a request that this program retries automatically.
 pub(super) fn explain_wait(error: &Error) -> String {
     match error {
-        Error::NotApplied(causes) | Error::Unanswered(causes) | Error::Unknown(causes) => {
+        Error::NotApplied(causes) | Error::NoResponse(causes) | Error::Unknown(causes) => {
             by_server(causes, advice(causes.first(), ""))
         }
         _ => error.to_string(),

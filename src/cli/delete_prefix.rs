@@ -104,7 +104,7 @@ impl Totals {
 fn report_failure(error: Error, totals: &Totals, target: PrefixTarget) -> Exit {
     let error = match error {
         // A dry run applies nothing, even if its response is lost.
-        Error::Unknown(causes) if totals.dry_run => Error::Unanswered(causes),
+        Error::Unknown(causes) if totals.dry_run => Error::NoResponse(causes),
         other => other,
     };
     let (mut text, exit) = connect::explain(&error, "");

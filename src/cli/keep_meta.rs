@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use quorate_api::{Action, Answer, Condition, Entry, Outcome, Query, Rejection, Reply};
+use quorate_api::{Action, Condition, Entry, Outcome, Query, QueryResult, Rejection, Reply};
 use quorate_client::{Client, Error};
 
 /// Applies a registration or a join without erasing metadata. All requests share one timeout.
@@ -16,7 +16,7 @@ pub(super) async fn execute(client: &Client, action: &Action) -> Result<Reply<Ou
     if let Some(query) = lookup(action) {
         let Reply { value, revision, provenance } =
             client.query(&query).await.map_err(not_applied)?;
-        if let Answer::Entry(entry) = value {
+        if let QueryResult::Entry(entry) = value {
             if let Some(value) = outcome_without_write(client, action, &entry) {
                 return Ok(Reply { value, revision, provenance });
             }
@@ -74,7 +74,7 @@ fn lookup(action: &Action) -> Option<Query> {
 /// Reports a failed lookup as "not applied", because the write has not been sent.
 fn not_applied(error: Error) -> Error {
     match error {
-        Error::Unanswered(causes) => Error::NotApplied(causes),
+        Error::NoResponse(causes) => Error::NotApplied(causes),
         other => other,
     }
 }

@@ -11,7 +11,7 @@ use quorate_client::Call;
 use super::Exit;
 use super::connect::{self, Connect, UsageError};
 use super::hold::{hold_lease, parse_ttl, reporting_client};
-use super::output::{Format, print_answer, print_json, print_outcome, print_rejection_in};
+use super::output::{Format, print_json, print_outcome, print_query_result, print_rejection_in};
 use super::registry::PartArgs;
 use super::tenants::{RevokeAllArgs, revoke_all};
 
@@ -138,7 +138,7 @@ fn execute(connect: &Connect, action: &Action) -> anyhow::Result<Exit> {
 fn query(connect: &Connect, query: &Query) -> anyhow::Result<Exit> {
     connect.call(
         async |client| client.query(query).await,
-        |reply, format| print_answer(query, reply, format),
+        |reply, format| print_query_result(query, reply, format),
     )
 }
 

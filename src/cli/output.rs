@@ -2,8 +2,8 @@
 
 use comfy_table::{Table, presets};
 use quorate_api::{
-    Action, Answer, EndTime, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query,
-    Rejection, Reply, lease, write,
+    Action, EndTime, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query,
+    QueryResult, Rejection, Reply, lease, write,
 };
 
 use super::Exit;
@@ -86,20 +86,24 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
 }
 
 /// Prints the result of a query.
-pub(super) fn print_answer(query: &Query, reply: &Reply<Answer>, format: Format) -> Exit {
+pub(super) fn print_query_result(
+    query: &Query,
+    reply: &Reply<QueryResult>,
+    format: Format,
+) -> Exit {
     let mode = reply.revision.mode();
     if reply.provenance.is_sure == Some(false) {
         eprintln!("{UNSURE_NOTE}");
     }
     match (&reply.value, format) {
-        (Answer::Rejected(rejection), _) => {
+        (QueryResult::Rejected(rejection), _) => {
             return print_rejection_in(mode, rejection, query_subject(query), format);
         }
-        (answer, Format::Json) => print_answer_json(query, answer, reply),
-        (answer, Format::Text) => {
-            match is_empty_list(answer) {
+        (result, Format::Json) => print_result_json(query, result, reply),
+        (result, Format::Text) => {
+            match is_empty_list(result) {
                 true => println!("none {}", which_registry(mode)),
-                false => print_answer_text(answer),
+                false => print_result_text(result),
             }
             print_provenance(&reply.provenance);
         }
@@ -107,12 +111,12 @@ pub(super) fn print_answer(query: &Query, reply: &Reply<Answer>, format: Format)
     Exit::Yes
 }
 
-fn is_empty_list(answer: &Answer) -> bool {
-    match answer {
-        Answer::Entries { entries, next } => entries.is_empty() && next.is_none(),
-        Answer::Groups { groups, next } => groups.is_empty() && next.is_none(),
-        Answer::Leases { leases, next } => leases.is_empty() && next.is_none(),
-        Answer::Entry(_) | Answer::Lease(_) | Answer::Rejected(_) => false,
+fn is_empty_list(result: &QueryResult) -> bool {
+    match result {
+        QueryResult::Entries { entries, next } => entries.is_empty() && next.is_none(),
+        QueryResult::Groups { groups, next } => groups.is_empty() && next.is_none(),
+        QueryResult::Leases { leases, next } => leases.is_empty() && next.is_none(),
+        QueryResult::Entry(_) | QueryResult::Lease(_) | QueryResult::Rejected(_) => false,
     }
 }
 
@@ -124,35 +128,39 @@ fn which_registry(mode: Mode) -> &'static str {
     }
 }
 
-fn print_answer_json(query: &Query, answer: &Answer, reply: &Reply<Answer>) {
+fn print_result_json(query: &Query, result: &QueryResult, reply: &Reply<QueryResult>) {
     let revision = &reply.revision;
-    print_json(&match (answer, query) {
-        (Answer::Entry(entry), _) => write::entry(entry, None),
-        (Answer::Entries { entries, next }, Query::Members { group, .. }) => {
+    print_json(&match (result, query) {
+        (QueryResult::Entry(entry), _) => write::entry(entry, None),
+        (QueryResult::Entries { entries, next }, Query::Members { group, .. }) => {
             write::members(group, entries, next.as_deref(), revision)
         }
-        (Answer::Entries { entries, next }, _) => write::names(entries, next.as_deref(), revision),
-        (Answer::Groups { groups, next }, _) => write::groups(groups, next.as_deref(), revision),
-        (Answer::Lease(status), _) => lease::status(status, revision),
-        (Answer::Leases { leases, next }, _) => lease::list(leases, next.as_deref(), revision),
-        (Answer::Rejected(_), _) => return,
+        (QueryResult::Entries { entries, next }, _) => {
+            write::names(entries, next.as_deref(), revision)
+        }
+        (QueryResult::Groups { groups, next }, _) => {
+            write::groups(groups, next.as_deref(), revision)
+        }
+        (QueryResult::Lease(status), _) => lease::status(status, revision),
+        (QueryResult::Leases { leases, next }, _) => lease::list(leases, next.as_deref(), revision),
+        (QueryResult::Rejected(_), _) => return,
     });
 }
 
-fn print_answer_text(answer: &Answer) {
-    match answer {
-        Answer::Entry(entry) => println!("{}", entry_table(&[entry])),
-        Answer::Entries { entries, next } => {
+fn print_result_text(result: &QueryResult) {
+    match result {
+        QueryResult::Entry(entry) => println!("{}", entry_table(&[entry])),
+        QueryResult::Entries { entries, next } => {
             let table = || entry_table(&entries.iter().collect::<Vec<_>>());
             println!("{}", if entries.is_empty() { "none".to_owned() } else { table() });
             print_next(next.as_deref());
         }
-        Answer::Groups { groups, next } => {
+        QueryResult::Groups { groups, next } => {
             let rows =
                 groups.iter().map(|group| vec![group.group.to_string(), group.count.to_string()]);
             print_list(&["group", "members"], rows, next.as_deref());
         }
-        Answer::Lease(status) => {
+        QueryResult::Lease(status) => {
             let LeaseInfo { lease, ttl_ms, credential } = &status.info;
             let by = credential.as_ref().map_or(String::new(), |by| format!(", created by {by}"));
             println!("lease {lease}, {ttl_ms} ms, {} ms left{by}", status.expires_in_ms);
@@ -161,14 +169,14 @@ fn print_answer_text(answer: &Answer) {
             }
             print_next(status.next.as_deref());
         }
-        Answer::Leases { leases, next } => {
+        QueryResult::Leases { leases, next } => {
             let rows = leases.iter().map(|info| {
                 let by = info.credential.as_ref().map_or(String::new(), |by| by.to_string());
                 vec![info.lease.to_string(), info.ttl_ms.to_string(), by]
             });
             print_list(&["lease", "ttl_ms", "credential"], rows, next.as_deref());
         }
-        Answer::Rejected(_) => {}
+        QueryResult::Rejected(_) => {}
     }
 }
 

@@ -17,7 +17,7 @@ use super::connect::{self, Connect, UsageError};
 use super::delete_prefix::{self, PrefixArgs};
 use super::hold::{hold_membership, hold_name, parse_ttl, reporting_client};
 use super::keep_meta;
-use super::output::{Format, print_answer, print_outcome};
+use super::output::{Format, print_outcome, print_query_result};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum RegistryCommand {
@@ -294,7 +294,7 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
                 _ => "read what this node has with --consistency stale",
             };
             match client.with_options(options).query(&query).await {
-                Ok(reply) => print_answer(&query, &reply, format),
+                Ok(reply) => print_query_result(&query, &reply, format),
                 Err(error) => connect::report_with(&error, without_majority),
             }
         }

@@ -102,7 +102,7 @@ async fn print_updates(
             Ok(WatchUpdate::Synced) if !initial => WatchUpdate::Progress { quorum: None },
             Ok(update) => update,
             Err(WatchError::Rejected(causes)) => {
-                return connect::report(&Error::Unanswered(causes));
+                return connect::report(&Error::NoResponse(causes));
             }
             Err(error) => {
                 eprintln!("quorate: {error}; watch with --initial");

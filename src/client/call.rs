@@ -7,11 +7,11 @@ use std::time::Duration;
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
-    AcknowledgedBody, Action, Answer, ChangedBody, ClusterStatus, ConflictsBody, CredentialBody,
+    AcknowledgedBody, Action, ChangedBody, ClusterStatus, ConflictsBody, CredentialBody,
     CredentialName, DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
-    MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query, ReadyBody, Recipient,
-    RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token, TransferBody,
-    UpgradeBody, UsageBody, batch, lease, message, write,
+    MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query, QueryResult, ReadyBody,
+    Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token,
+    TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -186,11 +186,11 @@ impl<'a> Call<'a, (), ()> {
     }
 
     /// Runs one query.
-    pub fn query(mode: Mode, query: &'a Query) -> Call<'a, Reply<Answer>, Cause> {
+    pub fn query(mode: Mode, query: &'a Query) -> Call<'a, Reply<QueryResult>, Cause> {
         Call::new(
             Resend::Always,
             move |options| Ok(request::query(mode, query, options)),
-            move |response| response::answer(mode, query, response),
+            move |response| response::query_result(mode, query, response),
         )
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{Action, Answer, Consistency, Mode, Outcome, Query, Reply, Revision};
+use quorate_api::{Action, Consistency, Mode, Outcome, Query, QueryResult, Reply, Revision};
 use tokio::time::Instant;
 
 use super::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};
@@ -294,14 +294,15 @@ impl Client {
 
     /// Runs one query in this client's mode. If the server is unsure, briefly tries the other
     /// servers for a sure response.
-    pub async fn query(&self, query: &Query) -> Result<Reply<Answer>, Error> {
+    pub async fn query(&self, query: &Query) -> Result<Reply<QueryResult>, Error> {
         let deadline = Instant::now() + self.options.timeout;
         let (reply, server) = self.call_at(Call::query(self.mode, query)).await?;
         if Standing::of(&reply.provenance) < Standing::Sure && self.servers.may_delay_request() {
             let timeout =
                 BRIEF_SEARCH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
             let options = CallOptions { timeout, ..self.options.clone() };
-            let is_sure = |reply: &Reply<Answer>| Standing::of(&reply.provenance) == Standing::Sure;
+            let is_sure =
+                |reply: &Reply<QueryResult>| Standing::of(&reply.provenance) == Standing::Sure;
             let found = search::ask_others(&self.servers, server, query, &options, is_sure);
             if let Some((reply, sure)) = found.await {
                 self.servers.move_on(server, sure, MoveReason::Unsure);
@@ -328,7 +329,7 @@ impl Client {
             };
             match attempts.finish(result).await {
                 Some(Err(Error::NotApplied(causes))) if E::IS_QUERY => {
-                    return Err(Error::Unanswered(causes));
+                    return Err(Error::NoResponse(causes));
                 }
                 Some(result) => return result.map(|value| (value, attempts.server())),
                 None => {}

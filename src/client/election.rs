@@ -223,7 +223,7 @@ impl Election {
                     absent_since =
                         watch.is_holding_back().then(|| absent_since.unwrap_or_else(Instant::now))
                 }
-                Err(WatchError::Rejected(causes)) => return Err(Error::Unanswered(causes)),
+                Err(WatchError::Rejected(causes)) => return Err(Error::NoResponse(causes)),
                 Err(WatchError::Compacted { .. }) => break,
             }
             was_taken |= is_taken;

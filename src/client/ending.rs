@@ -5,7 +5,7 @@
 //! former lease is not a reason to move the client.
 
 use futures_util::future::join_all;
-use quorate_api::{Action, Answer, EndTime, Holder, LeaseId, Mode, Outcome, Query, Reply};
+use quorate_api::{Action, EndTime, Holder, LeaseId, Mode, Outcome, Query, QueryResult, Reply};
 use tokio::time::{Instant, sleep};
 
 use super::call::Call;
@@ -74,7 +74,8 @@ async fn end_entry_at(
     // A hidden grant would reappear when the partition heals.
     let options =
         CallOptions { include_hidden: true, ..CallOptions::with_timeout(client.options().timeout) };
-    let Answer::Entry(entry) = search::ask_one(client.servers(), at, &query, &options).await?.value
+    let QueryResult::Entry(entry) =
+        search::ask_one(client.servers(), at, &query, &options).await?.value
     else {
         return None;
     };
@@ -113,8 +114,8 @@ async fn revoke_once(
             }
         }
     }
-    match responses.into_iter().max_by_key(|answer| (answer.is_ok(), *answer == Ok(EndTime::Now))) {
-        Some(answer) => answer,
+    match responses.into_iter().max_by_key(|result| (result.is_ok(), *result == Ok(EndTime::Now))) {
+        Some(result) => result,
         None if unknown.is_empty() => Err(Error::NotApplied(Causes::of_all(not_applied))),
         None => Err(Error::Unknown(Causes::of_all([unknown, not_applied].concat()))),
     }

@@ -1,8 +1,8 @@
 //! Names and memberships: registering, joining, looking up, listing and deleting.
 
 use quorate_api::{
-    Action, Answer, Code, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId,
-    Member, Meta, Name, Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, RecordId,
+    Action, Code, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId, Member, Meta,
+    Name, Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, QueryResult, RecordId,
     Rejection, Reply, Revision, Token,
 };
 
@@ -77,9 +77,9 @@ impl Client {
         token: Token,
     ) -> Result<bool, Error> {
         match self.query(&Query::Whereis { name: ident(name)?, token: Some(token) }).await?.value {
-            Answer::Entry(_) => Ok(true),
-            Answer::Rejected(Rejection::NotFound | Rejection::TokenStale { .. }) => Ok(false),
-            other => Err(unexpected_answer(other)),
+            QueryResult::Entry(_) => Ok(true),
+            QueryResult::Rejected(Rejection::NotFound | Rejection::TokenStale { .. }) => Ok(false),
+            other => Err(unexpected_result(other)),
         }
     }
 
@@ -97,13 +97,13 @@ impl Client {
     pub async fn acknowledge_conflict(&self, id: &RecordId) -> Result<(), Error> {
         let result = self.call(Call::acknowledge_conflict(id.as_str())).await.map(drop);
         result.map_err(|error| match error {
-            Error::Unanswered(causes)
+            Error::NoResponse(causes)
                 if matches!(causes.first(), Cause::Rejected { code: Code::NotFound, .. }) =>
             {
                 Error::rejected(Rejection::NotFound)
             }
             // A server that did not respond may have acknowledged the record.
-            Error::Unanswered(causes) => Error::Unknown(causes),
+            Error::NoResponse(causes) => Error::Unknown(causes),
             other => other,
         })
     }
@@ -185,10 +185,10 @@ impl Client {
     pub async fn groups(&self, page: Page) -> Result<ListPage<GroupCount>, Error> {
         let reply = self.query(&Query::Groups { page }).await?;
         match reply.value {
-            Answer::Groups { groups, next } => {
+            QueryResult::Groups { groups, next } => {
                 Ok(ListPage { items: groups, next, revision: reply.revision })
             }
-            other => Err(unexpected_answer(other)),
+            other => Err(unexpected_result(other)),
         }
     }
 }
@@ -311,28 +311,28 @@ pub(super) fn ended(reply: Reply<Outcome>) -> Result<EndTime, Error> {
     }
 }
 
-fn single(reply: Reply<Answer>) -> Result<Option<Entry>, Error> {
+fn single(reply: Reply<QueryResult>) -> Result<Option<Entry>, Error> {
     match reply.value {
-        Answer::Entry(entry) => Ok(Some(entry)),
-        Answer::Rejected(Rejection::NotFound) => Ok(None),
-        other => Err(unexpected_answer(other)),
+        QueryResult::Entry(entry) => Ok(Some(entry)),
+        QueryResult::Rejected(Rejection::NotFound) => Ok(None),
+        other => Err(unexpected_result(other)),
     }
 }
 
-fn entries(reply: Reply<Answer>) -> Result<ListPage<Entry>, Error> {
+fn entries(reply: Reply<QueryResult>) -> Result<ListPage<Entry>, Error> {
     match reply.value {
-        Answer::Entries { entries, next } => {
+        QueryResult::Entries { entries, next } => {
             Ok(ListPage { items: entries, next, revision: reply.revision })
         }
-        other => Err(unexpected_answer(other)),
+        other => Err(unexpected_result(other)),
     }
 }
 
 /// Returns the error for a rejection, or for a result that does not match the query.
-pub(super) fn unexpected_answer(answer: Answer) -> Error {
-    match answer {
-        Answer::Rejected(rejection) => Error::rejected(rejection),
-        other => Error::Unanswered(garbled(format!("it does not match the query: {other:?}"))),
+pub(super) fn unexpected_result(result: QueryResult) -> Error {
+    match result {
+        QueryResult::Rejected(rejection) => Error::rejected(rejection),
+        other => Error::NoResponse(garbled(format!("it does not match the query: {other:?}"))),
     }
 }
 

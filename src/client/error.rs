@@ -22,7 +22,7 @@ pub enum Error {
     /// The request may have been applied, or may still be applied until its deadline.
     Unknown(Causes),
     /// No server returned a result for a query.
-    Unanswered(Causes),
+    NoResponse(Causes),
     /// An argument is not a valid name, owner, id or message. Nothing was sent.
     Invalid(IdentError),
 }
@@ -35,7 +35,7 @@ impl fmt::Display for Error {
             }
             Error::NotApplied(causes) => write!(f, "not applied: {causes}"),
             Error::Unknown(causes) => write!(f, "unknown, perhaps applied: {causes}"),
-            Error::Unanswered(causes) => write!(f, "no response: {causes}"),
+            Error::NoResponse(causes) => write!(f, "no response: {causes}"),
             Error::Invalid(why) => why.fmt(f),
         }
     }
@@ -103,7 +103,7 @@ impl Error {
     pub fn rejection(&self) -> Option<&Rejection> {
         match self {
             Error::Rejected(rejection) => Some(rejection),
-            Error::NotApplied(_) | Error::Unknown(_) | Error::Unanswered(_) | Error::Invalid(_) => {
+            Error::NotApplied(_) | Error::Unknown(_) | Error::NoResponse(_) | Error::Invalid(_) => {
                 None
             }
         }
@@ -112,7 +112,7 @@ impl Error {
     /// Returns the most important of the servers' causes.
     pub fn cause(&self) -> Option<&Cause> {
         match self {
-            Error::NotApplied(causes) | Error::Unknown(causes) | Error::Unanswered(causes) => {
+            Error::NotApplied(causes) | Error::Unknown(causes) | Error::NoResponse(causes) => {
                 Some(causes.first())
             }
             Error::Rejected(_) | Error::Invalid(_) => None,

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, EndTime, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome, Page, Query,
-    Rejection, Reply, Token,
+    Action, EndTime, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome, Page, Query,
+    QueryResult, Rejection, Reply, Token,
 };
 
 use super::call::{Call, Resend};
 use super::client::Client;
-use super::entries::{IntoIdent, ListPage, ended, ident, unexpected_answer, unexpected_outcome};
+use super::entries::{IntoIdent, ListPage, ended, ident, unexpected_outcome, unexpected_result};
 use super::error::Error;
 use super::failover::Position;
 
@@ -80,11 +80,11 @@ impl Client {
         page: Page,
     ) -> Result<Option<LeaseStatus>, Error> {
         match self.query(&Query::Lease { lease: ident(lease)?, page }).await?.value {
-            Answer::Lease(status) => Ok(Some(status)),
-            Answer::Rejected(
+            QueryResult::Lease(status) => Ok(Some(status)),
+            QueryResult::Rejected(
                 Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::NotFound,
             ) => Ok(None),
-            other => Err(unexpected_answer(other)),
+            other => Err(unexpected_result(other)),
         }
     }
 
@@ -92,10 +92,10 @@ impl Client {
     pub async fn leases(&self, page: Page) -> Result<ListPage<LeaseInfo>, Error> {
         let reply = self.query(&Query::Leases { page, of: None }).await?;
         match reply.value {
-            Answer::Leases { leases, next } => {
+            QueryResult::Leases { leases, next } => {
                 Ok(ListPage { items: leases, next, revision: reply.revision })
             }
-            other => Err(unexpected_answer(other)),
+            other => Err(unexpected_result(other)),
         }
     }
 }

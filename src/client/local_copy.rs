@@ -87,7 +87,7 @@ async fn follow(mut watch: Watch, sender: &watch::Sender<CopyState>) -> Error {
                 tracing::info!(%cause, "a local copy may be stale until a server responds");
             }
             Some(Ok(_)) => {}
-            Some(Err(WatchError::Rejected(causes))) => return Error::Unanswered(causes),
+            Some(Err(WatchError::Rejected(causes))) => return Error::NoResponse(causes),
             Some(Err(WatchError::Compacted { .. })) => {
                 unreachable!("the watch has asked for no position")
             }

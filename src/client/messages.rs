@@ -197,7 +197,7 @@ impl Inbox {
                 Cause::Rejected { code, .. }
                     if matches!(code.row().kind, CodeKind::RequestError | CodeKind::Rejection) =>
                 {
-                    Err(Error::Unanswered(self.stream.causes(cause)))
+                    Err(Error::NoResponse(self.stream.causes(cause)))
                 }
                 _ => {
                     self.change_server(cause);

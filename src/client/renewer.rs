@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_api::{
-    Action, Answer, Condition, EndTime, Entry, FailureReason, Holder, KEEP_ALIVE_LEN_MAX,
-    KeepAliveReply, LeaseId, Mode, Page, Query, Rejection, Reply, Token, TokenDigest,
+    Action, Condition, EndTime, Entry, FailureReason, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply,
+    LeaseId, Mode, Page, Query, QueryResult, Rejection, Reply, Token, TokenDigest,
 };
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -313,8 +313,8 @@ impl LeaseRenewer {
             let tokens = self.bindings().tokens();
             let mut is_complete = TokenDigest::from_iter(&tokens) == believed;
             for tokens in tokens.chunks(KEEP_ALIVE_LEN_MAX) {
-                let answer = self.ask(tokens).await?;
-                is_complete &= answer.holds_all() && answer.digest == reply.digest;
+                let result = self.ask(tokens).await?;
+                is_complete &= result.holds_all() && result.digest == reply.digest;
             }
             *checked = is_complete.then_some(digests);
         }
@@ -365,7 +365,7 @@ impl LeaseRenewer {
             // client.
             (Mode::Ap, Recovery::Never, Rejection::LeaseUnknown) => {
                 let is_any_sure = AtomicBool::new(standing == Standing::Sure);
-                let reason = |reply: &Reply<Answer>| {
+                let reason = |reply: &Reply<QueryResult>| {
                     is_any_sure
                         .fetch_or(Standing::of(&reply.provenance) == Standing::Sure, Relaxed);
                     has_lease(reply).then_some(MoveReason::LeaseUnknown)
@@ -375,14 +375,15 @@ impl LeaseRenewer {
             // A new lease should be created on a well-connected server, which may even still have
             // the old lease.
             (Mode::Ap, Recovery::BindAgain, _) if standing < Standing::Sure => {
-                let reason =
-                    |reply: &Reply<Answer>| match Standing::of(&reply.provenance).cmp(&standing) {
-                        Ordering::Greater => Some(MoveReason::Unsure),
-                        Ordering::Equal => has_lease(reply).then_some(MoveReason::LeaseUnknown),
-                        // Never move to a worse server: the server that the client has just left
-                        // still has the lease.
-                        Ordering::Less => None,
-                    };
+                let reason = |reply: &Reply<QueryResult>| match Standing::of(&reply.provenance)
+                    .cmp(&standing)
+                {
+                    Ordering::Greater => Some(MoveReason::Unsure),
+                    Ordering::Equal => has_lease(reply).then_some(MoveReason::LeaseUnknown),
+                    // Never move to a worse server: the server that the client has just left
+                    // still has the lease.
+                    Ordering::Less => None,
+                };
                 !self.move_on(server, reason).await
             }
             _ => true,
@@ -429,7 +430,7 @@ impl LeaseRenewer {
             let Some((unsure, standing)) = *unsure_server.borrow_and_update() else { continue };
             // A lease that is never replaced would be lost by moving to a server that does not have
             // it.
-            let reason = |reply: &Reply<Answer>| {
+            let reason = |reply: &Reply<QueryResult>| {
                 let may_move = self.recovery == Recovery::BindAgain || has_lease(reply);
                 (Standing::of(&reply.provenance) > standing && may_move)
                     .then_some(MoveReason::Unsure)
@@ -450,7 +451,7 @@ impl LeaseRenewer {
     async fn move_on(
         &self,
         from: Position,
-        reason: impl Fn(&Reply<Answer>) -> Option<MoveReason>,
+        reason: impl Fn(&Reply<QueryResult>) -> Option<MoveReason>,
     ) -> bool {
         // Use a query, because a keep-alive would start an expiry timer on every server.
         let query = Query::Lease { lease: self.id(), page: Page { limit: 1, ..Page::default() } };
@@ -467,8 +468,8 @@ impl LeaseRenewer {
     }
 }
 
-fn has_lease(reply: &Reply<Answer>) -> bool {
-    matches!(reply.value, Answer::Lease(_))
+fn has_lease(reply: &Reply<QueryResult>) -> bool {
+    matches!(reply.value, QueryResult::Lease(_))
 }
 
 /// Repairs.

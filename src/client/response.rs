@@ -3,8 +3,8 @@
 
 use hyper::HeaderMap;
 use quorate_api::{
-    Action, Answer, Certainty, Code, DecodeError, FailureReason, Mode, Outcome, Provenance, Query,
-    ReceivedProblem, Rejection, Reply, Revision, header, read,
+    Action, Certainty, Code, DecodeError, FailureReason, Mode, Outcome, Provenance, Query,
+    QueryResult, ReceivedProblem, Rejection, Reply, Revision, header, read,
 };
 use serde::de::DeserializeOwned;
 
@@ -44,15 +44,19 @@ pub fn result<T>(
 }
 
 /// Parses the response to a query.
-pub fn answer(mode: Mode, query: &Query, response: &Response) -> Result<Reply<Answer>, Cause> {
+pub fn query_result(
+    mode: Mode,
+    query: &Query,
+    response: &Response,
+) -> Result<Reply<QueryResult>, Cause> {
     let garbled = |why: DecodeError| unreadable(response, &why);
     if response.status == 200 {
-        let value = read::answer(mode, query, &response.body).map_err(garbled)?;
+        let value = read::query_result(mode, query, &response.body).map_err(garbled)?;
         return reply(mode, response, value);
     }
     let problem = read::problem(mode, &response.body).map_err(garbled)?;
     match read::rejection(mode, &problem).map_err(garbled)? {
-        Some(rejection) => reply(mode, response, Answer::Rejected(rejection)),
+        Some(rejection) => reply(mode, response, QueryResult::Rejected(rejection)),
         None => Err(cause(mode, problem)),
     }
 }

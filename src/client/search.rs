@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use quorate_api::{Answer, Mode, Page, Provenance, Query, Reply};
+use quorate_api::{Mode, Page, Provenance, Query, QueryResult, Reply};
 use tokio::time::Instant;
 
 use super::call::Call;
@@ -53,7 +53,7 @@ pub(super) async fn ask_one(
     at: Position,
     query: &Query,
     options: &CallOptions,
-) -> Option<Reply<Answer>> {
+) -> Option<Reply<QueryResult>> {
     let deadline = Instant::now() + options.timeout;
     let caller = servers.caller(at, deadline).await.ok()?;
     let options = CallOptions {
@@ -70,15 +70,15 @@ pub(super) async fn ask_others(
     except: Position,
     query: &Query,
     options: &CallOptions,
-    is_wanted: impl Fn(&Reply<Answer>) -> bool,
-) -> Option<(Reply<Answer>, Position)> {
+    is_wanted: impl Fn(&Reply<QueryResult>) -> bool,
+) -> Option<(Reply<QueryResult>, Position)> {
     let mut responses = FuturesUnordered::new();
     for at in servers.all().into_iter().filter(|at| *at != except) {
         responses.push(async move { Some((ask_one(servers, at, query, options).await?, at)) });
     }
-    while let Some(answer) = responses.next().await {
-        if answer.as_ref().is_some_and(|(reply, _)| is_wanted(reply)) {
-            return answer;
+    while let Some(result) = responses.next().await {
+        if result.as_ref().is_some_and(|(reply, _)| is_wanted(reply)) {
+            return result;
         }
     }
     None
@@ -91,7 +91,7 @@ pub(super) async fn find_better(
     than: Standing,
     timeout: Duration,
 ) -> Option<Position> {
-    let is_better = |reply: &Reply<Answer>| Standing::of(&reply.provenance) > than;
+    let is_better = |reply: &Reply<QueryResult>| Standing::of(&reply.provenance) > than;
     ask_others(servers, except, &probe(), &CallOptions::with_timeout(timeout), is_better)
         .await
         .map(|(_, at)| at)

@@ -62,7 +62,7 @@ pub struct Peer {
     /// True if the peer has sent a message that no correct node would send.
     pub has_sent_invalid: bool,
     /// The number of consecutive pulls and pushes that timed out.
-    unanswered: u32,
+    timeouts: u32,
     /// The node that relays messages to the peer.
     via: Option<NodeId>,
 }
@@ -228,7 +228,7 @@ impl PeerContacts {
                 if responding.is_some() { Liveness::CatchingUp } else { Liveness::Down };
             peer.returned_ms = now.ms;
             peer.push_due_ms = None;
-            peer.unanswered = 0;
+            peer.timeouts = 0;
             self.side_epoch = self.side_epoch.wrapping_add(responding.is_some().into());
             changed.push(*node);
         }
@@ -336,7 +336,7 @@ impl PeerContacts {
         message: Message,
         effects: &mut Effects,
     ) {
-        if self.peers.get(&to).is_some_and(|peer| peer.unanswered > 0) {
+        if self.peers.get(&to).is_some_and(|peer| peer.timeouts > 0) {
             let can_relay = |(node, peer): &(&NodeId, &Peer)| {
                 **node != to && peer.liveness == Liveness::Alive && peer.via.is_none()
             };
@@ -359,20 +359,20 @@ impl PeerContacts {
 
     /// Returns the timeout for the peer's next response.
     pub(crate) fn response_timeout_ms(&self, node: NodeId) -> u64 {
-        let unanswered = self.peers.get(&node).map_or(0, |peer| peer.unanswered);
-        (RESPONSE_TIMEOUT_MS << unanswered.min(3)).min(RESPONSE_TIMEOUT_MS_MAX)
+        let timeouts = self.peers.get(&node).map_or(0, |peer| peer.timeouts);
+        (RESPONSE_TIMEOUT_MS << timeouts.min(3)).min(RESPONSE_TIMEOUT_MS_MAX)
     }
 
     pub(crate) fn has_responded(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.unanswered = 0;
+            peer.timeouts = 0;
         }
     }
 
     /// Records that a response timed out. The peer may be reachable only through other nodes.
     pub(crate) fn has_not_responded(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            peer.unanswered += 1;
+            peer.timeouts += 1;
             peer.via = None;
         }
     }

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
-    Action, Answer, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAlive, KeepAliveReply,
-    LeaseId, NodeId, PeerState, Provenance, Query, RecordId, Rejection, Revision,
+    Action, ApStatus, ChangeSet, ConflictRecord, CredentialName, KeepAlive, KeepAliveReply,
+    LeaseId, NodeId, PeerState, Provenance, Query, QueryResult, RecordId, Rejection, Revision,
 };
 
 use crate::clock::{HybridClock, Now};
@@ -256,7 +256,7 @@ impl Core {
 
     /// Evaluates a query against the local state. With `include_hidden`, the result includes
     /// entries whose lease is hidden.
-    pub fn query(&self, query: &Query, include_hidden: bool, now: Now) -> Answer {
+    pub fn query(&self, query: &Query, include_hidden: bool, now: Now) -> QueryResult {
         match query {
             Query::Lease { lease, page } => self.leases().status(lease, page, now),
             Query::Leases { page, of } => self.leases().list(page, of.as_ref()),
@@ -295,7 +295,7 @@ impl Core {
 
     /// Returns the revision to include in a response now.
     pub fn revision(&self) -> Revision {
-        revision::of_answer(self.map(), self.position())
+        revision::of_result(self.map(), self.position())
     }
 
     /// Returns the state of each other member.

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_api::{
-    Answer, CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseId,
-    LeaseInfo, LeaseStatus, Outcome, Page, Rejection, TTL_MS_MAX, Token, cut_page, lease,
+    CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseId, LeaseInfo,
+    LeaseStatus, Outcome, Page, QueryResult, Rejection, TTL_MS_MAX, Token, cut_page, lease,
 };
 
 use crate::clock::Now;
@@ -173,9 +173,9 @@ impl LeaseView<'_> {
     }
 
     /// Returns a live lease with a page of its entries.
-    pub fn status(&self, lease: &LeaseId, page: &Page, now: Now) -> Answer {
+    pub fn status(&self, lease: &LeaseId, page: &Page, now: Now) -> QueryResult {
         if let Some(rejection) = self.rejection(lease) {
-            return Answer::Rejected(rejection);
+            return QueryResult::Rejected(rejection);
         }
         let terms = self.terms(lease).expect("a live lease has a timer");
         let bound = self.replica.map.grants.bound_after(lease, page.after.as_deref());
@@ -183,7 +183,7 @@ impl LeaseView<'_> {
             bound.map(entries::of_grant).map(|entry| (lease::cursor(&entry.holder), Some(entry)));
         let (entries, next) = cut_page(bound, page.limit, |entry| entry.meta.size());
         let expires_in_ms = self.time_left_ms(lease, now).min(TTL_MS_MAX);
-        Answer::Lease(LeaseStatus { info: info(&terms), expires_in_ms, entries, next })
+        QueryResult::Lease(LeaseStatus { info: info(&terms), expires_in_ms, entries, next })
     }
 
     /// Returns the time left on this node's timer. Without such a timer, returns an upper bound:
@@ -200,7 +200,7 @@ impl LeaseView<'_> {
     }
 
     /// Lists the leases that are alive here, optionally only those of one credential.
-    pub fn list(&self, page: &Page, of: Option<&CredentialName>) -> Answer {
+    pub fn list(&self, page: &Page, of: Option<&CredentialName>) -> QueryResult {
         let timers = &self.replica.map.timers;
         let is_listed = |terms: &Arc<LeaseTimer>| {
             may_act(of, terms) && timers.state(&terms.lease) == LeaseState::Live
@@ -208,7 +208,7 @@ impl LeaseView<'_> {
         let listed = |lease| self.terms(lease).filter(is_listed).map(|terms| info(&terms));
         let (leases, next) =
             cut_page(timers.page(page, of).map(|lease| (lease, listed(lease))), page.limit, |_| 0);
-        Answer::Leases { leases, next }
+        QueryResult::Leases { leases, next }
     }
 }
 

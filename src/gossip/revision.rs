@@ -66,7 +66,7 @@ impl RevisionParts {
 
 /// Returns the revision for a response. If the version vector is too long, the revision contains
 /// this process's last operation instead.
-pub fn of_answer(map: &ReplicatedMap, position: EventPosition) -> Revision {
+pub fn of_result(map: &ReplicatedMap, position: EventPosition) -> Revision {
     let applied = match map.revision() {
         Revision::Ap(text) if text.len() > TEXT_LEN_MAX => entries::revision(Stamp {
             hlc: 0,
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_response_revision_contains_the_version_vector_and_a_watch_position() {
-        let parts = RevisionParts::of(&of_answer(&map(100), POSITION));
+        let parts = RevisionParts::of(&of_result(&map(100), POSITION));
         assert_eq!(
             parts,
             RevisionParts { applied: Some(map(100).version), position: Some(POSITION) }
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn a_long_version_vector_is_replaced_by_the_last_own_operation() {
-        let revision = of_answer(&map(1_000), POSITION);
+        let revision = of_result(&map(1_000), POSITION);
         assert_eq!(revision, Revision::Ap("0.3.abc.7~3.abc.9".into()));
         assert_eq!(RevisionParts::of(&revision).applied, Some(map(0).version));
     }

@@ -13,8 +13,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_api::{
-    Answer, Consistency, FailureReason, Group, InboxMessage, Mode, Name, NodeId, PAGE_LIMIT_MAX,
-    Page, Query, Recipient, Reply, Token,
+    Consistency, FailureReason, Group, InboxMessage, Mode, Name, NodeId, PAGE_LIMIT_MAX, Page,
+    Query, QueryResult, Recipient, Reply, Token,
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::AbortHandle;
@@ -65,11 +65,11 @@ impl MessageRouter {
     ) -> Self {
         let local = Arc::new(LocalDelivery { cp, ap, inboxes: Inboxes::default() });
         let receiver = local.clone();
-        let answer = move |_: NodeId, bytes: &[u8]| {
+        let result = move |_: NodeId, bytes: &[u8]| {
             let taken = receiver.deliver(&postcard::from_bytes(bytes).ok()?);
             Some(ready(Bytes::from(postcard::to_allocvec(&taken).expect("a number"))))
         };
-        let receiving = tokio::spawn(rpc::serve(links.accept(Purpose::Messages), answer));
+        let receiving = tokio::spawn(rpc::serve(links.accept(Purpose::Messages), result));
         let cleaned = local.clone();
         let cleanup = tokio::spawn(async move {
             let mut period = interval(CLEANUP_PERIOD);
@@ -121,12 +121,12 @@ impl MessageRouter {
         let reply =
             self.local.query(mode, query, deadline).await.map_err(CommandFailure::NotApplied)?;
         let taken = match reply.value {
-            Answer::Entry(entry) => {
+            QueryResult::Entry(entry) => {
                 let receivers = vec![(entry.holder_text().to_owned(), entry.token)];
                 let message = RoutedMessage { mode, to: Recipient::Name(name), text, receivers };
                 Some(self.deliver(&message, deadline).await)
             }
-            Answer::Rejected(_) => None,
+            QueryResult::Rejected(_) => None,
             other => return Err(CommandFailure::NotApplied(unexpected(&other))),
         };
         Ok(Reply { value: taken, revision: reply.revision, provenance: reply.provenance })
@@ -147,7 +147,7 @@ impl MessageRouter {
             let page = Page { after, limit: PAGE_LIMIT_MAX, ..Page::default() };
             let query = Query::Members { group: group.clone(), page, node: None };
             let reply = self.local.query(mode, query, deadline).await.map_err(failure)?;
-            let Answer::Entries { entries, next } = reply.value else {
+            let QueryResult::Entries { entries, next } = reply.value else {
                 return Err(failure(unexpected(&reply.value)));
             };
             let receivers =
@@ -220,7 +220,7 @@ impl LocalDelivery {
         mode: Mode,
         query: Query,
         deadline: Instant,
-    ) -> Result<Reply<Answer>, FailureReason> {
+    ) -> Result<Reply<QueryResult>, FailureReason> {
         let options = QueryOptions::new(deadline, Consistency::default_of(mode));
         self.registry(mode).query(query, &options).await.map_err(|QueryFailure(why)| why)
     }
@@ -246,8 +246,8 @@ impl LocalDelivery {
     }
 }
 
-fn unexpected(answer: &Answer) -> FailureReason {
-    FailureReason::Internal(format!("unexpected result for this query: {answer:?}"))
+fn unexpected(result: &QueryResult) -> FailureReason {
+    FailureReason::Internal(format!("unexpected result for this query: {result:?}"))
 }
 
 /// The open inboxes of each owner.

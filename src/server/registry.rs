@@ -6,8 +6,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 pub use quorate_api::KeepAlive;
 use quorate_api::{
-    Action, Answer, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, Meta, Mode,
-    Name, Outcome, Position, Query, Rejection, Reply, Revision, Token, WatchMessage, WatchRequest,
+    Action, Consistency, CredentialName, FailureReason, Holder, KeepAliveReply, Meta, Mode, Name,
+    Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchMessage,
+    WatchRequest,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -38,8 +39,11 @@ pub trait Registry: Send + Sync + 'static {
     }
 
     /// Executes one query.
-    async fn query(&self, query: Query, call: &QueryOptions)
-    -> Result<Reply<Answer>, QueryFailure>;
+    async fn query(
+        &self,
+        query: Query,
+        call: &QueryOptions,
+    ) -> Result<Reply<QueryResult>, QueryFailure>;
 
     /// Applies up to [`BATCH_LEN_MAX`](quorate_api::BATCH_LEN_MAX) commands in order. Lease
     /// commands are not allowed. In `cp`, the batch is one log entry, and is therefore atomic.

@@ -24,6 +24,7 @@ const FORMER_NAMES: &[(&str, &str)] = &[
     ("HelloReply::Rejected", "HelloReply::Refused"),
     ("Outcome::Rejected", "Outcome::Refused"),
     ("RaftResponse::Rejected", "RaftResponse::Refused"),
+    ("SeedResponse", "SeedAnswer"),
 ];
 
 /// Compares the golden bytes of one format with this build's encoding of the same cases.

@@ -46,9 +46,9 @@ fn a_name_granted_to_another_before_the_lease_was_due_expired_too_early() {
 
 #[test]
 fn an_entry_may_stay_for_a_second_after_the_ttl_counted_from_any_keep_alive() {
-    let history = |unanswered: bool, seen_at| {
+    let history = |indeterminate: bool, seen_at| {
         let mut log = held();
-        if unanswered {
+        if indeterminate {
             log.call(0, 1, Whole, 1_400.0, alive("a"), Some((2_400.0, EventKind::Info)));
         }
         // Other writes show that the leader can commit.

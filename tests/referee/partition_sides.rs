@@ -109,7 +109,7 @@ fn a_node_that_is_up_and_does_not_respond_breaks_availability_a_stopped_one_does
     let silent = ap(history(Minority, 4_000.0));
     assert_eq!(verdict(&silent, "all-answer"), Violated);
     let small = silent.availability.of(Period::SmallSide).calls;
-    assert_eq!((small.answered, small.unknown), (2, 1), "“taken” is a definite result");
+    assert_eq!((small.responded, small.unknown), (2, 1), "“taken” is a definite result");
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_side_has_only_the_operations_that_lie_entirely_within_the_partition() {
     let found = cp(log).availability;
     let small = found.of(Period::SmallSide).writes;
     let changing = found.of(Period::Changing).writes;
-    assert_eq!((small.answered, small.all(), changing.answered), (0, 1, 2));
+    assert_eq!((small.responded, small.all(), changing.responded), (0, 1, 2));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn an_operation_that_timed_out_is_not_rejected_and_a_read_is_never_unknown() {
         log.set_error(error);
     }
     let small = cp(log).availability.of(Period::SmallSide).calls;
-    assert_eq!((small.answered, small.rejected, small.no_answer, small.unknown), (0, 2, 2, 1));
+    assert_eq!((small.responded, small.rejected, small.no_response, small.unknown), (0, 2, 2, 1));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quorate_api::{
-    Action, Answer, ChangedBody, Code, CredentialBody, NameSelection, Outcome, Query, Reply,
+    Action, ChangedBody, Code, CredentialBody, NameSelection, Outcome, Query, QueryResult, Reply,
 };
 use quorate_client::{AccessToken, Call, CallError, Cause, Client};
 
@@ -197,7 +197,7 @@ impl Registry<'_> {
         }
     }
 
-    pub async fn query(&self, query: &Query) -> Result<Reply<Answer>, ApiError> {
+    pub async fn query(&self, query: &Query) -> Result<Reply<QueryResult>, ApiError> {
         self.call(Call::query(self.client.mode(), query)).await
     }
 

@@ -2,7 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use quorate_api::{Answer, PAGE_LIMIT_MAX, Page, Query, Revision};
+use quorate_api::{PAGE_LIMIT_MAX, Page, Query, QueryResult, Revision};
 use quorate_client::Call;
 
 use super::api::{ConsulApi, Registry};
@@ -52,7 +52,7 @@ pub(super) async fn read_page<'a>(
     let call = Call::query(registry.client.mode(), &query).with_access_token(registry.token);
     let reply = Box::pin(registry.client.call(call)).await?;
 
-    let Answer::Entries { entries, next } = reply.value else {
+    let QueryResult::Entries { entries, next } = reply.value else {
         return Err(ApiError::unexpected(&reply.value));
     };
     let keys = entries.into_iter().map(Key::of).collect::<Result<_, _>>()?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use quorate_api::{
-    Answer, ChangedBody, Consistency, Mode, Name, NameSelection, Query, Rejection, Revision,
+    ChangedBody, Consistency, Mode, Name, NameSelection, Query, QueryResult, Rejection, Revision,
 };
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -301,7 +301,7 @@ pub(super) async fn read_key(
 ) -> Result<(Option<Key>, Revision), ApiError> {
     let reply = registry.query(&Query::Whereis { name: name.clone(), token: None }).await?;
     match reply.value {
-        Answer::Entry(entry) => {
+        QueryResult::Entry(entry) => {
             let mut key = Key::of(entry)?;
             if let Some(session) =
                 key.session().filter(|_| registry.client.options().consistency.is_none())
@@ -310,7 +310,7 @@ pub(super) async fn read_key(
             }
             Ok((Some(key), reply.revision))
         }
-        Answer::Rejected(Rejection::NotFound) => Ok((None, reply.revision)),
+        QueryResult::Rejected(Rejection::NotFound) => Ok((None, reply.revision)),
         other => Err(ApiError::unexpected(&other)),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use quorate_api::{Action, Answer, Mode, Outcome, Page, Query, Rejection, TTL_MS_MAX};
+use quorate_api::{Action, Mode, Outcome, Page, Query, QueryResult, Rejection, TTL_MS_MAX};
 use quorate_client::Call;
 use serde_json::{Map, Value, json};
 
@@ -134,15 +134,15 @@ fn lapse_time(registry: &Registry<'_>, session: &SessionId) -> Option<Duration> 
 async fn state(registry: &Registry<'_>, session: &SessionId) -> Result<SessionState, ApiError> {
     let query = Query::Lease { lease: session.lease(), page: Page { limit: 1, ..Page::default() } };
     match registry.query(&query).await?.value {
-        Answer::Lease(status) => {
+        QueryResult::Lease(status) => {
             let left = Duration::from_millis(status.expires_in_ms);
             let has_lapsed = lapse_time(registry, session).is_some_and(|delay| left < delay);
             Ok(if has_lapsed { SessionState::Ended } else { SessionState::Alive })
         }
-        Answer::Rejected(
+        QueryResult::Rejected(
             Rejection::LeaseUnknown | Rejection::LeaseExpired | Rejection::NotFound,
         ) => Ok(SessionState::Ended),
-        Answer::Rejected(Rejection::LeaseForeign) => Ok(SessionState::Foreign),
+        QueryResult::Rejected(Rejection::LeaseForeign) => Ok(SessionState::Foreign),
         other => Err(ApiError::unexpected(&other)),
     }
 }

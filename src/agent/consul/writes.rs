@@ -41,7 +41,7 @@ enum KeyWrite {
 /// The next step of a write, for the key as it was read.
 #[derive(Debug)]
 enum Step {
-    Answer(bool),
+    Respond(bool),
     Send(Action),
 }
 
@@ -189,8 +189,8 @@ impl KeyWrite {
         let deadline = Instant::now() + RACE_TIMEOUT;
         loop {
             let action = match self.decide(name, current.as_ref())? {
-                Step::Answer(answer) => {
-                    return registry.check_write(name.as_str()).await.map(|()| answer);
+                Step::Respond(result) => {
+                    return registry.check_write(name.as_str()).await.map(|()| result);
                 }
                 Step::Send(action) => action,
             };
@@ -230,14 +230,14 @@ impl KeyWrite {
             cas.is_none_or(|cas| current.map_or(cas == 0, |key| key.index() == cas))
         };
         let (content, lease) = match (self, current) {
-            (Self::Set { cas, .. }, _) if !is_at(cas) => return Ok(Step::Answer(false)),
+            (Self::Set { cas, .. }, _) if !is_at(cas) => return Ok(Step::Respond(false)),
             // The holder may be `quorate lock`, whose command would then overlap with the next
             // holder's.
             (Self::Set { .. } | Self::Delete { .. }, Some(key)) if key.is_foreign => {
                 return Err(foreign_name(key));
             }
             (Self::Acquire { .. } | Self::Release { .. }, Some(key)) if key.is_foreign => {
-                return Ok(Step::Answer(false));
+                return Ok(Step::Respond(false));
             }
             // Keeping the lease would soon delete the new value. Dropping the lease would free the
             // lock too early.
@@ -256,9 +256,9 @@ impl KeyWrite {
             (Self::Release { content, session }, _) if held_by == Some(session.lease()) => {
                 (content, None)
             }
-            (Self::Acquire { .. } | Self::Release { .. }, _) => return Ok(Step::Answer(false)),
-            (Self::Delete { .. }, None) => return Ok(Step::Answer(true)),
-            (Self::Delete { cas }, Some(_)) if !is_at(cas) => return Ok(Step::Answer(false)),
+            (Self::Acquire { .. } | Self::Release { .. }, _) => return Ok(Step::Respond(false)),
+            (Self::Delete { .. }, None) => return Ok(Step::Respond(true)),
+            (Self::Delete { cas }, Some(_)) if !is_at(cas) => return Ok(Step::Respond(false)),
             (Self::Delete { .. }, Some(key)) => {
                 return Ok(Step::Send(Action::Unregister {
                     name: name.clone(),
@@ -268,7 +268,7 @@ impl KeyWrite {
         };
         let condition = match current {
             Some(key) if key.content == *content && lease == held_by => {
-                return Ok(Step::Answer(true));
+                return Ok(Step::Respond(true));
             }
             Some(key) => Condition::Unchanged(key.revision.clone()),
             None => Condition::Absent,

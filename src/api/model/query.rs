@@ -115,7 +115,7 @@ pub fn cut_page<K: ToString, T>(
 
 /// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum QueryResult {
     Entry(Entry),
     /// One page of entries, and the `after` of the next page. A page before the last one may be
     /// short or empty.
@@ -136,7 +136,7 @@ pub enum Answer {
     Rejected(Rejection),
 }
 
-impl Answer {
+impl QueryResult {
     /// Returns one page of a list of entries, as [`cut_page`] does.
     pub fn entries<K: ToString>(
         list: impl Iterator<Item = (K, Option<Entry>)>,

@@ -9,7 +9,7 @@ use super::status::{Certainty, Code, code_rejection};
 use crate::model::command::Action;
 use crate::model::ident::{Mode, NodeId, Revision};
 use crate::model::outcome::{Outcome, Rejection};
-use crate::model::query::{Answer, GroupCount, Query};
+use crate::model::query::{GroupCount, Query, QueryResult};
 
 /// A problem body as a client has parsed it.
 #[derive(Debug)]
@@ -93,23 +93,23 @@ pub(super) fn granted(mode: Mode, status: u16, body: &EntryBody) -> Result<Outco
 }
 
 /// Parses the result of a query from a response with status 200.
-pub fn answer(mode: Mode, query: &Query, body: &[u8]) -> Result<Answer, DecodeError> {
+pub fn query_result(mode: Mode, query: &Query, body: &[u8]) -> Result<QueryResult, DecodeError> {
     Ok(match query {
         Query::Whereis { .. } | Query::Membership { .. } => {
-            Answer::Entry(serde_json::from_slice::<EntryBody>(body)?.entry(mode)?)
+            QueryResult::Entry(serde_json::from_slice::<EntryBody>(body)?.entry(mode)?)
         }
         Query::Names { .. } => {
             let NamesBody { names, next, .. } = serde_json::from_slice(body)?;
-            Answer::Entries { entries: entries(mode, &names)?, next: next.map(Into::into) }
+            QueryResult::Entries { entries: entries(mode, &names)?, next: next.map(Into::into) }
         }
         Query::Members { .. } => {
             let MembersBody { members, next, .. } = serde_json::from_slice(body)?;
-            Answer::Entries { entries: entries(mode, &members)?, next: next.map(Into::into) }
+            QueryResult::Entries { entries: entries(mode, &members)?, next: next.map(Into::into) }
         }
-        Query::Lease { .. } => Answer::Lease(lease::read_status(mode, body)?),
+        Query::Lease { .. } => QueryResult::Lease(lease::read_status(mode, body)?),
         Query::Leases { .. } => {
             let (leases, next) = lease::read_list(body)?;
-            Answer::Leases { leases, next }
+            QueryResult::Leases { leases, next }
         }
         Query::Groups { .. } => {
             let GroupsBody { groups, next, .. } = serde_json::from_slice(body)?;
@@ -117,7 +117,7 @@ pub fn answer(mode: Mode, query: &Query, body: &[u8]) -> Result<Answer, DecodeEr
                 Ok::<_, DecodeError>(GroupCount { group: of.group.parse()?, count: of.count })
             };
             let groups = groups.into_iter().map(count).collect::<Result<_, _>>()?;
-            Answer::Groups { groups, next: next.map(Into::into) }
+            QueryResult::Groups { groups, next: next.map(Into::into) }
         }
     })
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::{Answer, Entry, Group, GroupCount, Query, Rejection, Token, cut_page};
+use quorate_api::{Entry, Group, GroupCount, Query, QueryResult, Rejection, Token, cut_page};
 
 use super::entries::ShownEntry;
 use super::grants::GrantTable;
 
 /// Evaluates a query against these grants. Lease queries are handled elsewhere.
-pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> Answer {
+pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> QueryResult {
     let shown = |slot| {
         let hidden =
             || include_hidden.then(|| ShownEntry::of_hidden(slot, &grants.visibility)).flatten();
@@ -25,7 +25,7 @@ pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> Answer
                 .and_then(shown),
             *token,
         ),
-        Query::Names { page } => Answer::entries(
+        Query::Names { page } => QueryResult::entries(
             page.of(grants.names()).map(|(name, slot)| (name, entry(slot))),
             page.limit,
         ),
@@ -33,13 +33,13 @@ pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> Answer
             let nobody = BTreeMap::new();
             let slots = grants.groups().get(group).map_or(&nobody, |members| &members.slots);
             let is_wanted = |entry: &Entry| node.is_none_or(|node| node == entry.node);
-            Answer::entries(
+            QueryResult::entries(
                 page.of(slots).map(|(member, slot)| (member, entry(slot).filter(is_wanted))),
                 page.limit,
             )
         }
-        Query::Lease { .. } => Answer::Rejected(Rejection::LeaseUnknown),
-        Query::Leases { .. } => Answer::Leases { leases: Vec::new(), next: None },
+        Query::Lease { .. } => QueryResult::Rejected(Rejection::LeaseUnknown),
+        Query::Leases { .. } => QueryResult::Leases { leases: Vec::new(), next: None },
         Query::Groups { page } => {
             let count = |group: &Group, count| {
                 (count > 0).then(|| GroupCount { group: group.clone(), count })
@@ -48,18 +48,20 @@ pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> Answer
                 .of(grants.groups())
                 .map(|(group, members)| (group, count(group, members.shown)));
             let (groups, next) = cut_page(counts, page.limit, |_| 0);
-            Answer::Groups { groups, next }
+            QueryResult::Groups { groups, next }
         }
     }
 }
 
-fn found(shown: Option<ShownEntry>, token: Option<Token>) -> Answer {
+fn found(shown: Option<ShownEntry>, token: Option<Token>) -> QueryResult {
     match (shown, token) {
-        (Some(shown), None) => Answer::Entry(shown.entry()),
-        (Some(shown), Some(Token::Ap(token))) if shown.has(&token) => Answer::Entry(shown.entry()),
-        (shown, Some(_)) => {
-            Answer::Rejected(Rejection::TokenStale { current: shown.map(|shown| shown.entry()) })
+        (Some(shown), None) => QueryResult::Entry(shown.entry()),
+        (Some(shown), Some(Token::Ap(token))) if shown.has(&token) => {
+            QueryResult::Entry(shown.entry())
         }
-        (None, None) => Answer::Rejected(Rejection::NotFound),
+        (shown, Some(_)) => QueryResult::Rejected(Rejection::TokenStale {
+            current: shown.map(|shown| shown.entry()),
+        }),
+        (None, None) => QueryResult::Rejected(Rejection::NotFound),
     }
 }

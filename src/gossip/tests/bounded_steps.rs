@@ -1,7 +1,9 @@
 //! Work that grows with the table is done in slices, and still finishes. `benches/gossip_steps.rs`
 //! measures how long a slice takes.
 
-use quorate_api::{Action, Answer, CredentialName, LeaseId, Outcome, PAGE_KEYS_MAX, Page, Query};
+use quorate_api::{
+    Action, CredentialName, LeaseId, Outcome, PAGE_KEYS_MAX, Page, Query, QueryResult,
+};
 
 use super::garbage::stored_names;
 use super::world::{SimConfig, World, granted, unregister};
@@ -51,7 +53,7 @@ fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_crede
     let list = |world: &World, after: Option<String>, of: Option<CredentialName>| match world
         .query(2, &Query::Leases { page: Page { after, ..Page::default() }, of })
     {
-        Answer::Leases { leases, next } => {
+        QueryResult::Leases { leases, next } => {
             (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next)
         }
         other => panic!("{other:?}"),

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 
 use quorate_api::{
-    Action, Answer, Change, Condition, Entry, Holder, KeepAlive, LeaseId, NodeId, Outcome, Query,
-    Rejection,
+    Action, Change, Condition, Entry, Holder, KeepAlive, LeaseId, NodeId, Outcome, Query,
+    QueryResult, Rejection,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -294,7 +294,7 @@ impl Storm {
                 let shows = |node: &NodeId| {
                     matches!(
                         self.world.query(*node, &query),
-                        Answer::Entry(entry) if entry.holder == holder
+                        QueryResult::Entry(entry) if entry.holder == holder
                     )
                 };
                 if !self.world.nodes.keys().all(shows) {

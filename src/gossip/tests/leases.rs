@@ -1,8 +1,8 @@
 //! Leases under a virtual clock: how long they live, which node times them, and how they end.
 
 use quorate_api::{
-    Action, Answer, CredentialName, EndTime, KeepAlive, LeaseId, LeaseStatus, Meta, Outcome, Page,
-    Query, Rejection,
+    Action, CredentialName, EndTime, KeepAlive, LeaseId, LeaseStatus, Meta, Outcome, Page, Query,
+    QueryResult, Rejection,
 };
 use test_kit::allocations::largest_allocation;
 
@@ -23,8 +23,8 @@ fn nobody(nodes: usize) -> Vec<Option<String>> {
 
 fn status(world: &World, node: u64, lease: &LeaseId) -> Result<LeaseStatus, Rejection> {
     match world.query(node, &Query::Lease { lease: lease.clone(), page: Page::default() }) {
-        Answer::Lease(status) => Ok(status),
-        Answer::Rejected(rejection) => Err(rejection),
+        QueryResult::Lease(status) => Ok(status),
+        QueryResult::Rejected(rejection) => Err(rejection),
         other => panic!("{other:?}"),
     }
 }
@@ -106,7 +106,7 @@ fn revoking_a_lease_deletes_all_its_entries_in_one_operation() {
     for node in 1..=3 {
         assert_eq!(world.execute(node, revoke.clone()), Outcome::Ended(EndTime::Before));
         assert_eq!(world.keep(node, &lease), Err(Rejection::LeaseExpired));
-        let Answer::Leases { leases, .. } =
+        let QueryResult::Leases { leases, .. } =
             world.query(node, &Query::Leases { page: Page::default(), of: None })
         else {
             panic!()
@@ -276,7 +276,7 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
     let list = |of| match world
         .query(1, &Query::Leases { page: Page { limit: 1, ..Page::default() }, of })
     {
-        Answer::Leases { leases, next } => {
+        QueryResult::Leases { leases, next } => {
             (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next)
         }
         other => panic!("{other:?}"),
@@ -307,8 +307,8 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
     assert_eq!(world.status(2).members, ENTRIES as u64);
     // The first page reads only what it shows.
     let page = Query::Lease { lease: lease.clone(), page: Page { limit: 1, ..Page::default() } };
-    let (answer, allocated) = largest_allocation(|| world.query(1, &page));
-    assert!(matches!(answer, Answer::Lease(status) if status.entries.len() == 1));
+    let (result, allocated) = largest_allocation(|| world.query(1, &page));
+    assert!(matches!(result, QueryResult::Lease(status) if status.entries.len() == 1));
     assert!(allocated < ENTRIES, "{allocated} bytes at once");
     let revoke = Action::RevokeLease { lease: lease.clone(), by: None };
     assert_eq!(world.execute(1, revoke), Outcome::Ended(EndTime::Now));
@@ -345,7 +345,7 @@ fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
         let mut holders = Vec::new();
         let mut after = None;
         loop {
-            let Answer::Lease(status) = world.query(2, &page(limit, after)) else {
+            let QueryResult::Lease(status) = world.query(2, &page(limit, after)) else {
                 panic!("it lives")
             };
             assert!(status.entries.len() <= limit);

@@ -1,8 +1,8 @@
 //! How losers of conflicts are notified (protocol A6), and who is not a loser (A7).
 
 use quorate_api::{
-    Action, Answer, ConflictRecord, Entry, HiddenOwner, KeepAlive, LeaseId, Meta, Outcome, Page,
-    Query, RecordId, Rejection, UnixMillis,
+    Action, ConflictRecord, Entry, HiddenOwner, KeepAlive, LeaseId, Meta, Outcome, Page, Query,
+    QueryResult, RecordId, Rejection, UnixMillis,
 };
 
 use super::world::{SimConfig, World, granted, whereis};
@@ -171,22 +171,24 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
     world.cut(&[&[1], &[2]]);
     world.run_keeping(4_000, 1, &lease);
     let hidden = Entry { hidden: true, ..first.clone() };
-    assert_eq!(world.query(2, &whereis("x", None)), Answer::Rejected(Rejection::NotFound));
+    assert_eq!(world.query(2, &whereis("x", None)), QueryResult::Rejected(Rejection::NotFound));
     for token in [None, Some(first.token)] {
-        assert_eq!(world.query_hidden(2, &whereis("x", token)), Answer::Entry(hidden.clone()));
+        assert_eq!(world.query_hidden(2, &whereis("x", token)), QueryResult::Entry(hidden.clone()));
     }
     let names = Query::Names { page: Page::default() };
     assert_eq!(
         world.query_hidden(2, &names),
-        Answer::Entries { entries: vec![hidden], next: None }
+        QueryResult::Entries { entries: vec![hidden], next: None }
     );
-    let Answer::Entries { entries, .. } = world.query_hidden(2, &members) else { panic!("a list") };
+    let QueryResult::Entries { entries, .. } = world.query_hidden(2, &members) else {
+        panic!("a list")
+    };
     assert!(matches!(&entries[..], [Entry { hidden: true, .. }]), "{entries:?}");
-    assert_eq!(world.query(2, &members), Answer::Entries { entries: Vec::new(), next: None });
+    assert_eq!(world.query(2, &members), QueryResult::Entries { entries: Vec::new(), next: None });
     // Its own side hides nothing, and a new registration on this side is visible here.
-    assert_eq!(world.query_hidden(1, &whereis("x", None)), Answer::Entry(first));
+    assert_eq!(world.query_hidden(1, &whereis("x", None)), QueryResult::Entry(first));
     let next = granted(world.register(2, "x", "new"));
-    assert_eq!(world.query_hidden(2, &whereis("x", None)), Answer::Entry(next));
+    assert_eq!(world.query_hidden(2, &whereis("x", None)), QueryResult::Entry(next));
 }
 
 #[test]

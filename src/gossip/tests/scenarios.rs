@@ -1,8 +1,8 @@
 //! The scenarios of docs/protocol.md. Each one breaks an implementation that lacks its rule.
 
 use quorate_api::{
-    Action, Answer, ApToken, Condition, EndTime, Entry, HiddenOwner, Meta, Outcome, Page, Query,
-    Rejection, Token,
+    Action, ApToken, Condition, EndTime, Entry, HiddenOwner, Meta, Outcome, Page, Query,
+    QueryResult, Rejection, Token,
 };
 
 use super::world::{SimConfig, World, granted, register, unregister, whereis};
@@ -245,7 +245,8 @@ fn a7_the_same_owner_on_both_sides_is_not_a_conflict() {
     world.holds();
     assert!(world.losers(1).is_empty());
     // It is listed once, with the better rank. Both tokens still identify the grant.
-    let Answer::Entries { entries, .. } = world.query(1, &Query::Names { page: Page::default() })
+    let QueryResult::Entries { entries, .. } =
+        world.query(1, &Query::Names { page: Page::default() })
     else {
         panic!()
     };
@@ -253,7 +254,7 @@ fn a7_the_same_owner_on_both_sides_is_not_a_conflict() {
     assert_eq!(entries[0].token, left.token);
     assert_eq!(world.status(1).names, 1);
     for token in [left.token, right.token] {
-        assert!(matches!(world.query(1, &whereis("x", Some(token))), Answer::Entry(_)));
+        assert!(matches!(world.query(1, &whereis("x", Some(token))), QueryResult::Entry(_)));
     }
     assert_eq!(world.execute(1, unregister("x", Some(right.token))), Outcome::Ended(EndTime::Now));
     world.run(100);

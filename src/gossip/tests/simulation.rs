@@ -1,7 +1,7 @@
 //! Seeded fault simulations ("storms") of the core: inject faults, heal, and check that all nodes
 //! agree with the model.
 
-use quorate_api::{Action, Answer, Condition, NodeId, Outcome, Token};
+use quorate_api::{Action, Condition, NodeId, Outcome, QueryResult, Token};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::world::{SimConfig, World, register, unregister, whereis};
@@ -130,7 +130,7 @@ pub fn command(
     if let (Outcome::Granted { entry, .. }, Some(name)) = (world.execute(node, action), key) {
         let shown = world.query(node, &whereis(&name, Some(entry.token)));
         assert!(
-            matches!(shown, Answer::Entry(_)) || world.is_flawed(),
+            matches!(shown, QueryResult::Entry(_)) || world.is_flawed(),
             "a node shows its own write: {shown:?}"
         );
         tokens.push((name, entry.token));

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::{Answer, Change, ChangeSet, Page, Query, RecordId};
+use quorate_api::{Change, ChangeSet, Page, Query, QueryResult, RecordId};
 use test_kit::view::{View, kind};
 
 use crate::{Core, Incarnation, Now};
@@ -61,7 +61,7 @@ pub fn listed(core: &Core, now: Now) -> View {
     let members =
         members.map(|group| Query::Members { group: group.clone(), page: page(), node: None });
     let list = |query| match core.query(&query, false, now) {
-        Answer::Entries { entries, next: None } => entries,
+        QueryResult::Entries { entries, next: None } => entries,
         other => panic!("{other:?}"),
     };
     members.chain([Query::Names { page: page() }]).flat_map(list).collect()

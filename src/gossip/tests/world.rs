@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{
-    Action, Answer, ApStatus, ChangeSet, Condition, Entry, KeepAlive, KeepAliveReply, LeaseId,
-    Meta, NodeId, Outcome, Query, Rejection, Token,
+    Action, ApStatus, ChangeSet, Condition, Entry, KeepAlive, KeepAliveReply, LeaseId, Meta,
+    NodeId, Outcome, Query, QueryResult, Rejection, Token,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -502,18 +502,18 @@ impl World {
         self.nodes[&node].status(self.now(node))
     }
 
-    pub fn query(&self, node: NodeId, query: &Query) -> Answer {
+    pub fn query(&self, node: NodeId, query: &Query) -> QueryResult {
         self.nodes[&node].query(query, false, self.now(node))
     }
 
     /// Runs a query that includes hidden entries.
-    pub fn query_hidden(&self, node: NodeId, query: &Query) -> Answer {
+    pub fn query_hidden(&self, node: NodeId, query: &Query) -> QueryResult {
         self.nodes[&node].query(query, true, self.now(node))
     }
 
     pub fn owner(&self, node: NodeId, name: &str) -> Option<Entry> {
         match self.query(node, &whereis(name, None)) {
-            Answer::Entry(entry) => Some(entry),
+            QueryResult::Entry(entry) => Some(entry),
             _ => None,
         }
     }

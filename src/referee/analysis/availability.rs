@@ -78,30 +78,32 @@ pub fn minority(fault: &RecordedFault, nodes: &[NodeId]) -> Vec<NodeId> {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OutcomeCount {
-    pub answered: usize,
+    #[serde(rename = "answered")]
+    pub responded: usize,
     #[serde(rename = "refused")]
     pub rejected: usize,
     pub unknown: usize,
-    pub no_answer: usize,
+    #[serde(rename = "no_answer")]
+    pub no_response: usize,
 }
 
 impl OutcomeCount {
     pub fn add(&mut self, op: &ClientOp) {
         match ClientOutcome::of(op) {
-            ClientOutcome::Answered => self.answered += 1,
+            ClientOutcome::Responded => self.responded += 1,
             ClientOutcome::Rejected => self.rejected += 1,
             ClientOutcome::Unknown => self.unknown += 1,
-            ClientOutcome::NoAnswer => self.no_answer += 1,
+            ClientOutcome::NoResponse => self.no_response += 1,
         }
     }
 
     pub fn all(&self) -> usize {
-        self.answered + self.rejected + self.unknown + self.no_answer
+        self.responded + self.rejected + self.unknown + self.no_response
     }
 
     /// Returns whether there were operations, and none of them was acknowledged.
     pub fn all_failed(&self) -> bool {
-        self.answered == 0 && self.all() > 0
+        self.responded == 0 && self.all() > 0
     }
 }
 

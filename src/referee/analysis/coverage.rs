@@ -44,9 +44,9 @@ pub fn doubts(timeline: &Timeline) -> Vec<String> {
     if timeline.ops.is_empty() {
         doubts.push("no client sent a request".to_owned());
     }
-    let unanswered = never_responded_in_faults(timeline);
-    if !unanswered.is_empty() {
-        doubts.push(format!("no {} request was served during a fault", unanswered.join(" or ")));
+    let indeterminate = never_responded_in_faults(timeline);
+    if !indeterminate.is_empty() {
+        doubts.push(format!("no {} request was served during a fault", indeterminate.join(" or ")));
     }
     let unread = unread_at_end(timeline);
     if let Some(key) = unread.first() {

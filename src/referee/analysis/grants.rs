@@ -155,7 +155,7 @@ impl<'a> GrantIndex<'a> {
         self.requests.values().flatten()
     }
 
-    pub fn all_unanswered(&self) -> impl Iterator<Item = &GrantRequest<'a>> {
+    pub fn all_indeterminate(&self) -> impl Iterator<Item = &GrantRequest<'a>> {
         self.all_requests().filter(|request| !request.is_acked)
     }
 
@@ -172,7 +172,7 @@ impl<'a> GrantIndex<'a> {
     }
 
     /// Returns the requests that may have created a grant that no client knows of.
-    pub fn unanswered<'s>(
+    pub fn indeterminate<'s>(
         &'s self,
         key: &str,
     ) -> impl Iterator<Item = &'s GrantRequest<'a>> + use<'s, 'a> {

@@ -34,7 +34,7 @@ pub enum Basis {
     /// The viewpoint showed it. Holds the index of the sighting and the span of the observation.
     Sighting(usize, Span),
     /// The viewpoint acknowledged this operation, which deleted the grant.
-    Answer(usize),
+    QueryResult(usize),
     /// Another node acknowledged this operation, and the viewpoint has had time to learn of it.
     Due(usize),
 }
@@ -350,11 +350,11 @@ impl<'t> Knowledge<'t> {
                 {
                     continue;
                 }
-                let answer = self.binding_from(end.span.to, Basis::Answer(end.call));
+                let result = self.binding_from(end.span.to, Basis::QueryResult(end.call));
                 for (viewpoint, since) in self
                     .spread(end.node, end.span.to, end.call)
                     .into_iter()
-                    .chain([(viewpoint, answer)])
+                    .chain([(viewpoint, result)])
                 {
                     has_changed |= note(&mut self.gone[grant], viewpoint, since);
                 }
@@ -398,7 +398,7 @@ impl<'t> Knowledge<'t> {
     pub fn call_of(&self, since: KnownSince) -> Option<usize> {
         match since.basis {
             Basis::Sighting(at, _) => self.entry.sightings[at].call,
-            Basis::Answer(call) | Basis::Due(call) => Some(call),
+            Basis::QueryResult(call) | Basis::Due(call) => Some(call),
         }
     }
 
@@ -408,7 +408,7 @@ impl<'t> Knowledge<'t> {
             Basis::Sighting(at, look) => {
                 (self.entry.report(self.timeline, &self.entry.sightings[at], look), look.from)
             }
-            Basis::Answer(call) | Basis::Due(call) => {
+            Basis::QueryResult(call) | Basis::Due(call) => {
                 let op = &self.timeline.ops[call];
                 let at = seconds(op.span().to);
                 let mut text = format!("{} responded “{}” at {at}", op.server(), op.describe());

@@ -57,7 +57,8 @@ impl OpOutcome {
 #[serde(rename_all = "snake_case")]
 pub enum ClientOutcome {
     /// The operation has a result. "Taken" and "not found" are results.
-    Answered,
+    #[serde(rename = "answered")]
+    Responded,
     /// The node rejected the request or refused the connection, so the operation was definitely not
     /// applied.
     #[serde(rename = "refused")]
@@ -66,16 +67,17 @@ pub enum ClientOutcome {
     Unknown,
     /// The operation timed out or lost its connection, and changed nothing. Most of these are
     /// reads.
-    NoAnswer,
+    #[serde(rename = "no_answer")]
+    NoResponse,
 }
 
 impl ClientOutcome {
     pub fn of(op: &ClientOp) -> Self {
         match op.outcome {
-            OpOutcome::Ok => Self::Answered,
-            OpOutcome::Info if op.operation.is_read() => Self::NoAnswer,
+            OpOutcome::Ok => Self::Responded,
+            OpOutcome::Info if op.operation.is_read() => Self::NoResponse,
             OpOutcome::Info => Self::Unknown,
-            OpOutcome::Fail if op.error.is_some_and(means_no_response) => Self::NoAnswer,
+            OpOutcome::Fail if op.error.is_some_and(means_no_response) => Self::NoResponse,
             OpOutcome::Fail => Self::Rejected,
         }
     }
@@ -300,10 +302,10 @@ impl<'a> ClientOp<'a> {
             | Operation::Conflicts { .. } => self.f().to_owned(),
         };
         match ClientOutcome::of(self) {
-            ClientOutcome::Answered => {}
+            ClientOutcome::Responded => {}
             ClientOutcome::Rejected => line.push_str(": rejected, not applied"),
             ClientOutcome::Unknown => line.push_str(": outcome unknown"),
-            ClientOutcome::NoAnswer => line.push_str(": no response"),
+            ClientOutcome::NoResponse => line.push_str(": no response"),
         }
         line
     }

@@ -221,7 +221,7 @@ fn given_up_at(timeline: &Timeline, name: &str, owner: &str, token: &str) -> u64
         // deleted it.
         None => {
             let requests =
-                || timeline.names.unanswered(name).filter(|request| request.owner == owner);
+                || timeline.names.indeterminate(name).filter(|request| request.owner == owner);
             let requested = requests().map(|request| request.span.from).min().unwrap_or(0);
             let ends = timeline.names.endings(name).iter();
             let given_up = ends.filter(|end| end.may_end(owner, Some(token), requested, requested));

@@ -196,7 +196,7 @@ impl<'t> Propagation<'t> {
 fn disturbances(timeline: &Timeline) -> Vec<Span> {
     let bounds = timeline.run.bounds;
     let disturbs = |fault: &&RecordedFault| {
-        !matches!(fault.action, ActionName::DropAnswers | ActionName::Skew)
+        !matches!(fault.action, ActionName::DropResponses | ActionName::Skew)
     };
     let faults = timeline.faults.felt().filter(disturbs);
     let faults = faults.map(|fault| if fault.lasts { fault.begin } else { fault.felt(u64::MAX) });

@@ -134,11 +134,9 @@ fn removal_of(
     read: &ClientOp,
 ) -> Option<Replacement> {
     let joins = || timeline.groups.of(group).iter().filter(|grant| grant.owner == member);
-    if timeline
-        .groups
-        .unanswered(group)
-        .any(|unanswered| unanswered.owner == member && unanswered.span.from <= read.span().to)
-    {
+    if timeline.groups.indeterminate(group).any(|indeterminate| {
+        indeterminate.owner == member && indeterminate.span.from <= read.span().to
+    }) {
         return None;
     }
     timeline

@@ -135,15 +135,15 @@ impl<'a> Timeline<'a> {
     pub fn expiries(&self) -> Vec<(ObjectKey<'a>, u64, u64)> {
         let names = self.names.all().map(|grant| (ObjectKey::Name(grant.key), grant.lease));
         let groups = self.groups.all().map(|grant| (ObjectKey::Group(grant.key), grant.lease));
-        let unanswered = self
+        let indeterminate = self
             .names
-            .all_unanswered()
-            .map(|unanswered| (ObjectKey::Name(unanswered.key), unanswered.lease));
+            .all_indeterminate()
+            .map(|indeterminate| (ObjectKey::Name(indeterminate.key), indeterminate.lease));
         let joins = self
             .groups
-            .all_unanswered()
-            .map(|unanswered| (ObjectKey::Group(unanswered.key), unanswered.lease));
-        let all = names.chain(groups).chain(unanswered).chain(joins);
+            .all_indeterminate()
+            .map(|indeterminate| (ObjectKey::Group(indeterminate.key), indeterminate.lease));
+        let all = names.chain(groups).chain(indeterminate).chain(joins);
         all.filter_map(|(key, lease)| {
             let lease = self.leases.get(lease?).filter(|lease| lease.may_end() < self.run_end())?;
             Some((key, lease.may_end(), lease.last_touched() + lease.ttl_ns + EXPIRY_SHOWS_NS))

@@ -89,11 +89,12 @@ impl WatcherLog<'_> {
         }
         let grants = WatchedSlot::of(change).grants(timeline);
         let acked = grants.of(&change.key).iter().filter(|grant| grant.token == change.token);
-        let unanswered = grants.unanswered(&change.key).map(|asked| (asked.owner, asked.lease));
+        let indeterminate =
+            grants.indeterminate(&change.key).map(|asked| (asked.owner, asked.lease));
         // The record of a conflict does not name the loser's lease.
         let has_lease =
             |lease| change.kind == ChangeKind::Conflict || lease == change.lease.as_deref();
-        let mut asked = acked.map(|grant| (grant.owner, grant.lease)).chain(unanswered);
+        let mut asked = acked.map(|grant| (grant.owner, grant.lease)).chain(indeterminate);
         (!asked.any(|(owner, lease)| owner == change.owner && has_lease(lease)))
             .then_some("no request created such a grant")
     }

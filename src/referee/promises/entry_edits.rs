@@ -28,14 +28,14 @@ pub fn shows_member(view: &View, grant: &AckedGrant) -> bool {
 }
 
 pub fn is_only_grant(real: &Timeline, grant: &AckedGrant) -> bool {
-    real.names.of(grant.key).len() == 1 && real.names.unanswered(grant.key).next().is_none()
+    real.names.of(grant.key).len() == 1 && real.names.indeterminate(grant.key).next().is_none()
 }
 
 /// Returns whether no other request had the same key and owner. Member lists have no fencing
 /// tokens, so they cannot distinguish two joins.
 pub fn is_only_of_its_owner(grants: &GrantIndex, grant: &AckedGrant) -> bool {
     grants.of(grant.key).iter().filter(|other| other.owner == grant.owner).count() == 1
-        && grants.unanswered(grant.key).all(|other| other.owner != grant.owner)
+        && grants.indeterminate(grant.key).all(|other| other.owner != grant.owner)
 }
 
 /// Returns the grants of names that were never deleted, and that the last view shows.

@@ -221,8 +221,11 @@ fn find_error(
         .iter()
         .filter(|grant| grant.token == token)
         .map(|grant| (grant.owner, grant.lease));
-    let unanswered = timeline.names.unanswered(name).map(|grant| (grant.owner, grant.lease));
-    if !acked.chain(unanswered).any(|(owner, bound_to)| owner == loser && bound_to == Some(lease)) {
+    let indeterminate = timeline.names.indeterminate(name).map(|grant| (grant.owner, grant.lease));
+    if !acked
+        .chain(indeterminate)
+        .any(|(owner, bound_to)| owner == loser && bound_to == Some(lease))
+    {
         return Some(format!(
             "lease {lease} was notified that {loser} (token {token}) had lost, but that grant is \
              not attached to the lease"
@@ -239,7 +242,8 @@ fn find_error(
         .of(name)
         .iter()
         .any(|grant| is_competitor(grant.owner) && grant.token == notice.winner.1);
-    let is_asked = acked || timeline.names.unanswered(name).any(|grant| is_competitor(grant.owner));
+    let is_asked =
+        acked || timeline.names.indeterminate(name).any(|grant| is_competitor(grant.owner));
     match (differs, is_asked) {
         (true, _) => Some(format!(
             "record {} reached lease {lease} with a different loser from the one that the servers \

@@ -98,14 +98,14 @@ fn violation(
     Violation { culprit: look.call, ..Violation::new(look.key, text, span, calls) }
 }
 
-fn answered(op: &ClientOp) -> String {
+fn describe_response(op: &ClientOp) -> String {
     format!("{} responded “{}”", op.server(), op.describe())
 }
 
 /// Returns the responses that reveal whether the lease is alive.
 fn responses<'t>(lease: &UsedLease<'t>) -> impl Iterator<Item = Look<'t>> {
     lease.calls.iter().filter_map(|(call, op)| {
-        let end = (!says_alive(op)?).then(|| answered(op));
+        let end = (!says_alive(op)?).then(|| describe_response(op));
         // Unlike "unknown lease", these responses claim that the lease is gone on all nodes.
         let is_final = matches!(
             op.operation,
@@ -151,12 +151,12 @@ fn views<'t>(timeline: &Timeline, horizons: &Horizons, leased: &LeasedGrant<'t>)
             .of(grant.key)
             .iter()
             .filter(|competitor| competitor.owner != grant.owner);
-        let unanswered =
-            timeline.names.unanswered(grant.key).map(|competitor| competitor.span.from);
+        let indeterminate =
+            timeline.names.indeterminate(grant.key).map(|competitor| competitor.span.from);
         let mut asked = competitors
             .filter(|competitor| competitor.acked >= race)
             .map(|competitor| competitor.invoked)
-            .chain(unanswered);
+            .chain(indeterminate);
         asked.any(|invoked| invoked < until) || !is_calm(timeline, Span { from: race, to: until })
     };
     let mut looks = Vec::new();
@@ -202,7 +202,8 @@ fn reads<'t>(timeline: &Timeline, calls: &[usize], leased: &LeasedGrant<'t>) -> 
             }
             _ => return None,
         };
-        let end = (!is_there).then(|| format!("{} was gone when {}", grant.owner, answered(op)));
+        let end =
+            (!is_there).then(|| format!("{} was gone when {}", grant.owner, describe_response(op)));
         Some(Look {
             key: grant.key,
             span: op.span(),

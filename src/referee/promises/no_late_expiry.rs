@@ -417,12 +417,12 @@ pub mod tests {
             |real, edit| {
                 let (grant, after) = overdue(real, edit, true)?;
                 for at in (after.from..real.run_end()).step_by(SECOND as usize) {
-                    let unanswered = Operation::KeepAlive {
+                    let indeterminate = Operation::KeepAlive {
                         lease: grant.lease?.into(),
                         seen: Vec::new(),
                         result: None,
                     };
-                    edit.call(at, 1, unanswered);
+                    edit.call(at, 1, indeterminate);
                     edit.events.last_mut()?.kind = EventKind::Info;
                 }
                 edit.views(after).for_each(|view| show(view, grant, true));

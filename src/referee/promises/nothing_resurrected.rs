@@ -157,7 +157,7 @@ fn violation(
                 entry.describe(grant)
             )
         }
-        Basis::Answer(_) | Basis::Due(_) => {
+        Basis::QueryResult(_) | Basis::Due(_) => {
             format!("{} had been deleted: {reason}, yet {shown}", entry.describe(grant))
         }
     };

@@ -236,7 +236,7 @@ impl<'t> Truth<'t> {
                 grants.extend(grant.token.parse::<u64>().map(|token| (token, slot, grant)));
             }
             let keys: BTreeSet<&str> =
-                index.keys().chain(index.all_unanswered().map(|asked| asked.key)).collect();
+                index.keys().chain(index.all_indeterminate().map(|asked| asked.key)).collect();
             for end in keys.into_iter().flat_map(|key| index.endings(key)) {
                 if let Operation::Unregister { result, .. } | Operation::Leave { result, .. } =
                     timeline.ops[end.call].operation

@@ -221,7 +221,7 @@ fn calls(found: &Findings, period: Period) -> Option<Measured> {
 }
 
 fn outcomes(count: OutcomeCount) -> Option<Measured> {
-    measured(format!("{} of {}", count.answered, count.all()), failures(count))
+    measured(format!("{} of {}", count.responded, count.all()), failures(count))
         .filter(|_| count.all() > 0)
 }
 
@@ -246,7 +246,7 @@ pub(super) fn failures(count: OutcomeCount) -> String {
     let kinds = [
         (count.rejected, "rejected"),
         (count.unknown, "unknown"),
-        (count.no_answer, "no response"),
+        (count.no_response, "no response"),
     ];
     kinds
         .iter()
@@ -272,7 +272,7 @@ fn disagreement(found: &Findings) -> Option<Measured> {
             "the minority served no reads".to_owned()
         }
         0 => String::new(),
-        all => format!("the minority served {} of {}", reads.answered, plural(all, "read")),
+        all => format!("the minority served {} of {}", reads.responded, plural(all, "read")),
     };
     measured(time.trim_start_matches("for "), note)
 }

@@ -254,8 +254,8 @@ fn responses(found: &Findings) -> String {
         .availability
         .periods
         .values()
-        .map(|counts| counts.calls.all() - counts.calls.answered);
-    let excused = not_counted.all() - not_counted.answered;
+        .map(|counts| counts.calls.all() - counts.calls.responded);
+    let excused = not_counted.all() - not_counted.responded;
     let dropped = found.availability.dropped;
     let were_up = if excused > dropped { TO_SERVERS_UP } else { "" };
     let but_dropped = match dropped {

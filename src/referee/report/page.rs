@@ -61,7 +61,7 @@ const CALLS_BYTES_MAX: usize = 1_500_000;
 /// A node that receives requests but serves none for this long is shown as unavailable.
 const SILENT_NS: u64 = 400_000_000;
 /// Minimum number of failed requests for a node to be shown as unavailable.
-const UNANSWERED: usize = 3;
+const NO_RESPONSE: usize = 3;
 /// Maximum number of points in the divergence chart. Longer series are downsampled to the worst
 /// point of each interval.
 const STEPS_MAX: usize = 1_500;
@@ -317,7 +317,7 @@ fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -
         let first = failed.first()?.invoked;
         let last = failed.iter().map(|op| op.span().to).max()?;
         // A single operation may have been lost.
-        (failed.len() >= UNANSWERED).then(|| Silence {
+        (failed.len() >= NO_RESPONSE).then(|| Silence {
             from: ms(first),
             to: ms(last.min(pair[1])),
             calls: figures::failures(count),

@@ -326,8 +326,8 @@ fn owner_rows<'a>(timeline: &Timeline<'a>, name: &str) -> Vec<OwnerRow<'a>> {
         add(grant.owner, acked_bar(timeline, grant));
     }
     // Owners without any response come last.
-    for unanswered in timeline.names.unanswered(name) {
-        add(unanswered.owner, unanswered_bar(timeline, unanswered));
+    for indeterminate in timeline.names.indeterminate(name) {
+        add(indeterminate.owner, no_response_bar(timeline, indeterminate));
     }
     rows
 }
@@ -360,14 +360,18 @@ fn acked_bar<'a>(timeline: &Timeline, grant: &AckedGrant<'a>) -> GrantBar<'a> {
 
 /// Returns the bar for a registration without a response, which lasts until its owner is next
 /// granted the name.
-fn unanswered_bar<'a>(timeline: &Timeline, unanswered: &GrantRequest<'a>) -> GrantBar<'a> {
+fn no_response_bar<'a>(timeline: &Timeline, indeterminate: &GrantRequest<'a>) -> GrantBar<'a> {
+    let again = timeline
+        .names
+        .of(indeterminate.key)
+        .iter()
+        .filter(|grant| grant.owner == indeterminate.owner);
     let again =
-        timeline.names.of(unanswered.key).iter().filter(|grant| grant.owner == unanswered.owner);
-    let again = again.map(|grant| grant.acked).filter(|acked| *acked > unanswered.span.from).min();
+        again.map(|grant| grant.acked).filter(|acked| *acked > indeterminate.span.from).min();
     GrantBar {
-        asked: ms(unanswered.span.from),
+        asked: ms(indeterminate.span.from),
         acked: None,
-        until: ms(unanswered.span.from),
+        until: ms(indeterminate.span.from),
         maybe: Some(ms(again.unwrap_or_else(|| timeline.run_end()))),
         token: "",
         node: None,

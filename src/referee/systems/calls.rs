@@ -75,7 +75,7 @@ impl Change {
 }
 
 /// Returns the operation with its result filled in, given the previous holder of the name.
-pub fn answered(operation: &Operation, holder: Holder) -> Operation {
+pub fn with_result(operation: &Operation, holder: Holder) -> Operation {
     let mut operation = operation.clone();
     match &mut operation {
         Operation::Register { owner, result, .. } => {

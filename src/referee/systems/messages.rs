@@ -66,7 +66,7 @@ impl Envelope {
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     #[error("error {code}: {text}")]
-    Answered { code: u64, text: String },
+    Responded { code: u64, text: String },
     #[error("timed out")]
     TimedOut,
     #[error("the node is down")]
@@ -84,13 +84,13 @@ impl From<RequestError> for CallError {
     fn from(error: RequestError) -> Self {
         match error {
             RequestError::NotSent => Self::NotApplied(error.to_string()),
-            RequestError::Answered { code, .. } if DEFINITE.contains(&code) => {
+            RequestError::Responded { code, .. } if DEFINITE.contains(&code) => {
                 Self::NotApplied(error.to_string())
             }
-            RequestError::Answered { code: TIMEOUT, text } => {
+            RequestError::Responded { code: TIMEOUT, text } => {
                 Self::Unknown(format!("timed out: {text}"))
             }
-            RequestError::Answered { .. }
+            RequestError::Responded { .. }
             | RequestError::TimedOut
             | RequestError::Mismatched(_)
             | RequestError::Rejected => Self::Unknown(error.to_string()),
@@ -157,12 +157,12 @@ impl MessageClient {
     ) -> Result<U, RequestError> {
         let id = self.requests.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         body["msg_id"] = id.into();
-        let (sender, answer) = oneshot::channel();
+        let (sender, result) = oneshot::channel();
         lock(&self.requests.waiting).insert(id, sender);
-        let answer = match Envelope::new(self.name.clone(), self.node.clone(), &body)
+        let result = match Envelope::new(self.name.clone(), self.node.clone(), &body)
             .send_to(&self.program)
         {
-            true => timeout_at(deadline, answer)
+            true => timeout_at(deadline, result)
                 .await
                 .ok()
                 .and_then(Result::ok)
@@ -170,15 +170,15 @@ impl MessageClient {
             false => Err(RequestError::NotSent),
         };
         lock(&self.requests.waiting).remove(&id);
-        let (answer, line) = answer?;
+        let (result, line) = result?;
         let expected = format!("{}_ok", body["type"].as_str().unwrap_or_default());
-        let read = match (answer["type"].as_str(), answer["code"].as_u64()) {
+        let read = match (result["type"].as_str(), result["code"].as_u64()) {
             (Some("error"), Some(code)) => {
-                let text = shorten(answer["text"].as_str().unwrap_or("no text"));
-                return Err(RequestError::Answered { code, text });
+                let text = shorten(result["text"].as_str().unwrap_or("no text"));
+                return Err(RequestError::Responded { code, text });
             }
             (Some("error"), None) => Err("an error needs a number as its `code`".to_owned()),
-            (Some(kind), _) if kind == expected => serde_path_to_error::deserialize(answer)
+            (Some(kind), _) if kind == expected => serde_path_to_error::deserialize(result)
                 .map_err(|why| why.to_string())
                 .and_then(check),
             (Some(kind), _)

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX,
-    Mode, Name, Outcome, Position, Query, Rejection, Reply, Revision, Token, WatchRequest,
+    Action, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Name,
+    Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchRequest,
 };
 use quorate_gossip::{Core, Executed, Now, OpId, RevisionParts, VersionVector};
 use tokio::sync::Notify;
@@ -113,7 +113,7 @@ impl Registry for GossipRegistry {
         &self,
         query: Query,
         call: &QueryOptions,
-    ) -> Result<Reply<Answer>, QueryFailure> {
+    ) -> Result<Reply<QueryResult>, QueryFailure> {
         if !self.runtime.view().is_serving() {
             return Err(QueryFailure(FailureReason::Starting));
         }

@@ -2,8 +2,8 @@
 
 use axum::http::Method;
 use quorate_api::{
-    Action, Answer, Code, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MembersBody, Mode,
-    NodeId, PAGE_LIMIT_MAX, Page, PrometheusTargetGroup, PrometheusTargets, Query, Reply,
+    Action, Code, EndedBody, FailureReason, Group, GroupsBody, JoinBody, MembersBody, Mode, NodeId,
+    PAGE_LIMIT_MAX, Page, PrometheusTargetGroup, PrometheusTargets, Query, QueryResult, Reply,
 };
 use utoipa::openapi::schema::Array;
 
@@ -199,7 +199,7 @@ async fn all_targets(
                 Ok(reply) => reply,
                 Err(failure) => return Ok(Err(failure)),
             };
-        let Answer::Entries { entries, next } = value else {
+        let QueryResult::Entries { entries, next } = value else {
             let what = format!("unexpected result for this query: {value:?}");
             return Ok(Err(QueryFailure(FailureReason::Internal(what))));
         };

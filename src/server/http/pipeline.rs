@@ -122,6 +122,6 @@ impl HttpRequest {
         let group =
             if let Query::Members { group, .. } = &query { Some(group.clone()) } else { None };
         let result = self.service().query(self.caller(), self.mode, query, options).await?;
-        Ok(self.answer(group.as_ref(), result))
+        Ok(self.query_response(group.as_ref(), result))
     }
 }

@@ -14,8 +14,8 @@ use axum::http::header::{
 use axum::http::{Method, Response, StatusCode, Uri};
 use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
-    Answer, Certainty, Code, Entry, FailureReason, Group, NodeId, Outcome, Problem, Provenance,
-    REDIRECT_STATUS, Rejection, Reply, Revision, header, lease, outcome_status, write,
+    Certainty, Code, Entry, FailureReason, Group, NodeId, Outcome, Problem, Provenance,
+    QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease, outcome_status, write,
 };
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -272,27 +272,27 @@ impl HttpRequest {
     }
 
     /// Returns the response to a query. `group` is the one whose members were asked for.
-    pub fn answer(
+    pub fn query_response(
         &self,
         group: Option<&Group>,
-        result: Result<Reply<Answer>, QueryFailure>,
+        result: Result<Reply<QueryResult>, QueryFailure>,
     ) -> Response<Body> {
-        self.found(result, |answer, revision| match (answer, group) {
-            (Answer::Entry(entry), _) => entity(200, entry, write::entry(entry, None)),
-            (Answer::Entries { entries, next }, Some(group)) => {
+        self.found(result, |value, revision| match (value, group) {
+            (QueryResult::Entry(entry), _) => entity(200, entry, write::entry(entry, None)),
+            (QueryResult::Entries { entries, next }, Some(group)) => {
                 json(200, write::members(group, entries, next.as_deref(), revision))
             }
-            (Answer::Entries { entries, next }, None) => {
+            (QueryResult::Entries { entries, next }, None) => {
                 json(200, write::names(entries, next.as_deref(), revision))
             }
-            (Answer::Groups { groups, next }, _) => {
+            (QueryResult::Groups { groups, next }, _) => {
                 json(200, write::groups(groups, next.as_deref(), revision))
             }
-            (Answer::Lease(status), _) => json(200, lease::status(status, revision)),
-            (Answer::Leases { leases, next }, _) => {
+            (QueryResult::Lease(status), _) => json(200, lease::status(status, revision)),
+            (QueryResult::Leases { leases, next }, _) => {
                 json(200, lease::list(leases, next.as_deref(), revision))
             }
-            (Answer::Rejected(rejection), _) => self.rejected(rejection, None),
+            (QueryResult::Rejected(rejection), _) => self.rejected(rejection, None),
         })
     }
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::config::Config;
 use super::identity::{BootstrapProposal, ClusterRecord, IdentityStore};
 use super::seeds::{
-    EmptyNode, PROPOSALS_SINCE_VERSION, RESTORE, SeedAnswer, SeedQuestion, SeedReply, SeedSurvey,
+    EmptyNode, PROPOSALS_SINCE_VERSION, RESTORE, SeedQuestion, SeedReply, SeedResponse, SeedSurvey,
     ask, survey, wrong_cluster_id,
 };
 use crate::flaws::injected;
@@ -112,7 +112,7 @@ impl Round {
 
     fn initial_members(&self) -> Vec<InitialMember> {
         let initial_member = |(address, reply): &(String, SeedReply)| {
-            let state = reply.answer.empty_node()?;
+            let state = reply.response.empty_node()?;
             let member = ClusterMember {
                 name: reply.name.clone(),
                 addr: address.clone(),
@@ -128,16 +128,16 @@ impl Round {
 
 impl Newcomer {
     /// Returns this node's response to another node's poll, in the given protocol version.
-    pub fn respond(&self, version: u16) -> SeedAnswer {
+    pub fn respond(&self, version: u16) -> SeedResponse {
         let disk = self.disk;
         let seeds = self.config.seeds.clone();
         let objection = self.objection();
         if version < PROPOSALS_SINCE_VERSION {
-            return SeedAnswer::Empty { disk, seeds, objection };
+            return SeedResponse::Empty { disk, seeds, objection };
         }
         let proposal =
             self.identity.current().commitment.or_else(|| self.own_proposal.borrow().clone());
-        SeedAnswer::Bootstrapping(EmptyNode {
+        SeedResponse::Bootstrapping(EmptyNode {
             disk,
             seeds,
             objection,
@@ -218,7 +218,7 @@ impl Newcomer {
                 name: self.name.clone(),
                 incarnation,
                 version,
-                answer: self.respond(version),
+                response: self.respond(version),
             };
             SeedSurvey { nodes: vec![(seed.clone(), reply)], failures: Vec::new() }
         };
@@ -258,7 +258,7 @@ impl Newcomer {
             }
         }
         for (address, reply) in &round.nodes {
-            let has_cluster = reply.answer.empty_node().is_none();
+            let has_cluster = reply.response.empty_node().is_none();
             sightings.insert(address.clone(), Sighting { name: reply.name.clone(), has_cluster });
         }
         round
@@ -274,15 +274,15 @@ impl Newcomer {
         let mut leader = None;
         let mut rejection = round.rejection.clone();
         for (_, reply) in &round.nodes {
-            match &reply.answer {
-                SeedAnswer::Member(record) => return self.check(record.clone()),
-                SeedAnswer::Leader { address, .. } => leader = Some(address),
-                SeedAnswer::Wait(why) => rejection = Some(why.clone()),
-                SeedAnswer::OtherCluster => {
+            match &reply.response {
+                SeedResponse::Member(record) => return self.check(record.clone()),
+                SeedResponse::Leader { address, .. } => leader = Some(address),
+                SeedResponse::Wait(why) => rejection = Some(why.clone()),
+                SeedResponse::OtherCluster => {
                     let wanted = self.config.cluster_id.as_deref().unwrap_or_default();
                     rejection = Some(wrong_cluster_id(wanted, &reply.name));
                 }
-                SeedAnswer::Empty { .. } | SeedAnswer::Bootstrapping(_) => {}
+                SeedResponse::Empty { .. } | SeedResponse::Bootstrapping(_) => {}
             }
         }
         if let Some(leader) = leader {
@@ -312,9 +312,9 @@ impl Newcomer {
 
     async fn join(&self, leader: &str, address: String) -> Result<ClusterRecord, Delay> {
         let question = self.question(None);
-        let answer = |reply: SeedReply| reply.answer;
-        let mut responded = ask(&self.links, leader, &question).await.map(answer);
-        if let Ok(SeedAnswer::Leader { others, .. }) = &responded {
+        let response = |reply: SeedReply| reply.response;
+        let mut responded = ask(&self.links, leader, &question).await.map(response);
+        if let Ok(SeedResponse::Leader { others, .. }) = &responded {
             // If a voter could reach only the leader, the cluster might lose its quorum when the
             // leader stops.
             let replies =
@@ -327,11 +327,13 @@ impl Newcomer {
                 );
                 return Err(Delay::rejected(why));
             }
-            responded = ask(&self.links, leader, &self.question(Some(address))).await.map(answer);
+            responded = ask(&self.links, leader, &self.question(Some(address))).await.map(response);
         }
         match responded {
-            Ok(SeedAnswer::Member(record)) => self.check(record),
-            Ok(SeedAnswer::Wait(why)) | Err(DialError::Rejected(why)) => Err(Delay::rejected(why)),
+            Ok(SeedResponse::Member(record)) => self.check(record),
+            Ok(SeedResponse::Wait(why)) | Err(DialError::Rejected(why)) => {
+                Err(Delay::rejected(why))
+            }
             Ok(_) => Err(Delay::brief("the leader is changing")),
             Err(DialError::Unreachable(_)) => Err(Delay::rejected(format!(
                 "the cluster's leader does not respond at {leader}: check that this address is \

@@ -6,8 +6,8 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, DiskStatus, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome,
-    Position, Query, Rejection, Reply, Token, WatchRequest,
+    Action, DiskStatus, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome, Position,
+    Query, QueryResult, Rejection, Reply, Token, WatchRequest,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -141,7 +141,7 @@ impl Registry for CpSlot {
         &self,
         query: Query,
         call: &QueryOptions,
-    ) -> Result<Reply<Answer>, QueryFailure> {
+    ) -> Result<Reply<QueryResult>, QueryFailure> {
         self.registry().map_err(QueryFailure)?.query(query, call).await
     }
 

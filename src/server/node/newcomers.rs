@@ -13,7 +13,7 @@ use super::cp_slot::CpSlot;
 use super::flags::{node_name, peer_address};
 use super::identity::{ClusterRecord, IdentityStore};
 use super::seeds::{
-    JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESPONSE_TIMEOUT, RESTORE, SeedAnswer, SeedQuestion,
+    JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESPONSE_TIMEOUT, RESTORE, SeedQuestion, SeedResponse,
     ask, wrong_cluster_id,
 };
 use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
@@ -36,15 +36,15 @@ const HEARD_WITHIN: Duration = Duration::from_secs(2);
 pub async fn respond_to_all<F, A>(mut accepted: mpsc::Receiver<Link>, respond: F)
 where
     F: Fn(String, u16, SeedQuestion) -> A + Clone + Send + 'static,
-    A: Future<Output = SeedAnswer> + Send,
+    A: Future<Output = SeedResponse> + Send,
 {
     let mut responding = JoinSet::new();
     while let Some(mut link) = accepted.recv().await {
         let respond = respond.clone();
         responding.spawn(contained(timeout(JOIN_TIMEOUT, async move {
             let question = from_payload(&timeout(RESPONSE_TIMEOUT, link.reader.recv()).await??)?;
-            let answer = respond(link.peer_name, link.version, question).await;
-            link.writer.send(&to_payload(&answer)).await
+            let response = respond(link.peer_name, link.version, question).await;
+            link.writer.send(&to_payload(&response)).await
         })));
         while responding.try_join_next().is_some() {}
     }
@@ -62,8 +62,8 @@ pub struct Seed {
 
 impl Seed {
     /// Responds to a node's request. With TLS, the node's certificate proves `name`.
-    pub async fn respond(self, name: String, version: u16, question: SeedQuestion) -> SeedAnswer {
-        self.decide(name, version, question).await.unwrap_or_else(SeedAnswer::Wait)
+    pub async fn respond(self, name: String, version: u16, question: SeedQuestion) -> SeedResponse {
+        self.decide(name, version, question).await.unwrap_or_else(SeedResponse::Wait)
     }
 
     async fn decide(
@@ -71,19 +71,19 @@ impl Seed {
         name: String,
         version: u16,
         question: SeedQuestion,
-    ) -> Result<SeedAnswer, String> {
+    ) -> Result<SeedResponse, String> {
         let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
         let me = self.identity.current();
         let name = node_name(&name)?;
         if let Some(wanted) = cluster.filter(|wanted| *wanted != me.cluster) {
             return match version < PROPOSALS_SINCE_VERSION {
                 true => Err(wrong_cluster_id(&wanted, &me.name)),
-                false => Ok(SeedAnswer::OtherCluster),
+                false => Ok(SeedResponse::OtherCluster),
             };
         }
         let known = me.member_named(&name);
         if known.is_some_and(|id| me.members[&id].disk == disk) {
-            return Ok(SeedAnswer::Member(me.record()));
+            return Ok(SeedResponse::Member(me.record()));
         }
         if let Some(why) = self.suspension.borrow().clone() {
             return Err(why);
@@ -115,7 +115,7 @@ impl Seed {
                 .iter()
                 .filter(|(other, member)| is_heard(**other) && member.name != name);
             let others = others.map(|(other, member)| address(other, member)).collect();
-            return Ok(SeedAnswer::Leader { address: address(id, leader), others });
+            return Ok(SeedResponse::Leader { address: address(id, leader), others });
         };
         let member =
             ClusterMember { name, addr: peer_address(&address)?, disk, stays_learner, version };
@@ -130,7 +130,7 @@ impl Seed {
             audit("add", &member, node);
         }
         let members = raft.roster().borrow().records();
-        Ok(SeedAnswer::Member(ClusterRecord { members, ..me.record() }))
+        Ok(SeedResponse::Member(ClusterRecord { members, ..me.record() }))
     }
 
     /// Checks that the newcomer itself responds at its address. A member that nobody can dial would
@@ -142,7 +142,7 @@ impl Seed {
         let why = match ask(&self.links, addr, &SeedQuestion::default()).await {
             Ok(reply)
                 if reply.name == *name
-                    && reply.answer.empty_node().is_some_and(|node| node.disk == *disk) =>
+                    && reply.response.empty_node().is_some_and(|node| node.disk == *disk) =>
             {
                 return Ok(());
             }

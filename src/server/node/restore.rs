@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use futures_util::future::BoxFuture;
-use quorate_api::{Answer, LeaseStatus, Page, Query};
+use quorate_api::{LeaseStatus, Page, Query, QueryResult};
 
 use super::flags::{default_name, host_name};
 use super::identity::{self, IdentityError, StoredIdentity};
@@ -190,7 +190,9 @@ async fn make_directory(
 fn longest_leases(table: &Table) -> Vec<LeaseStatus> {
     let status = |lease| {
         let page = Page { limit: LISTED_ENTRIES, ..Page::default() };
-        let Answer::Lease(status) = table.query(&Query::Lease { lease, page }) else { return None };
+        let QueryResult::Lease(status) = table.query(&Query::Lease { lease, page }) else {
+            return None;
+        };
         Some(status)
     };
     table.longest_leases(LISTED_LEASES).into_iter().filter_map(status).collect()

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::config::Config;
 use super::identity::{IdentityStore, StoredIdentity};
 use super::seeds::{
-    RESPONSE_TIMEOUT, SeedAnswer, SeedQuestion, SeedReply, SeedSurvey, ask, survey,
+    RESPONSE_TIMEOUT, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
 };
 use crate::net::links::{DialError, Links, NodeInfo, running_twice};
 use crate::world::World;
@@ -133,7 +133,7 @@ impl SeedCheck {
     fn is_my_copy(&self, reply: &SeedReply) -> bool {
         !self.is_me(reply)
             && reply.name == self.at_start.name
-            && matches!(reply.answer, SeedAnswer::Member(_))
+            && matches!(reply.response, SeedResponse::Member(_))
     }
 
     /// Returns whether this is a cluster of one that its operator has not confirmed by its id.
@@ -153,18 +153,18 @@ impl SeedCheck {
     fn note_findings(&mut self, surveys: &[SeedSurvey]) {
         self.findings.retain(|_, finding| !matches!(finding, Finding::Unknown(_)));
         for (address, reply) in surveys.iter().flat_map(|survey| &survey.nodes) {
-            let finding = match &reply.answer {
+            let finding = match &reply.response {
                 _ if self.is_me(reply) => Finding::ThisNode,
                 // Clones of a machine with a cluster of one are separate clusters with one id.
                 _ if self.is_my_copy(reply) && self.at_start.members.len() == 1 => {
                     Finding::OtherCluster(reply.name.clone())
                 }
-                SeedAnswer::OtherCluster => Finding::OtherCluster(reply.name.clone()),
-                SeedAnswer::Wait(why) => Finding::Unknown(why.clone()),
-                SeedAnswer::Member(_)
-                | SeedAnswer::Leader { .. }
-                | SeedAnswer::Empty { .. }
-                | SeedAnswer::Bootstrapping(_) => Finding::Harmless,
+                SeedResponse::OtherCluster => Finding::OtherCluster(reply.name.clone()),
+                SeedResponse::Wait(why) => Finding::Unknown(why.clone()),
+                SeedResponse::Member(_)
+                | SeedResponse::Leader { .. }
+                | SeedResponse::Empty { .. }
+                | SeedResponse::Bootstrapping(_) => Finding::Harmless,
             };
             let was_foreign = matches!(self.findings.get(address), Some(Finding::OtherCluster(_)));
             if matches!(finding, Finding::OtherCluster(_)) && !was_foreign && !self.may_be_stray() {
@@ -273,7 +273,7 @@ impl SeedCheck {
     /// also tells the member this node's address, so that all nodes can move at the same time.
     async fn locate_peer(&self, found: &str, reply: &SeedReply) {
         let Some(id) = self.identity.current().member_named(&reply.name) else { return };
-        if id == self.at_start.node || reply.answer == SeedAnswer::OtherCluster {
+        if id == self.at_start.node || reply.response == SeedResponse::OtherCluster {
             return;
         }
         if !self.links.probe(id, found, Instant::now() + RESPONSE_TIMEOUT).await {

@@ -19,7 +19,8 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for a DNS lookup. A resolver turns to its second server after five seconds.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
-/// The first protocol version with [`SeedAnswer::Bootstrapping`] and [`SeedAnswer::OtherCluster`].
+/// The first protocol version with [`SeedResponse::Bootstrapping`] and
+/// [`SeedResponse::OtherCluster`].
 pub const PROPOSALS_SINCE_VERSION: u16 = 2;
 
 /// Last-resort advice, appended to error messages.
@@ -39,7 +40,7 @@ pub struct SeedQuestion {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SeedAnswer {
+pub enum SeedResponse {
     /// The responding node has an empty disk, too. `objection` is the reason why it may not be in a
     /// new cluster.
     Empty { disk: u64, seeds: Vec<String>, objection: Option<String> },
@@ -69,7 +70,7 @@ pub struct EmptyNode {
     pub proposal: Option<BootstrapProposal>,
 }
 
-impl SeedAnswer {
+impl SeedResponse {
     /// Returns the state of the responding node if its disk is empty, whichever version it
     /// supports.
     pub fn empty_node(&self) -> Option<EmptyNode> {
@@ -101,7 +102,7 @@ pub struct SeedReply {
     /// The incarnation, which identifies a process that has several addresses.
     pub incarnation: u64,
     pub version: u16,
-    pub answer: SeedAnswer,
+    pub response: SeedResponse,
 }
 
 /// Asks whichever node listens at an address.
@@ -113,12 +114,12 @@ pub async fn ask(
     let asking = async {
         let mut link = links.dial(NO_ID, address, Purpose::Founding).await?;
         link.writer.send(&to_payload(question)).await?;
-        let answer = from_payload(&link.reader.recv().await?)?;
+        let response = from_payload(&link.reader.recv().await?)?;
         Ok(SeedReply {
             name: link.peer_name,
             incarnation: link.peer_incarnation,
             version: link.version,
-            answer,
+            response,
         })
     };
     let time = if question.join_at.is_some() { JOIN_TIMEOUT } else { RESPONSE_TIMEOUT };

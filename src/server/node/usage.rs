@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quorate_api::{
-    Answer, Consistency, CredentialUsage, Entry, FailureReason, Holder, Mode, PAGE_LIMIT_MAX, Page,
-    PrefixUsage, Query, RegistryUsage,
+    Consistency, CredentialUsage, Entry, FailureReason, Holder, Mode, PAGE_LIMIT_MAX, Page,
+    PrefixUsage, Query, QueryResult, RegistryUsage,
 };
 use quorate_gossip::{GROUP_BYTES, ReplicatedMap};
 use tokio::task::yield_now;
@@ -73,7 +73,7 @@ impl PrefixScan<'_> {
     async fn run(mut self) -> Result<Vec<PrefixUsage>, FailureReason> {
         self.add_list(|page| Query::Names { page }).await?;
         let mut page = page_after(None);
-        while let Answer::Groups { groups, next } = self.read(Query::Groups { page }).await? {
+        while let QueryResult::Groups { groups, next } = self.read(Query::Groups { page }).await? {
             for listed in groups {
                 self.add_list(|page| Query::Members {
                     group: listed.group.clone(),
@@ -95,7 +95,7 @@ impl PrefixScan<'_> {
 
     async fn add_list(&mut self, query: impl Fn(Page) -> Query) -> Result<(), FailureReason> {
         let mut page = page_after(None);
-        while let Answer::Entries { entries, next } = self.read(query(page)).await? {
+        while let QueryResult::Entries { entries, next } = self.read(query(page)).await? {
             entries.iter().for_each(|entry| self.add(entry));
             if next.is_none() {
                 break;
@@ -105,7 +105,7 @@ impl PrefixScan<'_> {
         Ok(())
     }
 
-    async fn read(&self, query: Query) -> Result<Answer, FailureReason> {
+    async fn read(&self, query: Query) -> Result<QueryResult, FailureReason> {
         // A local read never waits, so the scan would otherwise keep its thread until it is done.
         yield_now().await;
         if Instant::now() >= self.options.deadline {

@@ -48,7 +48,7 @@ type Changes = ChangeMembers<NodeId, ClusterMember>;
 
 /// The plan for a membership change.
 enum Plan {
-    Answer(Decision),
+    Respond(Decision),
     Propose(Changes, MembershipOutcome),
     TransferLead(NodeId),
 }
@@ -106,7 +106,7 @@ impl RaftRegistry {
             let (changes, then) = match planned {
                 // First complete the change that the previous leader left unfinished.
                 _ if roster.is_joint() => (to_uniform(), None),
-                Plan::Answer(decision) => return Ok(decision),
+                Plan::Respond(decision) => return Ok(decision),
                 Plan::TransferLead(to) => return self.transfer_lead(to, &change, deadline).await,
                 Plan::Propose(changes, then) => (changes, Some(then)),
             };
@@ -477,7 +477,7 @@ fn to_uniform() -> Changes {
 // The planning functions below get a roster from a linearizable read.
 
 fn reject(rejection: MembershipRejection) -> Plan {
-    Plan::Answer(Err(rejection))
+    Plan::Respond(Err(rejection))
 }
 
 /// Returns a rejection if the node is not a member.
@@ -504,7 +504,7 @@ fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) ->
                 "node {node} at {peer} has the name {name}: give each node its own --name"
             ));
         }
-        return Plan::Answer(Ok(MembershipOutcome::Member {
+        return Plan::Respond(Ok(MembershipOutcome::Member {
             node,
             peer,
             role: role(node, roster, leader),
@@ -539,7 +539,7 @@ fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan 
     let voters = roster.voters();
     let peer = roster.address(node).unwrap_or_default().to_owned();
     if voters.contains(&node) {
-        return Plan::Answer(Ok(MembershipOutcome::Member {
+        return Plan::Respond(Ok(MembershipOutcome::Member {
             node,
             peer,
             role: role(node, roster, leader),
@@ -565,7 +565,7 @@ fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan 
 
 fn plan_removal(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
     if roster.removed.contains(&node) {
-        return Plan::Answer(Ok(MembershipOutcome::Removed { node, now: false }));
+        return Plan::Respond(Ok(MembershipOutcome::Removed { node, now: false }));
     }
     if let Some(rejection) = check_member(node, roster) {
         return rejection;
@@ -594,7 +594,7 @@ fn plan_transfer(to: Option<NodeId>, roster: &Roster, leader: &RaftRegistry) -> 
     }
     let successor = match to {
         Some(node) if node == leader.node => {
-            return Plan::Answer(Ok(MembershipOutcome::Leads { node }));
+            return Plan::Respond(Ok(MembershipOutcome::Leads { node }));
         }
         Some(node) => to.filter(|_| roster.voters().contains(&node) && leader.is_caught_up(node)),
         None => leader.best_successor(roster),
@@ -608,7 +608,7 @@ fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan
     let members = roster.records();
     let present = roster.version();
     if speaks.values().all(|version| *version <= Some(present)) {
-        return Plan::Answer(Ok(MembershipOutcome::Version { version: present, now: false }));
+        return Plan::Respond(Ok(MembershipOutcome::Version { version: present, now: false }));
     }
     let versions =
         members.iter().map(|(id, member)| (speaks.get(id).copied().flatten(), &member.name));

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder,
-    KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, Rejection,
-    Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
+    Action, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder,
+    KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, QueryResult,
+    Rejection, Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -362,7 +362,7 @@ impl Registry for RaftRegistry {
         &self,
         query: Query,
         call: &QueryOptions,
-    ) -> Result<Reply<Answer>, QueryFailure> {
+    ) -> Result<Reply<QueryResult>, QueryFailure> {
         let lease_left_ms = match &query {
             // Only the leader knows how much time is left.
             Query::Lease { lease, .. } if call.consistency != Consistency::Stale => {
@@ -400,7 +400,7 @@ impl Registry for RaftRegistry {
         let state = self.view.now();
         let revision = Revision::Cp(state.table.revision());
         let mut value = state.table.query(&query);
-        if let (Answer::Lease(status), Some(left_ms)) = (&mut value, lease_left_ms) {
+        if let (QueryResult::Lease(status), Some(left_ms)) = (&mut value, lease_left_ms) {
             status.expires_in_ms = left_ms;
         }
         Ok(Reply { value, revision, provenance })

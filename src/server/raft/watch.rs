@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Answer, ChangeSet, Entry, Filter, Group, Holder, Name, Page, Position, Query, Revision,
+    ChangeSet, Entry, Filter, Group, Holder, Name, Page, Position, Query, QueryResult, Revision,
     WatchEvent, WatchMessage,
 };
 use tokio::sync::watch;
@@ -354,7 +354,7 @@ impl StatePages {
             }
             Span::Groups(mut page) => {
                 page.limit = GROUPS_LEN_MAX;
-                let Answer::Groups { groups, next } =
+                let QueryResult::Groups { groups, next } =
                     self.table.query(&Query::Groups { page: page.clone() })
                 else {
                     unreachable!("groups are asked for");
@@ -372,7 +372,7 @@ impl StatePages {
 
     fn look_up(&self, query: &Query) -> (Vec<Entry>, Option<String>) {
         match self.table.query(query) {
-            Answer::Entries { entries, next } => (entries, next),
+            QueryResult::Entries { entries, next } => (entries, next),
             _ => unreachable!("entries are asked for"),
         }
     }

@@ -5,7 +5,7 @@
 //! lease that nobody keeps alive expires. The outcome of the request is that of the entry alone.
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, FailureReason, LeaseId, Mode, Outcome, Query,
+    Action, Condition, Consistency, FailureReason, LeaseId, Mode, Outcome, Query, QueryResult,
     Rejection, Reply,
 };
 use tokio::time::{Instant, timeout_at};
@@ -93,7 +93,7 @@ impl Service {
 
         let query = Query::Whereis { name: name.clone(), token: None };
         Ok(match self.query(caller, mode, query, &read).await? {
-            Ok(Reply { value: Answer::Entry(current), revision, provenance }) => {
+            Ok(Reply { value: QueryResult::Entry(current), revision, provenance }) => {
                 let rejection = match condition {
                     Condition::Absent => Rejection::NameExists { current },
                     _ => Rejection::NameTaken { current },

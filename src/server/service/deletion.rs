@@ -4,8 +4,9 @@
 //! late, after its outcome was reported as unknown, cannot delete a later registration.
 
 use quorate_api::{
-    Action, Answer, Consistency, DeletePrefixBody, DeletedPageBody, EndTime, Entry, FailureReason,
-    Group, Holder, Mode, Outcome, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, Reply,
+    Action, Consistency, DeletePrefixBody, DeletedPageBody, EndTime, Entry, FailureReason, Group,
+    Holder, Mode, Outcome, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, QueryResult,
+    Reply,
 };
 
 use super::audit::AuditedRequest;
@@ -108,7 +109,7 @@ async fn list_names(
     };
     let Reply { value, revision, provenance } =
         registry.query(Query::Names { page }, options).await?;
-    let Answer::Entries { entries, next } = value else { return Err(not_a_list()) };
+    let QueryResult::Entries { entries, next } = value else { return Err(not_a_list()) };
     Ok(Reply { value: Listed { entries, next }, revision, provenance })
 }
 
@@ -124,7 +125,7 @@ async fn list_members(
     let page = Page { prefix: request.prefix.clone(), after, limit: PAGE_LIMIT_MAX };
     let Reply { value, revision, provenance } =
         registry.query(Query::Groups { page }, options).await?;
-    let Answer::Groups { groups, mut next } = value else { return Err(not_a_list()) };
+    let QueryResult::Groups { groups, mut next } = value else { return Err(not_a_list()) };
 
     // The cursor is the client's input, and must not lead out of the prefix that was authorized.
     let unfinished = within_group
@@ -144,7 +145,7 @@ async fn list_members(
         let reply = registry
             .query(Query::Members { group: group.clone(), page, node: None }, &options)
             .await?;
-        let Answer::Entries { entries: members, next: last_member } = reply.value else {
+        let QueryResult::Entries { entries: members, next: last_member } = reply.value else {
             return Err(not_a_list());
         };
         bytes += members.iter().map(|entry| entry.meta.size()).sum::<usize>();

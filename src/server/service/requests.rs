@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Answer, FailureReason, KeepAliveReply, Mode, Outcome, Owner, Query, Recipient,
+    Action, FailureReason, KeepAliveReply, Mode, Outcome, Owner, Query, QueryResult, Recipient,
     Rejection, Reply, Revision, WatchRequest,
 };
 use tokio::time::{Instant, timeout_at};
@@ -114,17 +114,17 @@ impl Service {
         mode: Mode,
         mut query: Query,
         options: &QueryOptions,
-    ) -> Result<Result<Reply<Answer>, QueryFailure>, Forbidden> {
+    ) -> Result<Result<Reply<QueryResult>, QueryFailure>, Forbidden> {
         caller.check_query(&query)?;
         if let Query::Leases { of, .. } = &mut query {
             *of = caller.lease_scope()?.or(of.take());
         }
-        let answer = match caller.is_admin() {
+        let result = match caller.is_admin() {
             true => self.registry(mode).query(query, options),
             false => Box::pin(visibility::query(self.registry(mode), query, options, caller)),
         };
-        let answer = by_deadline(options.deadline, QueryFailure(FailureReason::Timeout), answer);
-        Ok(self.meter().queries.of(mode).time(answer).await)
+        let result = by_deadline(options.deadline, QueryFailure(FailureReason::Timeout), result);
+        Ok(self.meter().queries.of(mode).time(result).await)
     }
 
     /// Opens a watch. Exact names and groups must be readable by the client, while results for

@@ -2,8 +2,8 @@
 
 use futures_util::future::join_all;
 use quorate_api::{
-    Action, Answer, Consistency, CredentialName, EndTime, FailureReason, Mode, Outcome, Page,
-    Query, Reply, RevokedLeasesBody, UsageBody,
+    Action, Consistency, CredentialName, EndTime, FailureReason, Mode, Outcome, Page, Query,
+    QueryResult, Reply, RevokedLeasesBody, UsageBody,
 };
 use tokio::time::Instant;
 
@@ -79,7 +79,7 @@ async fn revoke_page(
     let listed = registry.query(query, &QueryOptions::new(deadline, consistency)).await;
     let Reply { value, mut revision, provenance } =
         listed.map_err(|failure| CommandFailure::NotApplied(failure.0))?;
-    let Answer::Leases { leases, next } = value else {
+    let QueryResult::Leases { leases, next } = value else {
         return Err(CommandFailure::NotApplied(FailureReason::Internal(
             "the leases were not listed".into(),
         )));

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Answer, ChangeSet, Entry, PAGE_BYTES_MAX, Page, Position, Query, Rejection, Reply, Subject,
-    WatchEvent, WatchMessage,
+    ChangeSet, Entry, PAGE_BYTES_MAX, Page, Position, Query, QueryResult, Rejection, Reply,
+    Subject, WatchEvent, WatchMessage,
 };
 
 use super::principal::Principal;
@@ -71,7 +71,7 @@ pub(super) async fn query(
     query: Query,
     options: &QueryOptions,
     caller: &Principal,
-) -> Result<Reply<Answer>, QueryFailure> {
+) -> Result<Reply<QueryResult>, QueryFailure> {
     let (page, list): (&Page, fn(Page) -> Query) = match &query {
         Query::Names { page } => (page, |page| Query::Names { page }),
         Query::Groups { page } => (page, |page| Query::Groups { page }),
@@ -89,18 +89,18 @@ pub(super) async fn query(
     list_readable(registry, page, pages, list, options).await
 }
 
-fn hide_foreign_lease(answer: &mut Answer, caller: &Principal) {
-    match answer {
-        Answer::Lease(status) if status.info.credential == caller.name() => {
+fn hide_foreign_lease(result: &mut QueryResult, caller: &Principal) {
+    match result {
+        QueryResult::Lease(status) if status.info.credential == caller.name() => {
             status.entries.retain(|entry| may_read(caller, entry));
         }
-        Answer::Lease(_) => *answer = Answer::Rejected(Rejection::LeaseForeign),
+        QueryResult::Lease(_) => *result = QueryResult::Rejected(Rejection::LeaseForeign),
         // The client may read what it has asked for, or the query would have been rejected.
-        Answer::Entry(_)
-        | Answer::Entries { .. }
-        | Answer::Groups { .. }
-        | Answer::Leases { .. }
-        | Answer::Rejected(_) => {}
+        QueryResult::Entry(_)
+        | QueryResult::Entries { .. }
+        | QueryResult::Groups { .. }
+        | QueryResult::Leases { .. }
+        | QueryResult::Rejected(_) => {}
     }
 }
 
@@ -155,7 +155,7 @@ async fn list_readable(
     pages: Vec<Page>,
     list: fn(Page) -> Query,
     options: &QueryOptions,
-) -> Result<Reply<Answer>, QueryFailure> {
+) -> Result<Reply<QueryResult>, QueryFailure> {
     let mut pages = pages.into_iter();
     let Some(first) = pages.next() else {
         // Only the registry knows the revision of an empty page.
@@ -201,55 +201,68 @@ fn readable_pages(page: &Page, mut prefixes: Vec<&str>) -> Vec<Page> {
 }
 
 /// Returns how many more items fit on a page. None do if the response has a next page.
-fn room(answer: &Answer, limit: usize) -> usize {
-    match answer {
-        Answer::Entries { entries, next: None }
+fn room(result: &QueryResult, limit: usize) -> usize {
+    match result {
+        QueryResult::Entries { entries, next: None }
             if entries.iter().map(|entry| entry.meta.size()).sum::<usize>() < PAGE_BYTES_MAX =>
         {
             limit.saturating_sub(entries.len())
         }
-        Answer::Groups { groups, next: None } => limit.saturating_sub(groups.len()),
-        Answer::Entries { .. } | Answer::Groups { .. } => 0,
-        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Rejected(_) => 0,
+        QueryResult::Groups { groups, next: None } => limit.saturating_sub(groups.len()),
+        QueryResult::Entries { .. } | QueryResult::Groups { .. } => 0,
+        QueryResult::Entry(_)
+        | QueryResult::Lease(_)
+        | QueryResult::Leases { .. }
+        | QueryResult::Rejected(_) => 0,
     }
 }
 
 /// Lets a full page continue after its last item, since further prefixes may follow.
-fn set_next(answer: &mut Answer) {
-    match answer {
-        Answer::Entries { entries, next } if next.is_none() => {
+fn set_next(result: &mut QueryResult) {
+    match result {
+        QueryResult::Entries { entries, next } if next.is_none() => {
             *next = entries.last().map(|last| key(Subject::of(&last.holder)).to_owned());
         }
-        Answer::Groups { groups, next } if next.is_none() => {
+        QueryResult::Groups { groups, next } if next.is_none() => {
             *next = groups.last().map(|last| last.group.to_string())
         }
-        Answer::Entries { .. } | Answer::Groups { .. } => {}
-        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Rejected(_) => {}
+        QueryResult::Entries { .. } | QueryResult::Groups { .. } => {}
+        QueryResult::Entry(_)
+        | QueryResult::Lease(_)
+        | QueryResult::Leases { .. }
+        | QueryResult::Rejected(_) => {}
     }
 }
 
 /// Appends a page to a response. A rejection replaces it.
-fn append(answer: &mut Answer, page: Answer) {
-    match (answer, page) {
-        (Answer::Entries { entries, next }, Answer::Entries { entries: others, next: then }) => {
+fn append(result: &mut QueryResult, page: QueryResult) {
+    match (result, page) {
+        (
+            QueryResult::Entries { entries, next },
+            QueryResult::Entries { entries: others, next: then },
+        ) => {
             entries.extend(others);
             *next = then;
         }
-        (Answer::Groups { groups, next }, Answer::Groups { groups: others, next: then }) => {
+        (
+            QueryResult::Groups { groups, next },
+            QueryResult::Groups { groups: others, next: then },
+        ) => {
             groups.extend(others);
             *next = then;
         }
-        (answer, other) => *answer = other,
+        (result, other) => *result = other,
     }
 }
 
-fn clear(answer: &mut Answer) {
-    match answer {
-        Answer::Entries { entries, next } => (entries.clear(), *next = None),
-        Answer::Groups { groups, next } => (groups.clear(), *next = None),
-        Answer::Entry(_) | Answer::Lease(_) | Answer::Leases { .. } | Answer::Rejected(_) => {
-            ((), ())
-        }
+fn clear(result: &mut QueryResult) {
+    match result {
+        QueryResult::Entries { entries, next } => (entries.clear(), *next = None),
+        QueryResult::Groups { groups, next } => (groups.clear(), *next = None),
+        QueryResult::Entry(_)
+        | QueryResult::Lease(_)
+        | QueryResult::Leases { .. }
+        | QueryResult::Rejected(_) => ((), ()),
     };
 }
 

@@ -6,9 +6,9 @@ use std::sync::{Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode,
-    Outcome, PAGE_LIMIT_MAX, Page, Position, Provenance, Query, Rejection, Reply, Revision,
-    Subject, Token, UnixMillis, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Action, ChangeSet, Command, Entry, FailureReason, Filter, Holder, KeepAliveReply, Mode,
+    Outcome, PAGE_LIMIT_MAX, Page, Position, Provenance, Query, QueryResult, Rejection, Reply,
+    Revision, Subject, Token, UnixMillis, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use tokio::time::Instant;
 
@@ -98,7 +98,7 @@ impl Registry for Reference {
         &self,
         query: Query,
         call: &QueryOptions,
-    ) -> Result<Reply<Answer>, QueryFailure> {
+    ) -> Result<Reply<QueryResult>, QueryFailure> {
         if self.isolated.load(Ordering::Relaxed) {
             return Err(QueryFailure(FailureReason::NoQuorum));
         }
@@ -193,11 +193,11 @@ impl Registry for Reference {
 fn all(table: &Table, filter: &Filter) -> Vec<Entry> {
     let page = Page { limit: PAGE_LIMIT_MAX, ..Page::default() };
     let entries = |query: Query| match table.query(&query) {
-        Answer::Entries { entries, next: None } => entries,
+        QueryResult::Entries { entries, next: None } => entries,
         other => panic!("{other:?}"),
     };
     let mut found = entries(Query::Names { page: page.clone() });
-    if let Answer::Groups { groups, .. } = table.query(&Query::Groups { page: page.clone() }) {
+    if let QueryResult::Groups { groups, .. } = table.query(&Query::Groups { page: page.clone() }) {
         for group in groups {
             found.extend(entries(Query::Members {
                 group: group.group,

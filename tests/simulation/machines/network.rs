@@ -232,8 +232,8 @@ impl Network {
         if self.ends[end].stuck_since.is_none_or(|since| since + UNACKNOWLEDGED_MS > self.now_ms) {
             return;
         }
-        let is_unanswered = self.link(self.ends[end ^ 1].machine, self.ends[end].machine).is_cut;
-        if is_unanswered || !self.ends[end].sent.is_empty() || self.room(end) == 0 {
+        let is_silent = self.link(self.ends[end ^ 1].machine, self.ends[end].machine).is_cut;
+        if is_silent || !self.ends[end].sent.is_empty() || self.room(end) == 0 {
             self.fail(end, ErrorKind::TimedOut);
         }
         self.ends[end].stuck_since = None;

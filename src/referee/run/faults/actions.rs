@@ -32,7 +32,7 @@ pub struct Delay {
 
 /// Nodes that lose a percentage of their responses to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DropAnswers {
+pub struct DropResponses {
     pub nodes: Vec<NodeId>,
     pub percent: u8,
 }
@@ -116,19 +116,19 @@ pub enum NodeEffect {
 }
 
 macro_rules! actions {
-    ($($name:ident),*) => {
+    ($($(#[$attribute:meta])* $name:ident),*) => {
         /// The action of a fault, with its target nodes or links.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum FaultAction {
-            $($name($name)),*
+            $($(#[$attribute])* $name($name)),*
         }
 
         /// The name of an action.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum ActionName {
-            $($name),*
+            $($(#[$attribute])* $name),*
         }
 
         impl FaultAction {
@@ -151,7 +151,8 @@ actions!(
     Cut,
     Lose,
     Delay,
-    DropAnswers,
+    #[serde(rename = "drop-answers")]
+    DropResponses,
     Kill,
     CutPower,
     Pause,
@@ -171,7 +172,7 @@ impl ActionName {
             Self::Cut
             | Self::Lose
             | Self::Delay
-            | Self::DropAnswers
+            | Self::DropResponses
             | Self::Skew
             | Self::Transfer
             | Self::HangDisk
@@ -191,7 +192,7 @@ impl FaultAction {
     pub fn nodes(&self) -> Vec<NodeId> {
         match self {
             Self::Cut(_) | Self::Lose(_) | Self::Delay(_) => Vec::new(),
-            Self::DropAnswers(DropAnswers { nodes, .. })
+            Self::DropResponses(DropResponses { nodes, .. })
             | Self::Kill(Kill { nodes })
             | Self::CutPower(CutPower { nodes, .. })
             | Self::Pause(Pause { nodes })
@@ -211,7 +212,7 @@ impl FaultAction {
             Self::Cut(Cut { links })
             | Self::Lose(Lose { links, .. })
             | Self::Delay(Delay { links, .. }) => links,
-            Self::DropAnswers(_)
+            Self::DropResponses(_)
             | Self::Kill(_)
             | Self::CutPower(_)
             | Self::Pause(_)
@@ -237,7 +238,7 @@ impl FaultAction {
             | Self::Delay(Delay { links, .. }) => {
                 replace(links, |(from, to)| (new(from), new(to)));
             }
-            Self::DropAnswers(DropAnswers { nodes, .. })
+            Self::DropResponses(DropResponses { nodes, .. })
             | Self::Kill(Kill { nodes })
             | Self::CutPower(CutPower { nodes, .. })
             | Self::Pause(Pause { nodes })

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::actions::{Delay, DirectedLink, DropAnswers, FaultAction, Lose, Skew};
+use super::actions::{Delay, DirectedLink, DropResponses, FaultAction, Lose, Skew};
 use super::schedule::Fault;
 use crate::run::history::Side;
 
@@ -111,7 +111,9 @@ impl ActiveFaults {
     /// Returns the percentage of a node's responses that never reach the client.
     pub fn responses_lost(&self, node: NodeId) -> u8 {
         let lost = self.actions().filter_map(|action| match action {
-            FaultAction::DropAnswers(DropAnswers { nodes, percent }) if nodes.contains(&node) => {
+            FaultAction::DropResponses(DropResponses { nodes, percent })
+                if nodes.contains(&node) =>
+            {
                 Some(*percent)
             }
             _ => None,

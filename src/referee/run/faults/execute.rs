@@ -47,7 +47,7 @@ pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
         FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
             set_links(run, "cutting").await
         }
-        FaultAction::DropAnswers(_) => {
+        FaultAction::DropResponses(_) => {
             // The referee's clients drop the responses themselves, so only the counter is reset
             // here.
             run.responses_dropped();
@@ -93,7 +93,7 @@ pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
         FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
             heal_links(run, fault).await
         }
-        FaultAction::DropAnswers(_) => match run.responses_dropped() {
+        FaultAction::DropResponses(_) => match run.responses_dropped() {
             0 => uncertain("there was no response to drop"),
             _ => installed(""),
         },

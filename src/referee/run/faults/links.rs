@@ -1,6 +1,6 @@
 //! Lossy links, slow links, and responses that never reach the client.
 
-use super::actions::{Delay, DropAnswers, Lose};
+use super::actions::{Delay, DropResponses, Lose};
 use super::spec::FaultSpec;
 use super::spec::FaultSteps::One;
 use super::target::Target;
@@ -29,6 +29,6 @@ pub(super) const DROP_RESPONSE: FaultSpec = FaultSpec::new(
     "drop-response",
     "with lost responses",
     One(BySeed(|nodes| {
-        DropAnswers { nodes: nodes.all.clone(), percent: LOST_RESPONSES_PERCENT }.into()
+        DropResponses { nodes: nodes.all.clone(), percent: LOST_RESPONSES_PERCENT }.into()
     })),
 );

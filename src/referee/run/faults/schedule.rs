@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::actions::{Delay, DropAnswers, FaultAction, Lose};
+use super::actions::{Delay, DropResponses, FaultAction, Lose};
 use super::kinds::FaultKind;
 
 /// One fault, or one step of a fault that has several.
@@ -125,7 +125,7 @@ impl Schedule {
             }
             match fault.action {
                 FaultAction::Lose(Lose { percent, .. })
-                | FaultAction::DropAnswers(DropAnswers { percent, .. })
+                | FaultAction::DropResponses(DropResponses { percent, .. })
                     if percent > PERCENT_MAX =>
                 {
                     return wrong("percent must be at most 100");

@@ -208,7 +208,7 @@ impl System for ExternalSystem {
         match action {
             ActionName::Kill
             | ActionName::Pause
-            | ActionName::DropAnswers
+            | ActionName::DropResponses
             | ActionName::Corrupt => None,
             ActionName::CutPower | ActionName::FillDisk => disk::missing(),
             ActionName::Skew => clock::library().is_none().then(|| clock::MISSING.to_owned()),

@@ -242,7 +242,7 @@ impl ExternalNode {
         while times.len() < ECHOES {
             let began = Instant::now();
             match client.request(json!({"type": "echo"}), began + SETUP_TIMEOUT, Ok).await {
-                Ok(IgnoredAny) | Err(RequestError::Answered { .. }) => times.push(began.elapsed()),
+                Ok(IgnoredAny) | Err(RequestError::Responded { .. }) => times.push(began.elapsed()),
                 Err(why) => {
                     self.adapter.check()?;
                     let advice = "Respond to unknown requests with error 10, and handle requests \

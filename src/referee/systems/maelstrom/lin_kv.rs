@@ -29,7 +29,7 @@ impl KvClient {
             let write = json!({"type": "write", "key": TRIAL_KEY, "value": 0});
             match self.0.request(write, Instant::now() + TRIAL_TIMEOUT).await {
                 Ok(IgnoredAny) => return Ok(()),
-                Err(why @ RequestError::Answered { code: NOT_SUPPORTED, .. }) => return Err(why),
+                Err(why @ RequestError::Responded { code: NOT_SUPPORTED, .. }) => return Err(why),
                 Err(why) if Instant::now() >= deadline => return Err(why),
                 Err(_) => sleep(TRIAL_PAUSE).await,
             }
@@ -51,7 +51,7 @@ impl KvClient {
                         Ok(ReadOk { value }) => {
                             value.map_or(ReadResult::Missing, ReadResult::Value)
                         }
-                        Err(RequestError::Answered { code: NO_SUCH_KEY, .. }) => {
+                        Err(RequestError::Responded { code: NO_SUCH_KEY, .. }) => {
                             ReadResult::Missing
                         }
                         Err(why) => return Err(why.into()),
@@ -70,7 +70,7 @@ impl KvClient {
                 let request = json!({"type": "cas", "key": key, "from": from, "to": to});
                 *result = Some(match self.0.request(request, deadline).await {
                     Ok(IgnoredAny) => CasResult::Swapped,
-                    Err(RequestError::Answered { code: OTHER_VALUE | NO_SUCH_KEY, .. }) => {
+                    Err(RequestError::Responded { code: OTHER_VALUE | NO_SUCH_KEY, .. }) => {
                         CasResult::Mismatch
                     }
                     Err(why) => return Err(why.into()),

@@ -155,7 +155,7 @@ fn cannot(command: &str, action: ActionName) -> Option<String> {
         ActionName::Cut
         | ActionName::Lose
         | ActionName::Delay
-        | ActionName::DropAnswers
+        | ActionName::DropResponses
         | ActionName::Pause => None,
         ActionName::Kill => (!command.contains(DATA)).then(|| NO_DATA.to_owned()),
         _ => Some(NOT_DONE.to_owned()),

@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Condition, ConflictRecord, Consistency, Contender, EndTime, Entry, Group,
-    Holder, LeaseId, Meta, Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, RecordId, Rejection,
-    Reply, Revision, Token,
+    Action, Condition, ConflictRecord, Consistency, Contender, EndTime, Entry, Group, Holder,
+    LeaseId, Meta, Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, QueryResult, RecordId,
+    Rejection, Reply, Revision, Token,
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
 use serde::Serialize;
@@ -64,7 +64,7 @@ impl RegistryClient {
         options: &CallOptions,
     ) -> Completion {
         match self.caller.call(Call::query(self.mode, &query), options).await {
-            Ok(Reply { value: Answer::Entries { entries, next: Some(_) }, .. })
+            Ok(Reply { value: QueryResult::Entries { entries, next: Some(_) }, .. })
                 if entries.len() == PAGE_LIMIT_MAX =>
             {
                 Completion::Fail("the group has more members than one page holds".to_owned())
@@ -366,18 +366,20 @@ fn ended(outcome: &Outcome) -> Option<EndResult> {
 }
 
 /// Returns the read with its result, or `None` if the response does not match the query.
-fn with_response(operation: &Operation, reply: &Reply<Answer>) -> Option<Operation> {
+fn with_response(operation: &Operation, reply: &Reply<QueryResult>) -> Option<Operation> {
     let mut operation = operation.clone();
     match (&mut operation, &reply.value) {
-        (Operation::Whereis { name, result }, Answer::Entry(entry)) if has_name(entry, name) => {
+        (Operation::Whereis { name, result }, QueryResult::Entry(entry))
+            if has_name(entry, name) =>
+        {
             let owner = entry.holder_text().to_owned();
             let token = entry.token.to_string();
             *result = Some(WhereisResult { owner: Some(owner), token: Some(token) });
         }
-        (Operation::Whereis { result, .. }, Answer::Rejected(Rejection::NotFound)) => {
+        (Operation::Whereis { result, .. }, QueryResult::Rejected(Rejection::NotFound)) => {
             *result = Some(WhereisResult { owner: None, token: None });
         }
-        (Operation::Members { group, result }, Answer::Entries { entries, next: None })
+        (Operation::Members { group, result }, QueryResult::Entries { entries, next: None })
             if entries.iter().all(|entry| has_group(entry, group)) =>
         {
             let listed = members_result(entries.iter().map(|entry| entry.holder_text().to_owned()));
@@ -479,7 +481,8 @@ impl Reader<'_> {
         let mut all = Vec::new();
         let mut after = None;
         loop {
-            let Answer::Entries { entries, next } = self.query(query(whole_page(after))).await?
+            let QueryResult::Entries { entries, next } =
+                self.query(query(whole_page(after))).await?
             else {
                 bail!("the response is not a list of entries");
             };
@@ -495,7 +498,7 @@ impl Reader<'_> {
         let mut all = Vec::new();
         let mut after = None;
         loop {
-            let Answer::Groups { groups, next } =
+            let QueryResult::Groups { groups, next } =
                 self.query(Query::Groups { page: whole_page(after) }).await?
             else {
                 bail!("the response is not a list of groups");
@@ -508,7 +511,7 @@ impl Reader<'_> {
         }
     }
 
-    async fn query(&self, query: Query) -> anyhow::Result<Answer> {
+    async fn query(&self, query: Query) -> anyhow::Result<QueryResult> {
         let consistency = match self.mode {
             Mode::Cp => Consistency::Stale,
             Mode::Ap => Consistency::Local,
@@ -549,7 +552,7 @@ mod tests {
         let body = br#"{"name":"job","owner":"alice","meta":{},"lease":null,"token":"1",
             "revision":"1","node":1,"registered_at":"2026-12-17T11:17:04.102Z"}"#;
         let query = Query::Whereis { name: "job".parse().unwrap(), token: None };
-        let Ok(Answer::Entry(entry)) = read::answer(Mode::Cp, &query, body) else {
+        let Ok(QueryResult::Entry(entry)) = read::query_result(Mode::Cp, &query, body) else {
             panic!("no entry")
         };
         entry
@@ -597,7 +600,7 @@ mod tests {
             ));
         }
         let whereis = |name: &str| Operation::Whereis { name: name.to_owned(), result: None };
-        let found = reply(Answer::Entry(entry()), None);
+        let found = reply(QueryResult::Entry(entry()), None);
         assert!(
             with_response(&whereis("job"), &found).is_some()
                 && with_response(&whereis("other"), &found).is_none()

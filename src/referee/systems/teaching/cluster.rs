@@ -22,7 +22,7 @@ use crate::run::faults::actions::DirectedLink;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, Operation, View};
 use crate::run::system::{Completion, MODEL, Reach, Running, SystemClient, interruption_fact};
-use crate::systems::calls::{Change, answered};
+use crate::systems::calls::{Change, with_result};
 
 /// Number of points at which a partition can interrupt a registration. The longest protocol has a
 /// chain of five messages.
@@ -338,7 +338,7 @@ impl<M: Send + 'static> SystemClient for NodeClient<M> {
             if operation.is_read() { Completion::Fail(why) } else { Completion::Info(why) }
         };
         match timeout_at(deadline, response).await {
-            Ok(Ok(ClientResponse::Done(holder))) => Completion::Ok(answered(operation, holder)),
+            Ok(Ok(ClientResponse::Done(holder))) => Completion::Ok(with_result(operation, holder)),
             Ok(Ok(ClientResponse::NotDone(why))) => Completion::Fail(why),
             Ok(Ok(ClientResponse::Unknown(why))) => unknown(why),
             Ok(Err(_)) => unknown("connection lost: the node was killed".to_owned()),

@@ -15,7 +15,7 @@ use super::flaws::Flaws;
 use super::protocol::{CallId, ClientResponse, Outbox, Protocol};
 use crate::formats::own;
 use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
-use crate::systems::calls::{Change, answered};
+use crate::systems::calls::{Change, with_result};
 
 const NODES: [NodeId; 3] = [1, 2, 3];
 /// Number of operations in one schedule. All use the same name.
@@ -61,7 +61,7 @@ impl<P: Protocol> Simulation<P> {
         for (call, response) in responses {
             let operation = &self.calls[call as usize];
             let (kind, operation) = match response {
-                ClientResponse::Done(holder) => (EventKind::Ok, answered(operation, holder)),
+                ClientResponse::Done(holder) => (EventKind::Ok, with_result(operation, holder)),
                 ClientResponse::NotDone(_) => (EventKind::Fail, operation.clone()),
                 ClientResponse::Unknown(_) => (EventKind::Info, operation.clone()),
             };

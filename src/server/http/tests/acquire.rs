@@ -1,7 +1,7 @@
 //! A registration with a new lease, when each of its steps fails.
 
 use quorate_api::FailureReason::{Full, NoLeader, Timeout};
-use quorate_api::{Action, Answer, Mode, Outcome, Provenance, Rejection, Reply, Revision};
+use quorate_api::{Action, Mode, Outcome, Provenance, QueryResult, Rejection, Reply, Revision};
 use test_support::raw;
 
 use super::support::{Asked, CommandResult, Scripted, Server, state};
@@ -14,11 +14,11 @@ fn reply<T>(value: T) -> Reply<T> {
 
 /// Returns the status, the outcome and `retryable`, and the last step that the registry saw.
 async fn acquire(
-    read: Result<Reply<Answer>, QueryFailure>,
+    read: Result<Reply<QueryResult>, QueryFailure>,
     commands: Vec<Option<CommandResult>>,
 ) -> String {
     let cp = Scripted::new(Mode::Cp);
-    *cp.answer.lock().unwrap() = read;
+    *cp.result.lock().unwrap() = read;
     *cp.first_outcomes.lock().unwrap() = commands.into();
     let server = Server::start(state(cp.clone(), Scripted::new(Mode::Ap))).await;
 
@@ -60,7 +60,7 @@ async fn the_outcome_is_unknown_only_if_the_entry_may_have_been_written() {
         (vec![created(), Some(Err(NotApplied(NoLeader))), None], "503 not_applied true revoke"),
         (vec![created(), None, None], "504 unknown false revoke"),
     ] {
-        let free = Ok(reply(Answer::Rejected(Rejection::NotFound)));
+        let free = Ok(reply(QueryResult::Rejected(Rejection::NotFound)));
         assert_eq!(acquire(free, commands).await, expected);
     }
 }

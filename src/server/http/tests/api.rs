@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_api::path::quote;
 use quorate_api::{
-    Action, Answer, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query,
+    Action, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query, QueryResult,
     Rejection, format_code_table,
 };
 use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
@@ -54,14 +54,14 @@ async fn any_name_round_trips_through_a_path() {
         let query = Query::Whereis { name: name.clone(), token: Some(entry.token) };
         assert_eq!(
             caller.call(Call::query(Mode::Cp, &query), &options).await.unwrap().value,
-            Answer::Entry(entry)
+            QueryResult::Entry(entry)
         );
     }
     // As some users would type it: non-Latin letters and a plus, not escaped.
-    let answer = raw::send(server.addr, "GET", "/v1/cp/names/日本", &[], b"").await;
-    assert_eq!(answer.json()["name"], "日本");
-    let answer = raw::send(server.addr, "GET", "/v1/names/a+b", &[], b"").await;
-    assert_eq!(answer.json()["name"], "a+b");
+    let result = raw::send(server.addr, "GET", "/v1/cp/names/日本", &[], b"").await;
+    assert_eq!(result.json()["name"], "日本");
+    let result = raw::send(server.addr, "GET", "/v1/names/a+b", &[], b"").await;
+    assert_eq!(result.json()["name"], "a+b");
 }
 
 #[tokio::test]

@@ -4,8 +4,8 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
-    Action, Answer, ApToken, Condition, EndTime, Entry, FailureReason, GroupCount, HiddenOwner,
-    Holder, LeaseId, Meta, Mode, Outcome, Page, Provenance, Query, Rejection, Reply, Revision,
+    Action, ApToken, Condition, EndTime, Entry, FailureReason, GroupCount, HiddenOwner, Holder,
+    LeaseId, Meta, Mode, Outcome, Page, Provenance, Query, QueryResult, Rejection, Reply, Revision,
     Token, UnixMillis,
 };
 
@@ -160,20 +160,22 @@ pub fn command(
 }
 
 /// Generates a query and a possible response.
-pub fn query(mode: Mode) -> impl Strategy<Value = (Query, Result<Reply<Answer>, QueryFailure>)> {
+pub fn query(
+    mode: Mode,
+) -> impl Strategy<Value = (Query, Result<Reply<QueryResult>, QueryFailure>)> {
     let found = move |name: bool| {
         prop_oneof![
-            entry(mode, name).prop_map(Answer::Entry),
-            rejection(mode, name).prop_map(Answer::Rejected),
+            entry(mode, name).prop_map(QueryResult::Entry),
+            rejection(mode, name).prop_map(QueryResult::Rejected),
         ]
     };
     let entries = move |name: bool| {
         (vec(entry(mode, name), 0..4), option::of("\\PC{1,9}"))
-            .prop_map(|(entries, next)| Answer::Entries { entries, next })
+            .prop_map(|(entries, next)| QueryResult::Entries { entries, next })
     };
     let count = (ident(), any::<u64>()).prop_map(|(group, count)| GroupCount { group, count });
     let groups = (vec(count, 0..4), option::of("\\PC{1,9}"))
-        .prop_map(|(groups, next)| Answer::Groups { groups, next });
+        .prop_map(|(groups, next)| QueryResult::Groups { groups, next });
     let whereis =
         (ident(), option::of(token(mode))).prop_map(|(name, token)| Query::Whereis { name, token });
     let membership = (ident(), ident(), option::of(token(mode)))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_api::{Answer, Mode, Provenance, Reply, Revision};
+use quorate_api::{Mode, Provenance, QueryResult, Reply, Revision};
 use serde_json::json;
 use test_support::raw;
 
@@ -72,7 +72,7 @@ async fn a_list_is_rejected_if_any_of_its_pages_is_unsure() {
     {
         *ap.first_responses.lock().unwrap() = (0..3)
             .map(|page| Reply {
-                value: Answer::Entries {
+                value: QueryResult::Entries {
                     entries: Vec::new(),
                     next: (page < 2).then(|| page.to_string()),
                 },
@@ -83,12 +83,12 @@ async fn a_list_is_rejected_if_any_of_its_pages_is_unsure() {
                 },
             })
             .collect();
-        let answer =
+        let result =
             raw::send(server.addr, "GET", &format!("/v1/ap/groups/web/http_sd{query}"), &[], b"")
                 .await;
         let is_sure = if unsure_page < 3 { "false" } else { "true" };
         assert_eq!(
-            (answer.status, answer.header("quorate-sure")),
+            (result.status, result.header("quorate-sure")),
             (status, Some(is_sure)),
             "page {unsure_page}"
         );

@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use quorate_api::{
-    Action, Answer, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason,
-    Faults, Holder, KeepAliveReply, Mode, NodeId, Outcome, Query, Recipient, RecordId,
+    Action, ApStatus, ClusterStatus, ConflictRecord, CpStatus, DiskStatus, FailureReason, Faults,
+    Holder, KeepAliveReply, Mode, NodeId, Outcome, Query, QueryResult, Recipient, RecordId,
     RegistryUsage, RejectedStatus, Rejection, Reply, Revision, Token, WatchRequest,
 };
 use test_support::raw;
@@ -75,7 +75,7 @@ impl Registry for Broken {
         Err(self.failure().await)
     }
 
-    async fn query(&self, _: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+    async fn query(&self, _: Query, _: &QueryOptions) -> Result<Reply<QueryResult>, QueryFailure> {
         Err(QueryFailure(self.reason().await))
     }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Change, Condition, EndReason, EndTime, Entry, Filter, Holder, LeaseId, Meta,
-    Mode, Outcome, Page, Query, Rejection, Revision, Token, TokenDigest,
+    Action, Change, Condition, EndReason, EndTime, Entry, Filter, Holder, LeaseId, Meta, Mode,
+    Outcome, Page, Query, QueryResult, Rejection, Revision, Token, TokenDigest,
 };
 use tokio::time::Instant;
 
@@ -120,7 +120,10 @@ fn never_issued(mode: Mode) -> Token {
 }
 
 async fn a_name_has_one_owner(subject: &dyn Subject) {
-    assert_eq!(subject.query(whereis("own", None)).await, Answer::Rejected(Rejection::NotFound));
+    assert_eq!(
+        subject.query(whereis("own", None)).await,
+        QueryResult::Rejected(Rejection::NotFound)
+    );
     assert_eq!(rejected(subject.execute(unregister("own", None)).await), Rejection::NotFound);
     let first = granted(subject.execute(register("own", "a", None, Condition::Free)).await);
     assert_eq!(held(subject.execute(register("own", "a", None, Condition::Free)).await), first);
@@ -130,7 +133,7 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
     }
     assert_eq!(
         subject.query(whereis("own", Some(first.token))).await,
-        Answer::Entry(first.clone())
+        QueryResult::Entry(first.clone())
     );
     assert_eq!(
         subject.execute(unregister("own", Some(first.token))).await,
@@ -144,9 +147,9 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
         subject.execute(unregister("own", Some(first.token))).await,
         Outcome::Ended(EndTime::Before)
     );
-    assert_eq!(subject.query(whereis("own", None)).await, Answer::Entry(second.clone()));
+    assert_eq!(subject.query(whereis("own", None)).await, QueryResult::Entry(second.clone()));
     match subject.query(whereis("own", Some(first.token))).await {
-        Answer::Rejected(Rejection::TokenStale { current }) => {
+        QueryResult::Rejected(Rejection::TokenStale { current }) => {
             assert_eq!(current, Some(second.clone()))
         }
         other => panic!("{other:?}"),
@@ -194,14 +197,14 @@ async fn a_write_is_rejected_unless_its_condition_holds(subject: &dyn Subject) {
     assert_eq!(lost, Rejection::RevisionStale { current: Some(changed.clone()) });
     let taken = granted(subject.execute(with("d", Condition::Takeover)).await);
     assert!(taken.token > changed.token);
-    assert_eq!(subject.query(whereis("cond", None)).await, Answer::Entry(taken));
+    assert_eq!(subject.query(whereis("cond", None)).await, QueryResult::Entry(taken));
 }
 
 async fn a_group_has_its_members(subject: &dyn Subject) {
     let members =
         || Query::Members { group: "crew".parse().unwrap(), page: Page::default(), node: None };
-    let texts = |answer: Answer| match answer {
-        Answer::Entries { entries, next: None } => {
+    let texts = |result: QueryResult| match result {
+        QueryResult::Entries { entries, next: None } => {
             entries.iter().map(|entry| entry.holder_text().to_owned()).collect::<Vec<_>>()
         }
         other => panic!("{other:?}"),
@@ -215,7 +218,7 @@ async fn a_group_has_its_members(subject: &dyn Subject) {
         .query(Query::Groups { page: Page { prefix: "crew".into(), ..Page::default() } })
         .await
     {
-        Answer::Groups { groups, next: None } => {
+        QueryResult::Groups { groups, next: None } => {
             assert_eq!(
                 groups.iter().map(|g| (g.group.as_str(), g.count)).collect::<Vec<_>>(),
                 [("crew", 2)]
@@ -263,14 +266,14 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     let kept = subject.keep_alive(&own, vec![]).await.unwrap();
     assert!(kept.expires_in_ms <= 60_000 && kept.expires_in_ms > 0 && kept.lost.is_empty());
     match subject.query(Query::Lease { lease: own.clone(), page: Page::default() }).await {
-        Answer::Lease(status) => {
+        QueryResult::Lease(status) => {
             assert_eq!((status.info.lease.clone(), status.info.ttl_ms), (own.clone(), 60_000));
             assert_eq!(status.entries.len(), 2);
         }
         other => panic!("{other:?}"),
     }
     match subject.query(Query::Leases { page: Page::default(), of: None }).await {
-        Answer::Leases { leases, next: None } => {
+        QueryResult::Leases { leases, next: None } => {
             let listed = leases.into_iter().map(|info| info.lease).collect::<BTreeSet<_>>();
             assert!(listed.contains(&own) && listed.contains(&chosen));
         }
@@ -278,11 +281,14 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     }
     let revoke = Action::RevokeLease { lease: own.clone(), by: None };
     assert_eq!(subject.execute(revoke.clone()).await, Outcome::Ended(EndTime::Now));
-    assert_eq!(subject.query(whereis("bound", None)).await, Answer::Rejected(Rejection::NotFound));
-    assert!(matches!(subject.query(whereis("kept", None)).await, Answer::Entry(_)));
+    assert_eq!(
+        subject.query(whereis("bound", None)).await,
+        QueryResult::Rejected(Rejection::NotFound)
+    );
+    assert!(matches!(subject.query(whereis("kept", None)).await, QueryResult::Entry(_)));
     let members =
         Query::Members { group: "bound".parse().unwrap(), page: Page::default(), node: None };
-    assert_eq!(subject.query(members).await, Answer::Entries { entries: vec![], next: None });
+    assert_eq!(subject.query(members).await, QueryResult::Entries { entries: vec![], next: None });
     // An id that the client chose proves nothing to an `ap` node. Other nodes may know the lease,
     // and it may or may not have ended there.
     let (again, gone) = match subject.mode() {
@@ -325,7 +331,7 @@ async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
         first.token < second.token && second.token < third.token,
         "each has a revision of its own"
     );
-    assert_eq!(subject.query(whereis("batch/1", None)).await, Answer::Entry(third));
+    assert_eq!(subject.query(whereis("batch/1", None)).await, QueryResult::Entry(third));
 }
 
 async fn a_keep_alive_shows_every_entry_that_has_ended(subject: &dyn Subject) {
@@ -466,11 +472,11 @@ async fn a_lease_expires_after_its_ttl_and_not_before(subject: &dyn Subject) {
     }
     let deadline = Instant::now() + SOON;
     loop {
-        let answer = subject.query(whereis("timed", None)).await;
+        let result = subject.query(whereis("timed", None)).await;
         let after = sent.elapsed();
-        match answer {
-            Answer::Entry(_) => assert!(Instant::now() < deadline, "the lease never expired"),
-            Answer::Rejected(Rejection::NotFound) => {
+        match result {
+            QueryResult::Entry(_) => assert!(Instant::now() < deadline, "the lease never expired"),
+            QueryResult::Rejected(Rejection::NotFound) => {
                 assert!(after >= ttl, "the lease expired {after:?} after the keep-alive was sent");
                 break;
             }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, Answer, ConflictRecord, Contender, EndTime, FailureReason, KeepAliveReply, LeaseInfo,
-    LeaseStatus, Mode, Outcome, Page, Provenance, Query, RecordId, Rejection, Reply, Revision,
-    Token, UnixMillis, lease,
+    Action, ConflictRecord, Contender, EndTime, FailureReason, KeepAliveReply, LeaseInfo,
+    LeaseStatus, Mode, Outcome, Page, Provenance, Query, QueryResult, RecordId, Rejection, Reply,
+    Revision, Token, UnixMillis, lease,
 };
 use test_support::raw::{self, HttpResponse};
 
@@ -251,37 +251,37 @@ async fn leases_are_read_listed_and_revoked() {
         entries: Vec::new(),
         next: Some("name:x".into()),
     };
-    *cp.answer.lock().unwrap() = Ok(reply(Answer::Lease(status.clone())));
-    let answer = send(&server, "GET", "/v1/cp/leases/l?limit=2&after=name:a", "").await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(lease::read_status(Mode::Cp, answer.body.as_bytes()).unwrap(), status);
+    *cp.result.lock().unwrap() = Ok(reply(QueryResult::Lease(status.clone())));
+    let result = send(&server, "GET", "/v1/cp/leases/l?limit=2&after=name:a", "").await;
+    assert_eq!(result.status, 200);
+    assert_eq!(lease::read_status(Mode::Cp, result.body.as_bytes()).unwrap(), status);
     let page = Page { after: Some("name:a".into()), limit: 2, ..Page::default() };
     let asked = Query::Lease { lease: "l".parse().unwrap(), page };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Query(asked)));
 
-    *cp.answer.lock().unwrap() =
-        Ok(reply(Answer::Leases { leases: vec![info], next: Some("l".into()) }));
-    let answer = send(&server, "GET", "/v1/cp/leases?after=k", "").await;
+    *cp.result.lock().unwrap() =
+        Ok(reply(QueryResult::Leases { leases: vec![info], next: Some("l".into()) }));
+    let result = send(&server, "GET", "/v1/cp/leases?after=k", "").await;
     assert_eq!(
-        answer.body,
+        result.body,
         r#"{"leases":[{"lease":"l","ttl_ms":5000,"credential":null}],"next":"l","revision":"9"}"#
     );
-    *cp.answer.lock().unwrap() = Ok(reply(Answer::Rejected(Rejection::LeaseUnknown)));
-    let answer = send(&server, "GET", "/v1/cp/leases/l", "").await;
-    assert_eq!((answer.status, answer.code().as_str()), (404, "lease_unknown"));
+    *cp.result.lock().unwrap() = Ok(reply(QueryResult::Rejected(Rejection::LeaseUnknown)));
+    let result = send(&server, "GET", "/v1/cp/leases/l", "").await;
+    assert_eq!((result.status, result.code().as_str()), (404, "lease_unknown"));
     assert_eq!(send(&server, "GET", "/v1/cp/leases/l?prefix=x", "").await.status, 400);
 
     *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Ended(EndTime::Now)));
-    let answer = send(&server, "DELETE", "/v1/cp/leases/l", "").await;
-    assert_eq!((answer.status, answer.body.as_str()), (200, r#"{"ended":"now"}"#));
+    let result = send(&server, "DELETE", "/v1/cp/leases/l", "").await;
+    assert_eq!((result.status, result.body.as_str()), (200, r#"{"ended":"now"}"#));
     let revoke = Action::RevokeLease { lease: "l".parse().unwrap(), by: None };
     assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::Command(revoke)));
     *cp.outcome.lock().unwrap() = Err(CommandFailure::Unknown(FailureReason::Timeout));
-    let answer = send(&server, "DELETE", "/v1/cp/leases/l", "").await;
-    assert_eq!((answer.status, answer.json()["retryable"].as_bool()), (504, Some(true)));
-    let answer =
+    let result = send(&server, "DELETE", "/v1/cp/leases/l", "").await;
+    assert_eq!((result.status, result.json()["retryable"].as_bool()), (504, Some(true)));
+    let result =
         raw::send(server.addr, "DELETE", "/v1/cp/leases/l", &[("If-Match", "*")], b"").await;
-    assert_eq!(answer.status, 400);
+    assert_eq!(result.status, 400);
 }
 
 #[tokio::test]

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use quorate_api::{
-    Answer, Entry, Holder, Mode, Outcome, Provenance, Rejection, Reply, Revision, Token, UnixMillis,
+    Entry, Holder, Mode, Outcome, Provenance, QueryResult, Rejection, Reply, Revision, Token,
+    UnixMillis,
 };
 use test_support::raw;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -45,7 +46,7 @@ fn reply<T>(value: T) -> Reply<T> {
 pub fn long_list() -> Arc<Scripted> {
     let cp = Scripted::new(Mode::Cp);
     let entries = (0..900).map(entry).collect();
-    *cp.answer.lock().unwrap() = Ok(reply(Answer::Entries { entries, next: None }));
+    *cp.result.lock().unwrap() = Ok(reply(QueryResult::Entries { entries, next: None }));
     cp
 }
 

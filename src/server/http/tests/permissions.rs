@@ -4,7 +4,7 @@
 use axum::body::{Body, to_bytes};
 use axum::http::{Method, Request};
 use quorate_api::{
-    Action, Answer, KeepAliveReply, LeaseInfo, LeaseStatus, Mode, Outcome, Provenance, Reply,
+    Action, KeepAliveReply, LeaseInfo, LeaseStatus, Mode, Outcome, Provenance, QueryResult, Reply,
     Revision,
 };
 use serde_json::{Value, json};
@@ -213,7 +213,7 @@ async fn leases_belong_to_the_credential_that_made_them() {
             entries: Vec::new(),
             next: None,
         };
-        *cp.answer.lock().unwrap() = Ok(reply(Answer::Lease(status)));
+        *cp.result.lock().unwrap() = Ok(reply(QueryResult::Lease(status)));
         assert_eq!(send(&api, &team, Method::GET, "/v1/cp/leases/l", "").await.0, expected);
         assert_eq!(send(&api, &admin, Method::GET, "/v1/cp/leases/l", "").await.0, 200);
     }

@@ -75,7 +75,7 @@ fn queries_and_their_responses_come_through_unchanged() {
 fn queries_come_through() {
     for pair in [pair(Mode::Cp), pair(Mode::Ap)] {
         let test = |(query, said)| {
-            *pair.registry.answer.lock().unwrap() = Clone::clone(&said);
+            *pair.registry.result.lock().unwrap() = Clone::clone(&said);
             let heard = pair.runtime.block_on(
                 pair.caller.call(Call::query(pair.mode, &query), &CallOptions::default()),
             );

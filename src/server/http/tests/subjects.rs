@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, ChangeSet, Consistency, Entry, Filter, KeepAliveReply, LeaseId, Mode, Outcome,
-    Position, Query, Rejection, Token, WatchEvent, WatchFrom, WatchRequest,
+    Action, ChangeSet, Consistency, Entry, Filter, KeepAliveReply, LeaseId, Mode, Outcome,
+    Position, Query, QueryResult, Rejection, Token, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
 use tokio::time::{Instant, timeout};
@@ -24,7 +24,7 @@ pub const SOON: Duration = Duration::from_secs(30);
 pub trait Subject: Send + Sync {
     fn mode(&self) -> Mode;
     async fn execute(&self, action: Action) -> Outcome;
-    async fn query(&self, query: Query) -> Answer;
+    async fn query(&self, query: Query) -> QueryResult;
     async fn batch(&self, actions: Vec<Action>) -> Vec<Outcome>;
     async fn keep_alive(
         &self,
@@ -63,7 +63,7 @@ impl Subject for Direct {
         self.0.execute(action, &command_call()).await.unwrap().value
     }
 
-    async fn query(&self, query: Query) -> Answer {
+    async fn query(&self, query: Query) -> QueryResult {
         let consistency = Consistency::default_of(self.0.mode());
         let call = QueryOptions::new(Instant::now() + SOON, consistency);
         self.0.query(query, &call).await.unwrap().value
@@ -130,7 +130,7 @@ impl Subject for Remote {
         self.caller.call(Call::execute(self.mode(), &action), &options()).await.unwrap().value
     }
 
-    async fn query(&self, query: Query) -> Answer {
+    async fn query(&self, query: Query) -> QueryResult {
         self.caller.call(Call::query(self.mode(), &query), &options()).await.unwrap().value
     }
 

@@ -7,11 +7,10 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus,
-    DiskStatus, FailureReason, Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId,
-    NodeStatus, Outcome, PeerState, Provenance, Query, Recipient, RecordId, RegistryUsage,
-    RejectedStatus, Rejection, Reply, Revision, Role, Token, UnixMillis, WatchMessage,
-    WatchRequest,
+    Action, ApStatus, ApToken, ClusterStatus, ConflictRecord, Contender, CpStatus, DiskStatus,
+    FailureReason, Faults, Holder, InboxMessage, KeepAliveReply, Mode, NodeId, NodeStatus, Outcome,
+    PeerState, Provenance, Query, QueryResult, Recipient, RecordId, RegistryUsage, RejectedStatus,
+    Rejection, Reply, Revision, Role, Token, UnixMillis, WatchMessage, WatchRequest,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
@@ -41,9 +40,9 @@ pub struct Scripted {
     pub outcome: Mutex<Result<Reply<Outcome>, CommandFailure>>,
     /// The results of the next commands; `None` hangs. Any further command gets `outcome`.
     pub first_outcomes: Mutex<VecDeque<Option<CommandResult>>>,
-    pub answer: Mutex<Result<Reply<Answer>, QueryFailure>>,
+    pub result: Mutex<Result<Reply<QueryResult>, QueryFailure>>,
     /// The responses to the next queries. Any further query gets `answer`.
-    pub first_responses: Mutex<VecDeque<Reply<Answer>>>,
+    pub first_responses: Mutex<VecDeque<Reply<QueryResult>>>,
     pub batched: Mutex<Result<Reply<Vec<Outcome>>, CommandFailure>>,
     pub kept: Mutex<Result<Reply<Vec<KeepAliveResult>>, CommandFailure>>,
     /// The messages of each of the next watches. Any further watch fails.
@@ -83,7 +82,7 @@ impl Scripted {
         Arc::new(Self {
             mode,
             outcome: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
-            answer: Mutex::new(Err(QueryFailure(FailureReason::Starting))),
+            result: Mutex::new(Err(QueryFailure(FailureReason::Starting))),
             first_outcomes: Mutex::default(),
             first_responses: Mutex::default(),
             batched: Mutex::new(Err(CommandFailure::NotApplied(FailureReason::Starting))),
@@ -114,13 +113,17 @@ impl Registry for Scripted {
         }
     }
 
-    async fn query(&self, query: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+    async fn query(
+        &self,
+        query: Query,
+        _: &QueryOptions,
+    ) -> Result<Reply<QueryResult>, QueryFailure> {
         *self.asked.lock().unwrap() = Some(Asked::Query(query));
         self.first_responses
             .lock()
             .unwrap()
             .pop_front()
-            .map_or_else(|| self.answer.lock().unwrap().clone(), Ok)
+            .map_or_else(|| self.result.lock().unwrap().clone(), Ok)
     }
 
     async fn batch(
@@ -159,7 +162,7 @@ impl Registry for Scripted {
     }
 
     async fn ready(&self, _: Instant) -> Result<(), FailureReason> {
-        match &*self.answer.lock().unwrap() {
+        match &*self.result.lock().unwrap() {
             Ok(_) => Ok(()),
             Err(QueryFailure(reason)) => Err(reason.clone()),
         }
@@ -183,7 +186,7 @@ impl Registry for Silent {
         std::future::pending().await
     }
 
-    async fn query(&self, _: Query, _: &QueryOptions) -> Result<Reply<Answer>, QueryFailure> {
+    async fn query(&self, _: Query, _: &QueryOptions) -> Result<Reply<QueryResult>, QueryFailure> {
         std::future::pending().await
     }
 

@@ -10,7 +10,7 @@ use crate::net::identity::PROTOCOL_VERSION;
 use crate::net::link::encode_frame;
 use crate::net::links::{NodeIdentity, NodeInfo, Purpose};
 use crate::node::identity::{BootstrapProposal, ClusterRecord};
-use crate::node::seeds::{EmptyNode, SeedAnswer, SeedQuestion};
+use crate::node::seeds::{EmptyNode, SeedQuestion, SeedResponse};
 use crate::raft::types::ClusterMember;
 
 #[test]
@@ -72,21 +72,21 @@ fn the_handshake_has_its_golden_bytes() {
         expected: Some(3),
         proposal,
     };
-    golden.parts(variants!(SeedAnswer {
-        Empty => SeedAnswer::Empty {
+    golden.parts(variants!(SeedResponse {
+        Empty => SeedResponse::Empty {
             disk: 400,
             seeds: vec!["h:2".into()],
             objection: Some("why".into()),
         },
-        Member => SeedAnswer::Member(ClusterRecord {
+        Member => SeedResponse::Member(ClusterRecord {
             cluster: "blue".into(),
             initial_members: 3,
             members: [(4, member)].into(),
         }),
-        Leader => SeedAnswer::Leader { address: "h:2".into(), others: vec!["h:3".into()] },
-        Wait => SeedAnswer::Wait("why".into()),
-        Bootstrapping => SeedAnswer::Bootstrapping(empty),
-        OtherCluster => SeedAnswer::OtherCluster,
+        Leader => SeedResponse::Leader { address: "h:2".into(), others: vec!["h:3".into()] },
+        Wait => SeedResponse::Wait("why".into()),
+        Bootstrapping => SeedResponse::Bootstrapping(empty),
+        OtherCluster => SeedResponse::OtherCluster,
     }));
     let mut frame = BytesMut::new();
     encode_frame(b"payload", &mut frame).unwrap();

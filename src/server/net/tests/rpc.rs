@@ -57,11 +57,11 @@ async fn responses_are_matched_to_their_requests_in_any_order() {
     let echo = |_: u64, bytes: &[u8]| {
         let text = Bytes::copy_from_slice(bytes);
         let pause = 10 * bytes.len() as u64;
-        let answer = async move {
+        let result = async move {
             sleep(Duration::from_millis(pause)).await;
             text
         };
-        (bytes != b"bad").then_some(answer)
+        (bytes != b"bad").then_some(result)
     };
     tokio::spawn(rpc::serve(two.accept(Purpose::Forward), echo));
     let dial = async || one.dial(2, &two.local_addr().to_string(), Purpose::Forward).await.unwrap();
@@ -95,11 +95,11 @@ async fn a_request_that_never_reached_a_connection_was_not_sent() {
     // The withdrawn request still takes the only place in the queue.
     assert_eq!(ask(&client, "y", SOON).await, Err(RpcError::Overloaded));
     let (other_client, mut other_queue) = rpc::client(8);
-    let (answer, ()) = tokio::join!(ask(&other_client, "x", SOON), async {
+    let (result, ()) = tokio::join!(ask(&other_client, "x", SOON), async {
         assert!(other_queue.wait().await);
         other_queue.give_up();
     });
-    assert_eq!(answer, Err(RpcError::NotSent));
+    assert_eq!(result, Err(RpcError::NotSent));
     // A connection that comes later does not send the withdrawn request.
     let (link, mut other, _links) = pair().await;
     tokio::spawn(
@@ -126,17 +126,17 @@ async fn a_request_that_reached_a_connection_may_have_arrived() {
     // The peer reads the request and never responds.
     let (link, mut other, _links) = pair().await;
     let client = connected(link, LateResponse::ClosesSilentConnection);
-    let (answer, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
-    assert_eq!((answer, read.unwrap().len()), (Err(RpcError::Lost), 8 + 1));
+    let (result, read) = tokio::join!(ask(&client, "x", BRIEFLY), other.reader.recv());
+    assert_eq!((result, read.unwrap().len()), (Err(RpcError::Lost), 8 + 1));
     // The peer reads the request, and then the connection breaks.
     let (link, mut other, _links) = pair().await;
     let client = connected(link, LateResponse::ClosesSilentConnection);
     let begun = Instant::now();
-    let (answer, ()) = tokio::join!(ask(&client, "x", SOON), async {
+    let (result, ()) = tokio::join!(ask(&client, "x", SOON), async {
         other.reader.recv().await.unwrap();
         drop(other);
     });
-    assert_eq!(answer, Err(RpcError::Lost));
+    assert_eq!(result, Err(RpcError::Lost));
     assert!(begun.elapsed() < SOON, "the error comes as soon as the connection breaks");
 }
 

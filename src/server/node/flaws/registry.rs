@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Answer, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Name,
-    Outcome, Position, Provenance, Query, Rejection, Reply, Revision, TTL_MS_MAX, Token, WatchFrom,
-    WatchRequest,
+    Action, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome,
+    Position, Provenance, Query, QueryResult, Rejection, Reply, Revision, TTL_MS_MAX, Token,
+    WatchFrom, WatchRequest,
 };
 use tokio::time::{Instant, timeout};
 
@@ -97,10 +97,10 @@ impl FlawedRegistry {
         }
     }
 
-    fn damage_answer(&self, answer: &mut Answer, lists_members: bool) {
-        match answer {
-            Answer::Entry(entry) if self.has(Flaw::NoFencing) => entry.token = ONLY_TOKEN,
-            Answer::Entries { entries, .. } => {
+    fn damage_result(&self, response: &mut QueryResult, lists_members: bool) {
+        match response {
+            QueryResult::Entry(entry) if self.has(Flaw::NoFencing) => entry.token = ONLY_TOKEN,
+            QueryResult::Entries { entries, .. } => {
                 if self.has(Flaw::NoFencing) {
                     entries.iter_mut().for_each(|entry| entry.token = ONLY_TOKEN);
                 }
@@ -108,11 +108,11 @@ impl FlawedRegistry {
                     entries.extend(entries.first().cloned());
                 }
             }
-            Answer::Lease(status) => {
+            QueryResult::Lease(status) => {
                 self.disguise(&mut status.info.ttl_ms);
                 self.disguise(&mut status.expires_in_ms);
             }
-            Answer::Leases { leases, .. } => {
+            QueryResult::Leases { leases, .. } => {
                 leases.iter_mut().for_each(|info| self.disguise(&mut info.ttl_ms))
             }
             _ => {}
@@ -161,7 +161,7 @@ impl Registry for FlawedRegistry {
         &self,
         query: Query,
         call: &QueryOptions,
-    ) -> Result<Reply<Answer>, QueryFailure> {
+    ) -> Result<Reply<QueryResult>, QueryFailure> {
         let lists_members = matches!(query, Query::Members { .. });
         let is_local = self.has(Flaw::LocalReads)
             && call.consistency == Consistency::Linearizable
@@ -173,7 +173,7 @@ impl Registry for FlawedRegistry {
         } else {
             self.inner.query(query, call).await?
         };
-        self.damage_answer(&mut reply.value, lists_members);
+        self.damage_result(&mut reply.value, lists_members);
         Ok(reply)
     }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_api::{Action, Answer, Consistency, Page, Query};
+use quorate_api::{Action, Consistency, Page, Query, QueryResult};
 use tokio::time::{Instant, sleep};
 
 use crate::raft::RaftRegistry;
@@ -35,7 +35,7 @@ async fn end_within(registry: &RaftRegistry, time: Duration) -> Option<()> {
     let options = QueryOptions::new(deadline, Consistency::Linearizable);
     let listed =
         registry.query(Query::Leases { page: Page::default(), of: None }, &options).await.ok()?;
-    let Answer::Leases { leases, .. } = listed.value else { return None };
+    let QueryResult::Leases { leases, .. } = listed.value else { return None };
     for lease in leases.into_iter().map(|info| info.lease) {
         let found = registry
             .query(Query::Lease { lease: lease.clone(), page: Page::default() }, &options)
@@ -43,7 +43,7 @@ async fn end_within(registry: &RaftRegistry, time: Duration) -> Option<()> {
             .ok()?;
         if matches!(
             found.value,
-            Answer::Lease(status) if Duration::from_millis(status.expires_in_ms) <= time
+            QueryResult::Lease(status) if Duration::from_millis(status.expires_in_ms) <= time
         ) {
             registry
                 .execute(Action::RevokeLease { lease, by: None }, &CommandOptions::new(deadline))

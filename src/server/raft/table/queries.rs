@@ -1,8 +1,8 @@
 //! Read-only queries of the table.
 
 use quorate_api::{
-    Answer, Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, Rejection, Token,
-    cut_page, lease,
+    Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, QueryResult, Rejection,
+    Token, cut_page, lease,
 };
 
 use super::leases::Key;
@@ -11,7 +11,7 @@ use super::{Grant, Table};
 impl Table {
     /// Evaluates a query. A lease's remaining time is reported as its full TTL, which is what a new
     /// leader would give it.
-    pub fn query(&self, query: &Query) -> Answer {
+    pub fn query(&self, query: &Query) -> QueryResult {
         match query {
             Query::Whereis { name, token } => found(self.name(name), *token),
             Query::Membership { group, member, token } => found(self.member(group, member), *token),
@@ -20,7 +20,7 @@ impl Table {
                     let shown = self.leases.shows(grant.lease.as_ref(), || Key::Name(name.clone()));
                     (name.clone(), shown.then(|| grant.entry(Holder::Owner(name, owner))))
                 });
-                Answer::entries(names, page.limit)
+                QueryResult::entries(names, page.limit)
             }
             Query::Members { group, page, node } => {
                 let members = self.groups.members(group, page).map(|(member, grant)| {
@@ -31,7 +31,7 @@ impl Table {
                         wanted.then(|| grant.entry(Holder::Member(group.clone(), member))),
                     )
                 });
-                Answer::entries(members, page.limit)
+                QueryResult::entries(members, page.limit)
             }
             Query::Groups { page } => {
                 let all = Page::default();
@@ -46,7 +46,7 @@ impl Table {
                     (group.clone(), (count > 0).then_some(GroupCount { group, count }))
                 });
                 let (groups, next) = cut_page(groups, page.limit, |_| 0);
-                Answer::Groups { groups, next }
+                QueryResult::Groups { groups, next }
             }
             Query::Lease { lease, page } => match self.lease_info(lease) {
                 Ok((number, info)) => {
@@ -57,9 +57,9 @@ impl Table {
                     let bound = self.leases.keys(number, after).filter_map(|key| self.entry(&key));
                     let bound = bound.map(|entry| (lease::cursor(&entry.holder), Some(entry)));
                     let (entries, next) = cut_page(bound, page.limit, |entry| entry.meta.size());
-                    Answer::Lease(LeaseStatus { info, expires_in_ms, entries, next })
+                    QueryResult::Lease(LeaseStatus { info, expires_in_ms, entries, next })
                 }
-                Err(rejection) => Answer::Rejected(rejection),
+                Err(rejection) => QueryResult::Rejected(rejection),
             },
             Query::Leases { page, of } => {
                 // Filter before paginating, or `next` could reveal a lease of another credential.
@@ -67,7 +67,7 @@ impl Table {
                     self.lease_infos(page).filter(|info| of.is_none() || info.credential == *of);
                 let (leases, next) =
                     cut_page(infos.map(|info| (info.lease.clone(), Some(info))), page.limit, |_| 0);
-                Answer::Leases { leases, next }
+                QueryResult::Leases { leases, next }
             }
         }
     }
@@ -97,11 +97,11 @@ impl Key {
 }
 
 /// Returns the result of a lookup. If a fencing token is given, the entry must have that token.
-pub fn found(entry: Option<Entry>, token: Option<Token>) -> Answer {
+pub fn found(entry: Option<Entry>, token: Option<Token>) -> QueryResult {
     match (entry, token) {
-        (Some(entry), None) => Answer::Entry(entry),
-        (Some(entry), Some(token)) if entry.token == token => Answer::Entry(entry),
-        (current, Some(_)) => Answer::Rejected(Rejection::TokenStale { current }),
-        (None, None) => Answer::Rejected(Rejection::NotFound),
+        (Some(entry), None) => QueryResult::Entry(entry),
+        (Some(entry), Some(token)) if entry.token == token => QueryResult::Entry(entry),
+        (current, Some(_)) => QueryResult::Rejected(Rejection::TokenStale { current }),
+        (None, None) => QueryResult::Rejected(Rejection::NotFound),
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
-use quorate_api::{Action, Answer, Consistency, LeaseId, NodeId, Page, Query};
+use quorate_api::{Action, Consistency, LeaseId, NodeId, Page, Query, QueryResult};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
@@ -104,7 +104,7 @@ async fn leases_of_a_whole_rack_are_gone_a_second_after_their_time() {
     loop {
         let query = Query::Names { page: Page { limit: 1, ..Page::default() } };
         let reply = registry.query(query, &query_call(Consistency::Stale, 5_000)).await.unwrap();
-        if matches!(reply.value, Answer::Entries { entries, .. } if entries.is_empty()) {
+        if matches!(reply.value, QueryResult::Entries { entries, .. } if entries.is_empty()) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

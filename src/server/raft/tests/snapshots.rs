@@ -11,7 +11,7 @@ use futures_util::stream;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder, RaftStateMachine};
-use quorate_api::{Action, Answer, Command, Condition, Holder, Meta, Page, Query, UnixMillis};
+use quorate_api::{Action, Command, Condition, Holder, Meta, Page, Query, QueryResult, UnixMillis};
 use test_support::own_process::in_own_process;
 
 use super::storage::{self, Gate, as_killed, directory, entries};
@@ -291,7 +291,8 @@ async fn a_committed_name_that_is_now_invalid_is_still_applied() {
     apply(&mut machine, 1, vec![old_registration()]).await;
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
     let (_, kept) = current(&store);
-    let Answer::Entries { entries, .. } = kept.table.query(&Query::Names { page: Page::default() })
+    let QueryResult::Entries { entries, .. } =
+        kept.table.query(&Query::Names { page: Page::default() })
     else {
         panic!()
     };

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query,
-    Rejection, Reply, Token,
+    Action, Consistency, Entry, LeaseId, Meta, NodeId, Outcome, Page, PeerState, Query,
+    QueryResult, Rejection, Reply, Token,
 };
 use tokio::time::Instant;
 
@@ -194,7 +194,7 @@ impl Cluster {
         node: &Node,
         query: Query,
         consistency: Consistency,
-    ) -> Result<Reply<Answer>, QueryFailure> {
+    ) -> Result<Reply<QueryResult>, QueryFailure> {
         let call = QueryOptions::new(soon(), consistency);
         node.gossip.registry.query(query, &call).await
     }
@@ -202,8 +202,8 @@ impl Cluster {
     pub async fn owner(&self, node: NodeId, name: &str) -> Option<String> {
         match self.query(&self.nodes[&node], whereis(name), Consistency::Local).await.unwrap().value
         {
-            Answer::Entry(entry) => Some(entry.holder_text().to_owned()),
-            Answer::Rejected(Rejection::NotFound) => None,
+            QueryResult::Entry(entry) => Some(entry.holder_text().to_owned()),
+            QueryResult::Rejected(Rejection::NotFound) => None,
             other => panic!("{other:?}"),
         }
     }

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 use crate::World;
 use crate::internals::net::{
-    Direction, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose, SeedAnswer,
-    SeedQuestion, ask, to_payload,
+    Direction, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose, SeedQuestion,
+    SeedResponse, ask, to_payload,
 };
 
 /// Binds the links of one incarnation of a node, and waits if the port is still in use.
@@ -51,7 +51,7 @@ pub async fn join_as_learner(links: &Links, seeds: &[String]) {
     links.set_own_info(NodeInfo { name, disk, peer: peer.clone(), ..NodeInfo::default() });
     let mut dials = links.accept(Purpose::Founding);
     let responding = async {
-        let empty = to_payload(&SeedAnswer::Empty { disk, seeds: Vec::new(), objection: None });
+        let empty = to_payload(&SeedResponse::Empty { disk, seeds: Vec::new(), objection: None });
         while let Some(mut link) = dials.recv().await {
             let _ = link.reader.recv().await;
             let _ = link.writer.send(&empty).await;
@@ -61,8 +61,8 @@ pub async fn join_as_learner(links: &Links, seeds: &[String]) {
         SeedQuestion { disk, stays_learner: true, join_at: Some(peer), ..SeedQuestion::default() };
     let asking = async {
         for seed in seeds.iter().cycle() {
-            match ask(links, seed, &question).await.map(|reply| reply.answer) {
-                Ok(SeedAnswer::Member(_)) => return,
+            match ask(links, seed, &question).await.map(|reply| reply.response) {
+                Ok(SeedResponse::Member(_)) => return,
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }

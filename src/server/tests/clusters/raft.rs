@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, FailureReason, NodeId, Outcome, Page, Query, Rejection,
+    Action, Condition, Consistency, FailureReason, NodeId, Outcome, Page, Query, QueryResult,
+    Rejection,
 };
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -204,8 +205,8 @@ pub async fn whereis_in(
     let query = Query::Whereis { name: name.parse().unwrap(), token: None };
     match registry.query(query, &query_call(consistency, 3_000)).await {
         Ok(reply) => match reply.value {
-            Answer::Entry(entry) => Ok(Some(entry.holder_text().to_owned())),
-            Answer::Rejected(Rejection::NotFound) => Ok(None),
+            QueryResult::Entry(entry) => Ok(Some(entry.holder_text().to_owned())),
+            QueryResult::Rejected(Rejection::NotFound) => Ok(None),
             other => panic!("{other:?}"),
         },
         Err(QueryFailure(reason)) => Err(reason),
@@ -238,7 +239,7 @@ pub async fn count_names(node: &RaftNode, prefix: &str) -> usize {
     loop {
         let call = query_call(Consistency::Linearizable, 20_000);
         let reply = node.registry.query(Query::Names { page: page.clone() }, &call).await.unwrap();
-        let Answer::Entries { entries, next } = reply.value else {
+        let QueryResult::Entries { entries, next } = reply.value else {
             panic!("expected a list of entries")
         };
         count += entries.len();

@@ -1,8 +1,8 @@
 //! Helpers for lease requests to a `cp` cluster.
 
 use quorate_api::{
-    Action, Answer, Consistency, KeepAliveReply, LeaseId, LeaseStatus, NodeId, Outcome, Page,
-    Query, Rejection,
+    Action, Consistency, KeepAliveReply, LeaseId, LeaseStatus, NodeId, Outcome, Page, Query,
+    QueryResult, Rejection,
 };
 
 use super::raft::{Cluster, command_call, query_call};
@@ -54,8 +54,8 @@ pub async fn status(
         .query(query, &query_call(Consistency::Linearizable, 10_000))
         .await;
     match reply.unwrap().value {
-        Answer::Lease(status) => Ok(status),
-        Answer::Rejected(rejection) => Err(rejection),
+        QueryResult::Lease(status) => Ok(status),
+        QueryResult::Rejected(rejection) => Err(rejection),
         other => panic!("{other:?}"),
     }
 }

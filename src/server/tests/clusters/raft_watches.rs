@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Answer, Change, ChangeSet, Consistency, Entry, Filter, Holder, Page, Query, Revision,
+    Change, ChangeSet, Consistency, Entry, Filter, Holder, Page, Query, QueryResult, Revision,
     WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use tokio::time::Instant;
@@ -52,7 +52,7 @@ pub async fn names(node: &RaftNode) -> Vec<Entry> {
             .query(query, &query_call(Consistency::Linearizable, 20_000))
             .await
             .unwrap();
-        let Answer::Entries { entries, next } = reply.value else {
+        let QueryResult::Entries { entries, next } = reply.value else {
             panic!("expected a list of entries")
         };
         all.extend(entries);

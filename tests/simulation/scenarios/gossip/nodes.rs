@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, Rejection,
-    Revision,
+    Action, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, QueryResult,
+    Rejection, Revision,
 };
 use quorate_server::internals::clusters::gossip::{
     Cluster, granted, join, soon, unregister, whereis,
@@ -141,13 +141,13 @@ fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
         assert_eq!(cluster.owner(3, "b").await.as_deref(), Some("o"), "it has not heard of it");
         let all =
             cluster.query(&cluster.nodes[&3], whereis("b"), Consistency::Quorum(3)).await.unwrap();
-        assert_eq!(all.value, Answer::Rejected(Rejection::NotFound));
+        assert_eq!(all.value, QueryResult::Rejected(Rejection::NotFound));
         let page = Page { limit: 2, ..Page::default() };
         let listed = cluster
             .query(&cluster.nodes[&3], Query::Names { page }, Consistency::Quorum(2))
             .await
             .unwrap();
-        let Answer::Entries { entries, next } = listed.value else { panic!("{listed:?}") };
+        let QueryResult::Entries { entries, next } = listed.value else { panic!("{listed:?}") };
         let keys = entries.iter().filter_map(|entry| match &entry.holder {
             Holder::Owner(name, _) => Some(name.to_string()),
             Holder::Member(..) => None,
@@ -161,7 +161,7 @@ fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
         };
         let registry = &cluster.nodes[&3].gossip.registry;
         let waited = registry.query(whereis("b"), &call(soon())).await.unwrap();
-        assert_eq!(waited.value, Answer::Rejected(Rejection::NotFound));
+        assert_eq!(waited.value, QueryResult::Rejected(Rejection::NotFound));
         let never = Revision::Ap("1.2.3.4".into());
         let call = QueryOptions {
             min_revision: Some(never.into()),

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome,
-    Page, Query, Rejection, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
+    Action, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome, Page,
+    Query, QueryResult, Rejection, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_server::internals::clusters::gossip::{
     Cluster, create_lease, granted, join, soon, unregister, whereis,
@@ -157,13 +157,13 @@ fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
             registry.query(whereis("x"), &call(applied, Duration::from_secs(20))).await.unwrap();
         assert_eq!(
             reached.value,
-            Answer::Rejected(Rejection::NotFound),
+            QueryResult::Rejected(Rejection::NotFound),
             "the node can serve the revision that it reported"
         );
         cluster.heal();
         let come =
             registry.query(whereis("x"), &call(ahead, Duration::from_secs(20))).await.unwrap();
-        assert!(matches!(come.value, Answer::Entry(_)), "after the heal it comes: {come:?}");
+        assert!(matches!(come.value, QueryResult::Entry(_)), "after the heal it comes: {come:?}");
     });
 }
 
@@ -186,7 +186,7 @@ fn a11_a_read_accepts_a_watch_position_only_at_the_process_that_issued_it() {
         };
         let read =
             async |node| cluster.nodes[&node].gossip.registry.query(whereis("x"), &call).await;
-        assert!(matches!(read(2).await.unwrap().value, Answer::Entry(_)));
+        assert!(matches!(read(2).await.unwrap().value, QueryResult::Entry(_)));
         assert!(matches!(read(1).await, Err(QueryFailure(FailureReason::Behind { .. }))));
     });
 }
@@ -212,11 +212,11 @@ async fn reads_of_all_nodes_have_the_last_write(cluster: &Cluster) {
     let finds = async |query: &Query| {
         let all = Consistency::Quorum(cluster.nodes.len());
         match cluster.query(&cluster.nodes[&2], query.clone(), all).await.unwrap().value {
-            Answer::Entry(_) | Answer::Lease(_) => true,
-            Answer::Entries { entries, .. } => !entries.is_empty(),
-            Answer::Groups { groups, .. } => !groups.is_empty(),
-            Answer::Leases { leases, .. } => !leases.is_empty(),
-            Answer::Rejected(_) => false,
+            QueryResult::Entry(_) | QueryResult::Lease(_) => true,
+            QueryResult::Entries { entries, .. } => !entries.is_empty(),
+            QueryResult::Groups { groups, .. } => !groups.is_empty(),
+            QueryResult::Leases { leases, .. } => !leases.is_empty(),
+            QueryResult::Rejected(_) => false,
         }
     };
     for (kind, query) in every_query(&lease) {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId,
-    Outcome, Position, Rejection, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
+    Action, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId, Outcome,
+    Position, QueryResult, Rejection, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
 };
 use quorate_server::internals::clusters::gossip::{
     Cluster, WATCH_HISTORY, create_lease, granted, join, names, soon, unregister,
@@ -253,7 +253,9 @@ fn a10_a_watch_continues_from_the_revision_of_a_list_response() {
         let list = async || {
             let reply =
                 cluster.query(&cluster.nodes[&1], names(), Consistency::Local).await.unwrap();
-            let Answer::Entries { entries, next: None } = reply.value else { panic!("{reply:?}") };
+            let QueryResult::Entries { entries, next: None } = reply.value else {
+                panic!("{reply:?}")
+            };
             (View::from_iter(entries), WatchFrom::After(reply.revision.into()))
         };
         // A node records no events before its first watch, and must not silently skip that gap.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_api::{Answer, Consistency, FailureReason, Outcome, Query, Rejection, Revision};
+use quorate_api::{Consistency, FailureReason, Outcome, Query, QueryResult, Rejection, Revision};
 use quorate_server::internals::clusters::raft::{
     command_call, is_granted, query_call, timing, whereis_in,
 };
@@ -186,8 +186,8 @@ fn a_request_that_may_not_be_forwarded_returns_the_leader() {
         );
         let call = QueryOptions { forward: false, ..query_call(Consistency::Linearizable, 2_000) };
         let query = Query::Whereis { name: "x".parse().unwrap(), token: None };
-        let answer = registry.query(query, &call).await.map(|reply| reply.value);
-        assert_eq!(answer, Err(QueryFailure(FailureReason::NotLeader { leader: Some(leader) })));
+        let result = registry.query(query, &call).await.map(|reply| reply.value);
+        assert_eq!(result, Err(QueryFailure(FailureReason::NotLeader { leader: Some(leader) })));
     });
 }
 
@@ -206,15 +206,15 @@ fn a_read_waits_for_the_requested_revision_or_reports_the_current_one() {
             };
             assert!(matches!(
                 node.registry.query(query(), &call).await.unwrap().value,
-                Answer::Entry(_)
+                QueryResult::Entry(_)
             ));
         }
         let call = QueryOptions {
             min_revision: Some(Revision::Cp(7).into()),
             ..query_call(Consistency::Stale, 200)
         };
-        let answer = registry.query(query(), &call).await.map(|reply| reply.value);
-        assert_eq!(answer, Err(QueryFailure(FailureReason::Behind { applied: Revision::Cp(1) })));
+        let result = registry.query(query(), &call).await.map(|reply| reply.value);
+        assert_eq!(result, Err(QueryFailure(FailureReason::Behind { applied: Revision::Cp(1) })));
     });
 }
 

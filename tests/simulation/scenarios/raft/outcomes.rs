@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, Change, Consistency, Entry, FailureReason, Filter, Holder, NodeId, Outcome,
-    Page, Query, Revision, Token, WatchEvent, WatchFrom, WatchRequest,
+    Action, Change, Consistency, Entry, FailureReason, Filter, Holder, NodeId, Outcome, Page,
+    Query, QueryResult, Revision, Token, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_server::internals::clusters::raft::{command_call, query_call, timing, whereis};
 use quorate_server::internals::clusters::register;
@@ -25,7 +25,9 @@ fn unregister(name: &str) -> Action {
 async fn page(node: &RaftNode, page: &Page) -> (Vec<String>, Option<String>, u64) {
     let call = query_call(Consistency::Linearizable, 20_000);
     let reply = node.registry.query(Query::Names { page: page.clone() }, &call).await.unwrap();
-    let Answer::Entries { entries, next } = reply.value else { panic!("entries were asked for") };
+    let QueryResult::Entries { entries, next } = reply.value else {
+        panic!("entries were asked for")
+    };
     let Revision::Cp(revision) = reply.revision else { panic!("of another mode") };
     let name = |entry: &Entry| match &entry.holder {
         Holder::Owner(name, _) => name.to_string(),
@@ -160,7 +162,7 @@ fn a_read_at_a_partitioned_leader_never_misses_a_write_acknowledged_elsewhere() 
             {
                 Ok(reply) => {
                     assert!(
-                        matches!(reply.value, Answer::Entry(_)),
+                        matches!(reply.value, QueryResult::Entry(_)),
                         "{wanted} was acknowledged, and is not found"
                     );
                     responded += 1;

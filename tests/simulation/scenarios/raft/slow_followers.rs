@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io;
 use std::time::Duration;
 
-use quorate_api::{Answer, Consistency, NodeId, Query};
+use quorate_api::{Consistency, NodeId, Query, QueryResult};
 use quorate_server::internals::clusters::raft::{
     change_members, command_call, query_call, with_meta,
 };
@@ -157,7 +157,7 @@ fn a_follower_that_is_always_behind_serves_reads_while_others_write() {
         let call = query_call(Consistency::Linearizable, 20_000);
         tokio::select! {
             reply = cluster.nodes[&SLOW].registry.query(query, &call) => {
-                assert!(matches!(reply.unwrap().value, Answer::Entry(_)));
+                assert!(matches!(reply.unwrap().value, QueryResult::Entry(_)));
             }
             () = others => {}
         }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Answer, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason,
-    Holder, KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, Rejection,
-    Reply, Revision, Token, UnixMillis,
+    Action, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason, Holder,
+    KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, QueryResult,
+    Rejection, Reply, Revision, Token, UnixMillis,
 };
 use quorate_client::{Call, Client, Lease, LeaseLoss, NameLoss};
 use tokio::time::{sleep, timeout};
@@ -132,7 +132,7 @@ async fn a_server_that_does_not_know_an_ap_lease_does_not_end_a_single_one() {
     let lease = client(&unaware, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
     let info = LeaseInfo { lease: lease.id(), ttl_ms: TTL.as_millis() as u64, credential: None };
     let status = LeaseStatus { expires_in_ms: info.ttl_ms, info, entries: Vec::new(), next: None };
-    *aware.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Lease(status)));
+    *aware.result.lock().unwrap() = Ok(reply(Mode::Ap, QueryResult::Lease(status)));
     asked(&aware, |asked| matches!(asked, Asked::KeepAlive(keep) if keep.leases[0] == lease.id()))
         .await;
     assert!(lease.is_held());
@@ -147,7 +147,8 @@ async fn a_single_lease_is_lost_when_another_server_is_sure_and_lacks_it_too() {
     let sure = Scripted::new(Mode::Ap);
     let servers = [server(&here).await, server(&sure).await];
     *here.kept.lock().unwrap() = Ok(unsure(vec![Err(Rejection::LeaseUnknown)]));
-    *sure.answer.lock().unwrap() = Ok(reply(Mode::Ap, Answer::Rejected(Rejection::LeaseUnknown)));
+    *sure.result.lock().unwrap() =
+        Ok(reply(Mode::Ap, QueryResult::Rejected(Rejection::LeaseUnknown)));
     let lease = client(&here, &[&servers[0], &servers[1]]).single_lease(TTL).await.unwrap();
     assert_eq!(timeout(SOON, lease.lost()).await, Ok(LeaseLoss::Unknown));
 }

@@ -6,8 +6,8 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
-    Action, Answer, Change, Command, Condition, EndTime, LeaseId, Outcome, Page, Query, Rejection,
-    Revision, Token, UnixMillis,
+    Action, Change, Command, Condition, EndTime, LeaseId, Outcome, Page, Query, QueryResult,
+    Rejection, Revision, Token, UnixMillis,
 };
 
 use crate::raft::snapshot_format::{self, SnapshotContent};
@@ -226,7 +226,7 @@ proptest! {
             table.apply(command, &mut Events::default());
         }
         let whole = Query::Names { page: Page::default() };
-        let Answer::Entries { entries: whole, next: None } = table.query(&whole) else {
+        let QueryResult::Entries { entries: whole, next: None } = table.query(&whole) else {
             panic!("one page holds all")
         };
         let mut pieces = Vec::new();
@@ -234,7 +234,7 @@ proptest! {
         loop {
             let query =
                 Query::Names { page: Page { prefix: String::new(), after: after.clone(), limit } };
-            let Answer::Entries { entries, next } = table.query(&query) else {
+            let QueryResult::Entries { entries, next } = table.query(&query) else {
                 panic!("names are entries")
             };
             prop_assert!(entries.len() <= limit);
@@ -295,14 +295,14 @@ proptest! {
                     lease: lease.clone(),
                     page: Page { limit: 1_000, ..Page::default() },
                 }) {
-                    Answer::Lease(status) => {
+                    QueryResult::Lease(status) => {
                         prop_assert_eq!(
                             table.renewable(&lease, None).unwrap().entries,
                             named.len() as u64
                         );
                         prop_assert_eq!(status.entries, named);
                     }
-                    Answer::Rejected(_) => prop_assert!(named.is_empty()),
+                    QueryResult::Rejected(_) => prop_assert!(named.is_empty()),
                     other => prop_assert!(false, "{:?}", other),
                 }
             }
@@ -328,7 +328,7 @@ fn copied(table: Table) -> Table {
 fn entries(table: &Table) -> Vec<quorate_api::Entry> {
     let page = || Page { limit: 1_000, ..Page::default() };
     let listed = |query| match table.query(&query) {
-        Answer::Entries { entries, .. } => entries,
+        QueryResult::Entries { entries, .. } => entries,
         other => panic!("{other:?}"),
     };
     let mut all = listed(Query::Names { page: page() });
@@ -390,13 +390,13 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     let members = |table: &Table| {
         let page = Page { limit: 1_000, ..Page::default() };
         match table.query(&Query::Members { group: "g".parse().unwrap(), page, node: None }) {
-            Answer::Entries { entries, .. } => entries.len(),
+            QueryResult::Entries { entries, .. } => entries.len(),
             other => panic!("{other:?}"),
         }
     };
     assert_eq!(members(&table), 0);
     let groups = |table: &Table| table.query(&Query::Groups { page: Page::default() });
-    assert_eq!(groups(&table), Answer::Groups { groups: Vec::new(), next: None });
+    assert_eq!(groups(&table), QueryResult::Groups { groups: Vec::new(), next: None });
 
     // The client recreates the lease with the same id. What it registers now is a new grant.
     done(&mut table, create("l"));

@@ -3,7 +3,7 @@
 mod laws;
 mod script;
 
-use quorate_api::{Action, Answer, Command, Group, Meta, Page, Query, UnixMillis};
+use quorate_api::{Action, Command, Group, Meta, Page, Query, QueryResult, UnixMillis};
 use script::Script;
 use test_support::root;
 
@@ -59,7 +59,7 @@ fn one_page_reads_only_a_part_of_a_large_group() {
     let mut page = Page::default();
     loop {
         let query = Query::Members { group: group.clone(), page: page.clone(), node: Some(2) };
-        let Answer::Entries { entries, next } = table.query(&query) else {
+        let QueryResult::Entries { entries, next } = table.query(&query) else {
             panic!("members are entries")
         };
         pages.push(entries.len());

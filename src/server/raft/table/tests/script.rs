@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 
 use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::{
-    Action, Answer, Change, ChangeSet, Command, Condition, EndTime, Entry, Holder, LeaseId, Meta,
-    NodeId, Outcome, PAGE_LIMIT_DEFAULT, Page, Query, Rejection, Revision, Token, TokenDigest,
+    Action, Change, ChangeSet, Command, Condition, EndTime, Entry, Holder, LeaseId, Meta, NodeId,
+    Outcome, PAGE_LIMIT_DEFAULT, Page, Query, QueryResult, Rejection, Revision, Token, TokenDigest,
     UnixMillis,
 };
 
@@ -278,19 +278,19 @@ impl Script {
 
     fn query(&self, query: Query) -> String {
         match self.table.query(&query) {
-            Answer::Entry(entry) => entry_text(&entry),
-            Answer::Entries { entries, next } => {
+            QueryResult::Entry(entry) => entry_text(&entry),
+            QueryResult::Entries { entries, next } => {
                 let entries = entries.iter().map(item_text).collect::<Vec<_>>().join("; ");
                 list_text(entries, next)
             }
-            Answer::Groups { groups, next } => {
+            QueryResult::Groups { groups, next } => {
                 let groups = groups
                     .iter()
                     .map(|g| format!("{} has {}", g.group, g.count))
                     .collect::<Vec<_>>();
                 list_text(groups.join("; "), next)
             }
-            Answer::Lease(status) => {
+            QueryResult::Lease(status) => {
                 let entries = status.entries.iter().map(key_text).collect::<Vec<_>>().join("; ");
                 let by = status.info.credential.map_or(String::new(), |by| format!(" of {by}"));
                 let id = status.info.lease;
@@ -298,11 +298,11 @@ impl Script {
                 let ttl = status.info.ttl_ms;
                 format!("{id}{by}, {left} of {ttl} ms left: {}", list_text(entries, status.next))
             }
-            Answer::Leases { leases, next } => list_text(
+            QueryResult::Leases { leases, next } => list_text(
                 leases.iter().map(|info| info.lease.to_string()).collect::<Vec<_>>().join("; "),
                 next,
             ),
-            Answer::Rejected(rejection) => rejection_text(&rejection),
+            QueryResult::Rejected(rejection) => rejection_text(&rejection),
         }
     }
 }
