@@ -5,7 +5,7 @@
 use anyhow::bail;
 use clap::Args;
 use quorate_server::{
-    Config, LogFormat, RunningNode, STDERR, STDOUT, ServeArgs, World, end_process_on_panic,
+    Config, Env, LogFormat, RunningNode, STDERR, STDOUT, ServeArgs, end_process_on_panic,
 };
 use tokio::io::AsyncReadExt;
 
@@ -68,7 +68,7 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
         // started.
         let node = tokio::select! {
             biased;
-            node = RunningNode::start(config, World::system()) => match node {
+            node = RunningNode::start(config, Env::system()) => match node {
                 Err(error) if error.is_removed() => bail!(RemovedError(error.to_string())),
                 node => node?,
             },

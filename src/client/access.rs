@@ -20,8 +20,8 @@ use tokio_rustls::rustls::{
 };
 
 use super::addresses::Host;
+use super::env::{self, ClientEnv};
 use super::error::{BoxedError, IoError};
-use super::world::{self, ClientWorld};
 
 /// The access token and TLS settings for connecting to servers. By default there is no access
 /// token, and no `https://` server is trusted.
@@ -30,7 +30,7 @@ pub struct Access {
     credential: AccessToken,
     cluster_id: Option<HeaderValue>,
     tls: Option<Arc<ClientConfig>>,
-    world: Option<Arc<dyn ClientWorld>>,
+    env: Option<Arc<dyn ClientEnv>>,
 }
 
 /// An access token, as it is sent to servers. The default value sends none.
@@ -93,8 +93,8 @@ impl fmt::Debug for TlsIdentity<'_> {
 
 impl Access {
     #[doc(hidden)]
-    pub fn in_world(world: Option<Arc<dyn ClientWorld>>) -> Self {
-        Self { world, ..Self::default() }
+    pub fn in_env(env: Option<Arc<dyn ClientEnv>>) -> Self {
+        Self { env, ..Self::default() }
     }
 
     /// Sends an access token with each request. Over `http://` it is sent unencrypted.
@@ -237,7 +237,7 @@ pub(super) struct Endpoint {
     pub credential: AccessToken,
     /// The id of the cluster that the server has to belong to.
     pub cluster_id: Option<HeaderValue>,
-    pub world: Arc<dyn ClientWorld>,
+    pub env: Arc<dyn ClientEnv>,
 }
 
 /// The TLS settings of a server, and the name that its certificate must have.
@@ -296,7 +296,7 @@ impl Endpoint {
             tls,
             credential: access.credential.clone(),
             cluster_id: access.cluster_id.clone(),
-            world: world::or_system(access.world.clone()),
+            env: env::or_system(access.env.clone()),
         })
     }
 
@@ -308,7 +308,7 @@ impl Endpoint {
             credential: self.credential.clone(),
             cluster_id: self.cluster_id.clone(),
             tls,
-            world: Some(self.world.clone()),
+            env: Some(self.env.clone()),
         };
         let other = Self::parse(url, &access).ok()?;
         (other.tls.is_some() == self.tls.is_some()).then_some(other)

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::env::{ByteStream, ClientEnv};
 use super::error::IoError;
-use super::world::{ByteStream, ClientWorld};
 
 /// How long resolved addresses are cached: normally, and after a failed request.
 const AGE_MAX: Duration = Duration::from_secs(5);
@@ -143,18 +143,18 @@ fn in_order(found: Vec<SocketAddr>, known: &[SocketAddr]) -> Vec<SocketAddr> {
 
 /// Connects to whichever of these addresses accepts first. Earlier ones get a head start.
 pub(super) async fn connect_to_any(
-    world: &dyn ClientWorld,
+    env: &dyn ClientEnv,
     addresses: &[SocketAddr],
 ) -> io::Result<Pin<Box<dyn ByteStream>>> {
     if let [only] = addresses {
-        return world.connect(*only).await;
+        return env.connect(*only).await;
     }
     let mut untried = addresses.iter().copied();
     let mut attempts = JoinSet::new();
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
     loop {
         if let Some(address) = untried.next() {
-            attempts.spawn(world.connect(address));
+            attempts.spawn(env.connect(address));
         }
         match timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await {
             Ok(Some(ended)) => match ended? {

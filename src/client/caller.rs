@@ -18,10 +18,10 @@ use super::access::{Access, AccessToken, Endpoint, UrlError};
 use super::addresses::Host;
 use super::call::{Call, Target};
 use super::connection::{Connection, Response, ResponseStart};
+use super::env::ClientEnv;
 use super::error::{CallError, Cause, CommandError, IoError};
 use super::options::CallOptions;
 use super::request::PreparedRequest;
-use super::world::ClientWorld;
 
 /// A client of one server. It pools its connections, and supports any number of concurrent
 /// requests.
@@ -47,8 +47,8 @@ impl Caller {
         &self.endpoint.url
     }
 
-    pub(super) fn world(&self) -> &dyn ClientWorld {
-        &*self.endpoint.world
+    pub(super) fn env(&self) -> &dyn ClientEnv {
+        &*self.endpoint.env
     }
 
     pub(super) fn host(&self) -> &Host {

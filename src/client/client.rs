@@ -10,12 +10,12 @@ use tokio::time::Instant;
 use super::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};
 use super::call::{Call, Resend};
 use super::caller::Caller;
+use super::env::ClientEnv;
 use super::error::{CallError, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::failover::{Attempt, Position, Servers};
 use super::options::CallOptions;
 use super::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
-use super::world::ClientWorld;
 
 /// A client of one registry. Clones are cheap, and share their connections.
 ///
@@ -59,7 +59,7 @@ pub struct ClientBuilder {
     roots: Option<Vec<u8>>,
     identity: Option<(Vec<u8>, Vec<u8>)>,
     events: EventHandler,
-    world: Option<Arc<dyn ClientWorld>>,
+    env: Option<Arc<dyn ClientEnv>>,
 }
 
 /// Leaves out the access token and the private key.
@@ -146,14 +146,14 @@ impl ClientBuilder {
     }
 
     #[doc(hidden)]
-    pub fn world(mut self, world: Arc<dyn ClientWorld>) -> Self {
-        self.world = Some(world);
+    pub fn env(mut self, env: Arc<dyn ClientEnv>) -> Self {
+        self.env = Some(env);
         self
     }
 
     /// Builds the client, without connecting.
     pub fn build(self) -> Result<Client, BuildError> {
-        let mut access = Access::in_world(self.world).cluster_id(&self.cluster_id)?;
+        let mut access = Access::in_env(self.env).cluster_id(&self.cluster_id)?;
         if let Some(token) = &self.credential {
             access = access.credential(token)?;
         }
@@ -337,8 +337,8 @@ impl Client {
         }
     }
 
-    pub(super) fn world(&self) -> &dyn ClientWorld {
-        self.servers.world()
+    pub(super) fn env(&self) -> &dyn ClientEnv {
+        self.servers.env()
     }
 
     pub(super) fn servers(&self) -> &Servers {

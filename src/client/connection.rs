@@ -18,8 +18,8 @@ use tokio_rustls::{TlsConnector, rustls};
 
 use super::access::Endpoint;
 use super::addresses::connect_to_any;
+use super::env::ByteStream;
 use super::error::{Cause, IoError};
-use super::world::ByteStream;
 
 /// How long a connection may be idle. The server closes its side after 30 s, and a request that
 /// is sent just then would be lost.
@@ -53,9 +53,9 @@ impl Connection {
     pub async fn open(to: &Endpoint) -> Result<Self, Cause> {
         let unreachable = |error: io::Error| Cause::Unreachable(error.into());
         let stream = match to.address {
-            Some(address) => to.world.connect(address).await,
+            Some(address) => to.env.connect(address).await,
             None => {
-                connect_to_any(&*to.world, &to.host.addresses().await.map_err(Cause::Unreachable)?)
+                connect_to_any(&*to.env, &to.host.addresses().await.map_err(Cause::Unreachable)?)
                     .await
             }
         };

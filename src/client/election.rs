@@ -252,7 +252,7 @@ async fn pause_after(
         return Err(error);
     }
     on_wait(&error);
-    sleep(RETRY_PAUSE.mul_f64(client.world().jitter(0.5..1.5))).await;
+    sleep(RETRY_PAUSE.mul_f64(client.env().jitter(0.5..1.5))).await;
     Ok(())
 }
 

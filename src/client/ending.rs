@@ -23,7 +23,7 @@ pub(super) async fn revoke(client: &Client, lease: &LeaseId) -> Result<EndTime, 
     let mut backoff = Backoff::default();
     let mut result = revoke_once(client, lease, deadline).await;
     loop {
-        let pause = backoff.next(1, client.world());
+        let pause = backoff.next(1, client.env());
         let is_retryable = result.as_ref().err().and_then(Error::cause).is_some_and(is_temporary);
         if !is_retryable || Instant::now() + pause >= deadline {
             return result;

@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::access::AccessToken;
 use super::call::Resend;
 use super::caller::Caller;
+use super::env::ClientEnv;
 use super::error::{Cause, Causes, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
-use super::world::ClientWorld;
 
 /// The backoff after every server has been tried once. It doubles with each further round.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -77,8 +77,8 @@ impl Servers {
         Self { last_good: Mutex::new(self.last_good()), ..Self::new(callers, self.events.clone()) }
     }
 
-    pub fn world(&self) -> &dyn ClientWorld {
-        self.endpoints[0].named.world()
+    pub fn env(&self) -> &dyn ClientEnv {
+        self.endpoints[0].named.env()
     }
 
     pub fn events(&self) -> &EventHandler {
@@ -341,7 +341,7 @@ impl Attempts<'_> {
     /// time or no server is left.
     async fn next_server(&mut self) -> bool {
         let count = self.servers.count();
-        let pause = self.backoff.next(count, self.servers.world());
+        let pause = self.backoff.next(count, self.servers.env());
         if (self.once && self.backoff.all_were_tried(count)) || pause >= self.left() {
             return false;
         }
@@ -381,13 +381,13 @@ pub(super) struct Backoff {
 
 impl Backoff {
     /// Counts a failed attempt, and returns the delay before the next one.
-    pub fn next(&mut self, servers: usize, world: &dyn ClientWorld) -> Duration {
+    pub fn next(&mut self, servers: usize, env: &dyn ClientEnv) -> Duration {
         self.attempts += 1;
         match (self.attempts / servers) as u32 {
             0 => Duration::ZERO,
             round => {
                 let longest = PAUSE_MAX.min(PAUSE_MIN.saturating_mul(1 << (round - 1).min(16)));
-                longest.mul_f64(world.jitter(0.5..1.0))
+                longest.mul_f64(env.jitter(0.5..1.0))
             }
         }
     }
@@ -603,7 +603,7 @@ mod tests {
     #[test]
     fn backoff_starts_after_a_full_round_and_grows_to_a_limit() {
         let mut backoff = Backoff::default();
-        let pauses = (0..300).map(|_| backoff.next(3, servers(1).world())).collect::<Vec<_>>();
+        let pauses = (0..300).map(|_| backoff.next(3, servers(1).env())).collect::<Vec<_>>();
         assert!(pauses[0].is_zero() && pauses[1].is_zero() && !pauses[2].is_zero());
         assert!(pauses.iter().all(|pause| *pause <= PAUSE_MAX) && pauses[299] >= PAUSE_MAX / 2);
     }

@@ -171,7 +171,7 @@ impl MemberPublisher {
                 );
                 client.servers().events().report(ClientEvent::JoinDelayed(error));
             }
-            sleep(RETRY_PAUSE.mul_f64(client.world().jitter(0.5..1.5))).await;
+            sleep(RETRY_PAUSE.mul_f64(client.env().jitter(0.5..1.5))).await;
             metas.mark_changed();
         }
     }

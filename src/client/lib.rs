@@ -68,9 +68,9 @@ mod addresses;
 mod call;
 mod caller;
 mod connection;
+mod env;
 mod request;
 mod response;
-mod world;
 
 // The types that the methods of this crate take and return. The bodies of admin requests are
 // in `quorate-api`.
@@ -110,7 +110,7 @@ pub use crate::watch::{Watch, WatchError, WatchUpdate};
 /// For this project's simulation. Anything here may change in any release.
 #[doc(hidden)]
 pub mod internals {
-    pub use crate::world::{ByteStream, ClientWorld};
+    pub use crate::env::{ByteStream, ClientEnv};
 }
 
 /// Compiles the examples in `docs/rust-client.md` as doctests.

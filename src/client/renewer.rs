@@ -82,7 +82,7 @@ impl NewLease {
             // that it has not heard of the lease yet.
             Mode::Ap => None,
         };
-        let sent = client.world().now();
+        let sent = client.env().now();
         let (reply, server) = client.create_lease_at(id.as_ref(), ttl).await?;
         let id = reply.value.lease;
         let ttl = reply.value.ttl;
@@ -94,7 +94,7 @@ impl NewLease {
 
 /// Returns an id that was never used before: 128 random bits.
 fn random_id(client: &Client) -> LeaseId {
-    let id = format!("{:016x}{:016x}", client.world().random(), client.world().random());
+    let id = format!("{:016x}{:016x}", client.env().random(), client.env().random());
     id.parse().expect("hexadecimal digits make an id")
 }
 
@@ -113,8 +113,8 @@ fn is_registry_full(error: &Error) -> bool {
 impl LeaseRenewer {
     /// Creates the first lease.
     pub async fn create(client: &Client, ttl: Duration, recovery: Recovery) -> Result<Self, Error> {
-        let begun = client.world().now();
-        let left = || client.options().timeout.saturating_sub(client.world().now().since(begun));
+        let begun = client.env().now();
+        let left = || client.options().timeout.saturating_sub(client.env().now().since(begun));
         let mut new = NewLease::create(client, ttl).await?;
         // A partitioned server would grant names that are already taken, and other clients would
         // not see its grants.
@@ -137,7 +137,7 @@ impl LeaseRenewer {
 
     /// Takes over a lease that has this TTL, and that its creator no longer keeps alive.
     pub async fn resume(client: &Client, id: &LeaseId, ttl: Duration) -> Result<Self, Error> {
-        let sent = client.world().now();
+        let sent = client.env().now();
         let reply = client.keep_alive(id, &[]).await?;
         let validity = LeaseValidity::new(sent, Duration::from_millis(reply.expires_in_ms));
         Ok(Self::of(
@@ -177,12 +177,12 @@ impl LeaseRenewer {
     }
 
     pub fn remaining(&self) -> Duration {
-        self.validity().remaining(self.client.world().now())
+        self.validity().remaining(self.client.env().now())
     }
 
     /// Returns why the current lease is lost, if it is. If the loss is final, wakes all waiters.
     pub fn check_loss(&self) -> Option<LeaseLoss> {
-        let loss = self.validity().loss(self.client.world().now());
+        let loss = self.validity().loss(self.client.env().now());
         if loss.is_some() && self.recovery == Recovery::Never {
             self.loss.send_if_modified(|known| std::mem::replace(known, loss) != loss);
         }
@@ -203,7 +203,7 @@ impl LeaseRenewer {
         action: &Action,
         to: &LeaseId,
     ) -> Result<GrantedEntry, Error> {
-        let begun = client.world().now();
+        let begun = client.env().now();
         let mut action = action.clone();
         if let Action::Register { lease, .. } | Action::Join { lease, .. } = &mut action {
             *lease = Some(to.clone());
@@ -214,7 +214,7 @@ impl LeaseRenewer {
                 if current.lease.as_ref().is_some_and(|lease| self.bindings().is_former(lease)) =>
             {
                 let client = client.with_timeout(
-                    client.options().timeout.saturating_sub(client.world().now().since(begun)),
+                    client.options().timeout.saturating_sub(client.env().now().since(begun)),
                 );
                 client
                     .execute(&action.with_condition(Condition::Token(current.token)))
@@ -254,7 +254,7 @@ impl LeaseRenewer {
     fn retry_pause(&self) -> Duration {
         (self.ttl / RETRY_SHARE)
             .clamp(RETRY_MIN, RETRY_MAX)
-            .mul_f64(self.client.world().jitter(0.5..1.0))
+            .mul_f64(self.client.env().jitter(0.5..1.0))
     }
 }
 
@@ -274,13 +274,13 @@ impl LeaseRenewer {
     }
 
     async fn renew_until_lost(&self) -> LeaseLoss {
-        let mut next = self.validity().next_keep_alive(self.client.world().jitter(0.0..1.0));
+        let mut next = self.validity().next_keep_alive(self.client.env().jitter(0.0..1.0));
         let mut checked = None;
         loop {
             // Timers stop while the machine is suspended. This sleep never exceeds the keep-alive
             // interval, which bounds how late a loss is noticed.
             tokio::select! {
-                () = sleep(next.since(self.client.world().now()).min(self.remaining())) => {}
+                () = sleep(next.since(self.client.env().now()).min(self.remaining())) => {}
                 () = self.renew_now.notified() => {}
             }
             if let Some(loss) = self.check_loss() {
@@ -289,11 +289,11 @@ impl LeaseRenewer {
             next = match self.renew(&mut checked).await {
                 Ok(()) => {
                     self.renewed.notify_one();
-                    self.validity().next_keep_alive(self.client.world().jitter(0.0..1.0))
+                    self.validity().next_keep_alive(self.client.env().jitter(0.0..1.0))
                 }
                 Err(error) => {
                     tracing::debug!(lease = %self.id(), %error, "a lease was not kept alive");
-                    self.client.world().now().plus(self.retry_pause())
+                    self.client.env().now().plus(self.retry_pause())
                 }
             };
         }
@@ -305,7 +305,7 @@ impl LeaseRenewer {
     /// `checked` caches the last pair of server and client digests that differed although no entry
     /// was missing. That happens when another client has bound entries to this lease.
     async fn renew(&self, checked: &mut Option<(TokenDigest, TokenDigest)>) -> Result<(), Error> {
-        let sent = self.client.world().now();
+        let sent = self.client.env().now();
         let believed = self.bindings().digest();
         let reply = self.ask(&[]).await?;
         let digests = (reply.digest, believed);

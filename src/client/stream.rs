@@ -259,7 +259,7 @@ impl FailoverStream {
                     Some(Standing::Unsure | Standing::Sure) => servers.note_majority(here),
                     None => {}
                 }
-                next = Instant::now() + period.mul_f64(client.world().jitter(0.8..1.2));
+                next = Instant::now() + period.mul_f64(client.env().jitter(0.8..1.2));
             }
         });
     }
@@ -308,7 +308,7 @@ impl FailoverStream {
         }
         self.server = self.client.servers().after(self.server);
         self.not_before =
-            Instant::now() + self.backoff.next(self.client.servers().count(), self.client.world());
+            Instant::now() + self.backoff.next(self.client.servers().count(), self.client.env());
     }
 
     /// Returns whether to report an interruption: once, and only after every server has failed.

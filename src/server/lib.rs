@@ -3,7 +3,7 @@
 //!
 //! ```no_run
 //! use clap::Parser;
-//! use quorate_server::{Config, RunningNode, ServeArgs, World};
+//! use quorate_server::{Config, RunningNode, ServeArgs, Env};
 //!
 //! #[derive(Parser)]
 //! struct Flags {
@@ -14,7 +14,7 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! // A cluster of one node.
 //! let flags = Flags::parse_from(["node", "--http", "127.0.0.1:7401", "--data", "node-1"]);
-//! let node = RunningNode::start(Config::try_from(flags.serve)?, World::system()).await?;
+//! let node = RunningNode::start(Config::try_from(flags.serve)?, Env::system()).await?;
 //! println!("{}", node.greeting());
 //! tokio::signal::ctrl_c().await?;
 //! node.stop().await;
@@ -26,12 +26,13 @@
 
 // These macros block if nobody reads the output. Use `log_queue` instead.
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
-// Unit tests run in the real world. `clippy.toml` is for the node.
+// Unit tests run in the real environment. `clippy.toml` is for the node.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod budget;
 mod cluster;
 mod delivery;
+mod env;
 mod feed;
 mod flaws;
 mod gossip;
@@ -47,11 +48,11 @@ mod raft;
 mod registry;
 mod room;
 mod service;
-mod world;
 
 #[cfg(any(test, feature = "flaws"))]
 mod tests;
 
+pub use crate::env::Env;
 pub use crate::http::message_body;
 pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
 pub use crate::net::identity::{RELEASE, Versions};
@@ -66,7 +67,6 @@ pub use crate::node::restore::{
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupError, BackupHead};
 pub use crate::service::{AUDIT, AUDIT_WRITES, Rights, create_credential};
-pub use crate::world::World;
 
 pub mod identity {
     pub use crate::node::identity::read;
@@ -103,18 +103,18 @@ pub mod internals {
         pub use crate::node::seeds::{SeedQuestion, SeedResponse, ask};
     }
 
-    pub mod world {
-        pub use crate::node::config::Thresholds;
-        pub use crate::world::clock::Clock;
-        pub use crate::world::disk::{
+    pub mod env {
+        pub use crate::env::clock::Clock;
+        pub use crate::env::disk::{
             Database, DatabaseError, DatabaseRow, Disk, DiskFile, DiskSpace,
         };
-        pub use crate::world::network::{
+        pub use crate::env::network::{
             BoundAddress, ClientListener, ClientStream, IncomingStream, ReadHalf, StreamListener,
             Transport, WriteHalf,
         };
-        pub use crate::world::system_disk::SystemDisk;
-        pub use crate::world::threads::{BlockingWork, Threads};
+        pub use crate::env::system_disk::SystemDisk;
+        pub use crate::env::threads::{BlockingWork, Threads};
+        pub use crate::node::config::Thresholds;
     }
 
     pub mod raft {

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use quorate_server::internals::world::{Disk, SystemDisk};
+use quorate_server::internals::env::{Disk, SystemDisk};
 use serde_json::{Value, json};
 use test_support::nodes::{HttpResponse, Nodes, free_port, http, quorate_path};
 use test_support::until;

@@ -12,7 +12,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
 use quorate_referee::internals::systems::{NodeDisk, disk};
 use quorate_server::internals::Feed;
-use quorate_server::internals::clusters::test_world;
+use quorate_server::internals::clusters::test_env;
 use quorate_server::internals::raft::{
     CloseSignal, Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal, SnapshotStore,
     StateMachine,
@@ -32,8 +32,7 @@ fn in_own_mounts(test: &str) -> bool {
 }
 
 fn open_log(path: &Path, required: bool) -> (LogStore, CloseSignal) {
-    LogStore::open(&test_world(), path, required, Box::new(Fdatasync), LogLimits::default())
-        .unwrap()
+    LogStore::open(&test_env(), path, required, Box::new(Fdatasync), LogLimits::default()).unwrap()
 }
 
 fn close<Store>((store, closed): (Store, CloseSignal)) {
@@ -81,7 +80,7 @@ async fn no_snapshot_is_begun_while_the_disk_has_no_room_for_it() {
     let data = parent.path().join("data");
     let disk = NodeDisk::new(&data).unwrap();
     let store =
-        SnapshotStore::open(&test_world(), &data.join("snap"), false, Box::new(Fdatasync)).unwrap();
+        SnapshotStore::open(&test_env(), &data.join("snap"), false, Box::new(Fdatasync)).unwrap();
     let (mut machine, view) =
         StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());
     for (is_full, begun) in [(false, true), (true, false), (false, true)] {

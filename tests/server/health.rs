@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use quorate_server::internals::clusters::test_world;
+use quorate_server::internals::clusters::test_env;
 use quorate_server::internals::raft::{Fdatasync, LogEntry, LogId, LogLimits, LogStore, Proposal};
 use test_support::certificates::Authority;
 use test_support::nodes::{Nodes, free_port, http, quorate_path};
@@ -138,8 +138,7 @@ fn a_draining_node_reports_not_ready_while_it_still_serves() {
 #[tokio::main(flavor = "current_thread")]
 async fn append_unreadable(log: &Path) {
     let (mut log, closed) =
-        LogStore::open(&test_world(), log, true, Box::new(Fdatasync), LogLimits::default())
-            .unwrap();
+        LogStore::open(&test_env(), log, true, Box::new(Fdatasync), LogLimits::default()).unwrap();
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
     let next = LogId::new_term_index(last.committed_leader_id().term, last.index() + 1);
     let unreadable = Proposal::from_bytes(vec![9].into());

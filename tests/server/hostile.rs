@@ -24,7 +24,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use quorate_api::{Action, Command, Condition, LeaseId, Meta, NodeId, UnixMillis};
 use quorate_gossip::Envelope;
 use quorate_server::internals::KeepAlive;
-use quorate_server::internals::clusters::test_world;
+use quorate_server::internals::clusters::test_env;
 use quorate_server::internals::net::{
     FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };
@@ -514,7 +514,7 @@ fn no_hostile_client_outsider_or_member_crashes_or_stalls_a_node() {
             incarnation: seed,
             policy: "oldest".into(),
         };
-        Links::bind(test_world().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed))
+        Links::bind(test_env().network, me, "127.0.0.1:0".parse().unwrap(), FaultTable::new(seed))
             .await
             .unwrap()
     });

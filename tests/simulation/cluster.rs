@@ -65,7 +65,7 @@ impl Node {
         safety: &Arc<Mutex<RaftSafety>>,
     ) -> Self {
         let machine = simulation.add_machine(&format!("node {id}"));
-        let access = Access::in_world(Some(test.client_world()));
+        let access = Access::in_env(Some(test.client_env()));
         let caller = Arc::new(
             Caller::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap(),
         );
@@ -290,7 +290,7 @@ impl Cluster {
 
 /// Returns a `cp` client that runs in a simulated process.
 pub fn client_of(urls: &[String], process: &Process) -> Client {
-    Client::builder().endpoints(urls).world(process.client_world()).build().unwrap()
+    Client::builder().endpoints(urls).env(process.client_env()).build().unwrap()
 }
 
 /// Runs a node as `quorate serve` does, and returns its exit message.
@@ -300,7 +300,7 @@ async fn serve(
     state: &Mutex<NodeState>,
 ) -> anyhow::Result<String> {
     let terminate = lock(state).terminate.clone();
-    let node = Arc::new(RunningNode::start(config, process.world()).await?);
+    let node = Arc::new(RunningNode::start(config, process.env()).await?);
     *lock(state) = NodeState {
         member: node.id(),
         running: Arc::downgrade(&node),

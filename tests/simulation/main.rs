@@ -1,8 +1,9 @@
 //! Deterministic simulation of whole clusters, on one thread and in simulated time.
 //! `docs/reliability.md` explains how to run more seeds, and which bugs they have found.
 //!
-//! - [`machines`]: the simulated world
-//! - [`cluster`], [`safety`]: real nodes in that world, and the invariants checked after each step
+//! - [`machines`]: the simulated environment
+//! - [`cluster`], [`safety`]: real nodes in that environment, and the invariants checked after each
+//!   step
 //! - [`scenario`]: the settings and faults that are derived from a seed
 //! - [`system`], [`candidates`], [`metas`]: the cluster under the referee, and under real clients
 //! - [`outages`]: overlapping faults, with checks of progress and limits while they last

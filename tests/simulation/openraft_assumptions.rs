@@ -115,9 +115,9 @@ impl TestNode {
         let mut config = RaftConfig::new(id, BTreeMap::new(), data.path().to_owned());
         // The lease must not expire while the test waits for a busy machine.
         config.timing.election_max = Duration::from_secs(30);
-        let world = config.world.clone().on_fatal(|line| panic!("{line}"));
+        let env = config.env.clone().on_fatal(|line| panic!("{line}"));
         let (log, _) = LogStore::open(
-            &world,
+            &env,
             &data.path().join("raft"),
             false,
             Box::new(Fdatasync),
@@ -125,7 +125,7 @@ impl TestNode {
         )
         .unwrap();
         let snapshots =
-            SnapshotStore::open(&world, &data.path().join("snap"), false, Box::new(Fdatasync))
+            SnapshotStore::open(&env, &data.path().join("snap"), false, Box::new(Fdatasync))
                 .unwrap();
         let (machine, _) = StateMachine::new(
             snapshots,

@@ -8,7 +8,7 @@ use std::fmt;
 
 use quorate_api::Mode;
 use quorate_referee::{FaultKind, FaultKinds, FaultPlan, NodeEffect};
-use quorate_server::internals::world::Thresholds;
+use quorate_server::internals::env::Thresholds;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 

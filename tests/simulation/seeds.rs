@@ -118,7 +118,7 @@ fn assert_repeats(scenario: &Scenario, first: &Run) {
     let divergence = first.trace.iter().zip(&second.trace).find(|(one, other)| one != other);
     assert!(
         first.digest == second.digest && divergence.is_none(),
-        "seed {} gave two different runs: some input bypasses the simulated world. The runs \
+        "seed {} gave two different runs: some input bypasses the simulated `Env`. The runs \
          diverge before {divergence:#?}",
         scenario.seed
     );

@@ -41,13 +41,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/panics", &["log_queue"]),
     ("server/live_page", &[]),
     ("server/metrics", &["cluster", "log_queue"]),
-    ("server/world", &["panics"]),
-    ("server/net", &["panics", "world"]),
-    ("server/gossip", &["budget", "room", "registry", "cluster", "feed", "net", "panics", "world"]),
+    ("server/env", &["panics"]),
+    ("server/net", &["panics", "env"]),
+    ("server/gossip", &["budget", "room", "registry", "cluster", "feed", "net", "panics", "env"]),
     (
         "server/raft",
         &[
-            "budget", "room", "registry", "cluster", "feed", "metrics", "net", "panics", "world",
+            "budget", "room", "registry", "cluster", "feed", "metrics", "net", "panics", "env",
             "flaws",
         ],
     ),
@@ -64,14 +64,14 @@ const LAYERS: &[(&str, &[&str])] = &[
             "metrics",
             "panics",
             "live_page",
-            "world",
+            "env",
         ],
     ),
     (
         "server/node",
         &[
             "registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft",
-            "delivery", "service", "http", "panics", "world", "budget", "room", "flaws",
+            "delivery", "service", "http", "panics", "env", "budget", "room", "flaws",
         ],
     ),
     ("check/call", &[]),
@@ -107,7 +107,7 @@ const FORBIDDEN_WORDS: &[(&str, &[&str], &str)] = &[
     ),
     (
         "server/raft/election/machine.rs",
-        &["async", "::now", ".elapsed()", "World"],
+        &["async", "::now", ".elapsed()", "Env"],
         "its driver does the I/O",
     ),
     (

@@ -15,5 +15,5 @@ pub mod shards;
 
 /// Returns 64 random bits. They come from the client so that a simulation can repeat them.
 fn random(client: &crate::Client) -> u64 {
-    client.world().random()
+    client.env().random()
 }

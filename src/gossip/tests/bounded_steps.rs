@@ -5,103 +5,108 @@ use quorate_api::{
     Action, CredentialName, LeaseId, Outcome, PAGE_KEYS_MAX, Page, Query, QueryResult,
 };
 
+use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use super::garbage::stored_names;
-use super::world::{SimConfig, World, granted, unregister};
 
-fn create(world: &mut World, lease: &str, ttl_ms: u64, credential: &str) -> LeaseId {
+fn create(cluster: &mut TestCluster, lease: &str, ttl_ms: u64, credential: &str) -> LeaseId {
     let lease = lease.parse::<LeaseId>().unwrap();
     let credential = credential.parse().ok();
     let created =
-        world.execute(1, Action::CreateLease { lease: Some(lease.clone()), ttl_ms, credential });
+        cluster.execute(1, Action::CreateLease { lease: Some(lease.clone()), ttl_ms, credential });
     assert!(matches!(created, Outcome::LeaseCreated { .. }));
     lease
 }
 
 #[test]
 fn a_state_that_lacks_many_names_removes_them_in_slices() {
-    let mut world = World::new(1, 2, SimConfig { kept_operations: 20, ..SimConfig::default() });
+    let mut cluster =
+        TestCluster::new(1, 2, SimConfig { kept_operations: 20, ..SimConfig::default() });
     let names = (0..8_000).map(|number| format!("n{number}")).collect::<Vec<_>>();
-    names.iter().for_each(|name| _ = granted(world.register(1, name, "o")));
-    world.run(3_000);
-    world.cut(&[&[1], &[2]]);
-    world.run(2_000);
-    names.iter().for_each(|name| _ = world.execute(1, unregister(name, None)));
-    granted(world.register(1, "n5000", "next"));
-    assert_eq!(stored_names(&world, 2), 8_000);
-    world.heal();
+    names.iter().for_each(|name| _ = granted(cluster.register(1, name, "o")));
+    cluster.run(3_000);
+    cluster.cut(&[&[1], &[2]]);
+    cluster.run(2_000);
+    names.iter().for_each(|name| _ = cluster.execute(1, unregister(name, None)));
+    granted(cluster.register(1, "n5000", "next"));
+    assert_eq!(stored_names(&cluster, 2), 8_000);
+    cluster.heal();
     for _ in 0..2_000 {
-        let before = stored_names(&world, 2);
-        world.run(1);
-        assert!(before - stored_names(&world, 2) < 3_000, "one millisecond has removed most names");
+        let before = stored_names(&cluster, 2);
+        cluster.run(1);
+        assert!(
+            before - stored_names(&cluster, 2) < 3_000,
+            "one millisecond has removed most names"
+        );
     }
-    assert_eq!((stored_names(&world, 2), world.losers(2)), (1, vec![]));
-    world.holds();
+    assert_eq!((stored_names(&cluster, 2), cluster.losers(2)), (1, vec![]));
+    cluster.holds();
 }
 
 #[test]
 fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_credential() {
-    let mut world = World::new(1, 2, SimConfig::default());
+    let mut cluster = TestCluster::new(1, 2, SimConfig::default());
     for number in 0..=PAGE_KEYS_MAX {
-        create(&mut world, &format!("a{number:05}"), 5_000, "many");
+        create(&mut cluster, &format!("a{number:05}"), 5_000, "many");
     }
-    let live = create(&mut world, "b", 60_000, "few");
+    let live = create(&mut cluster, "b", 60_000, "few");
     // A lease with two timers stays listed when one of them ends.
-    world.run(3_000);
-    world.keep(2, &live).unwrap();
-    world.cut(&[&[1], &[2]]);
-    world.run(10_000);
-    let list = |world: &World, after: Option<String>, of: Option<CredentialName>| match world
-        .query(2, &Query::Leases { page: Page { after, ..Page::default() }, of })
-    {
-        QueryResult::Leases { leases, next } => {
-            (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next)
-        }
-        other => panic!("{other:?}"),
-    };
-    let (first, next) = list(&world, None, None);
+    cluster.run(3_000);
+    cluster.keep(2, &live).unwrap();
+    cluster.cut(&[&[1], &[2]]);
+    cluster.run(10_000);
+    let list =
+        |cluster: &TestCluster, after: Option<String>, of: Option<CredentialName>| match cluster
+            .query(2, &Query::Leases { page: Page { after, ..Page::default() }, of })
+        {
+            QueryResult::Leases { leases, next } => {
+                (leases.into_iter().map(|info| info.lease).collect::<Vec<_>>(), next)
+            }
+            other => panic!("{other:?}"),
+        };
+    let (first, next) = list(&cluster, None, None);
     assert_eq!((first, next.as_deref()), (vec![], Some("a09999")));
-    assert_eq!(list(&world, next, None), (vec![live.clone()], None));
-    assert_eq!(list(&world, None, "nobody".parse().ok()), (vec![], None));
-    world.heal();
-    world.run(40_000);
-    world.keep(2, &live).unwrap();
-    world.run(20_000);
-    assert_eq!(world.nodes[&2].map().timers.of(&live).len(), 1);
-    assert_eq!(list(&world, None, "few".parse().ok()), (vec![live], None));
+    assert_eq!(list(&cluster, next, None), (vec![live.clone()], None));
+    assert_eq!(list(&cluster, None, "nobody".parse().ok()), (vec![], None));
+    cluster.heal();
+    cluster.run(40_000);
+    cluster.keep(2, &live).unwrap();
+    cluster.run(20_000);
+    assert_eq!(cluster.nodes[&2].map().timers.of(&live).len(), 1);
+    assert_eq!(list(&cluster, None, "few".parse().ok()), (vec![live], None));
 }
 
 #[test]
 fn garbage_is_found_behind_many_leases_that_have_to_wait_for_an_absent_member() {
-    let mut world = World::new(1, 2, SimConfig::default());
+    let mut cluster = TestCluster::new(1, 2, SimConfig::default());
     for number in 0..10_500 {
-        let lease = create(&mut world, &format!("a{number}"), 5_000, "c");
-        granted(world.register_with(1, lease.as_str(), "o", &lease));
+        let lease = create(&mut cluster, &format!("a{number}"), 5_000, "c");
+        granted(cluster.register_with(1, lease.as_str(), "o", &lease));
     }
-    world.run(2_000);
-    world.cut(&[&[1], &[2]]);
-    world.run(5_000);
-    let lease = create(&mut world, "b", 1_000, "c");
-    granted(world.register_with(1, "b", "o", &lease));
-    world.run(4_000);
-    assert_eq!(stored_names(&world, 1), 10_500);
-    world.heal();
-    world.run(5_000);
-    assert_eq!([1, 2].map(|node| stored_names(&world, node)), [0, 0]);
+    cluster.run(2_000);
+    cluster.cut(&[&[1], &[2]]);
+    cluster.run(5_000);
+    let lease = create(&mut cluster, "b", 1_000, "c");
+    granted(cluster.register_with(1, "b", "o", &lease));
+    cluster.run(4_000);
+    assert_eq!(stored_names(&cluster, 1), 10_500);
+    cluster.heal();
+    cluster.run(5_000);
+    assert_eq!([1, 2].map(|node| stored_names(&cluster, node)), [0, 0]);
 }
 
 #[test]
 fn many_timers_of_a_removed_node_are_ended_in_slices() {
-    let mut world = World::new(1, 2, SimConfig::default());
-    (0..1_200).for_each(|_| _ = world.lease(2, 2_000));
-    world.run(500);
-    world.kill(2);
-    world.run(4_000);
-    world.with(1, |core, now, effects| {
+    let mut cluster = TestCluster::new(1, 2, SimConfig::default());
+    (0..1_200).for_each(|_| _ = cluster.lease(2, 2_000));
+    cluster.run(500);
+    cluster.kill(2);
+    cluster.run(4_000);
+    cluster.with(1, |core, now, effects| {
         core.set_members(&[1].into(), &[2].into(), now, effects);
         core.tick(now, effects);
     });
-    let stored = |world: &World| world.nodes[&1].map().timers.leases().len();
-    assert_eq!(stored(&world), 700);
-    world.run(10);
-    assert_eq!(stored(&world), 0);
+    let stored = |cluster: &TestCluster| cluster.nodes[&1].map().timers.leases().len();
+    assert_eq!(stored(&cluster), 700);
+    cluster.run(10);
+    assert_eq!(stored(&cluster), 0);
 }

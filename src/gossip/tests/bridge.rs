@@ -3,7 +3,7 @@
 
 use quorate_api::NodeId;
 
-use super::world::{SimConfig, World, granted};
+use super::cluster::{SimConfig, TestCluster, granted};
 use crate::flaws::{GossipFlaws, LeaseFlaw};
 
 const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];
@@ -12,38 +12,38 @@ const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];
 /// when and where the lease's name went missing.
 fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world = World::new(seed, 5, SimConfig { flaws, ..SimConfig::default() });
+    let mut cluster = TestCluster::new(seed, 5, SimConfig { flaws, ..SimConfig::default() });
     let period_ms = 400 + seed % 7 * 100;
-    let lease = world.lease(1 + seed % 5, 2_000);
-    world.run(50);
-    granted(world.register_with(1 + seed / 5 % 5, "x", "o", &lease));
-    world.run(50 + seed * 37 % 1_000);
+    let lease = cluster.lease(1 + seed % 5, 2_000);
+    cluster.run(50);
+    granted(cluster.register_with(1 + seed / 5 % 5, "x", "o", &lease));
+    cluster.run(50 + seed * 37 % 1_000);
     let through = |round: u64| 1 + (seed + round * (1 + seed % 3)) % 5;
     for round in 0..20 {
         match round {
-            2 => world.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]),
-            14 => world.heal(),
+            2 => cluster.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]),
+            14 => cluster.heal(),
             _ => {}
         }
-        let kept = world.keep(through(round), &lease);
-        let begun = world.now_ms;
+        let kept = cluster.keep(through(round), &lease);
+        let begun = cluster.now_ms;
         if let Err(rejection) = kept {
             return Err(format!(
                 "seed {seed}: round {round} through {}: {rejection:?}",
                 through(round)
             ));
         }
-        while world.now_ms < begun + period_ms {
-            world.run(10);
-            if let Some(node) = NODES.into_iter().find(|node| world.owner(*node, "x").is_none()) {
-                let since = world.now_ms - begun;
+        while cluster.now_ms < begun + period_ms {
+            cluster.run(10);
+            if let Some(node) = NODES.into_iter().find(|node| cluster.owner(*node, "x").is_none()) {
+                let since = cluster.now_ms - begun;
                 return Err(format!("seed {seed}: round {round} + {since} ms: hidden at {node}"));
             }
         }
     }
-    world.run(3_000);
-    match world.owners("x").iter().all(Option::is_none) {
-        true => world.verdict(),
+    cluster.run(3_000);
+    match cluster.owners("x").iter().all(Option::is_none) {
+        true => cluster.verdict(),
         false => Err(format!("seed {seed}: it lives on without being kept alive")),
     }
 }
@@ -60,47 +60,47 @@ fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
 }
 
 /// Returns three nodes, of which 1 and 2 reach each other only through 3.
-fn bridge_of_three(seed: u64, flaw: Option<LeaseFlaw>) -> World {
+fn bridge_of_three(seed: u64, flaw: Option<LeaseFlaw>) -> TestCluster {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world = World::new(seed, 3, SimConfig { flaws, ..SimConfig::default() });
-    world.cut_with_bridge(3, &[&[1], &[2], &[3]]);
-    world.run(2_000 + seed * 17);
-    world
+    let mut cluster = TestCluster::new(seed, 3, SimConfig { flaws, ..SimConfig::default() });
+    cluster.cut_with_bridge(3, &[&[1], &[2], &[3]]);
+    cluster.run(2_000 + seed * 17);
+    cluster
 }
 
 #[test]
 fn a6_a_conflict_with_a_restarted_peer_is_decided_across_a_bridge() {
     for seed in 0..10 {
-        let mut world = bridge_of_three(seed, None);
-        world.restart(1);
-        world.run(3_000);
+        let mut cluster = bridge_of_three(seed, None);
+        cluster.restart(1);
+        cluster.run(3_000);
         // Both registrations happen before an operation can cross the bridge.
-        let first = world.lease(1, 60_000);
-        granted(world.register_with(1, "x", "first", &first));
-        world.run(1);
-        let second = world.lease(2, 60_000);
-        granted(world.register_with(2, "x", "second", &second));
-        world.run(1_000);
-        world.holds();
-        assert_eq!(world.owners("x"), vec![Some("first".to_owned()); 3], "seed {seed}");
-        assert_eq!(world.losers(2), ["second"]);
+        let first = cluster.lease(1, 60_000);
+        granted(cluster.register_with(1, "x", "first", &first));
+        cluster.run(1);
+        let second = cluster.lease(2, 60_000);
+        granted(cluster.register_with(2, "x", "second", &second));
+        cluster.run(1_000);
+        cluster.holds();
+        assert_eq!(cluster.owners("x"), vec![Some("first".to_owned()); 3], "seed {seed}");
+        assert_eq!(cluster.losers(2), ["second"]);
     }
 }
 
 #[test]
 fn a5_the_lease_of_a_previous_incarnation_wins_no_conflict_across_a_bridge() {
     let losers = |seed, flaw| {
-        let mut world = bridge_of_three(seed, flaw);
-        let lease = world.lease(1, 2_000);
-        granted(world.register_with(1, "x", "old", &lease));
-        world.run(100);
-        world.kill(1);
-        world.run(4_000);
-        granted(world.register(2, "x", "new"));
+        let mut cluster = bridge_of_three(seed, flaw);
+        let lease = cluster.lease(1, 2_000);
+        granted(cluster.register_with(1, "x", "old", &lease));
+        cluster.run(100);
+        cluster.kill(1);
+        cluster.run(4_000);
+        granted(cluster.register(2, "x", "new"));
         // The new process is slow to start, and so does not end its former timers yet.
-        world.start(1, true);
-        world.run(4_000);
-        world.losers(2)
+        cluster.start(1, true);
+        cluster.run(4_000);
+        cluster.losers(2)
     };
     assert!((0..5).all(|seed| losers(seed, None).is_empty()));
     assert!(
@@ -112,18 +112,18 @@ fn a5_the_lease_of_a_previous_incarnation_wins_no_conflict_across_a_bridge() {
 #[test]
 fn a1_the_leases_of_a_restarted_peer_are_shown_across_a_bridge_after_a_full_partition() {
     let owners = |flaw| {
-        let mut world = bridge_of_three(1, flaw);
-        world.restart(1);
-        world.run(3_000);
-        let lease = world.lease(1, 2_000);
-        granted(world.register_with(1, "x", "o", &lease));
-        world.cut_with_bridge(1, &[&[1], &[2], &[3]]);
-        [(1, 2), (2, 1)].into_iter().for_each(|(from, to)| world.cut_one_way(from, to));
-        world.run_keeping(4_000, 1, &lease);
-        assert_eq!(world.owner(2, "x"), None);
-        world.cut_with_bridge(3, &[&[1], &[2], &[3]]);
-        world.run_keeping(2_000, 1, &lease);
-        world.owners("x")
+        let mut cluster = bridge_of_three(1, flaw);
+        cluster.restart(1);
+        cluster.run(3_000);
+        let lease = cluster.lease(1, 2_000);
+        granted(cluster.register_with(1, "x", "o", &lease));
+        cluster.cut_with_bridge(1, &[&[1], &[2], &[3]]);
+        [(1, 2), (2, 1)].into_iter().for_each(|(from, to)| cluster.cut_one_way(from, to));
+        cluster.run_keeping(4_000, 1, &lease);
+        assert_eq!(cluster.owner(2, "x"), None);
+        cluster.cut_with_bridge(3, &[&[1], &[2], &[3]]);
+        cluster.run_keeping(2_000, 1, &lease);
+        cluster.owners("x")
     };
     assert_eq!(owners(None), vec![Some("o".to_owned()); 3]);
     assert_eq!(

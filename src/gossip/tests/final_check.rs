@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::{Entry, NodeId};
 
-use super::world::World;
+use super::cluster::TestCluster;
 use crate::crdt::operation::{MetaChange, Operation, RemoveReason, TimerEnd};
 use crate::crdt::version_vector::OpId;
 
-impl World {
+impl TestCluster {
     /// Checks that everything matches the model. Call it some time after a heal.
     pub fn verdict(&self) -> Result<(), String> {
         if let Some(wrong) = self.wrong.first() {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use quorate_api::{ApToken, Holder, LeaseId, Meta, NodeId, Outcome, UnixMillis};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
+use super::cluster::{SimConfig, TestCluster, granted};
 use super::views::Watchers;
-use super::world::{SimConfig, World, granted};
 use crate::contacts::Liveness;
 use crate::crdt::lease_timers::LeaseTimer;
 use crate::crdt::losses::{EarlyAck, LossRecord};
@@ -277,46 +277,46 @@ impl Liar<'_> {
     }
 }
 
-fn lie(world: &mut World, rng: &mut StdRng, to: NodeId) {
-    let core = &world.nodes[&to];
+fn lie(cluster: &mut TestCluster, rng: &mut StdRng, to: NodeId) {
+    let core = &cluster.nodes[&to];
     let version = core.version().clone();
     let me = core.incarnation();
-    let pull = world.pulls.get(&(to, LIAR)).copied().unwrap_or(1);
-    let bytes = Liar { rng, version, me, now_ms: world.now(to).ms, pull }.envelope().encode();
+    let pull = cluster.pulls.get(&(to, LIAR)).copied().unwrap_or(1);
+    let bytes = Liar { rng, version, me, now_ms: cluster.now(to).ms, pull }.envelope().encode();
     let envelope = Envelope::decode(&bytes).expect("it is well formed");
-    world.with(to, |core, now, effects| core.receive(LIAR, envelope, now, effects));
+    cluster.with(to, |core, now, effects| core.receive(LIAR, envelope, now, effects));
 }
 
 /// Asserts that the node still serves requests.
-fn works(world: &mut World, node: NodeId, round: u64) {
+fn works(cluster: &mut TestCluster, node: NodeId, round: u64) {
     let name = format!("fresh-{node}-{round}");
-    let lease = world.lease(node, 5_000);
-    granted(world.register(node, &name, "honest"));
-    granted(world.register_with(node, &format!("{name}-leased"), "honest", &lease));
-    assert_eq!(world.owner(node, &name).unwrap().holder_text(), "honest");
-    assert_eq!(world.owner(node, &format!("{name}-leased")).unwrap().holder_text(), "honest");
-    world.keep(node, &lease).unwrap();
-    assert!(matches!(world.register(node, &name, "next"), Outcome::Rejected(_)));
+    let lease = cluster.lease(node, 5_000);
+    granted(cluster.register(node, &name, "honest"));
+    granted(cluster.register_with(node, &format!("{name}-leased"), "honest", &lease));
+    assert_eq!(cluster.owner(node, &name).unwrap().holder_text(), "honest");
+    assert_eq!(cluster.owner(node, &format!("{name}-leased")).unwrap().holder_text(), "honest");
+    cluster.keep(node, &lease).unwrap();
+    assert!(matches!(cluster.register(node, &name, "next"), Outcome::Rejected(_)));
 }
 
 #[test]
 fn t2_a_lying_member_cannot_crash_or_stall_a_node() {
     for seed in 0..6 {
-        let mut world = World::new(seed, 3, SimConfig::default());
-        world.watchers = Some(Watchers::default());
+        let mut cluster = TestCluster::new(seed, 3, SimConfig::default());
+        cluster.watchers = Some(Watchers::default());
         let mut rng = StdRng::seed_from_u64(seed);
         for round in 0..12 {
             for _ in 0..150 {
                 let to = rng.random_range(1..LIAR);
-                lie(&mut world, &mut rng, to);
-                world.run(rng.random_range(0..3));
+                lie(&mut cluster, &mut rng, to);
+                cluster.run(rng.random_range(0..3));
             }
-            world.run(100);
-            works(&mut world, 1, round);
-            works(&mut world, 2, round);
+            cluster.run(100);
+            works(&mut cluster, 1, round);
+            works(&mut cluster, 2, round);
         }
         assert_eq!(
-            world.watchers.unwrap().wrong,
+            cluster.watchers.unwrap().wrong,
             None,
             "seed {seed}: events follow false entries too"
         );
@@ -326,16 +326,16 @@ fn t2_a_lying_member_cannot_crash_or_stall_a_node() {
 #[test]
 fn t2_a_lying_member_cannot_keep_a_node_from_starting() {
     for seed in 100..106 {
-        let mut world = World::new(seed, 3, SimConfig::default());
+        let mut cluster = TestCluster::new(seed, 3, SimConfig::default());
         let mut rng = StdRng::seed_from_u64(seed);
-        world.restart(1);
-        let began = world.now_ms;
-        while !world.nodes[&1].is_serving() {
-            lie(&mut world, &mut rng, 1);
-            world.run(5);
-            assert!(world.now_ms < began + 5_000, "seed {seed}: it does not serve");
+        cluster.restart(1);
+        let began = cluster.now_ms;
+        while !cluster.nodes[&1].is_serving() {
+            lie(&mut cluster, &mut rng, 1);
+            cluster.run(5);
+            assert!(cluster.now_ms < began + 5_000, "seed {seed}: it does not serve");
         }
-        works(&mut world, 1, 0);
+        works(&mut cluster, 1, 0);
     }
 }
 
@@ -343,47 +343,48 @@ fn t2_a_lying_member_cannot_keep_a_node_from_starting() {
 fn t2_a_state_built_for_a_newer_version_vector_is_rejected() {
     // The log keeps too few operations for a push, so a peer that lags further gets a state
     // transfer.
-    let mut world = World::new(1, 2, SimConfig { kept_operations: 1, ..SimConfig::default() });
-    granted(world.register(1, "x", "o"));
-    granted(world.register(1, "y", "o"));
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    world.run(3_000);
-    world.restart(2);
-    world.heal();
-    while !world.pulls.contains_key(&(2, 1))
-        || world.nodes[&2].contacts().liveness(1) == Liveness::Down
+    let mut cluster =
+        TestCluster::new(1, 2, SimConfig { kept_operations: 1, ..SimConfig::default() });
+    granted(cluster.register(1, "x", "o"));
+    granted(cluster.register(1, "y", "o"));
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    cluster.run(3_000);
+    cluster.restart(2);
+    cluster.heal();
+    while !cluster.pulls.contains_key(&(2, 1))
+        || cluster.nodes[&2].contacts().liveness(1) == Liveness::Down
     {
-        world.run(1);
+        cluster.run(1);
     }
     // A node that had applied all of this would know x. To this node, x would look removed.
-    let sender = &world.nodes[&1];
+    let sender = &cluster.nodes[&1];
     let state = sender.map().page_for(sender.version(), None, usize::MAX);
-    let id = world.pulls[&(2, 1)];
+    let id = cluster.pulls[&(2, 1)];
     let state = Message::State(StatePage { id, delta: Box::new(state), hlc: 0 });
-    world.with(2, |core, now, effects| core.handle(1, None, state, now, effects));
-    world.run(1);
-    assert!(world.nodes[&2].version().is_empty());
-    world.run(3_000);
-    world.holds();
-    assert!(world.owner(2, "x").is_some());
+    cluster.with(2, |core, now, effects| core.handle(1, None, state, now, effects));
+    cluster.run(1);
+    assert!(cluster.nodes[&2].version().is_empty());
+    cluster.run(3_000);
+    cluster.holds();
+    assert!(cluster.owner(2, "x").is_some());
 }
 
 #[test]
 fn a8_a_process_that_is_still_starting_ignores_quorum_reads() {
-    let mut world = World::new(1, 2, SimConfig::default());
+    let mut cluster = TestCluster::new(1, 2, SimConfig::default());
     let ask = || Message::AskApplied { read: Some(1) };
-    let responses = |world: &mut World| {
-        world.with(2, |core, now, effects| {
+    let responses = |cluster: &mut TestCluster| {
+        cluster.with(2, |core, now, effects| {
             core.handle(1, None, ask(), now, effects);
             effects.iter().any(|effect| {
                 matches!(effect, Effect::Send { message: Message::Applied { .. }, .. })
             })
         })
     };
-    assert!(responses(&mut world));
-    world.restart(2);
-    assert!(!responses(&mut world));
+    assert!(responses(&mut cluster));
+    cluster.restart(2);
+    assert!(!responses(&mut cluster));
 }
 
 #[test]

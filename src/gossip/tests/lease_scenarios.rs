@@ -5,51 +5,51 @@ use quorate_api::{
     Action, EndTime, KeepAlive, LeaseId, NodeId, Outcome, Rejection, Token, TokenDigest,
 };
 
-use super::world::{SimConfig, World, granted, unregister};
+use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use crate::contacts::Liveness;
 use crate::crdt::lease_timers::LeaseState;
 use crate::flaws::{GossipFlaws, LeaseFlaw};
 
-fn healthy_cluster(size: u64, flaw: Option<LeaseFlaw>) -> World {
+fn healthy_cluster(size: u64, flaw: Option<LeaseFlaw>) -> TestCluster {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    World::new(1, size, SimConfig { flaws, ..SimConfig::default() })
+    TestCluster::new(1, size, SimConfig { flaws, ..SimConfig::default() })
 }
 
 /// Creates a lease at the first node, and registers `x` for `o` under it at the given node.
-pub fn bound_lease(world: &mut World, ttl_ms: u64, at: NodeId) -> LeaseId {
-    let lease = world.lease(1, ttl_ms);
-    world.run(50);
-    granted(world.register_with(at, "x", "o", &lease));
+pub fn bound_lease(cluster: &mut TestCluster, ttl_ms: u64, at: NodeId) -> LeaseId {
+    let lease = cluster.lease(1, ttl_ms);
+    cluster.run(50);
+    granted(cluster.register_with(at, "x", "o", &lease));
     lease
 }
 
 /// Advances time, and reports when a node first shows a different owner.
 pub fn differs_within(
-    world: &mut World,
+    cluster: &mut TestCluster,
     ms: u64,
     nodes: &[NodeId],
     name: &str,
     owner: Option<&str>,
 ) -> Option<u64> {
-    let from_ms = world.now_ms;
-    let until_ms = world.now_ms + ms;
-    while world.now_ms < until_ms {
-        world.run(10);
+    let from_ms = cluster.now_ms;
+    let until_ms = cluster.now_ms + ms;
+    while cluster.now_ms < until_ms {
+        cluster.run(10);
         let shows =
-            |node: &NodeId| world.owner(*node, name).map(|entry| entry.holder_text().to_owned());
+            |node: &NodeId| cluster.owner(*node, name).map(|entry| entry.holder_text().to_owned());
         if nodes.iter().any(|node| shows(node).as_deref() != owner) {
-            return Some(world.now_ms - from_ms);
+            return Some(cluster.now_ms - from_ms);
         }
     }
     None
 }
 
-fn bound(world: &World, node: NodeId, lease: &LeaseId) -> usize {
-    world.nodes[&node].map().grants.bound_to(lease).count()
+fn bound(cluster: &TestCluster, node: NodeId, lease: &LeaseId) -> usize {
+    cluster.nodes[&node].map().grants.bound_to(lease).count()
 }
 
-fn timers(world: &World, node: NodeId, lease: &LeaseId) -> Vec<NodeId> {
-    world.nodes[&node]
+fn timers(cluster: &TestCluster, node: NodeId, lease: &LeaseId) -> Vec<NodeId> {
+    cluster.nodes[&node]
         .map()
         .timers
         .of(lease)
@@ -60,56 +60,56 @@ fn timers(world: &World, node: NodeId, lease: &LeaseId) -> Vec<NodeId> {
 
 #[test]
 fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
-    let mut world = healthy_cluster(3, None);
-    let lease = bound_lease(&mut world, 3_000, 2);
-    world.run(1_000);
-    world.kill(1);
-    world.keep(2, &lease).unwrap();
-    assert_eq!(timers(&world, 2, &lease), [1, 2], "the node starts a timer of its own");
+    let mut cluster = healthy_cluster(3, None);
+    let lease = bound_lease(&mut cluster, 3_000, 2);
+    cluster.run(1_000);
+    cluster.kill(1);
+    cluster.keep(2, &lease).unwrap();
+    assert_eq!(timers(&cluster, 2, &lease), [1, 2], "the node starts a timer of its own");
     for through in [3, 2, 3, 2, 3] {
-        assert_eq!(differs_within(&mut world, 2_000, &[2, 3], "x", Some("o")), None);
-        world.keep(through, &lease).unwrap();
+        assert_eq!(differs_within(&mut cluster, 2_000, &[2, 3], "x", Some("o")), None);
+        cluster.keep(through, &lease).unwrap();
     }
     assert_eq!(
-        differs_within(&mut world, 3_000, &[2, 3], "x", Some("o")),
+        differs_within(&mut cluster, 3_000, &[2, 3], "x", Some("o")),
         None,
         "the lease lives a full TTL after the last keep-alive"
     );
-    world.run(1_000);
-    assert_eq!(world.owners("x"), [None, None]);
-    world.restart(1);
-    assert_eq!(differs_within(&mut world, 8_000, &[1, 2, 3], "x", None), None);
-    assert_eq!(timers(&world, 1, &lease), Vec::<NodeId>::new());
-    assert_eq!(bound(&world, 3, &lease), 0);
-    world.holds();
+    cluster.run(1_000);
+    assert_eq!(cluster.owners("x"), [None, None]);
+    cluster.restart(1);
+    assert_eq!(differs_within(&mut cluster, 8_000, &[1, 2, 3], "x", None), None);
+    assert_eq!(timers(&cluster, 1, &lease), Vec::<NodeId>::new());
+    assert_eq!(bound(&cluster, 3, &lease), 0);
+    cluster.holds();
 }
 
 /// One stray keep-alive reaches the other side of a partition, while the lease's own side keeps it
 /// alive.
 fn stray(flaw: Option<LeaseFlaw>) -> Option<u64> {
-    let mut world = healthy_cluster(3, flaw);
-    let lease = bound_lease(&mut world, 4_000, 1);
-    world.run(50);
-    world.cut(&[&[1], &[2, 3]]);
-    world.run(3_000);
-    world.keep(1, &lease).unwrap();
-    world.keep(2, &lease).unwrap();
+    let mut cluster = healthy_cluster(3, flaw);
+    let lease = bound_lease(&mut cluster, 4_000, 1);
+    cluster.run(50);
+    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.run(3_000);
+    cluster.keep(1, &lease).unwrap();
+    cluster.keep(2, &lease).unwrap();
     let mut differs = None;
     for at in 0..10 {
-        world.keep(1, &lease).unwrap_or_else(|rejection| panic!("{rejection:?}"));
+        cluster.keep(1, &lease).unwrap_or_else(|rejection| panic!("{rejection:?}"));
         // The other side's timer expires during this loop. Then the partition heals.
         if at == 8 {
-            world.heal();
+            cluster.heal();
         }
-        differs = differs.or(differs_within(&mut world, 1_000, &[1], "x", Some("o")));
+        differs = differs.or(differs_within(&mut cluster, 1_000, &[1], "x", Some("o")));
         if differs.is_some() {
             return differs;
         }
     }
-    world.run(3_000);
-    assert_eq!(timers(&world, 3, &lease), [1]);
-    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3]);
-    world.holds();
+    cluster.run(3_000);
+    assert_eq!(timers(&cluster, 3, &lease), [1]);
+    assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 3]);
+    cluster.holds();
     None
 }
 
@@ -120,59 +120,59 @@ fn a2_one_stray_keep_alive_does_not_end_a_lease_that_its_own_side_keeps_alive() 
 
 #[test]
 fn a2_two_timers_of_one_lease_expire_independently() {
-    let mut world = healthy_cluster(3, None);
-    let lease = bound_lease(&mut world, 6_000, 1);
-    world.run(50);
-    world.cut(&[&[1], &[2, 3]]);
-    world.run(3_000);
-    world.keep(2, &lease).unwrap();
-    world.run(2_500);
-    world.keep(1, &lease).unwrap();
-    world.heal();
+    let mut cluster = healthy_cluster(3, None);
+    let lease = bound_lease(&mut cluster, 6_000, 1);
+    cluster.run(50);
+    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.run(3_000);
+    cluster.keep(2, &lease).unwrap();
+    cluster.run(2_500);
+    cluster.keep(1, &lease).unwrap();
+    cluster.heal();
     assert_eq!(
-        differs_within(&mut world, 5_990, &[1, 2, 3], "x", Some("o")),
+        differs_within(&mut cluster, 5_990, &[1, 2, 3], "x", Some("o")),
         None,
         "the lease lives a full TTL after the last keep-alive"
     );
-    assert_eq!(timers(&world, 3, &lease), [1], "node 2's timer has expired");
-    world.run(1_100);
-    assert_eq!(world.owners("x"), [None, None, None]);
-    world.run(10_000);
-    world.holds();
+    assert_eq!(timers(&cluster, 3, &lease), [1], "node 2's timer has expired");
+    cluster.run(1_100);
+    assert_eq!(cluster.owners("x"), [None, None, None]);
+    cluster.run(10_000);
+    cluster.holds();
 }
 
 /// One side of a partition keeps a lease alive that has expired on the side with its original
 /// timer.
 fn kept_alive_across_a_partition(flaw: Option<LeaseFlaw>) -> Option<String> {
-    let mut world = healthy_cluster(3, flaw);
-    let lease = bound_lease(&mut world, 3_000, 1);
-    world.run(50);
-    world.cut(&[&[1], &[2, 3]]);
+    let mut cluster = healthy_cluster(3, flaw);
+    let lease = bound_lease(&mut cluster, 3_000, 1);
+    cluster.run(50);
+    cluster.cut(&[&[1], &[2, 3]]);
     for _ in 0..10 {
-        world.keep(2, &lease).unwrap();
-        world.run(1_000);
+        cluster.keep(2, &lease).unwrap();
+        cluster.run(1_000);
     }
-    assert_eq!(world.owner(1, "x"), None, "here nobody has kept it alive");
+    assert_eq!(cluster.owner(1, "x"), None, "here nobody has kept it alive");
     assert_eq!(
-        world.keep(1, &lease),
+        cluster.keep(1, &lease),
         Err(Rejection::LeaseUnknown),
         "and it may live on the other side"
     );
-    world.heal();
+    cluster.heal();
     for _ in 0..4 {
-        world.keep(2, &lease).unwrap();
-        world.run(1_000);
+        cluster.keep(2, &lease).unwrap();
+        cluster.run(1_000);
     }
-    if bound(&world, 2, &lease) == 0 {
+    if bound(&cluster, 2, &lease) == 0 {
         return Some("an entry that the other side kept alive was removed".into());
     }
-    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3]);
-    world.run(6_000);
-    assert_eq!(world.owners("x"), [None, None, None]);
+    assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 3]);
+    cluster.run(6_000);
+    assert_eq!(cluster.owners("x"), [None, None, None]);
     for node in 1..=3 {
-        assert_eq!(bound(&world, node, &lease), 0, "cleaned once all members have been heard");
+        assert_eq!(bound(&cluster, node, &lease), 0, "cleaned once all members have been heard");
     }
-    world.holds();
+    cluster.holds();
     None
 }
 
@@ -192,22 +192,22 @@ fn a3_nothing_is_removed_while_an_unreachable_member_may_keep_the_lease_alive() 
 /// One side keeps a lease alive. A second timer, from the other side, expires where both timers are
 /// known.
 fn expiry_of_one_of_two(flaw: Option<LeaseFlaw>) -> bool {
-    let mut world = healthy_cluster(3, flaw);
-    let lease = bound_lease(&mut world, 4_000, 1);
-    world.run(50);
-    world.cut(&[&[1], &[2, 3]]);
-    world.run(2_000);
+    let mut cluster = healthy_cluster(3, flaw);
+    let lease = bound_lease(&mut cluster, 4_000, 1);
+    cluster.run(50);
+    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.run(2_000);
     // Node 2 knows of both timers, and its own runs out.
-    world.keep(2, &lease).unwrap();
+    cluster.keep(2, &lease).unwrap();
     for _ in 0..8 {
-        world.keep(1, &lease).unwrap();
-        world.run(1_000);
+        cluster.keep(1, &lease).unwrap();
+        cluster.run(1_000);
     }
-    world.heal();
-    world.run(500);
-    let kept = world.keep(1, &lease).is_ok();
-    world.run(2_000);
-    kept && world.owners("x") == vec![Some("o".to_owned()); 3]
+    cluster.heal();
+    cluster.run(500);
+    let kept = cluster.keep(1, &lease).is_ok();
+    cluster.run(2_000);
+    kept && cluster.owners("x") == vec![Some("o".to_owned()); 3]
 }
 
 #[test]
@@ -218,15 +218,15 @@ fn a2_an_expiring_timer_ends_no_other_timer() {
 
 /// Node 4 considers the node with the timer down, and hears of it only through two other nodes.
 fn chained(flaw: Option<LeaseFlaw>) -> Option<u64> {
-    let mut world = healthy_cluster(4, flaw);
-    let lease = bound_lease(&mut world, 2_000, 1);
-    world.run(50);
-    world.cut_to_chain();
+    let mut cluster = healthy_cluster(4, flaw);
+    let lease = bound_lease(&mut cluster, 2_000, 1);
+    cluster.run(50);
+    cluster.cut_to_chain();
     let differs = (0..8).find_map(|_| {
-        world.keep(1, &lease).unwrap();
-        differs_within(&mut world, 1_000, &[1, 2, 3, 4], "x", Some("o"))
+        cluster.keep(1, &lease).unwrap();
+        differs_within(&mut cluster, 1_000, &[1, 2, 3, 4], "x", Some("o"))
     });
-    assert_eq!(world.liveness(4, 1), Liveness::Down);
+    assert_eq!(cluster.liveness(4, 1), Liveness::Down);
     differs
 }
 
@@ -235,108 +235,108 @@ fn a1_a_timer_is_not_hidden_while_its_node_is_heard_by_any_route() {
     assert_eq!(chained(None), None);
     assert!(chained(Some(LeaseFlaw::HidesWithContact)).is_some(), "the injected bug is detected");
     // A bridge between the sides.
-    let mut world = healthy_cluster(5, None);
-    let lease = bound_lease(&mut world, 8_000, 1);
-    world.run(50);
-    world.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
+    let mut cluster = healthy_cluster(5, None);
+    let lease = bound_lease(&mut cluster, 8_000, 1);
+    cluster.run(50);
+    cluster.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
     for through in [1, 5, 3, 4, 2, 5, 1, 4, 5, 3] {
-        world.keep(through, &lease).unwrap();
-        assert_eq!(differs_within(&mut world, 1_000, &[1, 2, 3, 4, 5], "x", Some("o")), None);
+        cluster.keep(through, &lease).unwrap();
+        assert_eq!(differs_within(&mut cluster, 1_000, &[1, 2, 3, 4, 5], "x", Some("o")), None);
     }
 }
 
 #[test]
 fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_heal() {
-    let mut world = healthy_cluster(3, None);
-    let lease = bound_lease(&mut world, 3_000, 2);
-    world.run(1_000);
-    world.keep(1, &lease).unwrap();
-    let cut_ms = world.now_ms;
-    world.cut(&[&[1], &[2, 3]]);
+    let mut cluster = healthy_cluster(3, None);
+    let lease = bound_lease(&mut cluster, 3_000, 2);
+    cluster.run(1_000);
+    cluster.keep(1, &lease).unwrap();
+    let cut_ms = cluster.now_ms;
+    cluster.cut(&[&[1], &[2, 3]]);
     // The grant's home is on the other side, but only the lease's timer matters.
-    while world.now_ms < cut_ms + 12_000 {
-        world.keep(1, &lease).unwrap();
-        world.run(100);
-        let since = world.now_ms - cut_ms;
+    while cluster.now_ms < cut_ms + 12_000 {
+        cluster.keep(1, &lease).unwrap();
+        cluster.run(100);
+        let since = cluster.now_ms - cut_ms;
         for node in [2, 3] {
-            let shown = world.owner(node, "x").is_some();
+            let shown = cluster.owner(node, "x").is_some();
             assert!(shown || since >= 3_000, "hidden {since} ms after the last sign of life");
             assert!(!shown || since <= 4_600, "shown {since} ms after the last sign of life");
         }
-        assert!(world.owner(1, "x").is_some(), "its own side keeps it alive");
+        assert!(cluster.owner(1, "x").is_some(), "its own side keeps it alive");
     }
     // The name is free on this side, and the reply says so.
-    let Outcome::Granted { hides, .. } = world.register(3, "x", "next") else {
+    let Outcome::Granted { hides, .. } = cluster.register(3, "x", "next") else {
         panic!("it is free here")
     };
     assert_eq!(hides.unwrap().owner.as_str(), "o");
-    world.heal();
+    cluster.heal();
     for _ in 0..40 {
-        world.keep(1, &lease).unwrap();
-        world.run(100);
+        cluster.keep(1, &lease).unwrap();
+        cluster.run(100);
     }
-    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3], "the older grant wins");
-    assert_eq!(world.losers(2), ["next"]);
-    world.holds();
+    assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 3], "the older grant wins");
+    assert_eq!(cluster.losers(2), ["next"]);
+    cluster.holds();
 }
 
 /// Silence is one node's view. If it were stored as a removal, a healed partition would delete
 /// entries that were alive all along.
 #[test]
 fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
-    let mut world = healthy_cluster(3, None);
-    let lease = bound_lease(&mut world, 3_000, 1);
-    granted(world.register(1, "free", "o"));
-    world.run(200);
-    let before = world.made.len();
-    world.cut(&[&[1], &[2, 3]]);
+    let mut cluster = healthy_cluster(3, None);
+    let lease = bound_lease(&mut cluster, 3_000, 1);
+    granted(cluster.register(1, "free", "o"));
+    cluster.run(200);
+    let before = cluster.made.len();
+    cluster.cut(&[&[1], &[2, 3]]);
     for _ in 0..15 {
-        world.keep(1, &lease).unwrap();
-        world.run(1_000);
+        cluster.keep(1, &lease).unwrap();
+        cluster.run(1_000);
     }
-    assert_eq!(world.owners("x"), [Some("o".to_owned()), None, None]);
-    assert_eq!(world.owners("free"), vec![Some("o".to_owned()); 3]);
+    assert_eq!(cluster.owners("x"), [Some("o".to_owned()), None, None]);
+    assert_eq!(cluster.owners("free"), vec![Some("o".to_owned()); 3]);
     assert_eq!(
-        world.made.len(),
+        cluster.made.len(),
         before,
         "{:?}",
-        world.made.iter().skip(before).collect::<Vec<_>>()
+        cluster.made.iter().skip(before).collect::<Vec<_>>()
     );
-    assert_eq!(bound(&world, 2, &lease), 1, "hidden, and still there");
-    world.heal();
+    assert_eq!(bound(&cluster, 2, &lease), 1, "hidden, and still there");
+    cluster.heal();
     for _ in 0..3 {
-        world.keep(1, &lease).unwrap();
-        world.run(1_000);
+        cluster.keep(1, &lease).unwrap();
+        cluster.run(1_000);
     }
     for name in ["x", "free"] {
-        assert_eq!(world.owners(name), vec![Some("o".to_owned()); 3], "{name}");
+        assert_eq!(cluster.owners(name), vec![Some("o".to_owned()); 3], "{name}");
     }
-    assert_eq!(world.made.len(), before);
-    world.holds();
+    assert_eq!(cluster.made.len(), before);
+    cluster.holds();
 }
 
 /// A lease is kept alive on its own side of a partition, and revoked there just before the
 /// partition heals. Meanwhile, the other side has granted its name to another owner.
 fn revoked_across(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world =
-        World::new(seed, 2, SimConfig { delay_ms_max: 100, flaws, ..SimConfig::default() });
-    let lease = bound_lease(&mut world, 3_000, 1);
-    world.run(200);
-    world.cut(&[&[1], &[2]]);
+    let mut cluster =
+        TestCluster::new(seed, 2, SimConfig { delay_ms_max: 100, flaws, ..SimConfig::default() });
+    let lease = bound_lease(&mut cluster, 3_000, 1);
+    cluster.run(200);
+    cluster.cut(&[&[1], &[2]]);
     for _ in 0..8 {
-        world.keep(1, &lease).unwrap();
-        world.run(1_000);
+        cluster.keep(1, &lease).unwrap();
+        cluster.run(1_000);
     }
-    granted(world.register(2, "x", "c2"));
+    granted(cluster.register(2, "x", "c2"));
     assert_eq!(
-        world.execute(1, Action::RevokeLease { lease, by: None }),
+        cluster.execute(1, Action::RevokeLease { lease, by: None }),
         Outcome::Ended(EndTime::Now)
     );
-    world.heal();
-    world.run(8_000);
-    world.verdict()?;
-    match (world.losers(2).len(), world.owners("x") == vec![Some("c2".to_owned()); 2]) {
+    cluster.heal();
+    cluster.run(8_000);
+    cluster.verdict()?;
+    match (cluster.losers(2).len(), cluster.owners("x") == vec![Some("c2".to_owned()); 2]) {
         (0, true) => Ok(()),
         found => Err(format!("seed {seed}: {found:?}: lost to a revoked lease")),
     }
@@ -353,58 +353,58 @@ fn a5_a_lease_revoked_during_a_partition_wins_no_conflict_afterwards() {
 
 #[test]
 fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
-    let mut world = healthy_cluster(3, None);
-    let first = world.lease(1, 20_000);
-    let second = world.lease(2, 20_000);
-    world.run(50);
-    world.cut(&[&[1], &[2, 3]]);
-    granted(world.register_with(1, "x", "first", &first));
-    world.run(10);
-    granted(world.register_with(2, "x", "second", &second));
-    world.run(3_000);
-    world.heal();
-    world.run(4_000);
-    world.holds();
-    assert_eq!(world.losers(3), ["second"]);
-    assert!(world.keep(1, &first).unwrap().lost.is_empty());
+    let mut cluster = healthy_cluster(3, None);
+    let first = cluster.lease(1, 20_000);
+    let second = cluster.lease(2, 20_000);
+    cluster.run(50);
+    cluster.cut(&[&[1], &[2, 3]]);
+    granted(cluster.register_with(1, "x", "first", &first));
+    cluster.run(10);
+    granted(cluster.register_with(2, "x", "second", &second));
+    cluster.run(3_000);
+    cluster.heal();
+    cluster.run(4_000);
+    cluster.holds();
+    assert_eq!(cluster.losers(3), ["second"]);
+    assert!(cluster.keep(1, &first).unwrap().lost.is_empty());
     for node in [2, 3, 1] {
-        let lost = world.keep(node, &second).unwrap().lost;
+        let lost = cluster.keep(node, &second).unwrap().lost;
         assert_eq!(lost.len(), 1, "reported again");
         assert_eq!(lost[0].winner.owner.as_str(), "first");
     }
-    let id = world.keep(3, &second).unwrap().lost[0].id.clone();
+    let id = cluster.keep(3, &second).unwrap().lost[0].id.clone();
     let keep = KeepAlive { leases: vec![second.clone()], seen: vec![id], ..KeepAlive::default() };
-    assert!(world.keep_all(3, &keep).remove(0).unwrap().lost.is_empty());
-    world.run(50);
-    assert!(world.keep(2, &second).unwrap().lost.is_empty());
+    assert!(cluster.keep_all(3, &keep).remove(0).unwrap().lost.is_empty());
+    cluster.run(50);
+    assert!(cluster.keep(2, &second).unwrap().lost.is_empty());
 }
 
 #[test]
 fn a13_a_restart_does_not_revive_an_expired_lease() {
-    let mut world = healthy_cluster(3, None);
-    let lease = bound_lease(&mut world, 2_000, 2);
-    world.run(1_000);
-    world.kill(1);
-    world.run(6_000);
-    assert_eq!(world.owners("x"), [None, None], "the lease has expired");
-    world.restart(1);
-    assert_eq!(differs_within(&mut world, 4_000, &[1, 2, 3], "x", None), None);
-    assert_eq!(world.keep(2, &lease), Err(Rejection::LeaseExpired));
-    assert_eq!((timers(&world, 2, &lease), bound(&world, 2, &lease)), (vec![], 0));
-    world.holds();
+    let mut cluster = healthy_cluster(3, None);
+    let lease = bound_lease(&mut cluster, 2_000, 2);
+    cluster.run(1_000);
+    cluster.kill(1);
+    cluster.run(6_000);
+    assert_eq!(cluster.owners("x"), [None, None], "the lease has expired");
+    cluster.restart(1);
+    assert_eq!(differs_within(&mut cluster, 4_000, &[1, 2, 3], "x", None), None);
+    assert_eq!(cluster.keep(2, &lease), Err(Rejection::LeaseExpired));
+    assert_eq!((timers(&cluster, 2, &lease), bound(&cluster, 2, &lease)), (vec![], 0));
+    cluster.holds();
 }
 
 #[test]
 fn a13_a_node_in_a_crash_loop_keeps_no_lease_alive() {
-    let mut world = healthy_cluster(3, None);
-    bound_lease(&mut world, 3_000, 1);
+    let mut cluster = healthy_cluster(3, None);
+    bound_lease(&mut cluster, 3_000, 1);
     for restarts in 1..10 {
-        world.run(700);
-        world.restart(1);
+        cluster.run(700);
+        cluster.restart(1);
         // The first incarnation died at the first restart, and its timer stays active for four
         // seconds.
         assert_eq!(
-            world.owner(2, "x").is_some(),
+            cluster.owner(2, "x").is_some(),
             (restarts - 1) * 700 < 3_800,
             "restart {restarts}"
         );
@@ -413,251 +413,259 @@ fn a13_a_node_in_a_crash_loop_keeps_no_lease_alive() {
 
 #[test]
 fn a13_leases_survive_a_restart_within_their_ttl() {
-    let mut world = healthy_cluster(3, None);
-    let lease = bound_lease(&mut world, 5_000, 1);
-    world.run(1_000);
-    world.keep(1, &lease).unwrap();
-    world.kill(1);
-    world.run(300);
-    world.restart(1);
-    assert_eq!(differs_within(&mut world, 3_000, &[2, 3], "x", Some("o")), None);
-    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3]);
+    let mut cluster = healthy_cluster(3, None);
+    let lease = bound_lease(&mut cluster, 5_000, 1);
+    cluster.run(1_000);
+    cluster.keep(1, &lease).unwrap();
+    cluster.kill(1);
+    cluster.run(300);
+    cluster.restart(1);
+    assert_eq!(differs_within(&mut cluster, 3_000, &[2, 3], "x", Some("o")), None);
+    assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 3]);
     for through in [1, 2, 3] {
-        assert!(world.keep(through, &lease).is_ok());
-        assert_eq!(differs_within(&mut world, 4_000, &[1, 2, 3], "x", Some("o")), None);
+        assert!(cluster.keep(through, &lease).is_ok());
+        assert_eq!(differs_within(&mut cluster, 4_000, &[1, 2, 3], "x", Some("o")), None);
     }
-    assert_eq!(timers(&world, 2, &lease), [3], "node 3 received the last keep-alive");
-    world.run(6_000);
-    assert_eq!(world.owners("x"), [None, None, None]);
-    world.holds();
+    assert_eq!(timers(&cluster, 2, &lease), [3], "node 3 received the last keep-alive");
+    cluster.run(6_000);
+    assert_eq!(cluster.owners("x"), [None, None, None]);
+    cluster.holds();
 }
 
 #[test]
 fn a_removed_member_does_not_block_garbage_collection() {
-    let mut world = healthy_cluster(3, None);
-    let mine = world.lease(1, 2_000);
-    let other = world.lease(3, 2_000);
-    world.run(50);
-    granted(world.register_with(1, "x", "o", &mine));
-    granted(world.register_with(1, "y", "o", &other));
-    world.run(500);
-    world.kill(3);
-    world.run(8_000);
-    assert_eq!((world.owner(1, "x"), world.owner(1, "y")), (None, None));
+    let mut cluster = healthy_cluster(3, None);
+    let mine = cluster.lease(1, 2_000);
+    let other = cluster.lease(3, 2_000);
+    cluster.run(50);
+    granted(cluster.register_with(1, "x", "o", &mine));
+    granted(cluster.register_with(1, "y", "o", &other));
+    cluster.run(500);
+    cluster.kill(3);
+    cluster.run(8_000);
+    assert_eq!((cluster.owner(1, "x"), cluster.owner(1, "y")), (None, None));
     assert_eq!(
-        (bound(&world, 1, &mine), bound(&world, 1, &other)),
+        (bound(&cluster, 1, &mine), bound(&cluster, 1, &other)),
         (1, 1),
         "node 3 may keep both alive"
     );
     for node in [1, 2] {
-        world.with(node, |core, now, effects| {
+        cluster.with(node, |core, now, effects| {
             core.set_members(&[1, 2].into(), &[3].into(), now, effects)
         });
     }
-    world.run(8_000);
-    assert_eq!((bound(&world, 2, &mine), bound(&world, 2, &other)), (0, 0));
-    assert_eq!(timers(&world, 2, &other), Vec::<NodeId>::new());
+    cluster.run(8_000);
+    assert_eq!((bound(&cluster, 2, &mine), bound(&cluster, 2, &other)), (0, 0));
+    assert_eq!(timers(&cluster, 2, &other), Vec::<NodeId>::new());
     assert_eq!(
-        world.execute(2, Action::RevokeLease { lease: mine, by: None }),
+        cluster.execute(2, Action::RevokeLease { lease: mine, by: None }),
         Outcome::Ended(EndTime::Before)
     );
 }
 
 /// Returns a cluster in which node 2 has hidden `o`'s name, and granted it to `competitor`.
-fn hidden_behind_a_competitor() -> (World, LeaseId) {
-    let mut world = healthy_cluster(3, None);
-    let lease = bound_lease(&mut world, 4_000, 1);
-    world.run(50);
-    world.cut(&[&[1], &[2, 3]]);
-    world.run_keeping(6_000, 1, &lease);
-    granted(world.register(2, "x", "competitor"));
-    world.run(50);
-    (world, lease)
+fn hidden_behind_a_competitor() -> (TestCluster, LeaseId) {
+    let mut cluster = healthy_cluster(3, None);
+    let lease = bound_lease(&mut cluster, 4_000, 1);
+    cluster.run(50);
+    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.run_keeping(6_000, 1, &lease);
+    granted(cluster.register(2, "x", "competitor"));
+    cluster.run(50);
+    (cluster, lease)
 }
 
 #[test]
 fn a2_a_hidden_lease_is_not_kept_alive_or_bound_to_until_the_heal_shows_that_it_lives() {
-    let (mut world, lease) = hidden_behind_a_competitor();
-    assert_eq!(world.keep(2, &lease), Err(Rejection::LeaseUnknown));
+    let (mut cluster, lease) = hidden_behind_a_competitor();
+    assert_eq!(cluster.keep(2, &lease), Err(Rejection::LeaseUnknown));
     assert_eq!(
-        world.register_with(3, "y", "o", &lease),
+        cluster.register_with(3, "y", "o", &lease),
         Outcome::Rejected(Rejection::LeaseUnknown)
     );
-    assert_eq!(differs_within(&mut world, 500, &[2, 3], "x", Some("competitor")), None);
-    world.heal();
-    world.run(500);
-    world.keep(2, &lease).unwrap();
+    assert_eq!(differs_within(&mut cluster, 500, &[2, 3], "x", Some("competitor")), None);
+    cluster.heal();
+    cluster.run(500);
+    cluster.keep(2, &lease).unwrap();
     assert_eq!(
-        (world.owners("x"), world.losers(2)),
+        (cluster.owners("x"), cluster.losers(2)),
         (vec![Some("o".to_owned()); 3], vec!["competitor".to_owned()])
     );
 }
 
 #[test]
 fn a1_the_status_counts_a_lease_only_while_it_is_live() {
-    let (mut world, _) = hidden_behind_a_competitor();
-    assert_eq!([1, 2].map(|node| world.status(node).leases), [1, 0]);
-    world.heal();
-    world.run(500);
-    assert_eq!([1, 2].map(|node| world.status(node).leases), [1, 1]);
+    let (mut cluster, _) = hidden_behind_a_competitor();
+    assert_eq!([1, 2].map(|node| cluster.status(node).leases), [1, 0]);
+    cluster.heal();
+    cluster.run(500);
+    assert_eq!([1, 2].map(|node| cluster.status(node).leases), [1, 1]);
 }
 
 #[test]
 fn a5_a_hidden_name_that_its_owner_has_released_does_not_reappear() {
-    let (mut world, _) = hidden_behind_a_competitor();
-    world.execute(1, unregister("x", None));
-    world.heal();
-    assert_eq!(differs_within(&mut world, 2_000, &[2, 3], "x", Some("competitor")), None);
-    assert_eq!(world.losers(2), Vec::<String>::new());
-    world.holds();
+    let (mut cluster, _) = hidden_behind_a_competitor();
+    cluster.execute(1, unregister("x", None));
+    cluster.heal();
+    assert_eq!(differs_within(&mut cluster, 2_000, &[2, 3], "x", Some("competitor")), None);
+    assert_eq!(cluster.losers(2), Vec::<String>::new());
+    cluster.holds();
 }
 
 #[test]
 fn a5_a_lease_that_expired_across_a_partition_is_not_revived_by_its_old_operations() {
-    let mut world = World::new(1, 3, SimConfig { page_bytes: 1, ..SimConfig::default() });
-    world.cut(&[&[1], &[2, 3]]);
-    let lease = bound_lease(&mut world, 2_000, 1);
-    world.run(5_000);
-    granted(world.register(2, "x", "competitor"));
-    world.events.get_mut(&2).unwrap().clear();
-    world.heal();
+    let mut cluster = TestCluster::new(1, 3, SimConfig { page_bytes: 1, ..SimConfig::default() });
+    cluster.cut(&[&[1], &[2, 3]]);
+    let lease = bound_lease(&mut cluster, 2_000, 1);
+    cluster.run(5_000);
+    granted(cluster.register(2, "x", "competitor"));
+    cluster.events.get_mut(&2).unwrap().clear();
+    cluster.heal();
     for _ in 0..1_000 {
-        world.run(1);
+        cluster.run(1);
         let keep = KeepAlive { leases: vec![lease.clone()], ..KeepAlive::default() };
-        assert!(world.with(2, |core, now, _| core.keep_alive(&keep, now))[0].is_err());
+        assert!(cluster.with(2, |core, now, _| core.keep_alive(&keep, now))[0].is_err());
     }
-    assert_eq!(world.events[&2], []);
+    assert_eq!(cluster.events[&2], []);
 }
 
 #[test]
 fn a2_a_catch_up_interrupted_between_the_start_and_end_of_a_timer_revives_no_lease() {
     // Node 4 gets no pushes from node 1, and one operation with each pull.
-    let mut world =
-        World::new(1, 4, SimConfig { page_bytes: 1, delay_ms_max: 50, ..SimConfig::default() });
-    let write = |world: &mut World, names: std::ops::Range<u32>| {
-        names.for_each(|name| _ = granted(world.register(1, &format!("n{name}"), "o")));
+    let mut cluster = TestCluster::new(
+        1,
+        4,
+        SimConfig { page_bytes: 1, delay_ms_max: 50, ..SimConfig::default() },
+    );
+    let write = |cluster: &mut TestCluster, names: std::ops::Range<u32>| {
+        names.for_each(|name| _ = granted(cluster.register(1, &format!("n{name}"), "o")));
     };
     // Heartbeats are passed on beyond one hop only for a process that has timers.
-    world.lease(1, 60_000);
-    world.cut_to_chain();
-    world.cut(&[&[1, 2, 3], &[4]]);
-    world.run(5_000);
-    write(&mut world, 0..120);
-    world.run(2_000);
-    world.cut(&[&[1, 2, 3, 4]]);
-    world.run(1_500);
-    let lease = bound_lease(&mut world, 3_000, 1);
-    write(&mut world, 120..140);
+    cluster.lease(1, 60_000);
+    cluster.cut_to_chain();
+    cluster.cut(&[&[1, 2, 3], &[4]]);
+    cluster.run(5_000);
+    write(&mut cluster, 0..120);
+    cluster.run(2_000);
+    cluster.cut(&[&[1, 2, 3, 4]]);
+    cluster.run(1_500);
+    let lease = bound_lease(&mut cluster, 3_000, 1);
+    write(&mut cluster, 120..140);
     assert!((0..2_000).any(|_| {
-        world.run(10);
-        world.nodes[&4].map().grants.bound_to(&lease).count() > 0
+        cluster.run(10);
+        cluster.nodes[&4].map().grants.bound_to(&lease).count() > 0
     }));
     assert_eq!(
-        [1, 4].map(|node| world.lease_state(node, &lease)),
+        [1, 4].map(|node| cluster.lease_state(node, &lease)),
         [LeaseState::Absent, LeaseState::Hidden]
     );
-    world.cut(&[&[1, 2, 3], &[4]]);
-    assert_eq!(differs_within(&mut world, 5_000, &[4], "x", None), None);
+    cluster.cut(&[&[1, 2, 3], &[4]]);
+    assert_eq!(differs_within(&mut cluster, 5_000, &[4], "x", None), None);
 }
 
 #[test]
 fn a5_the_empty_state_of_a_new_process_does_not_count_as_a_catch_up_with_the_former_one() {
-    let mut world = healthy_cluster(3, None);
-    bound_lease(&mut world, 2_000, 1);
-    world.run(50);
-    world.cut(&[&[1, 3], &[2]]);
-    world.run(4_000);
-    world.events.get_mut(&2).unwrap().clear();
-    world.restart(1);
-    world.cut_with_bridge(3, &[&[1], &[2], &[3]]);
+    let mut cluster = healthy_cluster(3, None);
+    bound_lease(&mut cluster, 2_000, 1);
+    cluster.run(50);
+    cluster.cut(&[&[1, 3], &[2]]);
+    cluster.run(4_000);
+    cluster.events.get_mut(&2).unwrap().clear();
+    cluster.restart(1);
+    cluster.cut_with_bridge(3, &[&[1], &[2], &[3]]);
     // Until its next ping, node 3 still reports that the previous incarnation responds.
-    world.with(2, |core, now, effects| core.connected(3, now, effects));
-    world.run(2_000);
-    assert_eq!((&world.events[&2], world.liveness(2, 1)), (&vec![], Liveness::Alive));
+    cluster.with(2, |core, now, effects| core.connected(3, now, effects));
+    cluster.run(2_000);
+    assert_eq!((&cluster.events[&2], cluster.liveness(2, 1)), (&vec![], Liveness::Alive));
 }
 
 #[test]
 fn a13_a_new_process_that_serves_before_it_has_caught_up_shows_no_expired_lease() {
-    let mut world = World::new(1, 2, SimConfig { page_bytes: 1, ..SimConfig::default() });
-    world.kill(2);
-    bound_lease(&mut world, 1_000, 1);
-    world.run(3_000);
-    world.restart(2);
+    let mut cluster = TestCluster::new(1, 2, SimConfig { page_bytes: 1, ..SimConfig::default() });
+    cluster.kill(2);
+    bound_lease(&mut cluster, 1_000, 1);
+    cluster.run(3_000);
+    cluster.restart(2);
     assert!((0..500).any(|_| {
-        world.run(1);
-        world.liveness(2, 1) == Liveness::CatchingUp
+        cluster.run(1);
+        cluster.liveness(2, 1) == Liveness::CatchingUp
     }));
-    world.with(2, |core, now, effects| {
+    cluster.with(2, |core, now, effects| {
         core.stop_waiting_for(1);
         core.tick(now, effects);
     });
-    world.run(1_000);
-    assert_eq!((&world.events[&2], world.liveness(2, 1)), (&vec![], Liveness::Alive));
+    cluster.run(1_000);
+    assert_eq!((&cluster.events[&2], cluster.liveness(2, 1)), (&vec![], Liveness::Alive));
 }
 
 /// Returns whether a node reports a fencing token as ended, and whether it reports it as
 /// unconfirmed.
-fn ask_about(world: &mut World, node: NodeId, lease: &LeaseId, token: Token) -> (bool, bool) {
+fn ask_about(
+    cluster: &mut TestCluster,
+    node: NodeId,
+    lease: &LeaseId,
+    token: Token,
+) -> (bool, bool) {
     let keep =
         KeepAlive { leases: vec![lease.clone()], tokens: vec![token], ..KeepAlive::default() };
-    let reply = world.keep_all(node, &keep).remove(0).unwrap();
+    let reply = cluster.keep_all(node, &keep).remove(0).unwrap();
     assert_eq!(reply.digest, TokenDigest::from_iter(reply.holds_all().then_some(token)));
     (!reply.ended.is_empty(), !reply.unconfirmed.is_empty())
 }
 
 #[test]
 fn h1_a_write_that_died_with_its_node_is_unconfirmed_and_not_ended() {
-    let mut world = healthy_cluster(3, None);
-    let lease = world.lease(1, 10_000);
-    world.run(50);
-    world.cut(&[&[1], &[2, 3]]);
-    let token = granted(world.register_with(1, "x", "o", &lease)).token;
-    assert_eq!(ask_about(&mut world, 1, &lease, token), (false, false));
-    world.kill(1);
-    assert_eq!(ask_about(&mut world, 2, &lease, token), (false, true));
-    let token = granted(world.register_with(2, "x", "o", &lease)).token;
-    assert_eq!(ask_about(&mut world, 2, &lease, token), (false, false));
-    world.execute(3, unregister("x", Some(token)));
-    world.run(2_000);
-    assert_eq!(ask_about(&mut world, 2, &lease, token), (true, false));
+    let mut cluster = healthy_cluster(3, None);
+    let lease = cluster.lease(1, 10_000);
+    cluster.run(50);
+    cluster.cut(&[&[1], &[2, 3]]);
+    let token = granted(cluster.register_with(1, "x", "o", &lease)).token;
+    assert_eq!(ask_about(&mut cluster, 1, &lease, token), (false, false));
+    cluster.kill(1);
+    assert_eq!(ask_about(&mut cluster, 2, &lease, token), (false, true));
+    let token = granted(cluster.register_with(2, "x", "o", &lease)).token;
+    assert_eq!(ask_about(&mut cluster, 2, &lease, token), (false, false));
+    cluster.execute(3, unregister("x", Some(token)));
+    cluster.run(2_000);
+    assert_eq!(ask_about(&mut cluster, 2, &lease, token), (true, false));
 }
 
 #[test]
 fn a6_an_owner_whose_home_stays_dead_wins_after_a_partition_and_the_loser_is_notified() {
-    let mut world = healthy_cluster(3, None);
-    let lease = world.lease(1, 3_000);
-    let token = granted(world.register_with(1, "x", "a", &lease)).token;
-    world.run(50);
-    world.kill(1);
-    world.cut(&[&[2], &[3]]);
-    world.run_keeping(5_000, 2, &lease);
-    let competitor = world.lease(3, 3_000);
-    let competitors_token = granted(world.register_with(3, "x", "b", &competitor)).token;
-    world.heal();
-    world.run_keeping(1_000, 2, &lease);
-    world.holds();
+    let mut cluster = healthy_cluster(3, None);
+    let lease = cluster.lease(1, 3_000);
+    let token = granted(cluster.register_with(1, "x", "a", &lease)).token;
+    cluster.run(50);
+    cluster.kill(1);
+    cluster.cut(&[&[2], &[3]]);
+    cluster.run_keeping(5_000, 2, &lease);
+    let competitor = cluster.lease(3, 3_000);
+    let competitors_token = granted(cluster.register_with(3, "x", "b", &competitor)).token;
+    cluster.heal();
+    cluster.run_keeping(1_000, 2, &lease);
+    cluster.holds();
     assert_eq!(
-        (world.owners("x"), world.losers(2)),
+        (cluster.owners("x"), cluster.losers(2)),
         (vec![Some("a".to_owned()); 2], vec!["b".to_owned()])
     );
-    assert_eq!(ask_about(&mut world, 2, &lease, token), (false, false));
-    assert_eq!(ask_about(&mut world, 3, &competitor, competitors_token), (true, false));
+    assert_eq!(ask_about(&mut cluster, 2, &lease, token), (false, false));
+    assert_eq!(ask_about(&mut cluster, 3, &competitor, competitors_token), (true, false));
 }
 
 #[test]
 fn h1_a_grant_behind_a_winner_that_may_have_ended_is_unconfirmed_until_that_is_known() {
-    let mut world = healthy_cluster(3, None);
-    world.cut(&[&[1, 2], &[3]]);
-    bound_lease(&mut world, 6_000, 1);
-    world.run(50);
-    world.kill(1);
-    world.run(2_000);
-    let lease = world.lease(3, 60_000);
-    let token = granted(world.register_with(3, "x", "next", &lease)).token;
-    world.heal();
-    world.run(1_000);
-    assert_eq!(ask_about(&mut world, 3, &lease, token), (false, true));
-    world.run(4_500);
-    assert_eq!(ask_about(&mut world, 3, &lease, token), (false, false));
-    assert_eq!(world.losers(3), Vec::<String>::new());
+    let mut cluster = healthy_cluster(3, None);
+    cluster.cut(&[&[1, 2], &[3]]);
+    bound_lease(&mut cluster, 6_000, 1);
+    cluster.run(50);
+    cluster.kill(1);
+    cluster.run(2_000);
+    let lease = cluster.lease(3, 60_000);
+    let token = granted(cluster.register_with(3, "x", "next", &lease)).token;
+    cluster.heal();
+    cluster.run(1_000);
+    assert_eq!(ask_about(&mut cluster, 3, &lease, token), (false, true));
+    cluster.run(4_500);
+    assert_eq!(ask_about(&mut cluster, 3, &lease, token), (false, false));
+    assert_eq!(cluster.losers(3), Vec::<String>::new());
 }

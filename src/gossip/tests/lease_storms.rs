@@ -13,8 +13,8 @@ use quorate_api::{
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
+use super::cluster::{SimConfig, TestCluster};
 use super::simulation::{cut_at_random, find_seed, lossy_config, pick, restart_dead, seeds};
-use super::world::{SimConfig, World};
 use crate::crdt::lease_timers::LeaseState;
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::{Incarnation, OpId};
@@ -58,7 +58,7 @@ impl Client {
 }
 
 struct Storm {
-    world: World,
+    cluster: TestCluster,
     size: u64,
     rng: StdRng,
     clients: Vec<Client>,
@@ -72,7 +72,7 @@ struct Storm {
 /// Clients.
 impl Storm {
     fn act(&mut self) {
-        let Some(node) = pick(&self.world.serving(), &mut self.rng) else { return };
+        let Some(node) = pick(&self.cluster.serving(), &mut self.rng) else { return };
         let renewing =
             (0..self.clients.len()).filter(|at| self.clients[*at].is_renewing).collect::<Vec<_>>();
         let Some(at) =
@@ -87,7 +87,7 @@ impl Storm {
             3 => {
                 self.clients[at].is_renewing = false;
                 self.clients[at].is_revoked = true;
-                self.world.execute(
+                self.cluster.execute(
                     node,
                     Action::RevokeLease { lease: self.clients[at].lease.clone(), by: None },
                 );
@@ -103,8 +103,8 @@ impl Storm {
 
     fn add_client(&mut self, node: NodeId) {
         let ttl_ms = self.rng.random_range(1_000..=TTL_MS_MAX);
-        let lease = self.world.lease(node, ttl_ms);
-        let kept_ms = self.world.now_ms;
+        let lease = self.cluster.lease(node, ttl_ms);
+        let kept_ms = self.cluster.now_ms;
         self.clients.push(Client {
             lease,
             ttl_ms,
@@ -143,8 +143,8 @@ impl Storm {
                 lease,
             },
         };
-        if self.world.serving().contains(&client.node)
-            && let Outcome::Granted { entry, .. } = self.world.execute(client.node, action)
+        if self.cluster.serving().contains(&client.node)
+            && let Outcome::Granted { entry, .. } = self.cluster.execute(client.node, action)
         {
             client.entries.push(entry);
         }
@@ -158,15 +158,15 @@ impl Storm {
         let keep = KeepAlive { leases: vec![client.lease.clone()], tokens, ..KeepAlive::default() };
         client.node = node;
         let reply =
-            match self.world.with(node, |core, now, _| core.keep_alive(&keep, now)).remove(0) {
+            match self.cluster.with(node, |core, now, _| core.keep_alive(&keep, now)).remove(0) {
                 Ok(reply) => reply,
                 Err(rejection) => {
                     client.is_renewing &= rejection == Rejection::LeaseUnknown
-                        && !client.has_expired(self.world.now_ms);
+                        && !client.has_expired(self.cluster.now_ms);
                     return Vec::new();
                 }
             };
-        client.kept_ms = self.world.now_ms;
+        client.kept_ms = self.cluster.now_ms;
         let lost = reply
             .lost
             .iter()
@@ -184,13 +184,13 @@ impl Storm {
 
     /// Advances time a little, and sends the keep-alives that are due.
     fn step(&mut self) {
-        let served = self.world.serving();
-        self.world.run(self.rng.random_range(1..150));
+        let served = self.cluster.serving();
+        self.cluster.run(self.rng.random_range(1..150));
         self.check_expired_leases(&served);
-        let serving = self.world.serving();
+        let serving = self.cluster.serving();
         for at in 0..self.clients.len() {
             let client = &self.clients[at];
-            if client.is_renewing && self.world.now_ms >= client.kept_ms + client.ttl_ms / 3 {
+            if client.is_renewing && self.cluster.now_ms >= client.kept_ms + client.ttl_ms / 3 {
                 let stays = serving.contains(&client.node) && !self.rng.random_bool(self.moves);
                 if let Some(node) =
                     if stays { Some(client.node) } else { pick(&serving, &mut self.rng) }
@@ -202,8 +202,8 @@ impl Storm {
     }
 
     fn run(&mut self, ms: u64, mut after_step: impl FnMut(&mut Self)) {
-        let until_ms = self.world.now_ms + ms;
-        while self.world.now_ms < until_ms {
+        let until_ms = self.cluster.now_ms + ms;
+        while self.cluster.now_ms < until_ms {
             self.step();
             after_step(self);
         }
@@ -215,9 +215,9 @@ impl Storm {
     /// Checks the events and records of the last step. `served` lists the nodes that were serving
     /// before it.
     fn check_expired_leases(&mut self, served: &[NodeId]) {
-        let now_ms = self.world.now_ms;
-        for (node, core) in &self.world.nodes {
-            let events = std::mem::take(self.world.events.get_mut(node).unwrap());
+        let now_ms = self.cluster.now_ms;
+        for (node, core) in &self.cluster.nodes {
+            let events = std::mem::take(self.cluster.events.get_mut(node).unwrap());
             for change in events.iter().flat_map(|event| &event.changes) {
                 let (Change::Registered { entry, .. } | Change::Joined { entry }) = change else {
                     continue;
@@ -251,10 +251,10 @@ impl Storm {
         }
         for client in &mut self.clients {
             let is_live =
-                |node: &NodeId| self.world.lease_state(*node, &client.lease) == LeaseState::Live;
-            client.live_at = self.world.nodes.keys().copied().filter(is_live).collect();
+                |node: &NodeId| self.cluster.lease_state(*node, &client.lease) == LeaseState::Live;
+            client.live_at = self.cluster.nodes.keys().copied().filter(is_live).collect();
             let knowing = self
-                .world
+                .cluster
                 .nodes
                 .values()
                 .filter(|core| !core.map().timers.of(&client.lease).is_empty());
@@ -264,13 +264,13 @@ impl Storm {
 
     fn check_live_leases(&mut self) {
         for client in self.clients.iter().filter(|client| client.is_renewing) {
-            let is_valid = self.world.now_ms < client.kept_ms + client.ttl_ms;
+            let is_valid = self.cluster.now_ms < client.kept_ms + client.ttl_ms;
             if is_valid
                 && self
-                    .world
+                    .cluster
                     .nodes
                     .keys()
-                    .any(|node| self.world.lease_state(*node, &client.lease) != LeaseState::Live)
+                    .any(|node| self.cluster.lease_state(*node, &client.lease) != LeaseState::Live)
             {
                 self.violations.push(format!(
                     "{} lives, and is shown only at {:?}",
@@ -293,11 +293,11 @@ impl Storm {
                 };
                 let shows = |node: &NodeId| {
                     matches!(
-                        self.world.query(*node, &query),
+                        self.cluster.query(*node, &query),
                         QueryResult::Entry(entry) if entry.holder == holder
                     )
                 };
-                if !self.world.nodes.keys().all(shows) {
+                if !self.cluster.nodes.keys().all(shows) {
                     self.violations
                         .push(format!("{holder:?} with {token} is neither shown nor notified"));
                 }
@@ -307,13 +307,13 @@ impl Storm {
 
     /// Checks that no lease is left. While a node is dead, ended leases may stay in the map.
     fn check_nothing_is_left(&mut self) {
-        for (node, core) in &self.world.nodes {
-            let status = self.world.status(*node);
+        for (node, core) in &self.cluster.nodes {
+            let status = self.cluster.status(*node);
             let grants = &core.map().grants;
             let stored =
                 grants.names().len() + grants.groups().len() + core.map().timers.leases().len();
             if status.names + status.members + status.leases > 0
-                || (stored > 0 && self.world.nodes.len() as u64 == self.size)
+                || (stored > 0 && self.cluster.nodes.len() as u64 == self.size)
             {
                 self.violations
                     .push(format!("node {node} keeps leases that nobody renews: {status:?}"));
@@ -328,17 +328,17 @@ impl Storm {
     fn inject_faults(&mut self, kills: bool) -> Option<NodeId> {
         let mut bridge = None;
         for _ in 0..self.rng.random_range(3..6) {
-            let world = &mut self.world;
+            let cluster = &mut self.cluster;
             let rng = &mut self.rng;
             if rng.random_bool(0.7) {
-                bridge = cut_at_random(world, self.size, rng);
+                bridge = cut_at_random(cluster, self.size, rng);
             }
             let node = rng.random_range(1..=self.size);
-            restart_dead(world, self.size, if bridge.is_some() { 0.8 } else { 0.2 }, rng);
+            restart_dead(cluster, self.size, if bridge.is_some() { 0.8 } else { 0.2 }, rng);
             match rng.random_range(0..8) {
-                0..=2 if kills && world.nodes.len() > 1 => world.kill(node),
-                3 if kills => world.restart(node),
-                4 => world.pause(node),
+                0..=2 if kills && cluster.nodes.len() > 1 => cluster.kill(node),
+                3 if kills => cluster.restart(node),
+                4 => cluster.pause(node),
                 _ => {}
             }
             let ms = rng.random_range(300..8_000);
@@ -347,7 +347,7 @@ impl Storm {
                     storm.act();
                 }
             });
-            self.world.resume();
+            self.cluster.resume();
         }
         bridge
     }
@@ -355,7 +355,7 @@ impl Storm {
     /// Waits until the nodes have the same operations, while the clients renew.
     fn catch_up(&mut self) {
         for _ in 0..120 {
-            if !self.world.have_all_caught_up() {
+            if !self.cluster.have_all_caught_up() {
                 self.run(500, |_| {});
             }
         }
@@ -366,14 +366,14 @@ impl Storm {
 fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> Vec<String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
-    let world = World::new(
+    let cluster = TestCluster::new(
         seed,
         size,
         SimConfig { kept_operations, ..lossy_config(RankPolicy::Oldest, flaws) },
     );
     let moves = if rng.random_bool(0.5) { 0.02 } else { 0.3 };
     let mut storm = Storm {
-        world,
+        cluster,
         size,
         rng,
         clients: vec![],
@@ -382,27 +382,27 @@ fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> 
         violations: vec![],
     };
     let bridge = storm.inject_faults(kills);
-    restart_dead(&mut storm.world, size, 0.5, &mut storm.rng);
-    if kills && storm.world.nodes.len() > 2 && storm.rng.random_bool(0.4) {
-        storm.world.kill(storm.rng.random_range(1..=size));
+    restart_dead(&mut storm.cluster, size, 0.5, &mut storm.rng);
+    if kills && storm.cluster.nodes.len() > 2 && storm.rng.random_bool(0.4) {
+        storm.cluster.kill(storm.rng.random_range(1..=size));
     }
-    if bridge.is_none_or(|bridge| !storm.world.nodes.contains_key(&bridge)) {
-        storm.world.heal();
+    if bridge.is_none_or(|bridge| !storm.cluster.nodes.contains_key(&bridge)) {
+        storm.cluster.heal();
     }
     storm.run(2_000, |_| {});
     // From here on no new timer begins, and the old ones end or are hidden.
     storm.moves = 0.0;
-    storm.world.stop_losing();
+    storm.cluster.stop_losing();
     storm.catch_up();
     storm.run(1_000, |_| {});
     storm.run(TTL_MS_MAX + 1_000, Storm::check_live_leases);
     storm.catch_up();
     storm.check_owners();
-    storm.violations.extend(storm.world.verdict().err());
+    storm.violations.extend(storm.cluster.verdict().err());
     storm.clients.iter_mut().for_each(|client| client.is_renewing = false);
     storm.run(TTL_MS_MAX + 3_000, |_| {});
     storm.check_nothing_is_left();
-    storm.violations.extend(storm.world.verdict().err());
+    storm.violations.extend(storm.cluster.verdict().err());
     storm.violations.dedup();
     storm.violations
 }

@@ -6,11 +6,11 @@ use quorate_api::{
 };
 use test_kit::allocations::largest_allocation;
 
-use super::world::{SimConfig, World, granted, unregister};
+use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use crate::crdt::operation::{Operation, TimerEnd};
 
-fn healthy_cluster(size: u64) -> World {
-    World::new(1, size, SimConfig::default())
+fn healthy_cluster(size: u64) -> TestCluster {
+    TestCluster::new(1, size, SimConfig::default())
 }
 
 fn all(owner: &str, nodes: usize) -> Vec<Option<String>> {
@@ -21,8 +21,8 @@ fn nobody(nodes: usize) -> Vec<Option<String>> {
     vec![None; nodes]
 }
 
-fn status(world: &World, node: u64, lease: &LeaseId) -> Result<LeaseStatus, Rejection> {
-    match world.query(node, &Query::Lease { lease: lease.clone(), page: Page::default() }) {
+fn status(cluster: &TestCluster, node: u64, lease: &LeaseId) -> Result<LeaseStatus, Rejection> {
+    match cluster.query(node, &Query::Lease { lease: lease.clone(), page: Page::default() }) {
         QueryResult::Lease(status) => Ok(status),
         QueryResult::Rejected(rejection) => Err(rejection),
         other => panic!("{other:?}"),
@@ -32,93 +32,93 @@ fn status(world: &World, node: u64, lease: &LeaseId) -> Result<LeaseStatus, Reje
 #[test]
 fn entries_of_a_lease_last_for_its_ttl_and_at_most_a_second_longer() {
     for kept_at in [1, 2] {
-        let mut world = healthy_cluster(3);
-        let lease = world.lease(1, 3_000);
-        world.run(50);
+        let mut cluster = healthy_cluster(3);
+        let lease = cluster.lease(1, 3_000);
+        cluster.run(50);
         // An entry can be bound at any node.
-        granted(world.register_with(2, "x", "o", &lease));
-        granted(world.register_with(1, "y", "o", &lease));
-        world.run(2_000);
-        let sent_ms = world.now_ms;
-        let kept = world.keep(kept_at, &lease).unwrap();
+        granted(cluster.register_with(2, "x", "o", &lease));
+        granted(cluster.register_with(1, "y", "o", &lease));
+        cluster.run(2_000);
+        let sent_ms = cluster.now_ms;
+        let kept = cluster.keep(kept_at, &lease).unwrap();
         assert_eq!((kept.expires_in_ms, kept.lost.len()), (3_000, 0));
-        while world.now_ms < sent_ms + 3_000 {
+        while cluster.now_ms < sent_ms + 3_000 {
             for name in ["x", "y"] {
                 assert_eq!(
-                    world.owners(name),
+                    cluster.owners(name),
                     all("o", 3),
                     "{} ms after the keep-alive",
-                    world.now_ms - sent_ms
+                    cluster.now_ms - sent_ms
                 );
             }
-            world.run(10);
+            cluster.run(10);
         }
-        world.run(1_000);
+        cluster.run(1_000);
         for name in ["x", "y"] {
-            assert_eq!(world.owners(name), nobody(3));
+            assert_eq!(cluster.owners(name), nobody(3));
         }
-        assert_eq!(world.keep(1, &lease), Err(Rejection::LeaseExpired));
-        assert_eq!(world.keep(3, &lease), Err(Rejection::LeaseExpired));
-        assert_eq!(status(&world, 2, &lease), Err(Rejection::LeaseExpired));
-        let rejected = world.register_with(2, "x", "o", &lease);
+        assert_eq!(cluster.keep(1, &lease), Err(Rejection::LeaseExpired));
+        assert_eq!(cluster.keep(3, &lease), Err(Rejection::LeaseExpired));
+        assert_eq!(status(&cluster, 2, &lease), Err(Rejection::LeaseExpired));
+        let rejected = cluster.register_with(2, "x", "o", &lease);
         assert_eq!(rejected, Outcome::Rejected(Rejection::LeaseExpired));
-        granted(world.register(3, "x", "next"));
+        granted(cluster.register(3, "x", "next"));
     }
 }
 
 #[test]
 fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_elsewhere() {
-    let mut world = healthy_cluster(3);
-    let lease = world.lease(1, 30_000);
-    let left = |world: &World, node| status(world, node, &lease).unwrap().expires_in_ms;
-    world.run(10_000);
-    assert_eq!(left(&world, 1), 20_000);
-    assert_eq!(left(&world, 2), 30_000, "it may have been kept alive just now");
-    world.cut(&[&[1], &[2, 3]]);
-    world.run(5_000);
+    let mut cluster = healthy_cluster(3);
+    let lease = cluster.lease(1, 30_000);
+    let left = |cluster: &TestCluster, node| status(cluster, node, &lease).unwrap().expires_in_ms;
+    cluster.run(10_000);
+    assert_eq!(left(&cluster, 1), 20_000);
+    assert_eq!(left(&cluster, 2), 30_000, "it may have been kept alive just now");
+    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.run(5_000);
     assert!(
-        (25_000..=26_000).contains(&left(&world, 2)),
+        (25_000..=26_000).contains(&left(&cluster, 2)),
         "remaining time at node 2: {}",
-        left(&world, 2)
+        left(&cluster, 2)
     );
-    world.keep(3, &lease).unwrap();
-    world.run(50);
-    assert_eq!((left(&world, 2), left(&world, 3)), (30_000, 29_950));
+    cluster.keep(3, &lease).unwrap();
+    cluster.run(50);
+    assert_eq!((left(&cluster, 2), left(&cluster, 3)), (30_000, 29_950));
 }
 
 #[test]
 fn revoking_a_lease_deletes_all_its_entries_in_one_operation() {
-    let mut world = healthy_cluster(3);
-    let lease = world.lease(1, 60_000);
-    world.run(50);
-    granted(world.register_with(2, "x", "o", &lease));
-    granted(world.register_with(3, "y", "o", &lease));
-    world.run(50);
-    let entries = status(&world, 3, &lease).unwrap().entries;
+    let mut cluster = healthy_cluster(3);
+    let lease = cluster.lease(1, 60_000);
+    cluster.run(50);
+    granted(cluster.register_with(2, "x", "o", &lease));
+    granted(cluster.register_with(3, "y", "o", &lease));
+    cluster.run(50);
+    let entries = status(&cluster, 3, &lease).unwrap().entries;
     assert_eq!(entries.len(), 2);
     assert!(entries.iter().all(|entry| entry.lease.as_ref() == Some(&lease)));
-    let made = world.made.len();
+    let made = cluster.made.len();
     let revoke = Action::RevokeLease { lease: lease.clone(), by: None };
-    assert_eq!(world.execute(3, revoke.clone()), Outcome::Ended(EndTime::Now));
-    assert_eq!(world.made.len(), made + 1);
-    world.run(50);
-    assert_eq!((world.owners("x"), world.owners("y")), (nobody(3), nobody(3)));
+    assert_eq!(cluster.execute(3, revoke.clone()), Outcome::Ended(EndTime::Now));
+    assert_eq!(cluster.made.len(), made + 1);
+    cluster.run(50);
+    assert_eq!((cluster.owners("x"), cluster.owners("y")), (nobody(3), nobody(3)));
     for node in 1..=3 {
-        assert_eq!(world.execute(node, revoke.clone()), Outcome::Ended(EndTime::Before));
-        assert_eq!(world.keep(node, &lease), Err(Rejection::LeaseExpired));
+        assert_eq!(cluster.execute(node, revoke.clone()), Outcome::Ended(EndTime::Before));
+        assert_eq!(cluster.keep(node, &lease), Err(Rejection::LeaseExpired));
         let QueryResult::Leases { leases, .. } =
-            world.query(node, &Query::Leases { page: Page::default(), of: None })
+            cluster.query(node, &Query::Leases { page: Page::default(), of: None })
         else {
             panic!()
         };
         assert!(leases.is_empty());
     }
-    world.holds();
+    cluster.holds();
 }
 
 #[test]
 fn creating_a_lease_with_a_chosen_id_is_idempotent() {
-    let mut world = healthy_cluster(2);
+    let mut cluster = healthy_cluster(2);
     let create = |id: &str, ttl_ms| Action::CreateLease {
         lease: Some(id.parse().unwrap()),
         ttl_ms,
@@ -126,154 +126,160 @@ fn creating_a_lease_with_a_chosen_id_is_idempotent() {
     };
     let id: LeaseId = "worker-7".parse().unwrap();
     let created = Outcome::LeaseCreated { lease: id.clone(), ttl_ms: 5_000 };
-    assert_eq!(world.execute(1, create("worker-7", 5_000)), created);
-    world.run(50);
+    assert_eq!(cluster.execute(1, create("worker-7", 5_000)), created);
+    cluster.run(50);
     for node in [1, 2] {
         let held = Outcome::LeaseHeld { lease: id.clone(), ttl_ms: 5_000 };
-        assert_eq!(world.execute(node, create("worker-7", 5_000)), held);
-        let taken = world.execute(node, create("worker-7", 6_000));
+        assert_eq!(cluster.execute(node, create("worker-7", 5_000)), held);
+        let taken = cluster.execute(node, create("worker-7", 6_000));
         assert_eq!(taken, Outcome::Rejected(Rejection::LeaseTaken));
     }
     // An id in the registry's own format would prove the end of a lease that never existed.
-    assert_eq!(world.execute(1, create("1.1.1", 5_000)), Outcome::Rejected(Rejection::LeaseTaken));
-    assert_eq!(world.keep(2, &"never-made".parse().unwrap()), Err(Rejection::LeaseUnknown));
+    assert_eq!(
+        cluster.execute(1, create("1.1.1", 5_000)),
+        Outcome::Rejected(Rejection::LeaseTaken)
+    );
+    assert_eq!(cluster.keep(2, &"never-made".parse().unwrap()), Err(Rejection::LeaseUnknown));
 }
 
 #[test]
 fn reusing_a_lease_id_does_not_revive_old_entries() {
-    let mut world = healthy_cluster(3);
+    let mut cluster = healthy_cluster(3);
     let id: LeaseId = "worker-7".parse().unwrap();
     let create = Action::CreateLease { lease: Some(id.clone()), ttl_ms: 1_000, credential: None };
-    world.execute(1, create.clone());
-    granted(world.register_with(1, "x", "o", &id));
-    world.run(50);
-    world.cut(&[&[1, 3], &[2]]);
-    world.run(4_000);
+    cluster.execute(1, create.clone());
+    granted(cluster.register_with(1, "x", "o", &id));
+    cluster.run(50);
+    cluster.cut(&[&[1, 3], &[2]]);
+    cluster.run(4_000);
     // The lease has ended here, and nothing has been removed: the other side may keep it alive.
-    assert_eq!(world.owner(1, "x"), None);
-    assert!(matches!(world.execute(1, create), Outcome::LeaseCreated { .. }));
-    assert_eq!(world.owner(1, "x"), None);
+    assert_eq!(cluster.owner(1, "x"), None);
+    assert!(matches!(cluster.execute(1, create), Outcome::LeaseCreated { .. }));
+    assert_eq!(cluster.owner(1, "x"), None);
 }
 
 #[test]
 fn a_node_without_a_majority_does_not_reuse_the_id_of_a_lease_that_may_live_on() {
     // The lease is hidden at node 1, or its timer has ended there.
     for created_at in [2, 1] {
-        let mut world = healthy_cluster(3);
+        let mut cluster = healthy_cluster(3);
         let id: LeaseId = "worker-7".parse().unwrap();
         let create =
             Action::CreateLease { lease: Some(id.clone()), ttl_ms: 2_000, credential: None };
-        world.execute(created_at, create.clone());
-        granted(world.register_with(created_at, "x", "o", &id));
-        world.run(50);
-        let renew_for_5_s = |world: &mut World| {
+        cluster.execute(created_at, create.clone());
+        granted(cluster.register_with(created_at, "x", "o", &id));
+        cluster.run(50);
+        let renew_for_5_s = |cluster: &mut TestCluster| {
             for _ in 0..10 {
-                world.keep(2, &id).unwrap();
-                world.run(500);
+                cluster.keep(2, &id).unwrap();
+                cluster.run(500);
             }
         };
-        world.cut(&[&[1], &[2, 3]]);
-        renew_for_5_s(&mut world);
-        assert_eq!(world.execute(1, create), Outcome::Rejected(Rejection::LeaseTaken));
-        world.heal();
-        renew_for_5_s(&mut world);
-        assert_eq!(world.owners("x"), all("o", 3));
+        cluster.cut(&[&[1], &[2, 3]]);
+        renew_for_5_s(&mut cluster);
+        assert_eq!(cluster.execute(1, create), Outcome::Rejected(Rejection::LeaseTaken));
+        cluster.heal();
+        renew_for_5_s(&mut cluster);
+        assert_eq!(cluster.owners("x"), all("o", 3));
     }
 }
 
 #[test]
 fn the_id_of_a_hidden_lease_gives_a_new_and_empty_lease_but_not_to_another_credential() {
     for ttl_ms in [2_000, 9_000] {
-        let mut world = healthy_cluster(3);
+        let mut cluster = healthy_cluster(3);
         let id: LeaseId = "worker-7".parse().unwrap();
         let create = |ttl_ms, by: &str| Action::CreateLease {
             lease: Some(id.clone()),
             ttl_ms,
             credential: by.parse().ok(),
         };
-        world.execute(1, create(2_000, "a"));
-        granted(world.register_with(1, "old", "o", &id));
-        world.run(50);
-        world.kill(1);
-        world.run(3_500);
-        assert_eq!(status(&world, 2, &id), Err(Rejection::LeaseUnknown));
-        assert_eq!(world.execute(2, create(ttl_ms, "b")), Outcome::Rejected(Rejection::LeaseTaken));
+        cluster.execute(1, create(2_000, "a"));
+        granted(cluster.register_with(1, "old", "o", &id));
+        cluster.run(50);
+        cluster.kill(1);
+        cluster.run(3_500);
+        assert_eq!(status(&cluster, 2, &id), Err(Rejection::LeaseUnknown));
         assert_eq!(
-            world.execute(2, create(ttl_ms, "a")),
+            cluster.execute(2, create(ttl_ms, "b")),
+            Outcome::Rejected(Rejection::LeaseTaken)
+        );
+        assert_eq!(
+            cluster.execute(2, create(ttl_ms, "a")),
             Outcome::LeaseCreated { lease: id.clone(), ttl_ms }
         );
-        granted(world.register_with(2, "new", "o", &id));
-        world.restart(1);
-        world.run(1_000);
-        assert_eq!((world.owners("old"), world.owners("new")), (nobody(3), all("o", 3)));
-        assert_eq!(world.keep(3, &id).unwrap().expires_in_ms, ttl_ms);
-        world.run(50);
-        world.holds();
+        granted(cluster.register_with(2, "new", "o", &id));
+        cluster.restart(1);
+        cluster.run(1_000);
+        assert_eq!((cluster.owners("old"), cluster.owners("new")), (nobody(3), all("o", 3)));
+        assert_eq!(cluster.keep(3, &id).unwrap().expires_in_ms, ttl_ms);
+        cluster.run(50);
+        cluster.holds();
     }
 }
 
 #[test]
 fn a_hidden_lease_with_a_generated_id_is_not_reported_as_held() {
-    let mut world = healthy_cluster(2);
-    let lease = world.lease(1, 1_000);
-    world.run(50);
-    world.kill(1);
-    world.run(2_500);
+    let mut cluster = healthy_cluster(2);
+    let lease = cluster.lease(1, 1_000);
+    cluster.run(50);
+    cluster.kill(1);
+    cluster.run(2_500);
     let create = Action::CreateLease { lease: Some(lease), ttl_ms: 1_000, credential: None };
-    assert_eq!(world.execute(2, create), Outcome::Rejected(Rejection::LeaseTaken));
+    assert_eq!(cluster.execute(2, create), Outcome::Rejected(Rejection::LeaseTaken));
 }
 
 #[test]
 fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
-    let mut world = healthy_cluster(2);
+    let mut cluster = healthy_cluster(2);
     for _ in 0..200 {
-        let lease = world.lease(1, 86_400_000);
-        world.execute(1, Action::RevokeLease { lease, by: None });
+        let lease = cluster.lease(1, 86_400_000);
+        cluster.execute(1, Action::RevokeLease { lease, by: None });
     }
-    world.cut(&[&[1], &[2]]);
-    let token = granted(world.register(1, "x", "o")).token;
-    world.execute(2, unregister("x", Some(token)));
+    cluster.cut(&[&[1], &[2]]);
+    let token = granted(cluster.register(1, "x", "o")).token;
+    cluster.execute(2, unregister("x", Some(token)));
     assert_eq!(
-        (world.nodes[&1].leases().own.count(), world.nodes[&2].map().awaited().count()),
+        (cluster.nodes[&1].leases().own.count(), cluster.nodes[&2].map().awaited().count()),
         (200, 1)
     );
-    world.heal();
-    world.run(61_000);
+    cluster.heal();
+    cluster.run(61_000);
     assert_eq!(
-        (world.nodes[&1].leases().own.count(), world.nodes[&2].map().awaited().count()),
+        (cluster.nodes[&1].leases().own.count(), cluster.nodes[&2].map().awaited().count()),
         (0, 0)
     );
 }
 
 #[test]
 fn only_a_leases_owner_can_renew_or_revoke_it() {
-    let mut world = healthy_cluster(2);
+    let mut cluster = healthy_cluster(2);
     let name = |text: &str| Some(text.parse::<CredentialName>().unwrap());
     let create = Action::CreateLease { lease: None, ttl_ms: 5_000, credential: name("a") };
-    let Outcome::LeaseCreated { lease, .. } = world.execute(1, create) else { panic!() };
-    let open = world.lease(1, 5_000);
-    world.run(50);
+    let Outcome::LeaseCreated { lease, .. } = cluster.execute(1, create) else { panic!() };
+    let open = cluster.lease(1, 5_000);
+    cluster.run(50);
     for node in [1, 2] {
         let mut keep = |lease: &LeaseId, by| {
             let keep = KeepAlive { leases: vec![lease.clone()], by, ..Default::default() };
-            world.keep_all(node, &keep).remove(0).map(|_| ())
+            cluster.keep_all(node, &keep).remove(0).map(|_| ())
         };
         assert_eq!(keep(&lease, name("b")), Err(Rejection::LeaseForeign));
         assert_eq!(keep(&open, name("b")), Err(Rejection::LeaseForeign));
         assert_eq!(keep(&lease, name("a")), Ok(()));
         assert_eq!(keep(&lease, None), Ok(()));
         let revoke = Action::RevokeLease { lease: lease.clone(), by: name("b") };
-        assert_eq!(world.execute(node, revoke), Outcome::Rejected(Rejection::LeaseForeign));
+        assert_eq!(cluster.execute(node, revoke), Outcome::Rejected(Rejection::LeaseForeign));
         let group = "g".parse().unwrap();
         let member = "m".parse().unwrap();
         let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
         let mut join = |by: Option<CredentialName>| {
-            world.with(node, |core, now, _| core.execute(by.as_ref(), &join, now)).outcome
+            cluster.with(node, |core, now, _| core.execute(by.as_ref(), &join, now)).outcome
         };
         assert_eq!(join(name("b")), Outcome::Rejected(Rejection::LeaseForeign));
         assert!(matches!(join(name("a")), Outcome::Granted { .. } | Outcome::Held { .. }));
     }
-    let list = |of| match world
+    let list = |of| match cluster
         .query(1, &Query::Leases { page: Page { limit: 1, ..Page::default() }, of })
     {
         QueryResult::Leases { leases, next } => {
@@ -284,17 +290,17 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
     assert_eq!(list(name("a")), (vec![lease.clone()], None), "other leases are not revealed");
     assert_eq!(list(name("b")), (Vec::new(), None));
     let revoke = Action::RevokeLease { lease, by: name("a") };
-    assert_eq!(world.execute(2, revoke), Outcome::Ended(EndTime::Now));
+    assert_eq!(cluster.execute(2, revoke), Outcome::Ended(EndTime::Now));
 }
 
 #[test]
 fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() {
-    let mut world =
-        World::new(1, 2, SimConfig { kept_operations: 100_000, ..SimConfig::default() });
-    let lease = world.lease(1, 60_000);
-    world.run(50);
+    let mut cluster =
+        TestCluster::new(1, 2, SimConfig { kept_operations: 100_000, ..SimConfig::default() });
+    let lease = cluster.lease(1, 60_000);
+    cluster.run(50);
     const ENTRIES: usize = 25_000;
-    world.with(1, |core, now, _| {
+    cluster.with(1, |core, now, _| {
         for at in 0..ENTRIES {
             let group = "g".parse().unwrap();
             let member = format!("m{at}").parse().unwrap();
@@ -303,40 +309,40 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
             core.execute(None, &join, now);
         }
     });
-    world.run(3_000);
-    assert_eq!(world.status(2).members, ENTRIES as u64);
+    cluster.run(3_000);
+    assert_eq!(cluster.status(2).members, ENTRIES as u64);
     // The first page reads only what it shows.
     let page = Query::Lease { lease: lease.clone(), page: Page { limit: 1, ..Page::default() } };
-    let (result, allocated) = largest_allocation(|| world.query(1, &page));
+    let (result, allocated) = largest_allocation(|| cluster.query(1, &page));
     assert!(matches!(result, QueryResult::Lease(status) if status.entries.len() == 1));
     assert!(allocated < ENTRIES, "{allocated} bytes at once");
     let revoke = Action::RevokeLease { lease: lease.clone(), by: None };
-    assert_eq!(world.execute(1, revoke), Outcome::Ended(EndTime::Now));
-    world.run(500);
-    let ended = world.made.values().filter_map(|operation| match operation {
+    assert_eq!(cluster.execute(1, revoke), Outcome::Ended(EndTime::Now));
+    cluster.run(500);
+    let ended = cluster.made.values().filter_map(|operation| match operation {
         Operation::EndTimers { reason: TimerEnd::Revoked { grants }, .. } => Some(grants.len()),
         _ => None,
     });
     let ended = ended.collect::<Vec<_>>();
     assert!(ended.len() == 50 && ended.iter().sum::<usize>() == ENTRIES, "{ended:?}");
-    world.run(500);
-    world.holds();
-    assert_eq!(world.status(2).members, 0);
+    cluster.run(500);
+    cluster.holds();
+    assert_eq!(cluster.status(2).members, 0);
 }
 
 #[test]
 fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
-    let mut world = healthy_cluster(2);
-    let lease = world.lease(1, 60_000);
-    world.run(50);
+    let mut cluster = healthy_cluster(2);
+    let lease = cluster.lease(1, 60_000);
+    cluster.run(50);
     for at in 0..5 {
-        granted(world.register_with(1 + at % 2, &format!("n{}", 4 - at), "o", &lease));
+        granted(cluster.register_with(1 + at % 2, &format!("n{}", 4 - at), "o", &lease));
         let group = format!("g{}", at % 2).parse().unwrap();
         let member = format!("m{at}").parse().unwrap();
         let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
-        granted(world.execute(2, join));
+        granted(cluster.execute(2, join));
     }
-    world.run(50);
+    cluster.run(50);
     let page = |limit, after| Query::Lease {
         lease: lease.clone(),
         page: Page { limit, after, ..Page::default() },
@@ -345,7 +351,7 @@ fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
         let mut holders = Vec::new();
         let mut after = None;
         loop {
-            let QueryResult::Lease(status) = world.query(2, &page(limit, after)) else {
+            let QueryResult::Lease(status) = cluster.query(2, &page(limit, after)) else {
                 panic!("it lives")
             };
             assert!(status.entries.len() <= limit);
@@ -367,24 +373,24 @@ fn a_page_of_a_leases_entries_continues_where_the_last_one_ended() {
 fn a_large_lease_ends_immediately_for_lookups_and_in_batches_for_watchers() {
     use quorate_api::{Change, EndReason};
     for reason in [EndReason::LeaseExpired, EndReason::LeaseRevoked] {
-        let mut world = World::new(1, 2, SimConfig::default());
-        let lease = world.lease(1, 1_000);
+        let mut cluster = TestCluster::new(1, 2, SimConfig::default());
+        let lease = cluster.lease(1, 1_000);
         for number in 0..3_500 {
-            granted(world.register_with(1, &format!("n{number:04}"), "o", &lease));
+            granted(cluster.register_with(1, &format!("n{number:04}"), "o", &lease));
         }
-        world.run(500);
+        cluster.run(500);
         if reason == EndReason::LeaseRevoked {
-            world.execute(1, Action::RevokeLease { lease, by: None });
+            cluster.execute(1, Action::RevokeLease { lease, by: None });
         }
-        while world.owner(1, "n0000").is_some() {
-            world.run(1);
+        while cluster.owner(1, "n0000").is_some() {
+            cluster.run(1);
         }
-        assert_eq!(world.owner(1, "n3499"), None);
-        assert!(world.status(1).names > 1_000, "one step has visited nearly all entries");
-        granted(world.register(1, "n3499", "next"));
-        world.run(3_000);
-        for (node, core) in &world.nodes {
-            let changes = world.events[node].iter().flat_map(|event| &event.changes);
+        assert_eq!(cluster.owner(1, "n3499"), None);
+        assert!(cluster.status(1).names > 1_000, "one step has visited nearly all entries");
+        granted(cluster.register(1, "n3499", "next"));
+        cluster.run(3_000);
+        for (node, core) in &cluster.nodes {
+            let changes = cluster.events[node].iter().flat_map(|event| &event.changes);
             let reasons = changes.filter_map(|change| match change {
                 Change::Ended { reason, .. } => Some(reason.clone()),
                 _ => None,
@@ -392,8 +398,8 @@ fn a_large_lease_ends_immediately_for_lookups_and_in_batches_for_watchers() {
             let (right, wrong): (Vec<_>, Vec<_>) =
                 reasons.partition(|reported| *reported == reason);
             assert_eq!((right.len(), wrong.len()), (3_500, 0));
-            assert_eq!((world.status(*node).names, core.map().grants.names().len()), (1, 1));
+            assert_eq!((cluster.status(*node).names, core.map().grants.names().len()), (1, 1));
         }
-        world.holds();
+        cluster.holds();
     }
 }

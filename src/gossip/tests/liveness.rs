@@ -2,101 +2,101 @@
 
 use quorate_api::Rejection;
 
+use super::cluster::{SimConfig, TestCluster, granted};
 use super::lease_scenarios::{bound_lease, differs_within};
-use super::world::{SimConfig, World, granted};
 use crate::contacts::Liveness;
 
-fn healthy_cluster(size: u64) -> World {
-    World::new(1, size, SimConfig::default())
+fn healthy_cluster(size: u64) -> TestCluster {
+    TestCluster::new(1, size, SimConfig::default())
 }
 
 #[test]
 fn a1_a_dead_process_is_down_within_the_timeout_however_many_peers_pass_its_heartbeat_on() {
-    let mut world = healthy_cluster(5);
-    world.kill(5);
-    world.run(1_200);
-    assert!((1..=4).all(|node| world.liveness(node, 5) == Liveness::Alive));
-    world.run(350);
-    assert!((1..=4).all(|node| world.liveness(node, 5) == Liveness::Down));
+    let mut cluster = healthy_cluster(5);
+    cluster.kill(5);
+    cluster.run(1_200);
+    assert!((1..=4).all(|node| cluster.liveness(node, 5) == Liveness::Alive));
+    cluster.run(350);
+    assert!((1..=4).all(|node| cluster.liveness(node, 5) == Liveness::Down));
 }
 
 #[test]
 fn a1_a_node_that_was_paused_revives_no_lease_and_catches_up_before_it_counts_a_peer() {
-    let mut world = healthy_cluster(3);
-    let lease = bound_lease(&mut world, 2_000, 1);
-    world.run(50);
-    world.pause(1);
-    world.run(4_000);
-    granted(world.register(2, "x", "next"));
-    world.resume();
+    let mut cluster = healthy_cluster(3);
+    let lease = bound_lease(&mut cluster, 2_000, 1);
+    cluster.run(50);
+    cluster.pause(1);
+    cluster.run(4_000);
+    granted(cluster.register(2, "x", "next"));
+    cluster.resume();
     // This keep-alive has waited in the socket.
-    assert_eq!(world.keep(1, &lease), Err(Rejection::LeaseUnknown));
-    assert_eq!((world.liveness(1, 2), world.owner(1, "x")), (Liveness::Down, None));
-    assert_eq!(differs_within(&mut world, 3_000, &[2], "x", Some("next")), None);
-    assert_eq!((world.liveness(1, 2), world.losers(1)), (Liveness::Alive, vec![]));
-    world.holds();
+    assert_eq!(cluster.keep(1, &lease), Err(Rejection::LeaseUnknown));
+    assert_eq!((cluster.liveness(1, 2), cluster.owner(1, "x")), (Liveness::Down, None));
+    assert_eq!(differs_within(&mut cluster, 3_000, &[2], "x", Some("next")), None);
+    assert_eq!((cluster.liveness(1, 2), cluster.losers(1)), (Liveness::Alive, vec![]));
+    cluster.holds();
 }
 
 #[test]
 fn a1_pongs_that_have_waited_for_a_paused_node_do_not_make_a_dead_process_alive() {
-    let mut world = healthy_cluster(2);
-    world.with(1, |core, now, effects| core.connected(2, now, effects));
-    world.pause(1);
-    world.run(4_000);
-    world.resume();
+    let mut cluster = healthy_cluster(2);
+    cluster.with(1, |core, now, effects| core.connected(2, now, effects));
+    cluster.pause(1);
+    cluster.run(4_000);
+    cluster.resume();
     // Node 2 is paused instead of killed, so that its old messages are delivered.
-    world.pause(2);
+    cluster.pause(2);
     for _ in 0..100 {
-        world.run(10);
-        assert_eq!(world.liveness(1, 2), Liveness::Down);
+        cluster.run(10);
+        assert_eq!(cluster.liveness(1, 2), Liveness::Down);
     }
 }
 
 #[test]
 fn a2_a_lease_that_moves_away_from_a_paused_node_never_goes_missing() {
-    let mut world = healthy_cluster(3);
-    let lease = bound_lease(&mut world, 2_000, 1);
-    world.run(50);
-    world.pause(1);
+    let mut cluster = healthy_cluster(3);
+    let lease = bound_lease(&mut cluster, 2_000, 1);
+    cluster.run(50);
+    cluster.pause(1);
     for round in 0..8 {
         if round == 5 {
-            world.resume();
+            cluster.resume();
         }
-        world.keep(2, &lease).unwrap();
-        assert_eq!(differs_within(&mut world, 1_000, &[2, 3], "x", Some("o")), None);
+        cluster.keep(2, &lease).unwrap();
+        assert_eq!(differs_within(&mut cluster, 1_000, &[2, 3], "x", Some("o")), None);
     }
-    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 3]);
+    assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 3]);
 }
 
 #[test]
 fn a1_a_link_that_works_in_one_direction_is_bypassed() {
     for (from, to) in [(1, 2), (2, 1)] {
-        let mut world = healthy_cluster(3);
-        let lease = bound_lease(&mut world, 1_000, 1);
-        world.cut_one_way(from, to);
-        world.run_keeping(1_000, 1, &lease);
+        let mut cluster = healthy_cluster(3);
+        let lease = bound_lease(&mut cluster, 1_000, 1);
+        cluster.cut_one_way(from, to);
+        cluster.run_keeping(1_000, 1, &lease);
         for _ in 0..20 {
-            world.keep(1, &lease).unwrap();
-            assert_eq!(differs_within(&mut world, 250, &[1, 2, 3], "x", Some("o")), None);
+            cluster.keep(1, &lease).unwrap();
+            assert_eq!(differs_within(&mut cluster, 250, &[1, 2, 3], "x", Some("o")), None);
             assert_eq!(
-                (world.liveness(1, 2), world.liveness(2, 1)),
+                (cluster.liveness(1, 2), cluster.liveness(2, 1)),
                 (Liveness::Alive, Liveness::Alive)
             );
         }
-        granted(world.register(from, "y", "o"));
-        world.run(50);
-        assert!(world.owner(to, "y").is_some());
+        granted(cluster.register(from, "y", "o"));
+        cluster.run(50);
+        assert!(cluster.owner(to, "y").is_some());
     }
 }
 
 #[test]
 fn a1_a_node_that_only_sends_or_only_receives_is_down_and_knows_it() {
     for links in [[(1, 2), (1, 3)], [(2, 1), (3, 1)]] {
-        let mut world = healthy_cluster(3);
-        links.into_iter().for_each(|(from, to)| world.cut_one_way(from, to));
-        world.run(2_000);
+        let mut cluster = healthy_cluster(3);
+        links.into_iter().for_each(|(from, to)| cluster.cut_one_way(from, to));
+        cluster.run(2_000);
         assert_eq!(
-            [world.liveness(1, 2), world.liveness(1, 3), world.liveness(2, 1)],
+            [cluster.liveness(1, 2), cluster.liveness(1, 3), cluster.liveness(2, 1)],
             [Liveness::Down; 3]
         );
     }
@@ -104,28 +104,28 @@ fn a1_a_node_that_only_sends_or_only_receives_is_down_and_knows_it() {
 
 #[test]
 fn a1_a_heartbeat_that_overtakes_the_end_of_a_timer_does_not_bring_its_lease_back() {
-    let mut world = healthy_cluster(4);
-    bound_lease(&mut world, 2_000, 1);
+    let mut cluster = healthy_cluster(4);
+    bound_lease(&mut cluster, 2_000, 1);
     // Heartbeats are passed on beyond one hop only for a process that has timers.
-    world.lease(1, 60_000);
-    world.run(50);
-    world.cut_to_chain();
-    world.cut(&[&[1], &[2, 3, 4]]);
-    world.run(4_000);
-    world.cut(&[&[1, 2, 3, 4]]);
+    cluster.lease(1, 60_000);
+    cluster.run(50);
+    cluster.cut_to_chain();
+    cluster.cut(&[&[1], &[2, 3, 4]]);
+    cluster.run(4_000);
+    cluster.cut(&[&[1, 2, 3, 4]]);
     // Node 4 hears of node 1 with the next pongs, and gets its operations only by anti-entropy.
-    assert_eq!(differs_within(&mut world, 3_000, &[1, 2, 3, 4], "x", None), None);
+    assert_eq!(differs_within(&mut cluster, 3_000, &[1, 2, 3, 4], "x", None), None);
 }
 
 #[test]
 fn a1_the_ends_of_a_chain_of_four_get_each_others_entries_and_their_expiry() {
-    let mut world = healthy_cluster(4);
-    world.cut_to_chain();
-    world.run(3_000);
-    assert_eq!((world.liveness(1, 3), world.liveness(1, 4)), (Liveness::Alive, Liveness::Down));
-    let lease = bound_lease(&mut world, 2_000, 1);
-    world.run_keeping(5_000, 1, &lease);
-    assert_eq!(world.owners("x"), vec![Some("o".to_owned()); 4]);
-    world.run(8_000);
-    assert_eq!(world.owners("x"), vec![None; 4]);
+    let mut cluster = healthy_cluster(4);
+    cluster.cut_to_chain();
+    cluster.run(3_000);
+    assert_eq!((cluster.liveness(1, 3), cluster.liveness(1, 4)), (Liveness::Alive, Liveness::Down));
+    let lease = bound_lease(&mut cluster, 2_000, 1);
+    cluster.run_keeping(5_000, 1, &lease);
+    assert_eq!(cluster.owners("x"), vec![Some("o".to_owned()); 4]);
+    cluster.run(8_000);
+    assert_eq!(cluster.owners("x"), vec![None; 4]);
 }

@@ -5,73 +5,81 @@ use quorate_api::{
     QueryResult, RecordId, Rejection, UnixMillis,
 };
 
-use super::world::{SimConfig, World, granted, whereis};
+use super::cluster::{SimConfig, TestCluster, granted, whereis};
 use crate::crdt::losses::{LossRecord, LossRecords, RECORDS_MAX};
 use crate::crdt::operation::Defeat;
 use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 
-fn healthy_cluster(size: u64) -> World {
-    World::new(1, size, SimConfig::default())
+fn healthy_cluster(size: u64) -> TestCluster {
+    TestCluster::new(1, size, SimConfig::default())
 }
 
 /// Returns two nodes after a healed and resolved conflict. `x` was registered first on the left,
 /// then on the right with the returned lease.
-fn conflict() -> (World, LeaseId) {
-    let mut world = healthy_cluster(2);
-    let lease = world.lease(2, 60_000);
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    granted(world.register(1, "x", "left"));
-    world.run(10);
-    granted(world.register_with(2, "x", "right", &lease));
-    world.run(3_000);
-    world.heal();
-    world.run(3_000);
-    (world, lease)
+fn conflict() -> (TestCluster, LeaseId) {
+    let mut cluster = healthy_cluster(2);
+    let lease = cluster.lease(2, 60_000);
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    granted(cluster.register(1, "x", "left"));
+    cluster.run(10);
+    granted(cluster.register_with(2, "x", "right", &lease));
+    cluster.run(3_000);
+    cluster.heal();
+    cluster.run(3_000);
+    (cluster, lease)
 }
 
-fn lost(world: &mut World, node: u64, lease: &LeaseId, seen: &[RecordId]) -> Vec<ConflictRecord> {
+fn lost(
+    cluster: &mut TestCluster,
+    node: u64,
+    lease: &LeaseId,
+    seen: &[RecordId],
+) -> Vec<ConflictRecord> {
     let keep =
         KeepAlive { leases: vec![lease.clone()], seen: seen.to_vec(), ..KeepAlive::default() };
-    world.keep_all(node, &keep).remove(0).unwrap().lost
+    cluster.keep_all(node, &keep).remove(0).unwrap().lost
 }
 
 #[test]
 fn a6_a_loser_is_notified_with_each_keep_alive_until_it_acknowledges() {
-    let (mut world, lease) = conflict();
-    world.holds();
-    let records = lost(&mut world, 2, &lease, &[]);
+    let (mut cluster, lease) = conflict();
+    cluster.holds();
+    let records = lost(&mut cluster, 2, &lease, &[]);
     assert_eq!(records.len(), 1);
     assert_eq!((records[0].name.as_str(), records[0].loser.owner.as_str()), ("x", "right"));
     // The response may have been lost, so every node reports the loss again.
-    assert_eq!(lost(&mut world, 2, &lease, &[]), records);
-    assert_eq!(lost(&mut world, 1, &lease, &[]), records);
+    assert_eq!(lost(&mut cluster, 2, &lease, &[]), records);
+    assert_eq!(lost(&mut cluster, 1, &lease, &[]), records);
     // The id of another record does not acknowledge this one.
-    assert_eq!(lost(&mut world, 2, &lease, &["1.1.1".parse().unwrap()]), records);
-    assert!(lost(&mut world, 1, &lease, &[records[0].id.clone()]).is_empty());
-    world.run(100);
+    assert_eq!(lost(&mut cluster, 2, &lease, &["1.1.1".parse().unwrap()]), records);
+    assert!(lost(&mut cluster, 1, &lease, &[records[0].id.clone()]).is_empty());
+    cluster.run(100);
     for node in [1, 2] {
         assert!(
-            lost(&mut world, node, &lease, &[]).is_empty(),
+            lost(&mut cluster, node, &lease, &[]).is_empty(),
             "node {node} knows of the acknowledgement"
         );
-        assert_eq!(world.losers(node), ["right"], "the record is kept for a while");
+        assert_eq!(cluster.losers(node), ["right"], "the record is kept for a while");
     }
     // Both sleep through the hour, which is quicker to simulate.
-    [1, 2].into_iter().for_each(|node| world.pause(node));
-    world.run(3_600_000);
-    world.resume();
-    world.run(100);
-    assert!(world.losers(1).is_empty() && world.losers(2).is_empty(), "an hour later it is gone");
+    [1, 2].into_iter().for_each(|node| cluster.pause(node));
+    cluster.run(3_600_000);
+    cluster.resume();
+    cluster.run(100);
+    assert!(
+        cluster.losers(1).is_empty() && cluster.losers(2).is_empty(),
+        "an hour later it is gone"
+    );
 }
 
 #[test]
 fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
-    let (mut world, lease) = conflict();
-    let records = lost(&mut world, 2, &lease, &[]);
+    let (mut cluster, lease) = conflict();
+    let records = lost(&mut cluster, 2, &lease, &[]);
     let seen = vec![records[0].id.clone()];
-    let other = world.lease(1, 60_000);
-    world.run(100);
+    let other = cluster.lease(1, 60_000);
+    cluster.run(100);
     let keep = |leases: Vec<LeaseId>, by: Option<&str>| KeepAlive {
         tokens: Vec::new(),
         leases,
@@ -87,69 +95,69 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
         keep(vec![lease.clone()], Some("c")),
     ] {
         for node in [1, 2] {
-            world.keep_all(node, &keep);
-            world.run(100);
+            cluster.keep_all(node, &keep);
+            cluster.run(100);
         }
-        assert_eq!(lost(&mut world, 2, &lease, &[]), records, "{keep:?}");
+        assert_eq!(lost(&mut cluster, 2, &lease, &[]), records, "{keep:?}");
     }
-    world.keep_all(1, &keep(vec![lease.clone()], None));
-    world.run(100);
-    assert!(lost(&mut world, 2, &lease, &[]).is_empty());
+    cluster.keep_all(1, &keep(vec![lease.clone()], None));
+    cluster.run(100);
+    assert!(lost(&mut cluster, 2, &lease, &[]).is_empty());
 }
 
 #[test]
 fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_lease() {
-    let mut world = healthy_cluster(2);
-    let lease = world.lease(2, 60_000);
-    world.cut(&[&[1], &[2]]);
-    (0..1_200).for_each(|number| _ = granted(world.register(1, &format!("n{number}"), "left")));
-    world.run(10);
+    let mut cluster = healthy_cluster(2);
+    let lease = cluster.lease(2, 60_000);
+    cluster.cut(&[&[1], &[2]]);
+    (0..1_200).for_each(|number| _ = granted(cluster.register(1, &format!("n{number}"), "left")));
+    cluster.run(10);
     (0..1_200).for_each(|number| {
-        _ = granted(world.register_with(2, &format!("n{number}"), "right", &lease))
+        _ = granted(cluster.register_with(2, &format!("n{number}"), "right", &lease))
     });
-    world.heal();
-    world.run(3_000);
+    cluster.heal();
+    cluster.run(3_000);
     let replies =
-        world.keep_all(2, &KeepAlive { leases: vec![lease.clone(); 40], ..KeepAlive::default() });
+        cluster.keep_all(2, &KeepAlive { leases: vec![lease.clone(); 40], ..KeepAlive::default() });
     let seen = replies
         .into_iter()
         .flat_map(|reply| reply.unwrap().lost)
         .map(|record| record.id)
         .collect::<Vec<_>>();
     assert_eq!(seen.len(), 1_000);
-    assert_eq!(lost(&mut world, 2, &lease, &seen).len(), 200);
+    assert_eq!(lost(&mut cluster, 2, &lease, &seen).len(), 200);
 }
 
 #[test]
 fn a6_the_winner_is_not_notified() {
-    let mut world = healthy_cluster(2);
-    let left = world.lease(1, 60_000);
-    let right = world.lease(2, 60_000);
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    granted(world.register_with(1, "x", "left", &left));
-    world.run(10);
-    granted(world.register_with(2, "x", "right", &right));
-    world.run(3_000);
-    world.heal();
-    world.run(3_000);
-    assert!(lost(&mut world, 1, &left, &[]).is_empty());
-    assert_eq!(lost(&mut world, 2, &right, &[]).len(), 1);
+    let mut cluster = healthy_cluster(2);
+    let left = cluster.lease(1, 60_000);
+    let right = cluster.lease(2, 60_000);
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    granted(cluster.register_with(1, "x", "left", &left));
+    cluster.run(10);
+    granted(cluster.register_with(2, "x", "right", &right));
+    cluster.run(3_000);
+    cluster.heal();
+    cluster.run(3_000);
+    assert!(lost(&mut cluster, 1, &left, &[]).is_empty());
+    assert_eq!(lost(&mut cluster, 2, &right, &[]).len(), 1);
 }
 
 #[test]
 fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
-    let mut world = healthy_cluster(2);
-    let lease = world.lease(1, 2_000);
-    let first = granted(world.register_with(1, "x", "away", &lease));
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    world.run(4_000);
-    let Outcome::Granted { hides, .. } = world.register(2, "y", "new") else {
+    let mut cluster = healthy_cluster(2);
+    let lease = cluster.lease(1, 2_000);
+    let first = granted(cluster.register_with(1, "x", "away", &lease));
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    cluster.run(4_000);
+    let Outcome::Granted { hides, .. } = cluster.register(2, "y", "new") else {
         panic!("it is free")
     };
     assert_eq!(hides, None);
-    let Outcome::Granted { hides, .. } = world.register(2, "x", "new") else {
+    let Outcome::Granted { hides, .. } = cluster.register(2, "x", "new") else {
         panic!("it is free here")
     };
     assert_eq!(hides, Some(HiddenOwner { owner: "away".parse().unwrap(), token: first.token }));
@@ -157,58 +165,64 @@ fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
 
 #[test]
 fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
-    let mut world = healthy_cluster(2);
-    let lease = world.lease(1, 2_000);
-    let first = granted(world.register_with(1, "x", "away", &lease));
+    let mut cluster = healthy_cluster(2);
+    let lease = cluster.lease(1, 2_000);
+    let first = granted(cluster.register_with(1, "x", "away", &lease));
     let group = "g".parse().unwrap();
     let member = "m".parse().unwrap();
     let join = Action::Join { group, member, meta: Meta::empty(), lease: Some(lease.clone()) };
-    assert!(matches!(world.execute(1, join), Outcome::Granted { .. }));
-    world.run(100);
+    assert!(matches!(cluster.execute(1, join), Outcome::Granted { .. }));
+    cluster.run(100);
     let members = Query::Members { group: "g".parse().unwrap(), page: Page::default(), node: None };
-    let shown = world.query(2, &members);
-    assert_eq!(world.query_hidden(2, &members), shown, "what is shown is not hidden");
-    world.cut(&[&[1], &[2]]);
-    world.run_keeping(4_000, 1, &lease);
+    let shown = cluster.query(2, &members);
+    assert_eq!(cluster.query_hidden(2, &members), shown, "what is shown is not hidden");
+    cluster.cut(&[&[1], &[2]]);
+    cluster.run_keeping(4_000, 1, &lease);
     let hidden = Entry { hidden: true, ..first.clone() };
-    assert_eq!(world.query(2, &whereis("x", None)), QueryResult::Rejected(Rejection::NotFound));
+    assert_eq!(cluster.query(2, &whereis("x", None)), QueryResult::Rejected(Rejection::NotFound));
     for token in [None, Some(first.token)] {
-        assert_eq!(world.query_hidden(2, &whereis("x", token)), QueryResult::Entry(hidden.clone()));
+        assert_eq!(
+            cluster.query_hidden(2, &whereis("x", token)),
+            QueryResult::Entry(hidden.clone())
+        );
     }
     let names = Query::Names { page: Page::default() };
     assert_eq!(
-        world.query_hidden(2, &names),
+        cluster.query_hidden(2, &names),
         QueryResult::Entries { entries: vec![hidden], next: None }
     );
-    let QueryResult::Entries { entries, .. } = world.query_hidden(2, &members) else {
+    let QueryResult::Entries { entries, .. } = cluster.query_hidden(2, &members) else {
         panic!("a list")
     };
     assert!(matches!(&entries[..], [Entry { hidden: true, .. }]), "{entries:?}");
-    assert_eq!(world.query(2, &members), QueryResult::Entries { entries: Vec::new(), next: None });
+    assert_eq!(
+        cluster.query(2, &members),
+        QueryResult::Entries { entries: Vec::new(), next: None }
+    );
     // Its own side hides nothing, and a new registration on this side is visible here.
-    assert_eq!(world.query_hidden(1, &whereis("x", None)), QueryResult::Entry(first));
-    let next = granted(world.register(2, "x", "new"));
-    assert_eq!(world.query_hidden(2, &whereis("x", None)), QueryResult::Entry(next));
+    assert_eq!(cluster.query_hidden(1, &whereis("x", None)), QueryResult::Entry(first));
+    let next = granted(cluster.register(2, "x", "new"));
+    assert_eq!(cluster.query_hidden(2, &whereis("x", None)), QueryResult::Entry(next));
 }
 
 #[test]
 fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
-    let mut world = healthy_cluster(2);
-    let left = world.lease(1, 60_000);
-    let right = world.lease(2, 2_000);
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    granted(world.register_with(1, "x", "same", &left));
-    granted(world.register_with(2, "x", "same", &right));
-    world.run(800);
-    world.heal();
-    world.run(1_000);
-    assert!(world.losers(1).is_empty());
+    let mut cluster = healthy_cluster(2);
+    let left = cluster.lease(1, 60_000);
+    let right = cluster.lease(2, 2_000);
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    granted(cluster.register_with(1, "x", "same", &left));
+    granted(cluster.register_with(2, "x", "same", &right));
+    cluster.run(800);
+    cluster.heal();
+    cluster.run(1_000);
+    assert!(cluster.losers(1).is_empty());
     // Each entry depends on its own lease. When one lease expires, the other entry stays.
-    world.run(10_000);
-    world.holds();
-    assert_eq!(world.owners("x"), vec![Some("same".to_owned()); 2]);
-    assert!(world.losers(2).is_empty());
+    cluster.run(10_000);
+    cluster.holds();
+    assert_eq!(cluster.owners("x"), vec![Some("same".to_owned()); 2]);
+    assert!(cluster.losers(2).is_empty());
 }
 
 fn record(number: u64, hlc: u64) -> LossRecord {

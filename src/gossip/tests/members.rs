@@ -5,58 +5,58 @@ use std::collections::BTreeSet;
 
 use quorate_api::{EndTime, NodeId, Outcome};
 
-use super::world::{SimConfig, World, granted, unregister};
+use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use crate::crdt::lease_timers::LeaseState;
 use crate::flaws::{GossipFlaws, LeaseFlaw};
 
-fn healthy_cluster(size: u64) -> World {
-    World::new(1, size, SimConfig::default())
+fn healthy_cluster(size: u64) -> TestCluster {
+    TestCluster::new(1, size, SimConfig::default())
 }
 
 /// Notifies these nodes that they are the only members, and that all others were removed.
-fn remain(world: &mut World, members: &[NodeId], removed: &[NodeId]) {
+fn remain(cluster: &mut TestCluster, members: &[NodeId], removed: &[NodeId]) {
     let members = members.iter().copied().collect::<BTreeSet<_>>();
     let removed = removed.iter().copied().collect();
     for node in members.clone() {
-        world.with(node, |core, now, effects| core.set_members(&members, &removed, now, effects));
+        cluster.with(node, |core, now, effects| core.set_members(&members, &removed, now, effects));
     }
 }
 
 #[test]
 fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
-    let mut world = healthy_cluster(3);
-    granted(world.register(1, "x", "a"));
-    world.kill(3);
-    world.run(100);
-    world.cut(&[&[1, 2], &[3]]);
-    world.start(3, true);
+    let mut cluster = healthy_cluster(3);
+    granted(cluster.register(1, "x", "a"));
+    cluster.kill(3);
+    cluster.run(100);
+    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.start(3, true);
     // Its peers may reject it, and waiting does not make it a member.
-    world.with(3, |core, _, _| [1, 2].into_iter().for_each(|peer| core.stop_waiting_for(peer)));
-    world.run(10_000);
-    assert!(!world.nodes[&3].is_serving(), "it would show an empty registry");
+    cluster.with(3, |core, _, _| [1, 2].into_iter().for_each(|peer| core.stop_waiting_for(peer)));
+    cluster.run(10_000);
+    assert!(!cluster.nodes[&3].is_serving(), "it would show an empty registry");
     // Once admitted, it first asks its peers for their state.
-    world.heal();
-    world.with(3, |core, now, effects| {
+    cluster.heal();
+    cluster.with(3, |core, now, effects| {
         core.set_members(&[1, 2, 3].into(), &BTreeSet::new(), now, effects)
     });
-    assert!(!world.nodes[&3].is_serving());
+    assert!(!cluster.nodes[&3].is_serving());
     let mut waited = 0;
-    while !world.nodes[&3].is_serving() {
-        world.run(1);
+    while !cluster.nodes[&3].is_serving() {
+        cluster.run(1);
         waited += 1;
     }
     assert!(waited <= 2_050, "{waited} ms");
-    assert_eq!(world.owners("x"), vec![Some("a".to_owned()); 3]);
+    assert_eq!(cluster.owners("x"), vec![Some("a".to_owned()); 3]);
     // A node that finds no peer is alone, and waits no longer than any other.
-    world.cut(&[&[1, 2], &[3]]);
-    world.start(3, true);
-    world.with(3, |core, now, effects| {
+    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.start(3, true);
+    cluster.with(3, |core, now, effects| {
         core.set_members(&[1, 2, 3].into(), &BTreeSet::new(), now, effects)
     });
-    world.run(1_900);
-    assert!(!world.nodes[&3].is_serving());
-    world.run(200);
-    assert!(world.nodes[&3].is_serving());
+    cluster.run(1_900);
+    assert!(!cluster.nodes[&3].is_serving());
+    cluster.run(200);
+    assert!(cluster.nodes[&3].is_serving());
 }
 
 #[test]
@@ -68,58 +68,58 @@ fn a3_removing_a_node_deletes_only_the_leases_that_nobody_keeps_alive() {
 /// Node 4 is removed. Some of its operations reach nodes 1 and 2 only after that.
 fn removed_home(flaw: Option<LeaseFlaw>) -> Result<(), String> {
     let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut world = World::new(1, 4, SimConfig { flaws, ..SimConfig::default() });
-    let moved = world.lease(4, 3_000);
-    let abandoned = world.lease(4, 3_000);
-    let plain = granted(world.register(4, "plain", "o"));
-    granted(world.register_with(4, "moved", "o", &moved));
-    granted(world.register_with(4, "abandoned", "o", &abandoned));
-    world.run(100);
-    world.cut(&[&[3, 4], &[1, 2]]);
-    let late = world.lease(4, 3_000);
-    granted(world.register_with(4, "late", "o", &late));
-    world.run(100);
-    world.kill(4);
-    world.run_keeping(6_000, 1, &moved);
+    let mut cluster = TestCluster::new(1, 4, SimConfig { flaws, ..SimConfig::default() });
+    let moved = cluster.lease(4, 3_000);
+    let abandoned = cluster.lease(4, 3_000);
+    let plain = granted(cluster.register(4, "plain", "o"));
+    granted(cluster.register_with(4, "moved", "o", &moved));
+    granted(cluster.register_with(4, "abandoned", "o", &abandoned));
+    cluster.run(100);
+    cluster.cut(&[&[3, 4], &[1, 2]]);
+    let late = cluster.lease(4, 3_000);
+    granted(cluster.register_with(4, "late", "o", &late));
+    cluster.run(100);
+    cluster.kill(4);
+    cluster.run_keeping(6_000, 1, &moved);
     assert_eq!(
-        world.lease_state(1, &abandoned),
+        cluster.lease_state(1, &abandoned),
         LeaseState::Hidden,
         "a node that may return is waited for"
     );
-    remain(&mut world, &[1, 2, 3], &[4]);
-    world.run_keeping(1_000, 1, &moved);
-    world.heal();
-    world.run_keeping(4_000, 1, &moved);
-    for (node, core) in &world.nodes {
+    remain(&mut cluster, &[1, 2, 3], &[4]);
+    cluster.run_keeping(1_000, 1, &moved);
+    cluster.heal();
+    cluster.run_keeping(4_000, 1, &moved);
+    for (node, core) in &cluster.nodes {
         let names = core.map().grants.names().keys().map(|name| name.as_str()).collect::<Vec<_>>();
         if names != ["moved", "plain"] {
             return Err(format!("node {node} keeps {names:?}"));
         }
     }
     for name in ["moved", "plain"] {
-        assert_eq!(world.owners(name), vec![Some("o".to_owned()); 3]);
+        assert_eq!(cluster.owners(name), vec![Some("o".to_owned()); 3]);
     }
     assert_eq!(
-        world.execute(2, unregister("plain", Some(plain.token))),
+        cluster.execute(2, unregister("plain", Some(plain.token))),
         Outcome::Ended(EndTime::Now)
     );
-    world.run(500);
-    world.verdict()
+    cluster.run(500);
+    cluster.verdict()
 }
 
 #[test]
 fn a_node_that_is_not_known_as_a_member_yet_loses_nothing() {
-    let mut world = healthy_cluster(3);
-    world.run(50);
+    let mut cluster = healthy_cluster(3);
+    cluster.run(50);
     // Node 1 has node 3's operations, but does not know yet that node 3 is a member.
-    remain(&mut world, &[1, 2], &[]);
-    granted(world.register(3, "x", "o"));
-    let lease = world.lease(3, 2_000);
-    granted(world.register_with(3, "y", "o", &lease));
+    remain(&mut cluster, &[1, 2], &[]);
+    granted(cluster.register(3, "x", "o"));
+    let lease = cluster.lease(3, 2_000);
+    granted(cluster.register_with(3, "y", "o", &lease));
     for _ in 0..40 {
-        world.run(500);
-        world.keep(3, &lease).unwrap();
+        cluster.run(500);
+        cluster.keep(3, &lease).unwrap();
     }
-    assert_eq!(world.owner(3, "x").unwrap().holder_text(), "o");
-    assert_eq!(world.owner(3, "y").unwrap().holder_text(), "o");
+    assert_eq!(cluster.owner(3, "x").unwrap().holder_text(), "o");
+    assert_eq!(cluster.owner(3, "y").unwrap().holder_text(), "o");
 }

@@ -1,8 +1,10 @@
-//! Tests of the protocol. Most of them run a cluster of cores in the seeded simulation of `world`.
+//! Tests of the protocol. Most of them run a cluster of cores in the seeded simulation of
+//! `cluster`.
 
 mod bounded_steps;
 mod bridge;
 mod certainty;
+mod cluster;
 mod final_check;
 mod formats;
 mod garbage;
@@ -19,7 +21,6 @@ mod script;
 mod simulation;
 mod views;
 mod watchers;
-mod world;
 
 use std::alloc::System;
 

@@ -5,287 +5,297 @@ use quorate_api::{
     QueryResult, Rejection, Token,
 };
 
-use super::world::{SimConfig, World, granted, register, unregister, whereis};
+use super::cluster::{SimConfig, TestCluster, granted, register, unregister, whereis};
 use crate::contacts::Liveness;
 use crate::crdt::map::ReplicatedMap;
 use crate::crdt::rank::{Rank, RankPolicy};
 use crate::crdt::version_vector::OpId;
 use crate::message::Message;
 
-fn healthy_cluster(size: u64) -> World {
-    World::new(1, size, SimConfig::default())
+fn healthy_cluster(size: u64) -> TestCluster {
+    TestCluster::new(1, size, SimConfig::default())
 }
 
 fn all(owner: &str, nodes: usize) -> Vec<Option<String>> {
     vec![Some(owner.to_owned()); nodes]
 }
 
-fn run_until_catching_up(world: &mut World, node: u64, peer: u64) {
+fn run_until_catching_up(cluster: &mut TestCluster, node: u64, peer: u64) {
     for _ in 0..1_000 {
-        if world.liveness(node, peer) == Liveness::CatchingUp {
+        if cluster.liveness(node, peer) == Liveness::CatchingUp {
             return;
         }
-        world.run(1);
+        cluster.run(1);
     }
     panic!("node {node} does not hear node {peer}");
 }
 
 #[test]
 fn a4_of_three_sides_that_grant_a_name_the_best_ranked_one_keeps_it() {
-    let mut world = healthy_cluster(3);
-    let lease = world.lease(1, 2_000);
-    let g1 = granted(world.register_with(1, "x", "one", &lease));
-    world.run(100);
-    world.cut(&[&[1], &[2], &[3]]);
+    let mut cluster = healthy_cluster(3);
+    let lease = cluster.lease(1, 2_000);
+    let g1 = granted(cluster.register_with(1, "x", "one", &lease));
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2], &[3]]);
     // Node 3 still sees node 1's grant, and takes it over. Node 2 later hides the grant, and grants
     // the name again.
-    world.run(1_000);
-    let taken = granted(world.execute(3, register("x", "three", Condition::Takeover)));
-    world.run_keeping(3_000, 1, &lease);
-    let Outcome::Granted { hides, .. } = world.register(2, "x", "two") else {
+    cluster.run(1_000);
+    let taken = granted(cluster.execute(3, register("x", "three", Condition::Takeover)));
+    cluster.run_keeping(3_000, 1, &lease);
+    let Outcome::Granted { hides, .. } = cluster.register(2, "x", "two") else {
         panic!("it is free here")
     };
     assert_eq!(hides, Some(HiddenOwner { owner: "one".parse().unwrap(), token: g1.token }));
-    let rank = |world: &World, token| Rank::of(RankPolicy::Oldest, world.grant(token));
-    assert!(rank(&world, taken.token) < rank(&world, g1.token), "a takeover is above its victim");
-    world.heal();
-    world.run_keeping(3_000, 1, &lease);
-    world.holds();
-    assert_eq!(world.owners("x"), all("three", 3));
-    assert_eq!(world.losers(1), ["two"], "the victim of a takeover has lost no conflict");
+    let rank = |cluster: &TestCluster, token| Rank::of(RankPolicy::Oldest, cluster.grant(token));
+    assert!(
+        rank(&cluster, taken.token) < rank(&cluster, g1.token),
+        "a takeover is above its victim"
+    );
+    cluster.heal();
+    cluster.run_keeping(3_000, 1, &lease);
+    cluster.holds();
+    assert_eq!(cluster.owners("x"), all("three", 3));
+    assert_eq!(cluster.losers(1), ["two"], "the victim of a takeover has lost no conflict");
 }
 
 #[test]
 fn a4_under_the_newest_policy_a_takeover_outranks_the_grant_it_replaced() {
-    let mut world =
-        World::new(3, 2, SimConfig { policy: RankPolicy::Newest, ..SimConfig::default() });
-    world.skew(1, 60_000);
-    granted(world.register(1, "x", "ahead"));
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    granted(world.execute(2, register("x", "behind", Condition::Takeover)));
-    world.run(5_000);
-    world.heal();
-    world.run(3_000);
-    world.holds();
-    assert_eq!(world.owners("x"), all("behind", 2));
+    let mut cluster =
+        TestCluster::new(3, 2, SimConfig { policy: RankPolicy::Newest, ..SimConfig::default() });
+    cluster.skew(1, 60_000);
+    granted(cluster.register(1, "x", "ahead"));
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    granted(cluster.execute(2, register("x", "behind", Condition::Takeover)));
+    cluster.run(5_000);
+    cluster.heal();
+    cluster.run(3_000);
+    cluster.holds();
+    assert_eq!(cluster.owners("x"), all("behind", 2));
 }
 
 #[test]
 fn a5_a_deleted_grant_does_not_win_a_conflict() {
-    let mut world = healthy_cluster(2);
-    let lease = world.lease(1, 2_000);
-    let c1 = granted(world.register_with(1, "x", "c1", &lease));
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    world.run_keeping(4_000, 1, &lease);
-    assert_eq!(world.execute(1, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
-    granted(world.register(2, "x", "c2"));
-    world.heal();
-    world.run(5_000);
-    world.holds();
-    assert_eq!(world.owners("x"), all("c2", 2));
-    assert!(world.losers(2).is_empty());
+    let mut cluster = healthy_cluster(2);
+    let lease = cluster.lease(1, 2_000);
+    let c1 = granted(cluster.register_with(1, "x", "c1", &lease));
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    cluster.run_keeping(4_000, 1, &lease);
+    assert_eq!(cluster.execute(1, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
+    granted(cluster.register(2, "x", "c2"));
+    cluster.heal();
+    cluster.run(5_000);
+    cluster.holds();
+    assert_eq!(cluster.owners("x"), all("c2", 2));
+    assert!(cluster.losers(2).is_empty());
 }
 
 #[test]
 fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() {
-    let mut world = healthy_cluster(5);
-    let c1 = granted(world.register(1, "x", "c1"));
-    world.run(100);
-    world.cut(&[&[1, 3], &[2, 4, 5]]);
-    world.run(100);
-    assert_eq!(world.execute(2, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
-    world.run(100);
-    granted(world.register(4, "x", "c2"));
-    world.cut(&[&[1], &[2], &[3], &[4, 5]]);
-    world.run(2_500);
+    let mut cluster = healthy_cluster(5);
+    let c1 = granted(cluster.register(1, "x", "c1"));
+    cluster.run(100);
+    cluster.cut(&[&[1, 3], &[2, 4, 5]]);
+    cluster.run(100);
+    assert_eq!(cluster.execute(2, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
+    cluster.run(100);
+    granted(cluster.register(4, "x", "c2"));
+    cluster.cut(&[&[1], &[2], &[3], &[4, 5]]);
+    cluster.run(2_500);
     // Node 2 is reachable again, node 4 not yet. Node 4's operations arrive before node 2's.
-    let operations = world
+    let operations = cluster
         .made
         .values()
         .filter(|operation| operation.id().incarnation.node == 4)
         .cloned()
         .collect();
-    world.cut(&[&[1, 2], &[3], &[4, 5]]);
-    run_until_catching_up(&mut world, 1, 2);
-    assert_eq!(world.liveness(1, 4), Liveness::Down);
-    world.with(1, |core, now, effects| {
+    cluster.cut(&[&[1, 2], &[3], &[4, 5]]);
+    run_until_catching_up(&mut cluster, 1, 2);
+    assert_eq!(cluster.liveness(1, 4), Liveness::Down);
+    cluster.with(1, |core, now, effects| {
         core.handle(2, None, Message::Push { operations }, now, effects)
     });
-    assert_eq!(world.nodes[&1].map().grants.names().values().next().unwrap().all().len(), 2);
-    world.heal();
-    world.run(5_000);
-    world.holds();
-    assert_eq!(world.owners("x"), all("c2", 5));
-    assert!(world.losers(1).is_empty());
+    assert_eq!(cluster.nodes[&1].map().grants.names().values().next().unwrap().all().len(), 2);
+    cluster.heal();
+    cluster.run(5_000);
+    cluster.holds();
+    assert_eq!(cluster.owners("x"), all("c2", 5));
+    assert!(cluster.losers(1).is_empty());
 }
 
 #[test]
 fn a5_a_returning_peer_is_counted_only_after_catching_up() {
-    let mut world = healthy_cluster(2);
-    let lease = world.lease(1, 2_000);
-    granted(world.register_with(1, "x", "c1", &lease));
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    world.run_keeping(4_000, 1, &lease);
-    assert_eq!(world.owner(2, "x"), None, "hidden");
-    world.heal();
-    run_until_catching_up(&mut world, 2, 1);
-    assert_eq!(world.owner(2, "x"), None, "still hidden");
-    world.run(50);
-    assert_eq!(world.liveness(2, 1), Liveness::Alive);
-    assert_eq!(world.owners("x"), all("c1", 2));
+    let mut cluster = healthy_cluster(2);
+    let lease = cluster.lease(1, 2_000);
+    granted(cluster.register_with(1, "x", "c1", &lease));
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    cluster.run_keeping(4_000, 1, &lease);
+    assert_eq!(cluster.owner(2, "x"), None, "hidden");
+    cluster.heal();
+    run_until_catching_up(&mut cluster, 2, 1);
+    assert_eq!(cluster.owner(2, "x"), None, "still hidden");
+    cluster.run(50);
+    assert_eq!(cluster.liveness(2, 1), Liveness::Alive);
+    assert_eq!(cluster.owners("x"), all("c1", 2));
 }
 
 #[test]
 fn a6_an_older_hidden_owner_wins_when_the_partition_heals() {
-    let mut world = healthy_cluster(3);
-    let lease = world.lease(1, 2_000);
-    granted(world.register_with(1, "x", "established", &lease));
-    world.run(100);
-    world.cut(&[&[1], &[2, 3]]);
-    world.run_keeping(4_000, 1, &lease);
-    granted(world.register(2, "x", "replacement"));
-    world.run_keeping(1_000, 1, &lease);
-    assert!(world.losers(3).is_empty(), "no record while one side is hidden");
-    world.heal();
-    world.run_keeping(1_000, 1, &lease);
-    world.holds();
-    assert_eq!(world.owners("x"), all("established", 3));
+    let mut cluster = healthy_cluster(3);
+    let lease = cluster.lease(1, 2_000);
+    granted(cluster.register_with(1, "x", "established", &lease));
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.run_keeping(4_000, 1, &lease);
+    granted(cluster.register(2, "x", "replacement"));
+    cluster.run_keeping(1_000, 1, &lease);
+    assert!(cluster.losers(3).is_empty(), "no record while one side is hidden");
+    cluster.heal();
+    cluster.run_keeping(1_000, 1, &lease);
+    cluster.holds();
+    assert_eq!(cluster.owners("x"), all("established", 3));
     for node in 1..=3 {
-        assert_eq!(world.losers(node), ["replacement"]);
+        assert_eq!(cluster.losers(node), ["replacement"]);
     }
 }
 
 #[test]
 fn a6_the_lowest_live_node_removes_a_loser_whose_home_is_down() {
-    let mut world = World::new(2, 4, SimConfig::default());
-    world.cut(&[&[1, 2, 3], &[4]]);
-    granted(world.register(2, "x", "first"));
-    world.run(5_000);
-    granted(world.register(4, "x", "second"));
+    let mut cluster = TestCluster::new(2, 4, SimConfig::default());
+    cluster.cut(&[&[1, 2, 3], &[4]]);
+    granted(cluster.register(2, "x", "first"));
+    cluster.run(5_000);
+    granted(cluster.register(4, "x", "second"));
     // Node 4's grant reaches one node, and node 4 is gone before it can resolve any conflict.
-    let operations = world
+    let operations = cluster
         .made
         .values()
         .filter(|operation| operation.id().incarnation.node == 4)
         .cloned()
         .collect();
-    world.with(3, |core, now, effects| {
+    cluster.with(3, |core, now, effects| {
         core.handle(1, None, Message::Push { operations }, now, effects)
     });
-    world.kill(4);
-    world.run(5_000);
-    world.holds();
+    cluster.kill(4);
+    cluster.run(5_000);
+    cluster.holds();
     for node in 1..=3 {
-        assert_eq!(world.losers(node), ["second"]);
+        assert_eq!(cluster.losers(node), ["second"]);
     }
 }
 
 #[test]
 fn an_entry_without_a_lease_outlives_its_node_and_a_restart_brings_no_former_owner_back() {
-    let mut world = healthy_cluster(3);
-    granted(world.register(3, "db", "old"));
+    let mut cluster = healthy_cluster(3);
+    granted(cluster.register(3, "db", "old"));
     let group = "g".parse().unwrap();
     let member = "old:80".parse().unwrap();
-    granted(world.execute(3, Action::Join { group, member, meta: Meta::empty(), lease: None }));
-    world.run(50);
-    world.kill(3);
-    world.run(40_000);
-    assert_eq!((world.owners("db"), world.status(1).members), (all("old", 2), 1));
+    granted(cluster.execute(3, Action::Join { group, member, meta: Meta::empty(), lease: None }));
+    cluster.run(50);
+    cluster.kill(3);
+    cluster.run(40_000);
+    assert_eq!((cluster.owners("db"), cluster.status(1).members), (all("old", 2), 1));
     let leave = Action::Leave {
         group: "g".parse().unwrap(),
         member: "old:80".parse().unwrap(),
         token: None,
     };
-    assert_eq!(world.execute(1, leave), Outcome::Ended(EndTime::Now));
-    granted(world.execute(1, register("db", "new", Condition::Takeover)));
+    assert_eq!(cluster.execute(1, leave), Outcome::Ended(EndTime::Now));
+    granted(cluster.execute(1, register("db", "new", Condition::Takeover)));
     for node in [2, 3] {
-        world.restart(node);
-        while !world.nodes[&node].is_serving() {
-            world.run(1);
+        cluster.restart(node);
+        while !cluster.nodes[&node].is_serving() {
+            cluster.run(1);
         }
-        assert!(matches!(world.register(node, "db", "new"), Outcome::Held { .. }));
-        assert_eq!(world.status(node).members, 0);
+        assert!(matches!(cluster.register(node, "db", "new"), Outcome::Held { .. }));
+        assert_eq!(cluster.status(node).members, 0);
     }
-    world.holds();
+    cluster.holds();
 }
 
 #[test]
 fn a6_an_acknowledged_record_is_acknowledged_everywhere() {
-    let mut world = healthy_cluster(3);
-    world.cut(&[&[1], &[2, 3]]);
-    granted(world.register(1, "x", "a"));
-    granted(world.register(2, "x", "b"));
-    world.run(3_000);
-    world.heal();
-    world.run(3_000);
-    let records = world.nodes[&3].conflicts(None, 10);
+    let mut cluster = healthy_cluster(3);
+    cluster.cut(&[&[1], &[2, 3]]);
+    granted(cluster.register(1, "x", "a"));
+    granted(cluster.register(2, "x", "b"));
+    cluster.run(3_000);
+    cluster.heal();
+    cluster.run(3_000);
+    let records = cluster.nodes[&3].conflicts(None, 10);
     assert_eq!(records.len(), 1);
-    assert!(!world.with(3, |core, now, _| core.acknowledge(&"1.1.1".parse().unwrap(), now)));
-    assert!(world.with(3, |core, now, _| core.acknowledge(&records[0].id, now)));
-    world.run(100);
+    assert!(!cluster.with(3, |core, now, _| core.acknowledge(&"1.1.1".parse().unwrap(), now)));
+    assert!(cluster.with(3, |core, now, _| core.acknowledge(&records[0].id, now)));
+    cluster.run(100);
     for node in 1..=3 {
-        assert!(world.nodes[&node].conflicts(None, 10)[0].acknowledged);
-        assert!(world.nodes[&node].conflicts(Some(&records[0].id), 10).is_empty());
+        assert!(cluster.nodes[&node].conflicts(None, 10)[0].acknowledged);
+        assert!(cluster.nodes[&node].conflicts(Some(&records[0].id), 10).is_empty());
     }
 }
 
 #[test]
 fn a7_the_same_owner_on_both_sides_is_not_a_conflict() {
-    let mut world = healthy_cluster(2);
-    world.cut(&[&[1], &[2]]);
-    let left = granted(world.register(1, "x", "same"));
-    world.run(10);
-    let right = granted(world.register(2, "x", "same"));
-    world.run(5_000);
-    world.heal();
-    world.run(3_000);
-    world.holds();
-    assert!(world.losers(1).is_empty());
+    let mut cluster = healthy_cluster(2);
+    cluster.cut(&[&[1], &[2]]);
+    let left = granted(cluster.register(1, "x", "same"));
+    cluster.run(10);
+    let right = granted(cluster.register(2, "x", "same"));
+    cluster.run(5_000);
+    cluster.heal();
+    cluster.run(3_000);
+    cluster.holds();
+    assert!(cluster.losers(1).is_empty());
     // It is listed once, with the better rank. Both tokens still identify the grant.
     let QueryResult::Entries { entries, .. } =
-        world.query(1, &Query::Names { page: Page::default() })
+        cluster.query(1, &Query::Names { page: Page::default() })
     else {
         panic!()
     };
     assert_eq!(entries.len(), 1);
     assert_eq!(entries[0].token, left.token);
-    assert_eq!(world.status(1).names, 1);
+    assert_eq!(cluster.status(1).names, 1);
     for token in [left.token, right.token] {
-        assert!(matches!(world.query(1, &whereis("x", Some(token))), QueryResult::Entry(_)));
+        assert!(matches!(cluster.query(1, &whereis("x", Some(token))), QueryResult::Entry(_)));
     }
-    assert_eq!(world.execute(1, unregister("x", Some(right.token))), Outcome::Ended(EndTime::Now));
-    world.run(100);
-    assert_eq!(world.owners("x"), [None, None], "any of the tokens ends all");
     assert_eq!(
-        world.execute(2, unregister("x", Some(left.token))),
+        cluster.execute(1, unregister("x", Some(right.token))),
+        Outcome::Ended(EndTime::Now)
+    );
+    cluster.run(100);
+    assert_eq!(cluster.owners("x"), [None, None], "any of the tokens ends all");
+    assert_eq!(
+        cluster.execute(2, unregister("x", Some(left.token))),
         Outcome::Ended(EndTime::Before)
     );
 }
 
 #[test]
 fn a_remove_that_overtakes_its_add_is_remembered() {
-    let mut world = World::new(1, 3, SimConfig { kept_operations: 2, ..SimConfig::default() });
-    world.cut(&[&[1], &[2, 3]]);
-    let entry = granted(world.register(1, "x", "a"));
+    let mut cluster =
+        TestCluster::new(1, 3, SimConfig { kept_operations: 2, ..SimConfig::default() });
+    cluster.cut(&[&[1], &[2, 3]]);
+    let entry = granted(cluster.register(1, "x", "a"));
     // The owner moves to the other side, which never saw the name, and unregisters it there.
-    world.run(3_000);
-    assert_eq!(world.execute(2, unregister("x", Some(entry.token))), Outcome::Ended(EndTime::Now));
-    world.run(2_000);
-    assert_eq!(world.owner(1, "x").map(|entry| entry.holder_text().to_owned()), Some("a".into()));
-    world.heal();
-    world.run(3_000);
-    world.holds();
-    assert_eq!(world.owners("x"), [None, None, None]);
+    cluster.run(3_000);
+    assert_eq!(
+        cluster.execute(2, unregister("x", Some(entry.token))),
+        Outcome::Ended(EndTime::Now)
+    );
+    cluster.run(2_000);
+    assert_eq!(cluster.owner(1, "x").map(|entry| entry.holder_text().to_owned()), Some("a".into()));
+    cluster.heal();
+    cluster.run(3_000);
+    cluster.holds();
+    assert_eq!(cluster.owners("x"), [None, None, None]);
 }
 
 #[test]
 fn a_fencing_token_that_was_never_issued_is_rejected() {
-    let mut world = healthy_cluster(2);
-    let entry = granted(world.register(1, "x", "a"));
-    world.run(100);
+    let mut cluster = healthy_cluster(2);
+    let entry = granted(cluster.register(1, "x", "a"));
+    cluster.run(100);
     let Token::Ap(token) = entry.token else { panic!() };
     for forged in [
         Token::Ap(ApToken { number: token.number + 1, run: 99, ..token }),
@@ -294,13 +304,13 @@ fn a_fencing_token_that_was_never_issued_is_rejected() {
         Token::Ap(ApToken { hlc: 1, ..token }),
         Token::Cp(1),
     ] {
-        let rejected = world.execute(2, unregister("x", Some(forged)));
+        let rejected = cluster.execute(2, unregister("x", Some(forged)));
         assert!(
             matches!(rejected, Outcome::Rejected(Rejection::TokenStale { current: Some(_) })),
             "{forged}: {rejected:?}"
         );
     }
-    assert_eq!(world.owners("x"), all("a", 2));
+    assert_eq!(cluster.owners("x"), all("a", 2));
 }
 
 /// Returns the token of the operation after the one that made this entry.
@@ -311,102 +321,107 @@ fn next_token(entry: &Entry) -> Token {
 
 #[test]
 fn t5_a_fencing_token_that_is_not_issued_yet_deletes_nothing() {
-    let mut world = healthy_cluster(3);
+    let mut cluster = healthy_cluster(3);
     for (at, leased) in [false, true].into_iter().enumerate() {
-        let entry = granted(world.register(1, &format!("x{at}"), "a"));
-        world.run(100);
-        world.execute(2, unregister("anything", Some(next_token(&entry))));
-        world.run(100);
+        let entry = granted(cluster.register(1, &format!("x{at}"), "a"));
+        cluster.run(100);
+        cluster.execute(2, unregister("anything", Some(next_token(&entry))));
+        cluster.run(100);
         // The forged token has node 1's next operation number.
-        let lease = leased.then(|| world.lease(1, 60_000));
+        let lease = leased.then(|| cluster.lease(1, 60_000));
         let name = format!("unrelated-{at}");
         granted(match &lease {
-            Some(lease) => world.register_with(1, &name, "s", lease),
-            None => world.register(1, &name, "s"),
+            Some(lease) => cluster.register_with(1, &name, "s", lease),
+            None => cluster.register(1, &name, "s"),
         });
-        world.run(100);
-        assert_eq!(world.owners(&name), all("s", 3));
+        cluster.run(100);
+        assert_eq!(cluster.owners(&name), all("s", 3));
     }
-    world.holds();
+    cluster.holds();
 }
 
 #[test]
 fn t5_a_forged_token_does_not_end_a_grant_in_flight_with_the_same_number() {
-    let mut world = healthy_cluster(2);
-    let entry = granted(world.register(1, "x", "a"));
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    let unrelated = granted(world.register(1, "unrelated", "s"));
+    let mut cluster = healthy_cluster(2);
+    let entry = granted(cluster.register(1, "x", "a"));
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    let unrelated = granted(cluster.register(1, "unrelated", "s"));
     for (name, token) in
         [("x", next_token(&entry)), ("unrelated", next_token(&entry)), ("x", unrelated.token)]
     {
-        assert_eq!(world.execute(2, unregister(name, Some(token))), Outcome::Ended(EndTime::Now));
+        assert_eq!(cluster.execute(2, unregister(name, Some(token))), Outcome::Ended(EndTime::Now));
     }
-    world.run(3_000);
-    world.heal();
-    world.run(3_000);
-    world.holds();
-    assert_eq!(world.owners("unrelated"), all("s", 2), "neither its stamp nor its name was right");
-    assert_eq!(world.owners("x"), all("a", 2));
+    cluster.run(3_000);
+    cluster.heal();
+    cluster.run(3_000);
+    cluster.holds();
+    assert_eq!(
+        cluster.owners("unrelated"),
+        all("s", 2),
+        "neither its stamp nor its name was right"
+    );
+    assert_eq!(cluster.owners("x"), all("a", 2));
 }
 
 #[test]
 fn a_long_partitioned_node_does_not_revive_deleted_names() {
-    let mut world = World::new(5, 3, SimConfig { kept_operations: 4, ..SimConfig::default() });
+    let mut cluster =
+        TestCluster::new(5, 3, SimConfig { kept_operations: 4, ..SimConfig::default() });
     for at in 0..30 {
-        granted(world.register(1, &format!("n{at}"), "a"));
+        granted(cluster.register(1, &format!("n{at}"), "a"));
     }
-    world.run(500);
-    world.cut(&[&[1, 2], &[3]]);
-    world.run(3_000);
+    cluster.run(500);
+    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.run(3_000);
     for at in 0..30 {
-        world.execute(1, unregister(&format!("n{at}"), None));
+        cluster.execute(1, unregister(&format!("n{at}"), None));
     }
-    granted(world.register(2, "fresh", "b"));
-    world.run(10_000);
-    granted(world.register(3, "lonely", "c"));
-    world.heal();
-    world.run(3_000);
-    world.holds();
-    assert_eq!(world.status(3).names, 2);
+    granted(cluster.register(2, "fresh", "b"));
+    cluster.run(10_000);
+    granted(cluster.register(3, "lonely", "c"));
+    cluster.heal();
+    cluster.run(3_000);
+    cluster.holds();
+    assert_eq!(cluster.status(3).names, 2);
 }
 
 #[test]
 fn a_clock_jump_neither_stalls_nor_reorders_operations() {
-    let mut world = healthy_cluster(2);
-    world.skew(1, 3_600_000);
-    granted(world.register(1, "x", "from-the-future"));
-    world.run(100);
-    world.skew(1, -3_600_000);
-    let taken = granted(world.execute(1, register("x", "next", Condition::Takeover)));
-    world.run(50);
-    let again = granted(world.execute(2, register("x", "last", Condition::Takeover)));
+    let mut cluster = healthy_cluster(2);
+    cluster.skew(1, 3_600_000);
+    granted(cluster.register(1, "x", "from-the-future"));
+    cluster.run(100);
+    cluster.skew(1, -3_600_000);
+    let taken = granted(cluster.execute(1, register("x", "next", Condition::Takeover)));
+    cluster.run(50);
+    let again = granted(cluster.execute(2, register("x", "last", Condition::Takeover)));
     assert!(taken.token < again.token, "tokens rise wherever one has seen the other");
-    world.run(1_000);
-    world.holds();
+    cluster.run(1_000);
+    cluster.holds();
 }
 
 #[test]
 fn conditions_are_checked_in_the_contracts_order() {
-    let mut world = healthy_cluster(1);
-    let first = granted(world.execute(1, register("x", "a", Condition::Absent)));
-    let exists = world.execute(1, register("x", "a", Condition::Absent));
+    let mut cluster = healthy_cluster(1);
+    let first = granted(cluster.execute(1, register("x", "a", Condition::Absent)));
+    let exists = cluster.execute(1, register("x", "a", Condition::Absent));
     assert!(matches!(exists, Outcome::Rejected(Rejection::NameExists { .. })));
     assert_eq!(
-        world.register(1, "x", "a"),
+        cluster.register(1, "x", "a"),
         Outcome::Held { entry: first.clone() },
         "the same owner, the same token"
     );
-    let handed = granted(world.execute(1, register("x", "b", Condition::Token(first.token))));
-    let retried = world.execute(1, register("x", "b", Condition::Token(first.token)));
+    let handed = granted(cluster.execute(1, register("x", "b", Condition::Token(first.token))));
+    let retried = cluster.execute(1, register("x", "b", Condition::Token(first.token)));
     assert_eq!(
         retried,
         Outcome::Held { entry: handed.clone() },
         "a retried hand-over finds its grant"
     );
-    let stale = world.execute(1, register("x", "c", Condition::Token(first.token)));
+    let stale = cluster.execute(1, register("x", "c", Condition::Token(first.token)));
     assert!(matches!(stale, Outcome::Rejected(Rejection::TokenStale { .. })));
-    let changed = world.execute(
+    let changed = cluster.execute(
         1,
         Action::Register {
             name: "x".parse().unwrap(),
@@ -419,15 +434,15 @@ fn conditions_are_checked_in_the_contracts_order() {
     let Outcome::Held { entry } = changed else { panic!("{changed:?}") };
     assert_eq!((entry.token, entry.meta.as_str()), (handed.token, "{\"k\":1}"));
     assert_ne!(entry.revision, handed.revision);
-    let stale = world.execute(1, register("x", "b", Condition::Unchanged(handed.revision)));
+    let stale = cluster.execute(1, register("x", "b", Condition::Unchanged(handed.revision)));
     assert!(matches!(stale, Outcome::Rejected(Rejection::RevisionStale { .. })));
-    let taken = world.register(1, "x", "c");
+    let taken = cluster.register(1, "x", "c");
     assert!(
         matches!(taken, Outcome::Rejected(Rejection::NameTaken { current }) if current == entry)
     );
-    let absent = world.execute(1, register("y", "c", Condition::Present));
+    let absent = cluster.execute(1, register("y", "c", Condition::Present));
     assert_eq!(absent, Outcome::Rejected(Rejection::RevisionStale { current: None }));
-    let leased = world.execute(
+    let leased = cluster.execute(
         1,
         Action::Join {
             group: "g".parse().unwrap(),
@@ -437,104 +452,105 @@ fn conditions_are_checked_in_the_contracts_order() {
         },
     );
     assert_eq!(leased, Outcome::Rejected(Rejection::LeaseUnknown));
-    assert_eq!(world.execute(1, unregister("y", None)), Outcome::Rejected(Rejection::NotFound));
+    assert_eq!(cluster.execute(1, unregister("y", None)), Outcome::Rejected(Rejection::NotFound));
     assert!(OpId::parse("x").is_none());
 }
 
 #[test]
 fn a_bridge_keeps_every_node_working() {
-    let mut world = healthy_cluster(5);
+    let mut cluster = healthy_cluster(5);
     // When a bridge forms, no node is declared down. When a bridge joins separate sides, all nodes
     // find each other again.
     for split_first in [false, true] {
         if split_first {
-            world.cut(&[&[1, 2], &[3], &[4, 5]]);
-            world.run(8_000);
+            cluster.cut(&[&[1, 2], &[3], &[4, 5]]);
+            cluster.run(8_000);
         }
-        world.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
-        world.run(8_000);
+        cluster.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
+        cluster.run(8_000);
         let name = format!("x-{split_first}");
-        granted(world.register(1, &name, "a"));
-        world.run(8_000);
-        assert_eq!(world.owners(&name), all("a", 5));
+        granted(cluster.register(1, &name, "a"));
+        cluster.run(8_000);
+        assert_eq!(cluster.owners(&name), all("a", 5));
         for (at, peer) in [(1, 5), (5, 1), (2, 4), (1, 3)] {
-            assert_eq!(world.liveness(at, peer), Liveness::Alive, "{at} counts {peer}");
+            assert_eq!(cluster.liveness(at, peer), Liveness::Alive, "{at} counts {peer}");
         }
-        world.heal();
-        world.run(3_000);
-        world.holds();
+        cluster.heal();
+        cluster.run(3_000);
+        cluster.holds();
     }
 }
 
 #[test]
 fn a13_a_node_waits_for_a_slow_state_transfer_while_it_makes_progress() {
-    let mut world = World::new(1, 2, SimConfig { kept_operations: 5, ..SimConfig::default() });
+    let mut cluster =
+        TestCluster::new(1, 2, SimConfig { kept_operations: 5, ..SimConfig::default() });
     let meta = format!("{{\"k\":\"{}\"}}", "x".repeat(16_000)).parse::<Meta>().unwrap();
     for at in 0..100 {
         let name = format!("n{at}").parse().unwrap();
         let owner = "o".parse().unwrap();
         let condition = Condition::Free;
-        granted(world.execute(
+        granted(cluster.execute(
             1,
             Action::Register { name, owner, meta: meta.clone(), lease: None, condition },
         ));
     }
-    world.run(1_000);
+    cluster.run(1_000);
     // About seven pages.
-    world.page_ms = 1_200;
-    world.restart(2);
-    let began_ms = world.now_ms;
-    while !world.nodes[&2].is_serving() {
-        world.run(10);
+    cluster.page_ms = 1_200;
+    cluster.restart(2);
+    let began_ms = cluster.now_ms;
+    while !cluster.nodes[&2].is_serving() {
+        cluster.run(10);
     }
-    assert_eq!(world.status(2).names, 100);
-    assert!(world.now_ms > began_ms + 5_000, "the transfer was too fast for this test");
+    assert_eq!(cluster.status(2).names, 100);
+    assert!(cluster.now_ms > began_ms + 5_000, "the transfer was too fast for this test");
 }
 
 #[test]
 fn a1_after_a_clock_jump_a_busy_nodes_grant_does_not_look_newer() {
-    let mut world = healthy_cluster(2);
-    world.skew(1, 86_400_000);
-    granted(world.register(1, "future", "o"));
-    world.run(100);
-    world.skew(1, 0);
-    world.cut(&[&[1], &[2]]);
+    let mut cluster = healthy_cluster(2);
+    cluster.skew(1, 86_400_000);
+    granted(cluster.register(1, "future", "o"));
+    cluster.run(100);
+    cluster.skew(1, 0);
+    cluster.cut(&[&[1], &[2]]);
     // The first owner's side has made many operations, the other side none.
     for at in 0..500 {
-        granted(world.register(1, &format!("n{at}"), "o"));
+        granted(cluster.register(1, &format!("n{at}"), "o"));
     }
-    granted(world.register(1, "x", "first"));
-    world.run(2_000);
-    granted(world.register(2, "x", "second"));
-    world.heal();
-    world.run(5_000);
-    world.holds();
-    assert_eq!(world.owners("x"), all("first", 2));
+    granted(cluster.register(1, "x", "first"));
+    cluster.run(2_000);
+    granted(cluster.register(2, "x", "second"));
+    cluster.heal();
+    cluster.run(5_000);
+    cluster.holds();
+    assert_eq!(cluster.owners("x"), all("first", 2));
 }
 
 #[test]
 fn a13_a_new_process_serves_once_it_has_asked_its_peers() {
-    let mut world = healthy_cluster(3);
-    granted(world.register(1, "x", "a"));
-    world.run(100);
-    world.kill(3);
-    world.restart(3);
-    assert!(!world.nodes[&3].is_serving());
-    while !world.nodes[&3].is_serving() {
-        world.run(1);
+    let mut cluster = healthy_cluster(3);
+    granted(cluster.register(1, "x", "a"));
+    cluster.run(100);
+    cluster.kill(3);
+    cluster.restart(3);
+    assert!(!cluster.nodes[&3].is_serving());
+    while !cluster.nodes[&3].is_serving() {
+        cluster.run(1);
     }
-    assert_eq!(world.owners("x"), all("a", 3));
+    assert_eq!(cluster.owners("x"), all("a", 3));
     // A node with silent peers waits two seconds. If it knows that no peer will respond, it serves
     // immediately.
-    world.cut(&[&[1, 2], &[3]]);
-    world.kill(3);
-    world.restart(3);
-    world.run(1_900);
-    assert!(!world.nodes[&3].is_serving());
-    world.run(200);
-    assert!(world.nodes[&3].is_serving());
-    world.restart(3);
-    world.with(3, |core, _, _| {
+    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.kill(3);
+    cluster.restart(3);
+    cluster.run(1_900);
+    assert!(!cluster.nodes[&3].is_serving());
+    cluster.run(200);
+    assert!(cluster.nodes[&3].is_serving());
+    cluster.restart(3);
+    cluster.with(3, |core, _, _| {
         core.stop_waiting_for(1);
         core.stop_waiting_for(2);
         assert!(core.is_serving());
@@ -543,72 +559,75 @@ fn a13_a_new_process_serves_once_it_has_asked_its_peers() {
 
 #[test]
 fn a13_a_new_process_withdraws_nothing_for_a_peer_that_it_has_not_heard_yet() {
-    let mut world = World::new(1, 3, SimConfig::default());
-    world.cut(&[&[1], &[2], &[3]]);
-    let tokens = [2, 3].map(|node| granted(world.register(node, "x", &format!("at-{node}"))).token);
-    let operations = tokens.map(|token| world.made[&world.grant(token).id].clone()).to_vec();
-    world.cut(&[&[1, 2], &[3]]);
-    world.restart(1);
-    run_until_catching_up(&mut world, 1, 2);
-    world.with(1, |core, now, effects| {
+    let mut cluster = TestCluster::new(1, 3, SimConfig::default());
+    cluster.cut(&[&[1], &[2], &[3]]);
+    let tokens =
+        [2, 3].map(|node| granted(cluster.register(node, "x", &format!("at-{node}"))).token);
+    let operations = tokens.map(|token| cluster.made[&cluster.grant(token).id].clone()).to_vec();
+    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.restart(1);
+    run_until_catching_up(&mut cluster, 1, 2);
+    cluster.with(1, |core, now, effects| {
         core.handle(2, None, Message::Push { operations }, now, effects)
     });
-    world.run(1_000);
-    assert_eq!(world.losers(1), Vec::<String>::new());
-    world.run(2_000);
-    assert_eq!(world.losers(1), ["at-3"], "now node 3 is away");
+    cluster.run(1_000);
+    assert_eq!(cluster.losers(1), Vec::<String>::new());
+    cluster.run(2_000);
+    assert_eq!(cluster.losers(1), ["at-3"], "now node 3 is away");
 }
 
 #[test]
 fn a13_a_state_arrives_although_it_takes_longer_than_its_sender_keeps_operations() {
-    let mut world = World::new(
+    let mut cluster = TestCluster::new(
         1,
         2,
         SimConfig { kept_operations: 20, page_bytes: 500, ..SimConfig::default() },
     );
     for number in 0..200 {
-        granted(world.register(1, &format!("old-{number}"), "o"));
+        granted(cluster.register(1, &format!("old-{number}"), "o"));
     }
-    world.page_ms = 100;
-    world.restart(2);
+    cluster.page_ms = 100;
+    cluster.restart(2);
     for number in 0..200 {
-        granted(world.register(1, &format!("new-{number}"), "o"));
-        world.run(50);
+        granted(cluster.register(1, &format!("new-{number}"), "o"));
+        cluster.run(50);
     }
-    assert_eq!(world.status(2).names, 400);
+    assert_eq!(cluster.status(2).names, 400);
 }
 
 #[test]
 fn a_state_whose_sender_is_restarted_between_two_pages_is_dropped() {
     for seed in 0..8 {
-        let mut world = World::new(
+        let mut cluster = TestCluster::new(
             seed,
             3,
             SimConfig { kept_operations: 5, page_bytes: 500, ..SimConfig::default() },
         );
         for number in 0..100 {
-            granted(world.register(1, &format!("n{number}"), "o"));
-            world.run(15);
+            granted(cluster.register(1, &format!("n{number}"), "o"));
+            cluster.run(15);
         }
-        world.page_ms = 100;
-        world.restart(3);
-        world.run(800);
+        cluster.page_ms = 100;
+        cluster.restart(3);
+        cluster.run(800);
         // Node 3 pulls from one of the two.
-        world.restart(1 + seed % 2);
-        world.run(10_000);
-        world.holds();
+        cluster.restart(1 + seed % 2);
+        cluster.run(10_000);
+        cluster.holds();
     }
 }
 
 #[test]
 fn t5_a_fencing_token_deletes_a_grant_from_an_unfinished_state_transfer() {
-    let mut world = World::new(1, 2, SimConfig::default());
-    world.cut(&[&[1], &[2]]);
-    let token = granted(world.register(1, "x", "o")).token;
-    world.execute(2, unregister("x", Some(token)));
+    let mut cluster = TestCluster::new(1, 2, SimConfig::default());
+    cluster.cut(&[&[1], &[2]]);
+    let token = granted(cluster.register(1, "x", "o")).token;
+    cluster.execute(2, unregister("x", Some(token)));
     let mut map = ReplicatedMap::default();
-    map.merge_page(world.nodes[&1].map().snapshot());
-    map.apply(world.made.values().find(|operation| operation.id().incarnation.node == 2).unwrap());
-    map.finish_merge(world.nodes[&1].version());
+    map.merge_page(cluster.nodes[&1].map().snapshot());
+    map.apply(
+        cluster.made.values().find(|operation| operation.id().incarnation.node == 2).unwrap(),
+    );
+    map.finish_merge(cluster.nodes[&1].version());
     assert!(map.grants.names().is_empty());
 }

@@ -7,11 +7,11 @@ use std::path::Path;
 use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::{Action, Change, EndReason, Entry, KeepAlive, NodeId, Outcome, Rejection};
 
-use super::world::{SimConfig, World, unregister};
+use super::cluster::{SimConfig, TestCluster, unregister};
 
 fn run(script: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(script);
-    goldenscript::run(&mut Script(World::new(1, 3, SimConfig::default())), path).unwrap();
+    goldenscript::run(&mut Script(TestCluster::new(1, 3, SimConfig::default())), path).unwrap();
 }
 
 #[test]
@@ -69,7 +69,7 @@ enum ScriptCommand {
     Events(NodeId),
 }
 
-struct Script(World);
+struct Script(TestCluster);
 
 impl Runner for Script {
     type Command = Line;
@@ -82,43 +82,43 @@ impl Runner for Script {
 
 impl Script {
     fn execute(&mut self, command: ScriptCommand) -> Result<String, Box<dyn Error>> {
-        let world = &mut self.0;
+        let cluster = &mut self.0;
         Ok(match command {
             ScriptCommand::Cut(sides) => {
                 let side = |nodes: &String| {
                     nodes.split(' ').map(str::parse).collect::<Result<Vec<NodeId>, _>>()
                 };
                 let sides = sides.iter().map(side).collect::<Result<Vec<_>, _>>()?;
-                world.cut(&sides.iter().map(Vec::as_slice).collect::<Vec<_>>());
+                cluster.cut(&sides.iter().map(Vec::as_slice).collect::<Vec<_>>());
                 String::new()
             }
             ScriptCommand::Heal => {
-                world.heal();
+                cluster.heal();
                 String::new()
             }
             ScriptCommand::Kill(node) => {
-                world.kill(node);
+                cluster.kill(node);
                 String::new()
             }
             ScriptCommand::Start(node) => {
-                world.restart(node);
+                cluster.restart(node);
                 String::new()
             }
             ScriptCommand::Wait(ms) => {
-                world.run(ms);
+                cluster.run(ms);
                 String::new()
             }
             ScriptCommand::Register { node, name, owner, lease: None } => {
-                outcome_text(&world.register(node, &name, &owner))
+                outcome_text(&cluster.register(node, &name, &owner))
             }
             ScriptCommand::Register { node, name, owner, lease: Some(lease) } => {
-                outcome_text(&world.register_with(node, &name, &owner, &lease.parse()?))
+                outcome_text(&cluster.register_with(node, &name, &owner, &lease.parse()?))
             }
             ScriptCommand::Unregister { node, name } => {
-                outcome_text(&world.execute(node, unregister(&name, None)))
+                outcome_text(&cluster.execute(node, unregister(&name, None)))
             }
             ScriptCommand::Owners(name) => {
-                let nodes = world.nodes.keys().zip(world.owners(&name));
+                let nodes = cluster.nodes.keys().zip(cluster.owners(&name));
                 let owners = nodes.map(|(node, owner)| {
                     format!("{node}: {}", owner.as_deref().unwrap_or("nobody"))
                 });
@@ -127,13 +127,13 @@ impl Script {
             ScriptCommand::Lease { node, id, ttl } => {
                 let create =
                     Action::CreateLease { lease: Some(id.parse()?), ttl_ms: ttl, credential: None };
-                outcome_text(&world.execute(node, create))
+                outcome_text(&cluster.execute(node, create))
             }
             ScriptCommand::Keep { node, id, seen } => {
-                let records = world.nodes[&node].conflicts(None, seen.unwrap_or(0));
+                let records = cluster.nodes[&node].conflicts(None, seen.unwrap_or(0));
                 let seen = records.into_iter().map(|record| record.id).collect();
                 let keep = KeepAlive { leases: vec![id.parse()?], seen, ..KeepAlive::default() };
-                match world.keep_all(node, &keep).remove(0) {
+                match cluster.keep_all(node, &keep).remove(0) {
                     Ok(reply) => {
                         let lost = reply.lost.iter().map(|record| {
                             format!(", lost {} to {}", record.name, record.winner.owner)
@@ -144,7 +144,7 @@ impl Script {
                 }
             }
             ScriptCommand::Conflicts(node) => {
-                let records = world.nodes[&node].conflicts(None, 100);
+                let records = cluster.nodes[&node].conflicts(None, 100);
                 let records = records.iter().map(|record| {
                     let seen = if record.acknowledged { " (seen)" } else { "" };
                     format!(
@@ -155,7 +155,8 @@ impl Script {
                 list(records)
             }
             ScriptCommand::Events(node) => {
-                let events = std::mem::take(world.events.get_mut(&node).ok_or("the node is down")?);
+                let events =
+                    std::mem::take(cluster.events.get_mut(&node).ok_or("the node is down")?);
                 list(events.iter().flat_map(|event| &event.changes).map(change_text))
             }
         })

@@ -4,42 +4,42 @@
 use quorate_api::{Action, Condition, NodeId, Outcome, QueryResult, Token};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use super::world::{SimConfig, World, register, unregister, whereis};
+use super::cluster::{SimConfig, TestCluster, register, unregister, whereis};
 use crate::crdt::rank::RankPolicy;
 use crate::flaws::GossipFlaws;
 
 /// Replaces the current network faults with a random one. Returns the bridge node, if there is one.
-pub fn cut_at_random(world: &mut World, size: u64, rng: &mut StdRng) -> Option<NodeId> {
+pub fn cut_at_random(cluster: &mut TestCluster, size: u64, rng: &mut StdRng) -> Option<NodeId> {
     let alone = (1..=size).map(|node| [node]).collect::<Vec<_>>();
     let alone = alone.iter().map(|side| &side[..]).collect::<Vec<_>>();
-    world.heal();
+    cluster.heal();
     match rng.random_range(0..9) {
         0..=2 => {
             let left = rng.random_range(1..(1u64 << size) - 1);
             let (a, b): (Vec<NodeId>, Vec<NodeId>) =
                 (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
-            world.cut(&[&a, &b]);
+            cluster.cut(&[&a, &b]);
         }
-        3 => world.cut(&alone),
+        3 => cluster.cut(&alone),
         4 | 5 => {
             let bridge = rng.random_range(1..=size);
-            world.cut_with_bridge(bridge, &alone);
+            cluster.cut_with_bridge(bridge, &alone);
             return Some(bridge);
         }
         6 => (0..size).for_each(|_| {
-            world.cut_one_way(rng.random_range(1..=size), rng.random_range(1..=size))
+            cluster.cut_one_way(rng.random_range(1..=size), rng.random_range(1..=size))
         }),
-        7 => world.cut_to_chain(),
+        7 => cluster.cut_to_chain(),
         _ => {}
     }
     None
 }
 
 /// Restarts each dead node with this probability.
-pub fn restart_dead(world: &mut World, size: u64, share: f64, rng: &mut StdRng) {
+pub fn restart_dead(cluster: &mut TestCluster, size: u64, share: f64, rng: &mut StdRng) {
     for node in 1..=size {
-        if !world.nodes.contains_key(&node) && rng.random_bool(share) {
-            world.restart(node);
+        if !cluster.nodes.contains_key(&node) && rng.random_bool(share) {
+            cluster.restart(node);
         }
     }
 }
@@ -49,45 +49,45 @@ pub fn pick<T: Clone>(items: &[T], rng: &mut StdRng) -> Option<T> {
 }
 
 /// Runs random commands under random faults, then heals and waits. Dead nodes may stay dead.
-fn storm(seed: u64, config: SimConfig, kills: bool) -> World {
+fn storm(seed: u64, config: SimConfig, kills: bool) -> TestCluster {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
-    let mut world = World::new(seed, size, config);
+    let mut cluster = TestCluster::new(seed, size, config);
     let mut tokens: Vec<(String, Token)> = Vec::new();
     for _ in 0..rng.random_range(3..8) {
         if rng.random_bool(0.7) {
-            cut_at_random(&mut world, size, &mut rng);
+            cut_at_random(&mut cluster, size, &mut rng);
         }
         let node = rng.random_range(1..=size);
         match rng.random_range(0..6) {
-            0 | 1 if kills && world.nodes.len() > 1 => world.kill(node),
-            2 => world.pause(node),
-            3 => world.skew(node, rng.random_range(-5_000..5_000)),
+            0 | 1 if kills && cluster.nodes.len() > 1 => cluster.kill(node),
+            2 => cluster.pause(node),
+            3 => cluster.skew(node, rng.random_range(-5_000..5_000)),
             _ => {}
         }
         if kills {
-            restart_dead(&mut world, size, 0.3, &mut rng);
+            restart_dead(&mut cluster, size, 0.3, &mut rng);
         }
         for _ in 0..rng.random_range(5..40) {
-            world.run(rng.random_range(1..200));
-            if let Some(node) = pick(&world.serving(), &mut rng) {
-                command(&mut world, node, &mut rng, &mut tokens);
+            cluster.run(rng.random_range(1..200));
+            if let Some(node) = pick(&cluster.serving(), &mut rng) {
+                command(&mut cluster, node, &mut rng, &mut tokens);
             }
         }
-        world.resume();
+        cluster.resume();
     }
-    restart_dead(&mut world, size, 0.5, &mut rng);
-    world.heal();
+    restart_dead(&mut cluster, size, 0.5, &mut rng);
+    cluster.heal();
     // Wait once for the operations, and once more for the conflicts that they cause.
     for ms in [3_000, 1_000] {
-        world.run(ms);
-        world.run_until_all_have_caught_up();
+        cluster.run(ms);
+        cluster.run_until_all_have_caught_up();
     }
-    world
+    cluster
 }
 
 pub fn command(
-    world: &mut World,
+    cluster: &mut TestCluster,
     node: NodeId,
     rng: &mut StdRng,
     tokens: &mut Vec<(String, Token)>,
@@ -127,10 +127,10 @@ pub fn command(
         Action::Register { name, .. } => Some(name.to_string()),
         _ => None,
     };
-    if let (Outcome::Granted { entry, .. }, Some(name)) = (world.execute(node, action), key) {
-        let shown = world.query(node, &whereis(&name, Some(entry.token)));
+    if let (Outcome::Granted { entry, .. }, Some(name)) = (cluster.execute(node, action), key) {
+        let shown = cluster.query(node, &whereis(&name, Some(entry.token)));
         assert!(
-            matches!(shown, QueryResult::Entry(_)) || world.is_flawed(),
+            matches!(shown, QueryResult::Entry(_)) || cluster.is_flawed(),
             "a node shows its own write: {shown:?}"
         );
         tokens.push((name, entry.token));
@@ -209,11 +209,11 @@ fn nodes_that_lose_their_state_recover_it_from_peers() {
 #[test]
 fn one_seed_gives_one_run() {
     let run = || {
-        let world = storm(7, lossy_config(RankPolicy::Oldest, GossipFlaws::default()), true);
-        world
+        let cluster = storm(7, lossy_config(RankPolicy::Oldest, GossipFlaws::default()), true);
+        cluster
             .nodes
             .iter()
-            .map(|(node, core)| (world.status(*node), core.version().clone()))
+            .map(|(node, core)| (cluster.status(*node), core.version().clone()))
             .collect::<Vec<_>>()
     };
     assert_eq!(run(), run());
@@ -249,38 +249,38 @@ fn mixing_pages_from_different_state_transfers_is_detected() {
 }
 
 /// Returns a cluster in which each node has made a lease and a name.
-fn in_use(size: u64) -> World {
-    let mut world = World::new(1, size, SimConfig::default());
+fn in_use(size: u64) -> TestCluster {
+    let mut cluster = TestCluster::new(1, size, SimConfig::default());
     for node in 1..=size {
-        let lease = world.lease(node, 60_000);
-        world.register_with(node, &format!("first-of-{node}"), "o", &lease);
+        let lease = cluster.lease(node, 60_000);
+        cluster.register_with(node, &format!("first-of-{node}"), "o", &lease);
     }
-    world.run(1_000);
-    world
+    cluster.run(1_000);
+    cluster
 }
 
 /// Advances time by a second, then returns and resets the numbers of messages and bytes sent.
-fn traffic(world: &mut World, incarnations_in_message: u64) -> (usize, usize) {
+fn traffic(cluster: &mut TestCluster, incarnations_in_message: u64) -> (usize, usize) {
     // A frame's own header, TCP with timestamps, and IP.
     const HEADERS: usize = 8 + 32 + 20;
     // A real incarnation id takes ten bytes, whereas a simulated one takes one.
     const INCARNATION: usize = 9;
-    world.run(1_000);
-    let (messages, bytes) = std::mem::take(&mut world.sent);
+    cluster.run(1_000);
+    let (messages, bytes) = std::mem::take(&mut cluster.sent);
     (messages, bytes + messages * (HEADERS + INCARNATION * incarnations_in_message as usize))
 }
 
 #[test]
 fn a_registration_at_fifteen_nodes_costs_less_than_5_kb() {
     let [idle, busy] = [false, true].map(|registers| {
-        let mut world = in_use(15);
-        world.sent = (0, 0);
+        let mut cluster = in_use(15);
+        cluster.sent = (0, 0);
         if registers {
-            world.register(1, "service/billing/eu-west-1/000001", "10.0.0.1:8080");
+            cluster.register(1, "service/billing/eu-west-1/000001", "10.0.0.1:8080");
         }
-        let sent = traffic(&mut world, 1);
+        let sent = traffic(&mut cluster, 1);
         assert!(
-            world
+            cluster
                 .owners("service/billing/eu-west-1/000001")
                 .iter()
                 .all(|owner| owner.is_some() == registers)
@@ -296,10 +296,10 @@ fn a_registration_at_fifteen_nodes_costs_less_than_5_kb() {
 #[test]
 fn an_idle_node_sends_less_than_5_kb_a_second_in_a_cluster_of_five_and_30_kb_in_one_of_fifteen() {
     for (size, bytes_max) in [(5, 5_000), (15, 30_000)] {
-        let mut world = in_use(size);
-        world.sent = (0, 0);
+        let mut cluster = in_use(size);
+        cluster.sent = (0, 0);
         // A ping contains one incarnation id. Its pong contains that id, and one for each node.
-        let bytes = traffic(&mut world, (size + 2).div_ceil(2)).1 / size as usize;
+        let bytes = traffic(&mut cluster, (size + 2).div_ceil(2)).1 / size as usize;
         println!("{size} nodes: {bytes} bytes a second");
         assert!(bytes < bytes_max, "{size} nodes: {bytes} bytes a second");
     }

@@ -9,9 +9,9 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use test_kit::text;
 use test_kit::view::kind;
 
+use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use super::simulation::{lossy_config, seeds};
 use super::views::{Watchers, listed};
-use super::world::{SimConfig, World, granted, unregister};
 use crate::crdt::operation::Operation;
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::OpId;
@@ -26,7 +26,7 @@ struct Clients {
 }
 
 impl Clients {
-    fn call(&mut self, world: &mut World, node: NodeId) {
+    fn call(&mut self, cluster: &mut TestCluster, node: NodeId) {
         let rng = &mut self.rng;
         let name = format!("n{}", rng.random_range(0..3));
         let owner = text(&format!("o{}", rng.random_range(0..3)));
@@ -41,7 +41,9 @@ impl Clients {
         let token = self.tokens.iter().rfind(|(of, _)| *of == name).map(|(_, token)| *token);
         let action = match (rng.random_range(0..20), lease) {
             (0..=1, _) if self.leases.len() < 4 => {
-                return self.leases.push((world.lease(node, rng.random_range(1_000..3_000)), node));
+                return self
+                    .leases
+                    .push((cluster.lease(node, rng.random_range(1_000..3_000)), node));
             }
             (2, Some(lease)) if rng.random_bool(0.5) => Action::RevokeLease { lease, by: None },
             (2, Some(lease)) => return self.leases.retain(|(kept, _)| *kept != lease),
@@ -64,25 +66,25 @@ impl Clients {
             ),
         };
         let is_name = matches!(action, Action::Register { .. });
-        if let (Outcome::Granted { entry, .. }, true) = (world.execute(node, action), is_name) {
+        if let (Outcome::Granted { entry, .. }, true) = (cluster.execute(node, action), is_name) {
             self.tokens.push((name, entry.token));
         }
     }
 
     /// Sends requests for about three seconds.
-    fn run(&mut self, world: &mut World) {
+    fn run(&mut self, cluster: &mut TestCluster) {
         for _ in 0..self.rng.random_range(5..40) {
-            world.run(self.rng.random_range(1..250));
-            let up = world
+            cluster.run(self.rng.random_range(1..250));
+            let up = cluster
                 .nodes
                 .keys()
                 .copied()
-                .filter(|node| world.nodes[node].is_serving())
+                .filter(|node| cluster.nodes[node].is_serving())
                 .collect::<Vec<_>>();
             self.leases
-                .retain(|(lease, node)| up.contains(node) && world.keep(*node, lease).is_ok());
+                .retain(|(lease, node)| up.contains(node) && cluster.keep(*node, lease).is_ok());
             if let Some(node) = up.choose(&mut self.rng) {
-                self.call(world, *node);
+                self.call(cluster, *node);
             }
         }
     }
@@ -95,29 +97,29 @@ fn watched_storm(seed: u64, flaws: GossipFlaws) -> Watchers {
     let size = rng.random_range(2..=4);
     let policy = if seed.is_multiple_of(3) { RankPolicy::Newest } else { RankPolicy::Oldest };
     let kept_operations = if seed.is_multiple_of(2) { 10_000 } else { 12 };
-    let mut world =
-        World::new(seed, size, SimConfig { kept_operations, ..lossy_config(policy, flaws) });
-    world.watchers = Some(Watchers::default());
+    let mut cluster =
+        TestCluster::new(seed, size, SimConfig { kept_operations, ..lossy_config(policy, flaws) });
+    cluster.watchers = Some(Watchers::default());
     let mut clients =
         Clients { rng: StdRng::seed_from_u64(!seed), leases: Vec::new(), tokens: Vec::new() };
     for _ in 0..8 {
-        clients.run(&mut world);
+        clients.run(&mut cluster);
         let node = rng.random_range(1..=size);
         let left = rng.random_range(1..(1u64 << size) - 1);
         let (a, b): (Vec<NodeId>, Vec<NodeId>) =
             (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
         match rng.random_range(0..9) {
-            0..=2 => world.cut(&[&a, &b]),
-            3 => world.cut_with_bridge(node, &[&a, &b]),
-            4 => world.kill(node),
-            5 => world
-                .restart((1..=size).find(|node| !world.nodes.contains_key(node)).unwrap_or(node)),
-            _ => world.heal(),
+            0..=2 => cluster.cut(&[&a, &b]),
+            3 => cluster.cut_with_bridge(node, &[&a, &b]),
+            4 => cluster.kill(node),
+            5 => cluster
+                .restart((1..=size).find(|node| !cluster.nodes.contains_key(node)).unwrap_or(node)),
+            _ => cluster.heal(),
         }
     }
-    world.heal();
-    world.run(8_000);
-    world.watchers.take().unwrap()
+    cluster.heal();
+    cluster.run(8_000);
+    cluster.watchers.take().unwrap()
 }
 
 #[test]
@@ -154,15 +156,15 @@ fn a_watcher_that_keeps_a_departed_member_forever_is_detected() {
 }
 
 /// Returns a quiet cluster with watchers.
-fn watched(size: u64, flaws: GossipFlaws) -> World {
-    let mut world = World::new(1, size, SimConfig { flaws, ..SimConfig::default() });
-    world.watchers = Some(Watchers::default());
-    world
+fn watched(size: u64, flaws: GossipFlaws) -> TestCluster {
+    let mut cluster = TestCluster::new(1, size, SimConfig { flaws, ..SimConfig::default() });
+    cluster.watchers = Some(Watchers::default());
+    cluster
 }
 
-fn kinds_at(world: &World, node: NodeId) -> Vec<String> {
-    assert_eq!(world.watchers.as_ref().unwrap().wrong, None);
-    world.events[&node].iter().flat_map(|event| &event.changes).map(kind).collect()
+fn kinds_at(cluster: &TestCluster, node: NodeId) -> Vec<String> {
+    assert_eq!(cluster.watchers.as_ref().unwrap().wrong, None);
+    cluster.events[&node].iter().flat_map(|event| &event.changes).map(kind).collect()
 }
 
 fn join(member: &str, meta: &str, lease: &LeaseId) -> Action {
@@ -176,36 +178,36 @@ fn join(member: &str, meta: &str, lease: &LeaseId) -> Action {
 
 #[test]
 fn a10_a_member_whose_lease_expires_on_one_side_and_whose_meta_changes_on_the_other_leaves_once() {
-    let mut world = watched(2, GossipFlaws::default());
-    let lease = world.lease(1, 3_000);
-    granted(world.execute(1, join("bob", "{}", &lease)));
-    world.run(100);
-    world.cut(&[&[1], &[2]]);
-    assert!(matches!(world.execute(2, join("bob", r#"{"a":1}"#, &lease)), Outcome::Held { .. }));
-    world.run(5_000);
-    world.heal();
-    world.run(10_000);
-    assert_eq!(kinds_at(&world, 1), ["joined", "lease_expired", "left lease_expired"]);
-    assert_eq!(kinds_at(&world, 2), ["joined", "updated", "lease_expired", "left lease_expired"]);
+    let mut cluster = watched(2, GossipFlaws::default());
+    let lease = cluster.lease(1, 3_000);
+    granted(cluster.execute(1, join("bob", "{}", &lease)));
+    cluster.run(100);
+    cluster.cut(&[&[1], &[2]]);
+    assert!(matches!(cluster.execute(2, join("bob", r#"{"a":1}"#, &lease)), Outcome::Held { .. }));
+    cluster.run(5_000);
+    cluster.heal();
+    cluster.run(10_000);
+    assert_eq!(kinds_at(&cluster, 1), ["joined", "lease_expired", "left lease_expired"]);
+    assert_eq!(kinds_at(&cluster, 2), ["joined", "updated", "lease_expired", "left lease_expired"]);
 }
 
 #[test]
 fn an_entry_that_ends_with_its_lease_has_one_end_event() {
-    let mut world = watched(3, GossipFlaws::default());
-    let lease = world.lease(1, 1_000);
-    let token = granted(world.register_with(1, "x", "a", &lease)).token;
-    let id = world.grant(token).id;
-    world.run(20_000);
+    let mut cluster = watched(3, GossipFlaws::default());
+    let lease = cluster.lease(1, 1_000);
+    let token = granted(cluster.register_with(1, "x", "a", &lease)).token;
+    let id = cluster.grant(token).id;
+    cluster.run(20_000);
     let removes = |operation: &Operation| {
         matches!(
             operation,
             Operation::Remove { grants, .. } if grants.contains(&id)
         )
     };
-    assert!(world.made.values().any(removes), "it was removed after its lease had ended");
+    assert!(cluster.made.values().any(removes), "it was removed after its lease had ended");
     for node in 1..=3 {
         assert_eq!(
-            kinds_at(&world, node),
+            kinds_at(&cluster, node),
             ["registered", "lease_expired", "ended lease_expired"],
             "node {node}"
         );
@@ -215,16 +217,16 @@ fn an_entry_that_ends_with_its_lease_has_one_end_event() {
 #[test]
 fn removing_a_loser_without_a_conflict_record_is_detected() {
     let records = |flaws| {
-        let mut world = watched(2, flaws);
-        world.cut(&[&[1], &[2]]);
-        world.register(1, "x", "a");
-        world.run(100);
-        world.register(2, "x", "b");
-        world.run(3_000);
-        world.heal();
-        world.run(3_000);
-        assert_eq!(world.owners("x"), vec![Some("a".to_owned()); 2], "it is resolved");
-        kinds_at(&world, 1).iter().filter(|kind| *kind == "conflict").count()
+        let mut cluster = watched(2, flaws);
+        cluster.cut(&[&[1], &[2]]);
+        cluster.register(1, "x", "a");
+        cluster.run(100);
+        cluster.register(2, "x", "b");
+        cluster.run(3_000);
+        cluster.heal();
+        cluster.run(3_000);
+        assert_eq!(cluster.owners("x"), vec![Some("a".to_owned()); 2], "it is resolved");
+        kinds_at(&cluster, 1).iter().filter(|kind| *kind == "conflict").count()
     };
     assert_eq!(records(GossipFlaws::default()), 1);
     assert_eq!(records(GossipFlaws { forget_records: true, ..GossipFlaws::default() }), 0);
@@ -234,40 +236,40 @@ fn removing_a_loser_without_a_conflict_record_is_detected() {
 /// the meantime, the members that were not recounted get no events at all.
 #[test]
 fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
-    let mut world = World::new(1, 2, SimConfig::default());
-    let lease = world.lease(1, 2_000);
+    let mut cluster = TestCluster::new(1, 2, SimConfig::default());
+    let lease = cluster.lease(1, 2_000);
     for at in 0..2_500 {
-        granted(world.execute(1, join(&format!("m{at}"), "{}", &lease)));
+        granted(cluster.execute(1, join(&format!("m{at}"), "{}", &lease)));
     }
-    world.run(500);
-    world.cut(&[&[1], &[2]]);
+    cluster.run(500);
+    cluster.cut(&[&[1], &[2]]);
     let mut lists = Vec::new();
-    let mut list = |world: &World| {
-        let core = &world.nodes[&2];
+    let mut list = |cluster: &TestCluster| {
+        let core = &cluster.nodes[&2];
         let position = core
             .revision()
             .to_string()
             .split_once('~')
             .map(|(_, position)| OpId::parse(position).unwrap());
         lists.extend(
-            position.map(|position| (listed(core, world.now(2)), position.number as usize)),
+            position.map(|position| (listed(core, cluster.now(2)), position.number as usize)),
         );
     };
-    list(&world);
-    while !world.nodes[&2].map().grants.is_stale() {
-        world.keep(1, &lease).unwrap();
-        world.run(1);
+    list(&cluster);
+    while !cluster.nodes[&2].map().grants.is_stale() {
+        cluster.keep(1, &lease).unwrap();
+        cluster.run(1);
     }
-    list(&world);
-    world.run(100);
-    list(&world);
-    world.heal();
-    world.keep(1, &lease).unwrap();
-    world.run(1_000);
-    let shown = listed(&world.nodes[&2], world.now(2));
+    list(&cluster);
+    cluster.run(100);
+    list(&cluster);
+    cluster.heal();
+    cluster.keep(1, &lease).unwrap();
+    cluster.run(1_000);
+    let shown = listed(&cluster.nodes[&2], cluster.now(2));
     assert!(shown.0.len() == 2_500 && lists.len() >= 2);
     for (mut view, next) in lists {
-        let changes = world.events[&2][next..].iter().flat_map(|event| &event.changes);
+        let changes = cluster.events[&2][next..].iter().flat_map(|event| &event.changes);
         changes.for_each(|change| view.apply(change).unwrap());
         view.compare(&shown).unwrap();
     }
@@ -275,16 +277,16 @@ fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
 
 #[test]
 fn a10_a_filtered_watch_gets_the_expiry_of_a_lease_only_with_an_entry_of_that_lease() {
-    let mut world = World::new(1, 2, SimConfig::default());
+    let mut cluster = TestCluster::new(1, 2, SimConfig::default());
     let [mine, _] = ["mine", "other"].map(|name| {
-        let lease = world.lease(1, 1_000);
-        granted(world.register_with(1, name, "o", &lease));
+        let lease = cluster.lease(1, 1_000);
+        granted(cluster.register_with(1, name, "o", &lease));
         lease
     });
-    world.run(50);
-    world.kill(1);
-    world.run(3_000);
-    let both = Arc::new(world.events[&2].last().unwrap().clone());
+    cluster.run(50);
+    cluster.kill(1);
+    cluster.run(3_000);
+    let both = Arc::new(cluster.events[&2].last().unwrap().clone());
     assert_eq!(both.changes.len(), 4, "both leases are hidden in one step: {both:?}");
     let part = |names: &[&str]| {
         Filter { names: names.iter().map(|name| text(name)).collect(), ..Filter::default() }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use quorate_api::NodeId;
 use quorate_gossip::HybridClock;
 
+use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::net::links::REPLACE_NODE;
-use crate::world::disk::{Disk, advice, is_disk_full};
 
 /// How far the mark on disk is set ahead of the last timestamp.
 const AHEAD_MS: u64 = 60_000;
@@ -145,7 +145,7 @@ mod tests {
     use quorate_gossip::Now;
 
     use super::*;
-    use crate::world::system_disk::SystemDisk;
+    use crate::env::system_disk::SystemDisk;
 
     fn at(ms: u64, wall_ms: u64) -> Now {
         Now { ms, wall_ms }

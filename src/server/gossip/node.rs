@@ -16,9 +16,9 @@ use super::registry::GossipRegistry;
 use super::runtime::GossipRuntime;
 use super::tasks;
 use crate::budget::{Budget, MemoryUsed};
+use crate::env::Env;
 use crate::feed::Feed;
 use crate::net::links::Links;
-use crate::world::World;
 
 const WATCH_PROGRESS: Duration = Duration::from_secs(15);
 /// How long a stopping node waits for its peers to confirm its operations.
@@ -39,7 +39,7 @@ pub struct GossipConfig {
     pub data_dir: PathBuf,
     /// The random seed for choosing anti-entropy peers and relays.
     pub seed: u64,
-    pub world: World,
+    pub env: Env,
     pub budget: Budget,
     /// Maximum number of operations kept for lagging peers, in addition to the memory limit. A peer
     /// that lags further gets a state transfer.
@@ -65,7 +65,7 @@ impl GossipConfig {
             is_open_to_clients: true,
             data_dir,
             seed: node,
-            world: World::system(),
+            env: Env::system(),
             budget: Budget::default(),
             kept_operations: usize::MAX,
             page_bytes: BATCH_BYTES_MAX,
@@ -107,11 +107,11 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     let identity = links.identity().clone();
     // Rank grants by the same policy that the handshake compares between nodes.
     let policy = identity.policy.parse::<RankPolicy>().map_err(GossipStartError::Policy)?;
-    let wall_ms = config.world.clock.wall_ms();
-    let disk = config.world.disk.clone();
+    let wall_ms = config.env.clock.wall_ms();
+    let disk = config.env.disk.clone();
     let directory = config.data_dir.join("ap");
     let node = config.node;
-    let opened = config.world.spawn_blocking(move || {
+    let opened = config.env.spawn_blocking(move || {
         ClockMark::open(&*disk, &directory, node, identity.incarnation, wall_ms)
     });
     let (mark, hlc) = opened.await.expect("opening a mark does not panic")?;
@@ -133,7 +133,7 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
     };
     let core = Core::new(core, hlc, Now { ms: 0, wall_ms });
     let feed = Feed::of_events(config.watch_history, config.budget.history());
-    let runtime = GossipRuntime::new(core, mark, config.world, feed, config.watch_progress);
+    let runtime = GossipRuntime::new(core, mark, config.env, feed, config.watch_progress);
     let runtime = Arc::new(runtime);
     let tasks = tasks::spawn(&runtime, &peers, &links);
     let registry = Arc::new(GossipRegistry {

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use super::clock_mark::{self, ClockMark};
 use super::send_queue::SendQueue;
 use super::waiters::{OperationWaiters, PeerRequests};
+use crate::env::Env;
 use crate::feed::Feed;
-use crate::world::World;
 
 /// A peer is late if its last acknowledged ping is this old, which means that the next pong is
 /// overdue.
@@ -28,7 +28,7 @@ const LATE_AFTER_MS: u64 = PING_PERIOD_MS + 150;
 /// State shared by the tasks, the registry and the node's handle.
 pub struct GossipRuntime {
     core: RwLock<Core>,
-    world: World,
+    env: Env,
     began_ms: u64,
     /// The connections to the peers.
     pub peers: RwLock<BTreeMap<NodeId, PeerConnections>>,
@@ -76,14 +76,14 @@ impl GossipRuntime {
     pub fn new(
         core: Core,
         mark: ClockMark,
-        world: World,
+        env: Env,
         feed: Feed<ChangeSet>,
         progress_every: Duration,
     ) -> Self {
         let durable = AtomicU64::new(mark.durable());
         Self {
             core: RwLock::new(core),
-            began_ms: world.clock.boot_ms(),
+            began_ms: env.clock.boot_ms(),
             peers: RwLock::default(),
             changed: Notify::new(),
             unfinished: Notify::new(),
@@ -92,12 +92,12 @@ impl GossipRuntime {
             feed,
             progress_every,
             is_stopped: watch::Sender::new(false),
-            quorum_reads: PeerRequests::new(world.random()),
+            quorum_reads: PeerRequests::new(env.random()),
             certainty_changes: watch::Sender::new(()),
             mark: Mutex::new(mark),
             durable,
             marking_since: Mutex::default(),
-            world,
+            env,
         }
     }
 
@@ -110,7 +110,7 @@ impl GossipRuntime {
     }
 
     pub fn now(&self) -> Now {
-        Now { ms: self.world.clock.boot_ms() - self.began_ms, wall_ms: self.world.clock.wall_ms() }
+        Now { ms: self.env.clock.boot_ms() - self.began_ms, wall_ms: self.env.clock.wall_ms() }
     }
 
     /// Does one step of the core, and carries out its effects.
@@ -244,7 +244,7 @@ impl GossipRuntime {
         if since.is_none() {
             *since = Some(Instant::now());
             let runtime = Arc::clone(self);
-            self.world.threads.spawn_blocking(Box::new(move || {
+            self.env.threads.spawn_blocking(Box::new(move || {
                 runtime.raise_mark(time);
                 *runtime.marking_since() = None;
             }));
@@ -262,7 +262,7 @@ impl GossipRuntime {
         }
         // `ap` stays available if the write fails. Without a mark, a restarted node relies on its
         // wall clock and its peers.
-        let durable = match mark.raise(&*self.world.disk, time, self.now().wall_ms) {
+        let durable = match mark.raise(&*self.env.disk, time, self.now().wall_ms) {
             Ok(()) => mark.durable(),
             Err(error) => {
                 tracing::error!("cannot write the clock mark: {error}");

@@ -34,9 +34,9 @@ use super::router::HttpApi;
 use super::socket::{IdleTimer, Socket, WriteTimeout};
 use super::unread_body::UnreadBody;
 use crate::budget::ConnectionLimits;
+use crate::env::network::{ClientListener, ClientStream};
 use crate::panics::contained;
 use crate::service::{ConnectionTicket, OpenConnections, WaitingService};
-use crate::world::network::{ClientListener, ClientStream};
 
 /// Maximum size of a request head. An encoded name has at most 1.5 KiB, and a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;

@@ -13,7 +13,7 @@ use hyper::rt::{Sleep, Timer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::world::network::ClientStream;
+use crate::env::network::ClientStream;
 
 /// The bytes that a slow client must read per timeout, unless the response is shorter. If any
 /// progress were enough, a client could keep a large response in memory by reading an occasional

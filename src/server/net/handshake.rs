@@ -23,8 +23,8 @@ use super::links::{AdmittedPeer, DialError, Shared};
 use super::peers::{Admission, PeerRejection};
 use super::tls::{PeerCertificate, certificate_name, tls_error};
 use super::unproven::{UnprovenConnections, UnprovenPlace};
+use crate::env::network::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 use crate::panics::contained;
-use crate::world::network::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
 
 const MAGIC: [u8; 4] = *b"QRT1";
 /// Maximum length of the first frame, which is read before the peer is authenticated.

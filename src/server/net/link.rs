@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::fault::{Direction, FaultEffect, FaultTable};
 use super::peers::LinkGuard;
-use crate::world::network::{ReadHalf, WriteHalf};
+use crate::env::network::{ReadHalf, WriteHalf};
 
 /// Maximum length of a frame's payload. It fits the largest response: a batch in which every
 /// command was rejected, and each rejection returns an entry with the largest possible metadata.

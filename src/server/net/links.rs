@@ -27,7 +27,7 @@ use super::peers::{
     RejectionLog, Rejections, RemovedNodes,
 };
 use super::tls::PeerTls;
-use crate::world::network::{BoundAddress, ReadHalf, Transport, WriteHalf};
+use crate::env::network::{BoundAddress, ReadHalf, Transport, WriteHalf};
 
 pub use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose};
 pub use super::peers::LEAVE_TIMEOUT;

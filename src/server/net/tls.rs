@@ -34,7 +34,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
-use crate::world::network::{ReadHalf, WriteHalf};
+use crate::env::network::{ReadHalf, WriteHalf};
 
 /// An error in a certificate or key file. The message names the file.
 #[derive(Debug, thiserror::Error)]

@@ -21,10 +21,10 @@ use super::seeds::{
     EmptyNode, PROPOSALS_SINCE_VERSION, RESTORE, SeedQuestion, SeedReply, SeedResponse, SeedSurvey,
     ask, survey, wrong_cluster_id,
 };
+use crate::env::Env;
 use crate::flaws::injected;
 use crate::net::links::{DialError, Links, NO_ID};
 use crate::raft::types::ClusterMember;
-use crate::world::World;
 
 /// The pause between two rounds of requests.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -44,7 +44,7 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 ///   than this node's commitment.
 #[derive(Clone)]
 pub struct Newcomer {
-    pub world: World,
+    pub env: Env,
     pub links: Links,
     pub config: Arc<Config>,
     pub identity: Arc<IdentityStore>,
@@ -450,7 +450,7 @@ impl Newcomer {
         let current =
             self.own_proposal.borrow().clone().filter(|proposal| is_for(proposal, initial_members));
         let proposal = current.unwrap_or_else(|| BootstrapProposal {
-            id: self.world.random(),
+            id: self.env.random(),
             members: members.clone(),
         });
         self.own_proposal.send_replace(Some(proposal.clone()));
@@ -479,7 +479,7 @@ impl Newcomer {
             .map(|(id, member)| (id, ClusterMember { version, ..member }))
             .collect();
         Ok(ClusterRecord {
-            cluster: format!("{:016x}", self.world.random()),
+            cluster: format!("{:016x}", self.env.random()),
             initial_members: initial_members.len() as u64,
             members,
         })

@@ -23,6 +23,7 @@ use crate::cluster::{
     Backup, Cluster, MembershipChange, MembershipOutcome, MembershipRejection,
     one_more_raises_quorum, promotion_waits,
 };
+use crate::env::Env;
 use crate::gossip::GossipNode;
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::identity::{RELEASE, Versions};
@@ -31,7 +32,6 @@ use crate::raft::node::{MemberStatus, RaftStatus};
 use crate::raft::types::Roster;
 use crate::registry::{CommandFailure, CommandOptions};
 use crate::service::CurrentCredentials;
-use crate::world::World;
 
 /// The time after its start in which a node may not have heard from healthy peers yet.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -329,7 +329,7 @@ const REJECTIONS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 pub struct Follower {
     pub id: NodeId,
     pub speaks: Versions,
-    pub world: World,
+    pub env: Env,
     pub links: Links,
     pub identity: Arc<IdentityStore>,
     pub gossip: Arc<GossipNode>,
@@ -404,7 +404,7 @@ impl Follower {
             if let Err(why) =
                 check_version(self.identity.dir(), self.identity.current().version, self.speaks)
             {
-                (self.world.fatal)(&why.to_string());
+                (self.env.fatal)(&why.to_string());
             }
             if self.identity.is_joining() && roster.has_joined(self.id) {
                 self.identity.on_disk(IdentityStore::set_member).await;

@@ -12,6 +12,7 @@ use quorate_api::{
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::env::disk::is_disk_full;
 use crate::net::links::Links;
 use crate::raft::disk_budget::{BudgetState, DiskBudget, DiskRoom, FREE_MIN};
 use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
@@ -19,7 +20,6 @@ use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
     WatchFailure, WatchStream,
 };
-use crate::world::disk::is_disk_full;
 
 /// The time between two attempts to start on a full disk.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub struct CpSlot {
 
 impl CpSlot {
     pub fn new(config: &RaftConfig) -> Self {
-        let disk_before_start = DiskBudget::new(&config.world, &config.data_dir);
+        let disk_before_start = DiskBudget::new(&config.env, &config.data_dir);
         Self {
             node: ArcSwapOption::empty(),
             has_started: watch::Sender::new(false),
@@ -87,7 +87,7 @@ impl CpSlot {
                     return tracing::info!("the disk of {data} has room again, and cp has started");
                 }
                 Ok(false) => {}
-                Err(error) => return (config.world.fatal)(&format!("cp cannot start: {error}")),
+                Err(error) => return (config.env.fatal)(&format!("cp cannot start: {error}")),
             }
         }
     }

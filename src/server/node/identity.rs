@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use crate::env::Env;
+use crate::env::disk::{Disk, advice, is_disk_full};
+use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{NO_ID, NodeInfo, RELEASE, Versions};
 use crate::net::links::{Purpose, REPLACE_NODE};
 use crate::net::peers::{Admission, AdmissionRule};
 use crate::raft::types::{ClusterMember, version_of};
-use crate::world::World;
-use crate::world::disk::{Disk, advice, is_disk_full};
-use crate::world::system_disk::SystemDisk;
 
 /// The version of the layout of a data directory.
 const FORMAT: u32 = 4;
@@ -231,7 +231,7 @@ fn parse(dir: &Path, bytes: &[u8]) -> Result<StoredIdentity, IdentityError> {
 
 /// Opens a data directory, or makes one, for the node with this name.
 pub fn open(
-    world: &World,
+    env: &Env,
     dir: &Path,
     name: &str,
     cluster_id: Option<&str>,
@@ -239,7 +239,7 @@ pub fn open(
 ) -> Result<StoredIdentity, IdentityError> {
     let shown = || dir.display().to_string();
     let unusable = |source| IdentityError::Unusable { dir: shown(), source };
-    let disk = &*world.disk;
+    let disk = &*env.disk;
     disk.create_directory(dir).map_err(|source| match source.kind() {
         io::ErrorKind::NotADirectory if disk.exists(dir) => IdentityError::File { dir: shown() },
         _ => unusable(source),
@@ -256,7 +256,7 @@ pub fn open(
     // A node may change its name until it is in a cluster. It then gets a new disk id, because a
     // cluster may already have recorded the old name and id.
     let Some(found) = found.filter(|found| found.node != NO_ID || found.name == name) else {
-        let identity = StoredIdentity::new(name, world.random());
+        let identity = StoredIdentity::new(name, env.random());
         return write(disk, dir, &identity).map(|()| identity).map_err(unusable);
     };
     if found.node != NO_ID {
@@ -317,7 +317,7 @@ pub fn create(dir: &Path, cluster: String, member: ClusterMember) -> Result<(), 
 /// The identity is never locked while the disk is written: a disk that hangs must not hold up
 /// handshakes.
 pub struct IdentityStore {
-    world: World,
+    env: Env,
     dir: PathBuf,
     identity: Mutex<StoredIdentity>,
     /// The ids of all starts from this directory.
@@ -329,9 +329,9 @@ pub struct IdentityStore {
 }
 
 impl IdentityStore {
-    pub fn new(world: &World, dir: &Path, identity: StoredIdentity, starts: Vec<u64>) -> Self {
+    pub fn new(env: &Env, dir: &Path, identity: StoredIdentity, starts: Vec<u64>) -> Self {
         Self {
-            world: world.clone(),
+            env: env.clone(),
             dir: dir.to_owned(),
             identity: Mutex::new(identity),
             starts,
@@ -346,7 +346,7 @@ impl IdentityStore {
         write: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Option<T> {
         let store = self.clone();
-        self.world.spawn_blocking(move || write(&store)).await.ok()
+        self.env.spawn_blocking(move || write(&store)).await.ok()
     }
 
     /// Returns a copy of the identity.
@@ -397,7 +397,7 @@ impl IdentityStore {
     /// Makes a change that no peer may hear of before it is on disk. Nothing else writes the file
     /// until this node is in a cluster.
     fn write_and_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
-        write(&*self.world.disk, &self.dir, &next).map_err(|source| IdentityError::Unusable {
+        write(&*self.env.disk, &self.dir, &next).map_err(|source| IdentityError::Unusable {
             dir: self.dir.display().to_string(),
             source,
         })?;
@@ -415,7 +415,7 @@ impl IdentityStore {
     /// Prevents this directory from being started again. Otherwise a supervisor would keep
     /// restarting the copy, which would take the original's place as soon as the original was down.
     pub fn mark_as_copy(&self) {
-        if let Err(error) = self.world.disk.replace(&self.dir.join(COPY_MARK), b"") {
+        if let Err(error) = self.env.disk.replace(&self.dir.join(COPY_MARK), b"") {
             tracing::error!("cannot mark {} as a copy: {error}", self.dir.display());
         }
     }
@@ -439,8 +439,8 @@ impl IdentityStore {
 
     /// Returns whether the identity is on disk. If not, it is written again in the background.
     fn write_or_log(&self) -> bool {
-        let _writing = self.world.block_on(self.writing.lock());
-        let Err(e) = write(&*self.world.disk, &self.dir, &self.current()) else { return true };
+        let _writing = self.env.block_on(self.writing.lock());
+        let Err(e) = write(&*self.env.disk, &self.dir, &self.current()) else { return true };
         tracing::error!("cannot write {}: {e}; trying again", self.dir.join(FILE).display());
         self.changed.notify_one();
         false
@@ -543,11 +543,11 @@ mod tests {
     }
 
     fn open_as(dir: &Path, name: &str) -> Result<StoredIdentity, IdentityError> {
-        open(&World::system(), dir, name, None, Versions::default())
+        open(&Env::system(), dir, name, None, Versions::default())
     }
 
     fn reopen(dir: &Path) -> IdentityStore {
-        IdentityStore::new(&World::system(), dir, open_as(dir, "a").unwrap(), Vec::new())
+        IdentityStore::new(&Env::system(), dir, open_as(dir, "a").unwrap(), Vec::new())
     }
 
     /// Returns the store of node `a`, in a cluster with `b`.
@@ -675,7 +675,7 @@ mod tests {
         let path = dir.path().join(FILE);
         let before = fs::read(&path).unwrap();
         assert!(matches!(open_as(dir.path(), "b"), Err(IdentityError::AnotherNode { .. })));
-        let red = open(&World::system(), dir.path(), "a", Some("red"), Versions::default());
+        let red = open(&Env::system(), dir.path(), "a", Some("red"), Versions::default());
         assert!(matches!(red, Err(IdentityError::AnotherCluster { .. })));
         assert_eq!(fs::read(&path).unwrap(), before);
         fs::write(&path, br#"{"format": 9, "whatever": 1}"#).unwrap();

@@ -17,13 +17,13 @@ use quorate_api::{LeaseStatus, Page, Query, QueryResult};
 
 use super::flags::{default_name, host_name};
 use super::identity::{self, IdentityError, StoredIdentity};
+use crate::env::system_disk::SystemDisk;
 use crate::net::identity::Versions;
 use crate::raft::RaftStartError;
 use crate::raft::backup::{self, BackupError, BackupHead, Survivor};
 use crate::raft::log::durable::DataOwner;
 use crate::raft::table::Table;
 use crate::raft::types::ClusterMember;
-use crate::world::system_disk::SystemDisk;
 
 /// The greatest revision that a restore continues from. Doubles are exact up to 2^53, and that
 /// leaves room for 7 * 10^12 changes.

@@ -15,8 +15,8 @@ use super::identity::{IdentityStore, StoredIdentity};
 use super::seeds::{
     RESPONSE_TIMEOUT, SeedQuestion, SeedReply, SeedResponse, SeedSurvey, ask, survey,
 };
+use crate::env::Env;
 use crate::net::links::{DialError, Links, NodeInfo, running_twice};
-use crate::world::World;
 
 /// The pause between two rounds in a cluster of one, and after the first round in a larger cluster.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ enum Finding {
 /// A finding stays when its node stops responding. Otherwise a second cluster would begin to serve
 /// just when the clients of the first one fail over to it.
 pub struct SeedCheck {
-    world: World,
+    env: Env,
     links: Links,
     config: Arc<Config>,
     identity: Arc<IdentityStore>,
@@ -53,14 +53,14 @@ pub struct SeedCheck {
 
 impl SeedCheck {
     pub fn new(
-        world: World,
+        env: Env,
         links: Links,
         config: Arc<Config>,
         identity: Arc<IdentityStore>,
         info_at: impl Fn(String) -> NodeInfo + Send + Sync + 'static,
     ) -> Self {
         let check = Self {
-            world,
+            env,
             links,
             config,
             at_start: identity.current(),
@@ -87,7 +87,7 @@ impl SeedCheck {
         // This comes first, because copies must not locate each other and form a quorum.
         if let Some(address) = self.find_original().await {
             self.identity.on_disk(IdentityStore::mark_as_copy).await;
-            return (self.world.fatal)(&running_twice(self.at_start.node, &address));
+            return (self.env.fatal)(&running_twice(self.at_start.node, &address));
         }
         let mut pause = PAUSE_MIN;
         while !self.config.seeds.is_empty() {

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::world::disk::{Disk, DiskFile};
+use crate::env::disk::{Disk, DiskFile};
 
 const FILE: &str = "starts";
 const ID_LEN: usize = size_of::<u64>();
@@ -47,7 +47,7 @@ impl StartsFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::world::system_disk::SystemDisk;
+    use crate::env::system_disk::SystemDisk;
 
     #[test]
     fn a_torn_id_does_not_affect_other_ids() {

@@ -29,6 +29,8 @@ use super::seed_check::SeedCheck;
 use super::starts::StartsFile;
 use crate::budget::{BUDGET_MIN, Budget};
 use crate::delivery::MessageRouter;
+use crate::env::Env;
+use crate::env::network::BoundAddress;
 use crate::gossip::{self, GossipConfig};
 use crate::http::{self, ApiSlot, HttpState};
 use crate::metrics::{self, Meter};
@@ -39,8 +41,6 @@ use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo, PeerSecurity, Purp
 use crate::raft::log::store::LogLimits;
 use crate::raft::{self, RaftConfig, RaftStartError};
 use crate::service::{Backends, CurrentCredentials, OpenConnections, Service, WaitingService};
-use crate::world::World;
-use crate::world::network::BoundAddress;
 
 /// The reason why a node does not start, as one line that says how to fix it.
 #[derive(Debug, thiserror::Error)]
@@ -68,17 +68,17 @@ impl NodeError {
 impl RunningNode {
     /// Starts a node. When this returns, the node serves clients, but may still be looking for its
     /// peers.
-    pub fn start(config: Config, world: World) -> BoxFuture<'static, Result<Self, NodeError>> {
+    pub fn start(config: Config, env: Env) -> BoxFuture<'static, Result<Self, NodeError>> {
         // An async fn is compiled in each crate that awaits it, with all that it awaits in turn:
         // here much of the server. A boxed future is compiled once, in this crate.
-        Box::pin(start_node(config, world))
+        Box::pin(start_node(config, env))
     }
 }
 
-async fn start_node(config: Config, world: World) -> Result<RunningNode, NodeError> {
+async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> {
     #[cfg(any(test, feature = "flaws"))]
-    let world = super::flaws::wrap_world(&config, world);
-    let mut node = StartingNode::open(Arc::new(config), world).await?;
+    let env = super::flaws::wrap_env(&config, env);
+    let mut node = StartingNode::open(Arc::new(config), env).await?;
     if node.store.current().node == NO_ID {
         node.bootstrap_or_join().await?;
     }
@@ -96,7 +96,7 @@ async fn start_node(config: Config, world: World) -> Result<RunningNode, NodeErr
 /// clients with what it is waiting for.
 struct StartingNode {
     config: Arc<Config>,
-    world: World,
+    env: Env,
     meter: Meter,
     budget: Budget,
     incarnation: u64,
@@ -128,7 +128,7 @@ struct ClusterLinks {
 }
 
 impl StartingNode {
-    async fn open(config: Arc<Config>, world: World) -> Result<Self, NodeError> {
+    async fn open(config: Arc<Config>, env: Env) -> Result<Self, NodeError> {
         let meter = Meter::default();
         meter.started_at.set(metrics::now());
 
@@ -137,18 +137,18 @@ impl StartingNode {
         let (mut options, credentials) =
             config.security.open_http(&mut reloader, &meter).map_err(NodeError::Security)?;
         options.limits = config.client_limits().connections;
-        let name = choose_name(&config, &world).await?;
+        let name = choose_name(&config, &env).await?;
         let peer_security = config
             .security
             .open_peers(name.clone(), &mut reloader, &meter)
             .map_err(NodeError::Security)?;
-        let identity = open_identity(config.clone(), &world, name).await?;
+        let identity = open_identity(config.clone(), &env, name).await?;
 
         let http_error = |e| listen_error("clients", "--http", config.http, e);
         let peer_error = |e| listen_error("peers", "--peer", config.peer, e);
-        let listener = world.network.listen(config.http).await.map_err(http_error)?;
+        let listener = env.network.listen(config.http).await.map_err(http_error)?;
         let http = listener.address().map_err(http_error)?;
-        let peer_port = world.network.bind(config.peer).await.map_err(peer_error)?;
+        let peer_port = env.network.bind(config.peer).await.map_err(peer_error)?;
 
         let (waiting, waiting_seen) = watch::channel("this node is starting".to_owned());
         let connections = OpenConnections::new(meter.clone());
@@ -160,16 +160,16 @@ impl StartingNode {
             let _ = stopped.await;
         }));
 
-        let incarnation = world.random();
-        let adding = add_start(&world, config.data.clone(), incarnation);
+        let incarnation = env.random();
+        let adding = add_start(&env, config.data.clone(), incarnation);
         let (starts_file, starts) = waiting_for_disk(adding, &config.data, &waiting).await?;
         Ok(Self {
-            store: Arc::new(IdentityStore::new(&world, &config.data, identity, starts)),
+            store: Arc::new(IdentityStore::new(&env, &config.data, identity, starts)),
             budget: Budget::new(config.memory),
             faults: FaultTable::new(incarnation),
             tasks: Vec::new(),
             config,
-            world,
+            env,
             meter,
             incarnation,
             starts_file,
@@ -195,7 +195,7 @@ impl StartingNode {
         drop(accepting);
 
         let newcomer = Newcomer {
-            world: self.world.clone(),
+            env: self.env.clone(),
             links,
             config: self.config.clone(),
             identity: self.store.clone(),
@@ -206,7 +206,7 @@ impl StartingNode {
         };
         let record = find_cluster(newcomer, &self.waiting).await;
         let store = self.store.clone();
-        self.world
+        self.env
             .spawn_blocking(move || store.set_cluster(record))
             .await
             .map_err(stopped_early)??;
@@ -234,7 +234,7 @@ impl StartingNode {
         self.spawn(self.store.clone().write_in_background());
         self.spawn(redial_rejected(links.clone(), self.store.clone()));
         let seed_check = SeedCheck::new(
-            self.world.clone(),
+            self.env.clone(),
             links.clone(),
             self.config.clone(),
             self.store.clone(),
@@ -254,7 +254,7 @@ impl StartingNode {
             policy: self.config.conflicts.as_str().to_owned(),
         };
         let links = Links::new(
-            self.world.network.clone(),
+            self.env.network.clone(),
             self.peer_port.clone(),
             me,
             self.faults.clone(),
@@ -286,13 +286,13 @@ impl StartingNode {
             may_bootstrap: identity.node == 1,
             cluster_members: identity.members.clone(),
             meter: self.meter.clone(),
-            ..raft_config(&self.config, identity.node, &self.world, &self.budget)
+            ..raft_config(&self.config, identity.node, &self.env, &self.budget)
         };
         let gossip = GossipConfig {
             removed: identity.removed.clone(),
             is_joining: identity.joining,
             budget: self.budget.clone(),
-            ..gossip_config(&self.config, identity.node, &self.world, &peers.addresses)
+            ..gossip_config(&self.config, identity.node, &self.env, &peers.addresses)
         };
 
         let links = peers.links.clone();
@@ -339,7 +339,7 @@ impl StartingNode {
         let follower = Follower {
             id,
             speaks: self.config.versions,
-            world: self.world.clone(),
+            env: self.env.clone(),
             links: view.links.clone(),
             identity: self.store.clone(),
             gossip: view.gossip.clone(),
@@ -376,7 +376,7 @@ impl StartingNode {
         };
         #[cfg(any(test, feature = "flaws"))]
         let backends =
-            super::flaws::wrap_registries(&self.config.flaws, &self.world, &view.cp, backends);
+            super::flaws::wrap_registries(&self.config.flaws, &self.env, &view.cp, backends);
 
         let service = Service::new(backends).with_connections(self.connections.clone());
         match self.credentials.clone() {
@@ -442,30 +442,24 @@ impl StartingNode {
 }
 
 /// Returns the name from the flags, or else from the data directory, or else from the host name.
-async fn choose_name(config: &Config, world: &World) -> Result<String, NodeError> {
-    let disk = world.disk.clone();
+async fn choose_name(config: &Config, env: &Env) -> Result<String, NodeError> {
+    let disk = env.disk.clone();
     let data = config.data.clone();
-    let stored_name = world.spawn_blocking(move || identity::stored_name(&*disk, &data));
+    let stored_name = env.spawn_blocking(move || identity::stored_name(&*disk, &data));
     let name = config.name.clone().or(stored_name.await.map_err(stopped_early)?);
     Ok(name.unwrap_or_else(|| default_name(&host_name(), config.peer.port())))
 }
 
 async fn open_identity(
     config: Arc<Config>,
-    world: &World,
+    env: &Env,
     name: String,
 ) -> Result<StoredIdentity, NodeError> {
-    let own_world = world.clone();
+    let own_env = env.clone();
     let opening = move || {
-        identity::open(
-            &own_world,
-            &config.data,
-            &name,
-            config.cluster_id.as_deref(),
-            config.versions,
-        )
+        identity::open(&own_env, &config.data, &name, config.cluster_id.as_deref(), config.versions)
     };
-    Ok(world.spawn_blocking(opening).await.map_err(stopped_early)??)
+    Ok(env.spawn_blocking(opening).await.map_err(stopped_early)??)
 }
 
 fn memory_notice(config: &Config) -> Option<String> {
@@ -559,12 +553,12 @@ async fn waiting_for_disk<T>(
 
 /// Locks the data directory, and adds this start to its list. Returns the lock and the list.
 async fn add_start(
-    world: &World,
+    env: &Env,
     data: PathBuf,
     start: u64,
 ) -> Result<(StartsFile, Vec<u64>), RaftStartError> {
-    let disk = world.disk.clone();
-    let adding = world.spawn_blocking(move || {
+    let disk = env.disk.clone();
+    let adding = env.spawn_blocking(move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
         let locked = StartsFile::lock(&*disk, &data).map_err(unusable)?;
         let mut file = locked.ok_or_else(|| RaftStartError::InUse { path: data.clone() })?;
@@ -580,7 +574,7 @@ fn stopped_early(why: io::Error) -> RaftStartError {
     RaftStartError::Raft(why.to_string())
 }
 
-fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> RaftConfig {
+fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> RaftConfig {
     let mut raft = RaftConfig::new(id, BTreeMap::new(), config.data.clone());
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
@@ -588,7 +582,7 @@ fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> R
     raft.flaws = config.flaw_set();
     raft.remove_dead_after = config.remove_dead_after;
     raft.watch_history = config.watch_history;
-    raft.world = world.clone();
+    raft.env = env.clone();
     raft.budget = budget.clone();
     raft.log_limits.cache_bytes = budget.log_cache();
     if let Some(tiny) = config.thresholds {
@@ -604,15 +598,15 @@ fn raft_config(config: &Config, id: NodeId, world: &World, budget: &Budget) -> R
 fn gossip_config(
     config: &Config,
     id: NodeId,
-    world: &World,
+    env: &Env,
     members: &BTreeMap<NodeId, String>,
 ) -> GossipConfig {
     let mut gossip = GossipConfig::new(id, members.clone(), config.data.clone());
     // The API is served only once `cp` has started too, which a slow disk can delay.
     gossip.is_open_to_clients = false;
     gossip.watch_history = config.watch_history;
-    gossip.world = world.clone();
-    gossip.seed = world.random();
+    gossip.env = env.clone();
+    gossip.seed = env.random();
     if let Some(tiny) = config.thresholds {
         gossip.kept_operations = tiny.kept_operations;
         gossip.page_bytes = tiny.page_bytes;

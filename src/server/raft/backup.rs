@@ -21,9 +21,9 @@ use super::snapshot::SnapshotStore;
 use super::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use super::state_machine::StateMachine;
 use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
+use crate::env::Env;
 use crate::feed::Feed;
 use crate::raft::table::Table;
-use crate::world::World;
 
 const MAGIC: &[u8; 8] = b"QRTBKUP1";
 /// The size of the header's length and checksum.
@@ -224,7 +224,7 @@ impl BackupDraft {
 /// Reads a backup, and verifies that it is complete and intact.
 pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
     let file = || path.display().to_string();
-    let bytes = offline_world()
+    let bytes = offline_env()
         .disk
         .read(path)
         .map_err(|source| BackupError::Unreadable { file: file(), source })?;
@@ -255,10 +255,10 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
 /// The time to wait for the log store to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the [`World`] for a command that runs without a node. Fatal errors are only logged,
+/// Returns the [`Env`] for a command that runs without a node. Fatal errors are only logged,
 /// because the failed operation returns an error too.
-fn offline_world() -> World {
-    World::system().on_fatal(|line| tracing::error!("{line}"))
+fn offline_env() -> Env {
+    Env::system().on_fatal(|line| tracing::error!("{line}"))
 }
 
 /// The content of a stopped node's data directory.
@@ -273,14 +273,14 @@ pub struct Survivor {
 pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, RaftStartError> {
     let damaged =
         |why: io::Error| RaftStartError::Damaged { path: data.to_owned(), why: why.to_string() };
-    let world = &offline_world();
-    if !owner.check(&*world.disk, data)? {
+    let env = &offline_env();
+    if !owner.check(&*env.disk, data)? {
         return Err(damaged(io::Error::other("it has no table")));
     }
     // This locks the directory, so that a running node is not read.
     let (mut log, closed) =
-        LogStore::open(world, &data.join("raft"), true, Box::new(Fdatasync), LogLimits::default())?;
-    let snapshots = SnapshotStore::open(world, &data.join("snap"), true, Box::new(Fdatasync))?;
+        LogStore::open(env, &data.join("raft"), true, Box::new(Fdatasync), LogLimits::default())?;
+    let snapshots = SnapshotStore::open(env, &data.join("snap"), true, Box::new(Fdatasync))?;
     snapshots.check_log(&log)?;
     let (mut machine, view) =
         StateMachine::new(snapshots.clone(), None, Feed::new(1, 1), Arc::default());
@@ -316,24 +316,19 @@ pub async fn restore(
     term: u64,
 ) -> Result<(), RaftStartError> {
     let unusable = |source| RaftStartError::Unusable { path: data.to_owned(), source };
-    let world = &offline_world();
-    world.disk.create_directory(data).map_err(unusable)?;
+    let env = &offline_env();
+    env.disk.create_directory(data).map_err(unusable)?;
     let at = LogId::new_term_index(term, 1);
     write_snapshot(data, owner.node, member, table, at).map_err(unusable)?;
 
     // An empty log that begins after the snapshot, as if the entries before had been purged.
-    let (mut log, closed) = LogStore::open(
-        world,
-        &data.join("raft"),
-        false,
-        Box::new(Fdatasync),
-        LogLimits::default(),
-    )?;
+    let (mut log, closed) =
+        LogStore::open(env, &data.join("raft"), false, Box::new(Fdatasync), LogLimits::default())?;
     log.purge(at).await.map_err(unusable)?;
     log.save_vote(&Vote::new(term, owner.node)).await.map_err(unusable)?;
     drop(log);
     closed.wait(CLOSE_TIMEOUT);
-    owner.claim(&*world.disk, data).map_err(unusable)
+    owner.claim(&*env.disk, data).map_err(unusable)
 }
 
 fn write_snapshot(
@@ -344,7 +339,7 @@ fn write_snapshot(
     at: LogId,
 ) -> io::Result<()> {
     let open = |required| {
-        SnapshotStore::open(&offline_world(), &data.join("snap"), required, Box::new(Fdatasync))
+        SnapshotStore::open(&offline_env(), &data.join("snap"), required, Box::new(Fdatasync))
     };
     let nodes = BTreeMap::from([(node, member.clone())]);
     let membership = RaftMembership::new(vec![[node].into()], nodes).map_err(io::Error::other)?;

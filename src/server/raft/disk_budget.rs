@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use super::backlog::BACKLOG_BYTES_MAX;
 use super::log::cache::MARK_BYTES;
 use super::log::durable::SLACK_LEN;
+use crate::env::Env;
+use crate::env::disk::{Disk, DiskSpace};
 use crate::room::TableLimits;
-use crate::world::World;
-use crate::world::disk::{Disk, DiskSpace};
 
 const MIB: u64 = 1 << 20;
 /// With less free space than this, a disk counts as full.
@@ -177,21 +177,21 @@ pub struct BudgetState {
 /// The state of one node's disk. Clones share it.
 #[derive(Clone)]
 pub struct DiskBudget {
-    world: World,
+    env: Env,
     data_dir: Arc<PathBuf>,
     state: watch::Sender<BudgetState>,
 }
 
 impl DiskBudget {
     /// Returns a budget without limits, until the first call to [`set`](Self::set).
-    pub fn new(world: &World, data_dir: &Path) -> Self {
+    pub fn new(env: &Env, data_dir: &Path) -> Self {
         let state = BudgetState {
             usage: DiskUsage::default(),
             room: DiskRoom::UNLIMITED,
             awaits_purge: false,
         };
         Self {
-            world: world.clone(),
+            env: env.clone(),
             data_dir: Arc::new(data_dir.to_owned()),
             state: watch::Sender::new(state),
         }
@@ -199,12 +199,9 @@ impl DiskBudget {
 
     /// Queries the file system on a blocking thread, because the query may hang.
     pub async fn measure(&self) -> DiskUsage {
-        let disk = self.world.disk.clone();
+        let disk = self.env.disk.clone();
         let data_dir = self.data_dir.clone();
-        self.world
-            .spawn_blocking(move || DiskUsage::of(&*disk, &data_dir))
-            .await
-            .unwrap_or_default()
+        self.env.spawn_blocking(move || DiskUsage::of(&*disk, &data_dir)).await.unwrap_or_default()
     }
 
     pub fn state(&self) -> BudgetState {

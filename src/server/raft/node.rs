@@ -30,11 +30,11 @@ use super::trim::SlowFollowers;
 use super::types::{ClusterMember, LogId, Roster};
 use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
+use crate::env::Env;
 use crate::flaws::FlawSet;
 use crate::metrics::Meter;
 use crate::net::identity::RELEASE;
 use crate::registry::QueryOptions;
-use crate::world::World;
 
 /// How long a stopping node waits for its disk.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +78,7 @@ pub struct RaftConfig {
     /// Time between two progress messages to a watcher.
     pub watch_progress: Duration,
     pub log_limits: LogLimits,
-    pub world: World,
+    pub env: Env,
     pub meter: Meter,
     pub flaws: FlawSet,
 }
@@ -105,7 +105,7 @@ impl RaftConfig {
             watch_history: usize::MAX,
             watch_progress: Duration::from_secs(15),
             log_limits: LogLimits::default(),
-            world: World::system(),
+            env: Env::system(),
             meter: Meter::default(),
             flaws: FlawSet::default(),
         }
@@ -184,8 +184,8 @@ pub fn openraft_config(
     let timing = &config.timing;
     let raft = Config {
         cluster_name,
-        // We send heartbeats and campaign ourselves, as `election/machine.rs` explains, so openraft's
-        // two timers and its campaign after a restart are off.
+        // We send heartbeats and campaign ourselves, as `election/machine.rs` explains, so
+        // openraft's two timers and its campaign after a restart are off.
         enable_tick: false,
         enable_elect: false,
         enable_leader_restore: Some(false),
@@ -209,7 +209,7 @@ pub fn openraft_config(
 pub async fn end_node_when_raft_fails(
     raft: Raft,
     mut role_changes: watch::Receiver<()>,
-    World { fatal, .. }: World,
+    Env { fatal, .. }: Env,
 ) {
     // This channel closes when openraft's task exits. The metrics would wake this task at every
     // step.
@@ -407,10 +407,10 @@ impl RaftNode {
         let revision = table.revision();
         let term = self.raft.metrics().borrow_watched().current_term;
         let cluster = self.cluster.clone();
-        let at = UnixMillis(self.registry.world.clock.wall_ms());
+        let at = UnixMillis(self.registry.env.clock.wall_ms());
         let draft = move || BackupDraft::new(RELEASE, &cluster, table, term, at);
-        let world = self.registry.world.clone();
-        let drafting = world.spawn_blocking(move || draft().map(|draft| (draft, permit)));
+        let env = self.registry.env.clone();
+        let drafting = env.spawn_blocking(move || draft().map(|draft| (draft, permit)));
         let (draft, permit) = match timeout_at(deadline, drafting).await {
             Ok(Ok(Ok(drafted))) => drafted,
             Ok(Ok(Err(e))) => return Err(FailureReason::Internal(e.to_string())),
@@ -419,10 +419,10 @@ impl RaftNode {
         };
         let (sender, pieces) = mpsc::channel(BACKUP_PIECES_AHEAD);
         let len = draft.len;
-        drop(self.registry.world.spawn_blocking(move || {
+        drop(self.registry.env.spawn_blocking(move || {
             // This fails if the client has disconnected.
             let _ = draft
-                .write(&mut |piece| world.block_on(sender.send(piece)).map_err(io::Error::other));
+                .write(&mut |piece| env.block_on(sender.send(piece)).map_err(io::Error::other));
             drop(permit);
         }));
         Ok(Backup { revision, len, pieces })
@@ -449,10 +449,10 @@ impl RaftNode {
             if check_disk(&registry.log).is_ok() { CLOSE_TIMEOUT } else { Duration::ZERO };
         let until = Instant::now() + time_limit;
         let _ = timeout_at(until, shut_down(raft)).await;
-        let world = registry.world.clone();
+        let env = registry.env.clone();
         drop((registry, snapshots));
         // A snapshot in progress is finished first.
-        let closing = world.spawn_blocking(move || {
+        let closing = env.spawn_blocking(move || {
             for closed in [Some(closed), snapshots_closed].into_iter().flatten() {
                 closed.wait(until - Instant::now());
             }

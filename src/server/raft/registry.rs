@@ -31,6 +31,7 @@ use super::types::Proposal;
 use super::watch::{RaftWatch, WatchSource};
 use crate::budget::Budget;
 use crate::cluster::MembershipChange;
+use crate::env::Env;
 use crate::flaws::{FlawSet, injected};
 use crate::net::identity::NextVersion;
 use crate::net::links::Links;
@@ -41,7 +42,6 @@ use crate::registry::{
     WatchFailure, WatchStream,
 };
 use crate::room::TableAdmission;
-use crate::world::World;
 
 /// Maximum number of commands in flight at this node. A large command counts once for each
 /// [`COMMAND_UNIT`] bytes. Further commands are rejected as overloaded, without being applied.
@@ -75,7 +75,7 @@ pub struct RaftRegistry {
     /// Renews leases while this node leads.
     pub(super) renewer: Arc<LeaseRenewer>,
     pub(super) keep_alives: KeepAliveBatcher,
-    pub(super) world: World,
+    pub(super) env: Env,
     pub(super) commands: Semaphore,
     pub(super) budget: Budget,
     pub(super) disk: DiskBudget,
@@ -97,7 +97,7 @@ impl RaftRegistry {
 
     /// Turns an action into a command by adding this node's id and wall-clock time.
     pub(crate) fn command(&self, action: Action) -> Command {
-        Command { action, node: self.node, at: UnixMillis(self.world.clock.wall_ms()) }
+        Command { action, node: self.node, at: UnixMillis(self.env.clock.wall_ms()) }
     }
 
     /// Returns a copy of the table, if this node believes that it leads.
@@ -168,7 +168,7 @@ impl RaftRegistry {
     /// Returns a new lease id: a decimal number that is random, so that two nodes do not choose the
     /// same one.
     fn new_lease_id(&self) -> LeaseId {
-        self.world.random().to_string().parse().expect("digits make an id")
+        self.env.random().to_string().parse().expect("digits make an id")
     }
 
     /// Asks the leader for a lease's remaining TTL, and waits until this node has applied the
@@ -423,7 +423,7 @@ impl Registry for RaftRegistry {
         {
             return Err(rejected("a batch cannot create or revoke a lease"));
         }
-        let at = UnixMillis(self.world.clock.wall_ms());
+        let at = UnixMillis(self.env.clock.wall_ms());
         let is_bound = actions.iter().any(|action| action.lease_bound_to().is_some());
         let commands =
             actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();

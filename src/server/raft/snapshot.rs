@@ -27,7 +27,7 @@ use super::log::durable::{Barrier, RaftStartError, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
 use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
 use super::types::{SnapshotMeta, TypeConfig};
-use crate::world::World;
+use crate::env::Env;
 
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
@@ -47,9 +47,9 @@ const PLACEHOLDER_PIECES: u32 = 2;
 /// The snapshot storage of one node, with at most one current snapshot. Its methods block the
 /// thread.
 pub struct SnapshotStore {
-    world: World,
+    env: Env,
     /// This lock is held across syncs, so it must not be a `std` lock (see
-    /// [`crate::world::threads`]).
+    /// [`crate::env::threads`]).
     disk: tokio::sync::Mutex<SledDatabase>,
     path: PathBuf,
     /// Cached in memory, because openraft asks for it on the task that applies entries.
@@ -206,18 +206,18 @@ impl Drop for SnapshotDraft {
 impl SnapshotStore {
     /// Opens or creates the store. If `required` is true, the store must already exist.
     pub fn open(
-        world: &World,
+        env: &Env,
         path: &Path,
         required: bool,
         barrier: Box<dyn Barrier>,
     ) -> Result<Arc<Self>, RaftStartError> {
         let damaged = |why: String| RaftStartError::Damaged { path: path.to_owned(), why };
-        if required && !world.disk.exists(&path.join("db")) {
+        if required && !env.disk.exists(&path.join("db")) {
             return Err(damaged("the snapshots are missing".into()));
         }
-        let (_open, closed) = CloseSignal::new(world);
+        let (_open, closed) = CloseSignal::new(env);
         let when_closed = Mutex::new(Some(closed));
-        let disk = SledDatabase::open(&*world.disk, path, barrier)?;
+        let disk = SledDatabase::open(&*env.disk, path, barrier)?;
         let current = read_record(&disk).map_err(|e| damaged(e.to_string()))?;
         let id = current.as_ref().map_or(0, |record| record.id);
         delete_all_but(&disk, id).map_err(|e| damaged(e.to_string()))?;
@@ -225,11 +225,11 @@ impl SnapshotStore {
         let garbage = Mutex::default();
         let draft_permit = Arc::default();
         let current = Mutex::new(current.map(Arc::new));
-        let world = world.clone();
+        let env = env.clone();
         let disk = disk.into();
         let path = path.to_owned();
         Ok(Arc::new(Self {
-            world,
+            env,
             disk,
             path,
             current,
@@ -251,7 +251,7 @@ impl SnapshotStore {
         F: FnOnce(&Arc<Self>) -> io::Result<T> + Send + 'static,
     {
         let store = self.clone();
-        let done = self.world.spawn_blocking(move || work(&store));
+        let done = self.env.spawn_blocking(move || work(&store));
         async { done.await? }
     }
 
@@ -297,10 +297,10 @@ impl SnapshotStore {
 
     /// Returns whether the disk has room for a new snapshot of this many bytes.
     pub fn has_room(&self, len: u64) -> bool {
-        let snapshot_file = self.world.disk.len(&self.path.join("db")).unwrap_or(0);
+        let snapshot_file = self.env.disk.len(&self.path.join("db")).unwrap_or(0);
         let usage = DiskUsage {
             snapshot_file,
-            space: self.world.disk.space(&self.path),
+            space: self.env.disk.space(&self.path),
             ..DiskUsage::default()
         };
         usage.fits_snapshot(self.size(), len)
@@ -429,7 +429,7 @@ impl SnapshotStore {
     }
 
     fn disk(&self) -> tokio::sync::MutexGuard<'_, SledDatabase> {
-        self.world.block_on(self.disk.lock())
+        self.env.block_on(self.disk.lock())
     }
 
     fn piece(&self, id: u64, at: u32) -> io::Result<Bytes> {

@@ -110,36 +110,36 @@ async fn open(
     fault: DiskFaultSwitch,
 ) -> Result<(LogStore, CloseSignal, Arc<SnapshotStore>), RaftStartError> {
     let data = config.data_dir.clone();
-    let world = config.world.clone();
+    let env = config.env.clone();
     let limits = config.log_limits;
     let barrier = config.barrier;
     let owner = DataOwner { cluster: links.identity().cluster.clone(), node: config.node };
     let opening = move || {
         let unusable = |source| RaftStartError::Unusable { path: data.clone(), source };
-        world.disk.create_directory(&data).map_err(unusable)?;
-        let required = owner.check(&*world.disk, &data)?;
-        world.disk.wait_when_full(&data.join("snap"));
-        world.disk.wait_when_full(&data.join("raft"));
+        env.disk.create_directory(&data).map_err(unusable)?;
+        let required = owner.check(&*env.disk, &data)?;
+        env.disk.wait_when_full(&data.join("snap"));
+        env.disk.wait_when_full(&data.join("raft"));
         let snapshots = SnapshotStore::open(
-            &world,
+            &env,
             &data.join("snap"),
             required,
-            fault.wrap(&world, Box::new(Fdatasync)),
+            fault.wrap(&env, Box::new(Fdatasync)),
         )?;
         let (log, closed) = LogStore::open(
-            &world,
+            &env,
             &data.join("raft"),
             required,
-            fault.wrap(&world, barrier()),
+            fault.wrap(&env, barrier()),
             limits,
         )?;
         snapshots.check_log(&log)?;
         if !required {
-            owner.claim(&*world.disk, &data).map_err(unusable)?;
+            owner.claim(&*env.disk, &data).map_err(unusable)?;
         }
         Ok((log, closed, snapshots))
     };
-    config.world.spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
+    config.env.spawn_blocking(opening).await.map_err(|e| RaftStartError::Raft(e.to_string()))?
 }
 
 /// openraft, and the state that its log, its state machine and its network share with the node.
@@ -233,10 +233,10 @@ fn build_registry(
         links: links.clone(),
         forwarder,
         reads,
-        world: config.world.clone(),
+        env: config.env.clone(),
         commands: RaftRegistry::commands(),
         budget: config.budget.clone(),
-        disk: DiskBudget::new(&config.world, &config.data_dir),
+        disk: DiskBudget::new(&config.env, &config.data_dir),
         quorum_room: std::sync::Mutex::default(),
         flaws: config.flaws,
         watches,
@@ -280,7 +280,7 @@ fn serve_peers(
 fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<AbortHandle> {
     let RaftRegistry { raft, view, log, leadership, .. } = &**registry;
     let leases = LeaseExpiry {
-        world: config.world.clone(),
+        env: config.env.clone(),
         raft: raft.clone(),
         view: view.clone(),
         clock: registry.renewer.clock.clone(),
@@ -294,7 +294,7 @@ fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<A
         spawn(end_node_when_raft_fails(
             raft.clone(),
             leadership.role_changes(),
-            config.world.clone(),
+            config.env.clone(),
         )),
         spawn(stop_on_failure(raft.clone(), view.clone(), leadership.clone())),
         spawn(leases.run()),
@@ -312,7 +312,7 @@ async fn bootstrap(raft: Raft, config: RaftConfig) {
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(RaftError::Fatal(_)) => {}
         Err(RaftError::APIError(e)) => {
-            (config.world.fatal)(&format!("this node cannot bootstrap with its members: {e}"));
+            (config.env.fatal)(&format!("this node cannot bootstrap with its members: {e}"));
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::messages::{Delivery, InboxReader, Messaging};
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
 use crate::net::links::{Links, NodeIdentity};
 use crate::registry::{CommandFailure, CommandOptions, Registry};
-use crate::tests::clusters::test_world;
+use crate::tests::clusters::test_env;
 use crate::tests::memory_registry::Reference;
 
 const SOON: Duration = Duration::from_secs(20);
@@ -66,7 +66,7 @@ async fn links(node: NodeId, at: &str) -> std::io::Result<Links> {
         incarnation: rand::random(),
         policy: "oldest".into(),
     };
-    Links::bind(test_world().network, me, at.parse().unwrap(), FaultTable::new(node)).await
+    Links::bind(test_env().network, me, at.parse().unwrap(), FaultTable::new(node)).await
 }
 
 fn start(registry: Arc<Reference>, links: Links, members: &Members) -> Node {

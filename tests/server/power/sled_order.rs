@@ -7,8 +7,8 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use quorate_server::internals::env::SystemDisk;
 use quorate_server::internals::raft::{Fdatasync, SledDatabase};
-use quorate_server::internals::world::SystemDisk;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use test_support::temporary;

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use quorate_server::internals::world::{Database, DatabaseRow, Disk, DiskFile};
+use quorate_server::internals::env::{Database, DatabaseRow, Disk, DiskFile};
 
 use super::disk::{ProcessDisk, SimulatedFile};
 use super::lock;

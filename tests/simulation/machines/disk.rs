@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_server::internals::world::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
+use quorate_server::internals::env::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};

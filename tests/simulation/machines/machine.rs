@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_client::BootInstant;
-use quorate_client::internals::{ByteStream, ClientWorld};
-use quorate_server::World;
-use quorate_server::internals::world::{Clock, DiskSpace};
+use quorate_client::internals::{ByteStream, ClientEnv};
+use quorate_server::Env;
+use quorate_server::internals::env::{Clock, DiskSpace};
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
@@ -270,11 +270,11 @@ impl Process {
     }
 
     /// Returns the simulated environment for a node.
-    pub fn world(&self) -> World {
+    pub fn env(&self) -> Env {
         let machine = self.machine.clone();
         let process = self.clone();
         let drive = machine.0.drive.clone();
-        World {
+        Env {
             network: Arc::new(self.sockets()),
             disk: Arc::new(ProcessDisk {
                 drive,
@@ -289,7 +289,7 @@ impl Process {
     }
 
     /// Returns the simulated environment for a client.
-    pub fn client_world(&self) -> Arc<dyn ClientWorld> {
+    pub fn client_env(&self) -> Arc<dyn ClientEnv> {
         Arc::new(self.clone())
     }
 
@@ -308,7 +308,7 @@ impl Process {
     }
 }
 
-impl ClientWorld for Process {
+impl ClientEnv for Process {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>> {
         let sockets = self.sockets();
         Box::pin(

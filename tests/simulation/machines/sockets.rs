@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quorate_server::internals::world::{
+use quorate_server::internals::env::{
     BoundAddress, ClientListener, ClientStream, IncomingStream, ReadHalf, StreamListener,
     Transport, WriteHalf,
 };

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use corosensei::{Coroutine, CoroutineResult, Yielder};
-use quorate_server::internals::world::{BlockingWork, Threads};
+use quorate_server::internals::env::{BlockingWork, Threads};
 use rand::RngExt;
 use tokio::time::sleep;
 

@@ -216,7 +216,7 @@ fn all_nodes_come_back_at_new_addresses_and_one_moves_alone() {
 
 /// Tells every node that connects that it was removed from the cluster.
 async fn lie(process: Process, at: SocketAddr) -> String {
-    let port = process.world().network.bind(at).await.unwrap();
+    let port = process.env().network.bind(at).await.unwrap();
     loop {
         let mut stream = port.streams.lock().await.accept().await.unwrap();
         let why = "you were removed from this cluster permanently".to_owned();
@@ -235,7 +235,7 @@ async fn lie(process: Process, at: SocketAddr) -> String {
 async fn bind(process: &Process, cluster: String, node: NodeId) -> Links {
     let me = NodeIdentity { cluster, node, incarnation: 1, policy: "oldest".into() };
     let at = SocketAddr::new(process.machine().ip(), 7501);
-    Links::bind(process.world().network, me, at, FaultTable::new(1)).await.unwrap()
+    Links::bind(process.env().network, me, at, FaultTable::new(1)).await.unwrap()
 }
 
 async fn cluster_of(nodes: &Nodes) -> String {

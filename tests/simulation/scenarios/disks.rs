@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_api::NodeId;
-use quorate_server::internals::world::Thresholds;
+use quorate_server::internals::env::Thresholds;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::nodes::{HttpResponse, Nodes, until};

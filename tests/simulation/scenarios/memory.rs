@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_api::NodeId;
-use quorate_server::internals::world::Thresholds;
+use quorate_server::internals::env::Thresholds;
 use tokio::time::sleep;
 
 use super::nodes::{HttpResponse, Nodes, until};

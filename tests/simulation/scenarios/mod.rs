@@ -35,7 +35,7 @@ mod starts;
 mod upgrades;
 mod watches;
 
-use quorate_server::World;
+use quorate_server::Env;
 
 use crate::machines::{Ending, Process, Simulation, simulate};
 use crate::seeds::setting;
@@ -54,7 +54,7 @@ fn simulated(test: impl AsyncFnOnce(Simulation, Process)) {
     }
 }
 
-/// Returns the world for nodes within the test's own process. A fatal error fails the test.
-fn world_of(test: &Process) -> World {
-    test.world().on_fatal(|line| panic!("{line}"))
+/// Returns the environment for nodes within the test's own process. A fatal error fails the test.
+fn env_of(test: &Process) -> Env {
+    test.env().on_fatal(|line| panic!("{line}"))
 }

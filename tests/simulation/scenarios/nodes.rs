@@ -159,7 +159,7 @@ impl Nodes {
         body: &str,
     ) -> Option<HttpResponse> {
         let address = SocketAddr::new(self.machine(id).ip(), HTTP_PORT);
-        let mut stream = self.test.client_world().connect(address).await.ok()?;
+        let mut stream = self.test.client_env().connect(address).await.ok()?;
         let headers =
             format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
         stream
@@ -224,7 +224,7 @@ impl Nodes {
     pub async fn open(&self, id: NodeId, path: &str, headers: &[(&str, &str)]) -> EventStream {
         let address = SocketAddr::new(self.machine(id).ip(), HTTP_PORT);
         Stream::open_over(
-            self.test.client_world().connect(address).await.unwrap(),
+            self.test.client_env().connect(address).await.unwrap(),
             address,
             path,
             headers,
@@ -253,8 +253,7 @@ impl Nodes {
 
     pub fn client_with_events(&self, urls: &[&str], mode: Mode) -> (Client, Events) {
         let (sender, receiver) = unbounded_channel();
-        let builder =
-            Client::builder().endpoints(urls.iter().copied()).world(self.test.client_world());
+        let builder = Client::builder().endpoints(urls.iter().copied()).env(self.test.client_env());
         let builder = builder
             .mode(mode)
             .timeout(Duration::from_secs(10))
@@ -268,10 +267,10 @@ impl Nodes {
         let [own, node] =
             [&machine, self.machine(id)].map(|machine| SocketAddr::new(machine.ip(), HTTP_PORT));
         machine.start(move |process| async move {
-            let port = process.world().network.bind(own).await.unwrap();
+            let port = process.env().network.bind(own).await.unwrap();
             loop {
                 let caller = port.streams.lock().await.accept().await.unwrap();
-                let connecting = process.client_world().connect(node);
+                let connecting = process.client_env().connect(node);
                 tokio::spawn(async move {
                     copy_bidirectional(
                         &mut join(caller.reader, caller.writer),

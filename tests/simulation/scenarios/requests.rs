@@ -39,7 +39,7 @@ fn every_request_respects_its_deadline_and_a_silent_server_does_not_block_it() {
         assert_eq!(alone.whereis("y").await.unwrap_err().cause(), Some(&Cause::TimedOut));
         // A takeover is not idempotent, so it is not retried if a server receives it and freezes.
         let freezing =
-            test.world().network.bind(SocketAddr::new(test.machine().ip(), 7401)).await.unwrap();
+            test.env().network.bind(SocketAddr::new(test.machine().ip(), 7401)).await.unwrap();
         let unsafe_both = client(&[&format!("http://{}", freezing.at), nodes.url(1)], 2_000);
         let respond_once = async {
             let mut stream = freezing.streams.lock().await.accept().await.unwrap();

@@ -12,12 +12,12 @@ use crate::gossip::{self, GossipConfig};
 use crate::registry::{CommandOptions, Registry};
 use crate::tests::clusters::gossip::{Cluster, granted, soon};
 use crate::tests::clusters::links::bind;
-use crate::tests::clusters::{register, test_world};
+use crate::tests::clusters::{register, test_env};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_node_serves_immediately() {
     let directory = temporary();
-    let links = bind(&test_world(), 1, 7, "127.0.0.1:0").await;
+    let links = bind(&test_env(), 1, 7, "127.0.0.1:0").await;
     let nobody = "127.0.0.1:9".to_owned();
     let peers = BTreeMap::from([(1, links.local_addr().to_string()), (2, nobody)]);
     let node = gossip::start(GossipConfig::new(1, peers, directory.path().to_owned()), links)
@@ -39,7 +39,7 @@ async fn a_single_node_serves_immediately() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_starting_node_does_not_report_an_empty_list_of_conflicts() {
     let directory = temporary();
-    let links = bind(&test_world(), 1, 7, "127.0.0.1:0").await;
+    let links = bind(&test_env(), 1, 7, "127.0.0.1:0").await;
     let peers = BTreeMap::from([(1, links.local_addr().to_string())]);
     let config = GossipConfig {
         is_joining: true,

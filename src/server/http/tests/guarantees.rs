@@ -11,7 +11,7 @@ use quorate_api::{
 };
 use tokio::time::Instant;
 
-use super::subjects::{Direct, SOON, Subject, SuiteEvent, SuiteWatch, World, remote};
+use super::subjects::{Direct, SOON, Subject, SuiteEvent, SuiteWatch, TestCluster, remote};
 use crate::tests::memory_registry::Reference;
 
 /// Runs the whole suite, except for the parts that need a running clock.
@@ -37,9 +37,9 @@ async fn the_reference_meets_its_guarantees_through_http() {
 
 #[tokio::test]
 async fn both_modes_meet_their_guarantees() {
-    let world = World::start().await;
+    let cluster = TestCluster::start().await;
     for mode in Mode::ALL {
-        let subject = Direct(world.registry(mode));
+        let subject = Direct(cluster.registry(mode));
         check_guarantees(&subject).await;
         a_lease_expires_after_its_ttl_and_not_before(&subject).await;
     }
@@ -47,9 +47,9 @@ async fn both_modes_meet_their_guarantees() {
 
 #[tokio::test]
 async fn both_modes_meet_their_guarantees_through_http() {
-    let world = World::start().await;
+    let cluster = TestCluster::start().await;
     for mode in Mode::ALL {
-        let subject = remote(world.registry(mode)).await;
+        let subject = remote(cluster.registry(mode)).await;
         check_guarantees(&subject).await;
         a_lease_expires_after_its_ttl_and_not_before(&subject).await;
     }

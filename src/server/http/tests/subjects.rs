@@ -180,12 +180,12 @@ impl SuiteWatch for RemoteWatch {
 }
 
 /// In-process registries: a single node of each mode, over real links and a real disk.
-pub struct World {
+pub struct TestCluster {
     cp: raft::Cluster,
     ap: gossip::Cluster,
 }
 
-impl World {
+impl TestCluster {
     pub async fn start() -> Self {
         let cp = raft::Cluster::start_tuned(1, |config| config.timing = Timing::default()).await;
         let ap = gossip::Cluster::start(1).await;

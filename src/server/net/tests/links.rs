@@ -13,7 +13,7 @@ use crate::gossip::{self, GossipConfig};
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
 use crate::net::link::Link;
 use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, Purpose};
-use crate::tests::clusters::test_world;
+use crate::tests::clusters::test_env;
 
 const SOON: Duration = Duration::from_secs(5);
 const BRIEFLY: Duration = Duration::from_millis(150);
@@ -24,7 +24,7 @@ fn identity(node: u64) -> NodeIdentity {
 
 async fn links(identity: NodeIdentity) -> Links {
     let at = "127.0.0.1:0".parse().unwrap();
-    Links::bind(test_world().network, identity, at, FaultTable::new(1)).await.unwrap()
+    Links::bind(test_env().network, identity, at, FaultTable::new(1)).await.unwrap()
 }
 
 fn cut(links: &Links, peer: u64, direction: Direction) {
@@ -190,7 +190,7 @@ async fn a_probe_fails_across_a_partition() {
 async fn a_write_fails_if_the_other_side_does_not_read() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (_, mut writer) =
-        test_world().network.connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
+        test_env().network.connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
     let _unread = listener.accept().await.unwrap();
     let writing = async { while writer.write_all(&[7; 64 * 1024]).await.is_ok() {} };
     timeout(4 * SOON, writing).await.expect("TCP alone would wait forever");

@@ -11,7 +11,7 @@ use crate::net::fault::{Direction, FaultTable, InjectedFault};
 use crate::net::link::{FRAME_LEN_MAX, Link};
 use crate::net::links::{Links, NodeIdentity, Purpose};
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError};
-use crate::tests::clusters::test_world;
+use crate::tests::clusters::test_env;
 
 const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);
@@ -23,7 +23,7 @@ pub async fn links(node: u64) -> Links {
         incarnation: node * 100,
         policy: "oldest".into(),
     };
-    Links::bind(test_world().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1))
+    Links::bind(test_env().network, identity, "127.0.0.1:0".parse().unwrap(), FaultTable::new(1))
         .await
         .unwrap()
 }

@@ -14,7 +14,7 @@ use crate::net::cluster_key::ClusterKeys;
 use crate::net::fault::{Direction, FaultTable, InjectedFault};
 use crate::net::links::{DialError, Links, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
 use crate::net::tls::{PeerTls, certificate_name};
-use crate::tests::clusters::test_world;
+use crate::tests::clusters::test_env;
 
 const SOON: Duration = Duration::from_secs(20);
 const BRIEFLY: Duration = Duration::from_millis(150);
@@ -44,7 +44,7 @@ fn security(tls: PeerTls, keys: &str) -> PeerSecurity {
 
 async fn bind(identity: NodeIdentity, security: Option<PeerSecurity>) -> Links {
     let at = "127.0.0.1:0".parse().unwrap();
-    let transport = test_world().network;
+    let transport = test_env().network;
     let bound = transport.bind(at).await.unwrap();
     let name = format!("node-{}", identity.node);
     let links = Links::new(transport, bound, identity, FaultTable::new(1), security);

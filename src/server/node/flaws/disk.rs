@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::world::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
+use crate::env::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
 
 /// A disk that ignores the syncs of the Raft log's WAL and database.
 pub struct UnsyncedLog {

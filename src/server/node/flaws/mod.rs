@@ -15,31 +15,31 @@ use self::disk::UnsyncedLog;
 use self::registry::FlawedRegistry;
 use super::config::Config;
 use super::cp_slot::CpSlot;
+use crate::env::Env;
+use crate::env::sled::KEEPS_RANGE_SYNCS;
 use crate::flaws::Flaw;
 #[cfg(feature = "flaws")]
 use crate::gossip::{GossipConfig, GossipFlaws, LeaseFlaw};
 use crate::service::Backends;
-use crate::world::World;
-use crate::world::sled::KEEPS_RANGE_SYNCS;
 
-/// Returns the world as a node with these injected bugs sees it.
-pub fn wrap_world(config: &Config, world: World) -> World {
+/// Returns the environment as a node with these injected bugs sees it.
+pub fn wrap_env(config: &Config, env: Env) -> Env {
     if config.flaws.contains(&Flaw::RangeSyncs) || config.flaws.contains(&Flaw::LostFsync) {
         KEEPS_RANGE_SYNCS.store(true, Ordering::Relaxed);
     }
     if !config.flaws.contains(&Flaw::LostFsync) {
-        return world;
+        return env;
     }
-    World {
-        disk: Arc::new(UnsyncedLog { disk: world.disk, directory: config.data.join("raft") }),
-        ..world
+    Env {
+        disk: Arc::new(UnsyncedLog { disk: env.disk, directory: config.data.join("raft") }),
+        ..env
     }
 }
 
 /// Returns `cp` and `ap` as the clients of a node with these injected bugs see them.
 pub fn wrap_registries(
     flaws: &[Flaw],
-    world: &World,
+    env: &Env,
     cp: &Arc<CpSlot>,
     backends: Backends,
 ) -> Backends {
@@ -47,7 +47,7 @@ pub fn wrap_registries(
         return backends;
     };
     if flaws.contains(&Flaw::WallClockLeases) {
-        tokio::spawn(wall_clock::end_leases(Arc::downgrade(&cp), world.clock.clone()));
+        tokio::spawn(wall_clock::end_leases(Arc::downgrade(&cp), env.clock.clone()));
     }
     Backends {
         cp: Arc::new(FlawedRegistry::cp(cp, flaws)),

@@ -6,9 +6,9 @@ use std::time::Duration;
 use quorate_api::{Action, Consistency, Page, Query, QueryResult};
 use tokio::time::{Instant, sleep};
 
+use crate::env::clock::Clock;
 use crate::raft::RaftRegistry;
 use crate::registry::{CommandOptions, QueryOptions, Registry};
-use crate::world::clock::Clock;
 
 const CHECK_PERIOD: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

@@ -44,7 +44,7 @@ impl Elector {
     pub fn new(registry: Arc<RaftRegistry>) -> Self {
         let view = observe(&registry);
         let machine =
-            ElectionMachine::new(registry.node, registry.timing, &view, registry.world.jitter());
+            ElectionMachine::new(registry.node, registry.timing, &view, registry.env.jitter());
         Self { registry, machine: Mutex::new(machine), disconnected: watch::Sender::new(None) }
     }
 
@@ -92,7 +92,7 @@ impl Elector {
 
     /// Steps the state machine and executes its effects, until openraft stops.
     pub async fn run(self: Arc<Self>) -> Result<(), Fatal<TypeConfig>> {
-        let RaftRegistry { node, raft, leadership, world, flaws, .. } = &*self.registry;
+        let RaftRegistry { node, raft, leadership, env, flaws, .. } = &*self.registry;
         let mut role_changes = leadership.role_changes();
         let mut disconnected = self.disconnected.subscribe();
         let mut probes = FuturesUnordered::new();
@@ -100,7 +100,7 @@ impl Elector {
         loop {
             self.registry.refresh_quorum_room();
             let view = observe(&self.registry);
-            let effects = self.machine().step(input, &view, || world.jitter());
+            let effects = self.machine().step(input, &view, || env.jitter());
             let next_tick = self.machine().next_tick(&view);
 
             for effect in effects {

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::timers::{LeaseClock, LeaseTimers, RETRY};
+use crate::env::Env;
 use crate::flaws::{FlawSet, injected};
 use crate::metrics::Counter;
 use crate::raft::leadership::{Leadership, Timing};
@@ -20,11 +21,10 @@ use crate::raft::propose::propose_internal;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::step::{EXPIRE_RELEASES_MAX, Step};
 use crate::registry::CommandFailure;
-use crate::world::World;
 
 /// The task that expires leases whose TTL has elapsed.
 pub struct LeaseExpiry {
-    pub world: World,
+    pub env: Env,
     pub raft: Raft,
     pub view: StateView,
     pub clock: Arc<LeaseClock>,
@@ -48,7 +48,7 @@ impl LeaseExpiry {
                     // Building timers for a million leases takes a second, so use another thread.
                     let begin =
                         move || LeaseTimers::begin(leadership, table.leases(), Instant::now());
-                    let Ok(timers) = self.world.spawn_blocking(begin).await else { return };
+                    let Ok(timers) = self.env.spawn_blocking(begin).await else { return };
                     self.clock.start(timers);
                     self.lead(leadership, &mut role_changes).await;
                 }

@@ -1,7 +1,7 @@
 //! A sled database whose commits survive a power failure. Also tracks sync latencies and the owner
 //! of the data directory.
 //!
-//! sled syncs its one data file by itself, on several threads (see [`crate::world::sled`]). This
+//! sled syncs its one data file by itself, on several threads (see [`crate::env::sled`]). This
 //! module has a second descriptor of that file, and syncs it again after every flush. The kernel
 //! reports a failed write only once to each descriptor, so the sync that one of sled's threads has
 //! waited for can succeed although another thread has just received the error.
@@ -16,10 +16,10 @@ use quorate_api::NodeId;
 use tokio::time::Instant;
 
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
+use crate::env::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, advice};
+use crate::env::sled::SEGMENT_LEN;
 use crate::metrics::histogram;
 use crate::net::links::REPLACE_NODE;
-use crate::world::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, advice};
-use crate::world::sled::SEGMENT_LEN;
 
 /// The bytes that sled fills before it reuses purged segments.
 pub const SLACK_LEN: u64 = 8 * SEGMENT_LEN as u64;

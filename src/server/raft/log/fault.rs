@@ -8,8 +8,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::durable::Barrier;
-use crate::world::World;
-use crate::world::disk::DiskFile;
+use crate::env::Env;
+use crate::env::disk::DiskFile;
 
 /// The active disk fault. Clones share it, and a change also affects syncs in progress.
 #[derive(Clone, Default)]
@@ -25,12 +25,12 @@ impl DiskFaultSwitch {
     }
 
     /// Wraps a barrier, so that the active fault delays each of its syncs.
-    pub fn wrap(&self, world: &World, barrier: Box<dyn Barrier>) -> Box<dyn Barrier> {
-        Box::new(FaultyBarrier { world: world.clone(), switch: self.clone(), barrier })
+    pub fn wrap(&self, env: &Env, barrier: Box<dyn Barrier>) -> Box<dyn Barrier> {
+        Box::new(FaultyBarrier { env: env.clone(), switch: self.clone(), barrier })
     }
 
     /// Blocks the thread for as long as the fault holds a sync back.
-    fn wait(&self, world: &World) {
+    fn wait(&self, env: &Env) {
         let mut changes = self.0.subscribe();
         let began = Instant::now();
         loop {
@@ -39,20 +39,20 @@ impl DiskFaultSwitch {
             if !fault.hang && left.is_zero() {
                 return;
             }
-            world.block_for((!fault.hang).then_some(left), changes.changed());
+            env.block_for((!fault.hang).then_some(left), changes.changed());
         }
     }
 }
 
 struct FaultyBarrier {
-    world: World,
+    env: Env,
     switch: DiskFaultSwitch,
     barrier: Box<dyn Barrier>,
 }
 
 impl Barrier for FaultyBarrier {
     fn sync(&mut self, file: &dyn DiskFile) -> io::Result<()> {
-        self.switch.wait(&self.world);
+        self.switch.wait(&self.env);
         self.barrier.sync(file)
     }
 }

@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 
 use super::durable::SLACK_LEN;
 use super::layout::DATA_FORMAT;
+use crate::env::disk::{Disk, DiskFile, is_disk_full};
+use crate::env::sled::remove_index;
 use crate::raft::encoding::as_record;
 use crate::raft::types::{LogId, Vote};
-use crate::world::disk::{Disk, DiskFile, is_disk_full};
-use crate::world::sled::remove_index;
 
 /// Length of the file. It is overwritten in one write, shorter than a sector.
 const NOTE_LEN: usize = 128;

@@ -23,10 +23,10 @@ use std::path::Path;
 use bytes::{Buf, BufMut, Bytes};
 
 use super::layout;
+use crate::env::Env;
+use crate::env::disk::{Disk, DiskFile};
 use crate::raft::encoding::Damage;
 use crate::raft::types::LogEntry;
-use crate::world::World;
-use crate::world::disk::{Disk, DiskFile};
 
 /// The size of the WAL. It is small, so that moving all its entries to sled is quick.
 pub const LEN: usize = 1024 * 1024;
@@ -105,9 +105,9 @@ impl Journal {
 
     /// Ends the generation, and returns the next id to store in sled. Returns `None` if the
     /// generation has already ended.
-    pub fn end_generation(&mut self, world: &World) -> Option<u64> {
+    pub fn end_generation(&mut self, env: &Env) -> Option<u64> {
         self.end.take()?;
-        self.generation = world.random();
+        self.generation = env.random();
         Some(self.generation)
     }
 
@@ -157,8 +157,8 @@ mod tests {
     use openraft::entry::RaftEntry;
 
     use super::*;
+    use crate::env::system_disk::SystemDisk;
     use crate::raft::types::{LogId, Proposal};
-    use crate::world::system_disk::SystemDisk;
 
     fn entry(index: u64, content: &[u8]) -> LogEntry {
         let proposal = Proposal::from_bytes(Bytes::copy_from_slice(content));
@@ -166,7 +166,7 @@ mod tests {
     }
 
     fn next_generation(journal: &mut Journal) -> [u8; 8] {
-        let generation = journal.end_generation(&World::system()).expect("a generation");
+        let generation = journal.end_generation(&Env::system()).expect("a generation");
         journal.begin_generation();
         generation.to_le_bytes()
     }

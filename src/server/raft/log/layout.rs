@@ -14,9 +14,9 @@ use bytes::{Buf, BufMut, Bytes};
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 
+use crate::env::disk::DatabaseRow;
 use crate::raft::encoding::{Damage, Encodable};
 use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
-use crate::world::disk::DatabaseRow;
 
 /// The version of everything that `cp` stores in a data directory. Other versions are rejected.
 pub const DATA_FORMAT: u8 = 7;

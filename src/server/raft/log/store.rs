@@ -21,10 +21,10 @@ use super::journal::{self, Journal};
 use super::layout::{self, ChunkReader, ChunkWriter};
 use super::writer::{LogOp, LogWriter};
 use crate::budget::Budget;
+use crate::env::Env;
+use crate::env::disk::Disk;
 use crate::raft::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
-use crate::world::World;
-use crate::world::disk::Disk;
 
 /// Maximum bytes of entries in one AppendEntries request.
 const READ_BYTES_MAX: usize = 1024 * 1024;
@@ -73,13 +73,13 @@ pub enum VoteProgress {
 }
 
 /// Signal that a database has been closed, after the last user of its store was dropped.
-pub struct CloseSignal(World, oneshot::Receiver<()>);
+pub struct CloseSignal(Env, oneshot::Receiver<()>);
 
 impl CloseSignal {
     /// Returns a signal that fires when the sender is dropped.
-    pub fn new(world: &World) -> (oneshot::Sender<()>, Self) {
+    pub fn new(env: &Env) -> (oneshot::Sender<()>, Self) {
         let (open, closed) = oneshot::channel();
-        (open, Self(world.clone(), closed))
+        (open, Self(env.clone(), closed))
     }
 
     /// Blocks the thread until the signal fires, or `at_most` has elapsed.
@@ -92,13 +92,13 @@ impl LogStore {
     /// Opens or creates the log in this directory, and verifies all of it. If `required` is true,
     /// the log must already exist.
     pub fn open(
-        world: &World,
+        env: &Env,
         path: &Path,
         required: bool,
         barrier: Box<dyn Barrier>,
         limits: LogLimits,
     ) -> Result<(Self, CloseSignal), RaftStartError> {
-        let files = &*world.disk;
+        let files = &*env.disk;
         let cache_bytes_max = limits.cache_bytes;
         let damaged = |why: String| RaftStartError::Damaged { path: path.to_owned(), why };
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
@@ -139,10 +139,10 @@ impl LogStore {
         let cache = Arc::new(Mutex::new(cache));
         let (queue, ops) = mpsc::unbounded_channel();
         let (durable, durable_seen) = watch::channel(next);
-        let (_open, closed) = CloseSignal::new(world);
+        let (_open, closed) = CloseSignal::new(env);
         let sync_times = Arc::<SyncTimes>::default();
         let mut io = LogWriter {
-            world: world.clone(),
+            env: env.clone(),
             disk,
             journal,
             journal_began: Instant::now(),
@@ -167,7 +167,7 @@ impl LogStore {
         // Sync the note even if it is unchanged: its writer may have been killed before any sync.
         io.gap_check.note_durably(LogEnd { last, vote }).map_err(unusable)?;
         before.discard().map_err(unusable)?;
-        world.threads.spawn_thread("raft-io", Box::new(move || io.run())).map_err(unusable)?;
+        env.threads.spawn_thread("raft-io", Box::new(move || io.run())).map_err(unusable)?;
         let recovery = Arc::new(Mutex::new(recovery));
         let durable = durable_seen;
         Ok((

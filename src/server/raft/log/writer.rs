@@ -22,11 +22,11 @@ use super::durable::{SledDatabase, SyncTimes};
 use super::gap_check::{GapCheck, LogEnd};
 use super::journal::Journal;
 use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
+use crate::env::Env;
+use crate::env::disk::DiskFile;
 use crate::raft::backlog::BACKLOG_BYTES_MAX;
 use crate::raft::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, STEP_LEN_MAX, TypeConfig, Vote};
-use crate::world::World;
-use crate::world::disk::DiskFile;
 
 /// Limits of one group commit: entries, and bytes of entries.
 const GROUP_ENTRIES_MAX: usize = 4096;
@@ -90,7 +90,7 @@ enum Waiter {
 ///
 /// In addition, the vote is durable after each commit.
 pub struct LogWriter {
-    pub world: World,
+    pub env: Env,
     pub disk: SledDatabase,
     pub journal: Journal,
     /// The time of the first record in the WAL's current generation.
@@ -141,7 +141,7 @@ impl LogWriter {
     pub fn run(mut self) {
         let mut idle_after = None;
         loop {
-            let first = self.world.block_for(idle_after, self.queue.recv());
+            let first = self.env.block_for(idle_after, self.queue.recv());
             self.sync_times.set_busy(true);
             let result = match first {
                 Some(Some(op)) => {
@@ -153,7 +153,7 @@ impl LogWriter {
             };
             self.sync_times.set_busy(false);
             if let Err(e) = result {
-                (self.world.fatal)(&format!(
+                (self.env.fatal)(&format!(
                     "cannot write the Raft log in {}: {e}; this node stops, because it can no \
                      longer guarantee durability",
                     self.disk.path().display()
@@ -271,7 +271,7 @@ impl LogWriter {
     /// the WAL cannot hold.
     fn end_journal(&mut self) -> io::Result<()> {
         self.end_chunk()?;
-        match self.journal.end_generation(&self.world) {
+        match self.journal.end_generation(&self.env) {
             Some(next) => self.disk.insert(layout::JOURNAL, next.to_le_bytes().to_vec()),
             None => Ok(()),
         }

@@ -26,6 +26,7 @@ use test_support::{temporary, text, variants};
 
 use super::storage::{all, close, open, open_with};
 use crate::cluster::{MembershipOutcome, MembershipRejection};
+use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
 use crate::raft::backup::{self, BackupDraft};
 use crate::raft::disk_budget::DiskRoom;
@@ -46,8 +47,7 @@ use crate::raft::types::{
     StoredMembership, Vote,
 };
 use crate::registry::{CommandFailure, KeepAlive};
-use crate::tests::clusters::test_world;
-use crate::world::system_disk::SystemDisk;
+use crate::tests::clusters::test_env;
 
 fn id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
@@ -494,7 +494,7 @@ async fn a_data_directory_has_its_golden_bytes() {
     close((log, closed));
     replace_journal(&written.join("raft"), &in_journal);
     let snapshots =
-        SnapshotStore::open(&test_world(), &written.join("snap"), false, Box::new(Fdatasync))
+        SnapshotStore::open(&test_env(), &written.join("snap"), false, Box::new(Fdatasync))
             .unwrap();
     snapshots.build(&snapshot_meta(), &snapshot_content()).unwrap();
     drop(snapshots);
@@ -528,7 +528,7 @@ async fn a_data_directory_has_its_golden_bytes() {
     assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, Some(id(7, 0)));
     close((log, closed));
     let snapshots =
-        SnapshotStore::open(&test_world(), &copy.join("snap"), true, Box::new(Fdatasync)).unwrap();
+        SnapshotStore::open(&test_env(), &copy.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = snapshots.current().unwrap();
     assert_eq!(snapshots.install(&found.meta, &found.snapshot).unwrap(), snapshot_content());
     assert_eq!(found.meta, snapshot_meta());

@@ -17,13 +17,13 @@ use tempfile::TempDir;
 use super::storage::{
     all, as_killed, close, directory, entries, entry, open, open_with, rejection,
 };
+use crate::env::disk::DiskFile;
+use crate::env::system_disk::SystemDisk;
 use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
 use crate::raft::log::journal;
 use crate::raft::log::layout::{DATA_FORMAT, JOURNAL, META};
 use crate::raft::log::store::LogStore;
 use crate::raft::types::{LogEntry, LogId, Proposal, Vote};
-use crate::world::disk::DiskFile;
-use crate::world::system_disk::SystemDisk;
 
 /// The content of a log.
 #[derive(Clone, Debug, Default, PartialEq)]

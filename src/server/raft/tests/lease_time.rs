@@ -42,7 +42,7 @@ struct Client {
     arrived_ms: u64,
 }
 
-struct World {
+struct TestCluster {
     began: Instant,
     now_ms: u64,
     /// As of everything committed and applied.
@@ -58,7 +58,7 @@ struct World {
     violations: Vec<String>,
 }
 
-impl World {
+impl TestCluster {
     fn new(flaws: Flaws) -> Self {
         let began = Instant::now();
         let table = Table::default();
@@ -159,11 +159,12 @@ impl World {
     fn elect(&mut self, leadership_to_go_on_with: Option<u64>, inherits: bool) {
         let inherited = self.in_flight.take().filter(|_| inherits);
         self.leadership += 1;
-        let first = |world: &mut Self| {
-            world.led_since_ms = world.now_ms;
-            let timers = LeaseTimers::begin(world.leadership, world.table.leases(), world.now());
-            let last = std::mem::replace(&mut world.timers, timers);
-            world.old.insert(last.leadership(), last);
+        let first = |cluster: &mut Self| {
+            cluster.led_since_ms = cluster.now_ms;
+            let timers =
+                LeaseTimers::begin(cluster.leadership, cluster.table.leases(), cluster.now());
+            let last = std::mem::replace(&mut cluster.timers, timers);
+            cluster.old.insert(last.leadership(), last);
         };
         if self.flaws.before_first_entry {
             first(self);
@@ -205,22 +206,22 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     proptest::collection::vec(event, 1..80)
 }
 
-fn run(events: &[Event], flaws: Flaws) -> World {
-    let mut world = World::new(flaws);
-    world.create();
+fn run(events: &[Event], flaws: Flaws) -> TestCluster {
+    let mut cluster = TestCluster::new(flaws);
+    cluster.create();
     for event in events {
         match event {
-            Event::Create => world.create(),
+            Event::Create => cluster.create(),
             Event::Keep(at) => {
-                if let Some(number) = world.clients.keys().nth(*at).copied() {
-                    world.keep(number);
+                if let Some(number) = cluster.clients.keys().nth(*at).copied() {
+                    cluster.keep(number);
                 }
             }
-            Event::Pass(ms) => world.pass(*ms),
-            Event::Elect { inherits } => world.elect(None, *inherits),
+            Event::Pass(ms) => cluster.pass(*ms),
+            Event::Elect { inherits } => cluster.elect(None, *inherits),
         }
     }
-    world
+    cluster
 }
 
 proptest! {
@@ -228,28 +229,32 @@ proptest! {
 
     #[test]
     fn no_lease_expires_early_and_every_abandoned_lease_expires(events in events()) {
-        let world = run(&events, Flaws::default());
-        prop_assert!(world.violations.is_empty(), "{:?}", world.violations);
+        let cluster = run(&events, Flaws::default());
+        prop_assert!(cluster.violations.is_empty(), "{:?}", cluster.violations);
     }
 }
 
 /// Protocol C5: the log has no keep-alives, so a new leader cannot know how old the last one is.
 #[test]
 fn a_new_leader_resets_every_lease_to_its_full_ttl() {
-    let mut world = World::new(Flaws::default());
-    world.create();
+    let mut cluster = TestCluster::new(Flaws::default());
+    cluster.create();
     for _ in 0..3 {
-        world.pass(TTL_MS - 500);
-        world.elect(None, false);
+        cluster.pass(TTL_MS - 500);
+        cluster.elect(None, false);
     }
-    world.pass(TTL_MS - 500);
-    assert_eq!(world.clients.len(), 1, "the lease ended before its time");
-    world.pass(1_500);
-    assert!(world.clients.is_empty() && world.violations.is_empty(), "{:?}", world.violations);
+    cluster.pass(TTL_MS - 500);
+    assert_eq!(cluster.clients.len(), 1, "the lease ended before its time");
+    cluster.pass(1_500);
+    assert!(
+        cluster.clients.is_empty() && cluster.violations.is_empty(),
+        "{:?}",
+        cluster.violations
+    );
 }
 
 /// Checks that the scenario expires a lease early without this rule, but not with all rules.
-fn only_without(flaws: Flaws, run: fn(Flaws) -> World) {
+fn only_without(flaws: Flaws, run: fn(Flaws) -> TestCluster) {
     let sound = run(Flaws::default());
     assert!(sound.violations.is_empty(), "{:?}", sound.violations);
     let flawed = run(flaws);
@@ -257,61 +262,61 @@ fn only_without(flaws: Flaws, run: fn(Flaws) -> World) {
 }
 
 /// Passes time until an expiry is in flight.
-fn until_due(world: &mut World) {
-    while world.in_flight.is_none() {
-        world.tick();
-        assert!(world.now_ms < 60_000, "nothing is ever due");
+fn until_due(cluster: &mut TestCluster) {
+    while cluster.in_flight.is_none() {
+        cluster.tick();
+        assert!(cluster.now_ms < 60_000, "nothing is ever due");
     }
 }
 
 #[test]
 fn an_inherited_expiry_is_applied_before_the_new_leader_keeps_anything_alive() {
     only_without(Flaws { before_first_entry: true, ..Flaws::default() }, |flaws| {
-        let mut world = World::new(flaws);
-        world.create();
-        until_due(&mut world);
-        world.elect(None, true);
-        world.keep(1);
-        world.pass(200);
-        world
+        let mut cluster = TestCluster::new(flaws);
+        cluster.create();
+        until_due(&mut cluster);
+        cluster.elect(None, true);
+        cluster.keep(1);
+        cluster.pass(200);
+        cluster
     });
 }
 
 #[test]
 fn a_keep_alive_waits_for_an_expiry_in_flight() {
     only_without(Flaws { over_expiry: true, ..Flaws::default() }, |flaws| {
-        let mut world = World::new(flaws);
-        world.create();
-        until_due(&mut world);
-        world.keep(1);
-        world.pass(200);
-        world
+        let mut cluster = TestCluster::new(flaws);
+        cluster.create();
+        until_due(&mut cluster);
+        cluster.keep(1);
+        cluster.pass(200);
+        cluster
     });
 }
 
 #[test]
 fn a_node_that_leads_again_has_forgotten_its_old_deadlines() {
     only_without(Flaws { old_timers: true, ..Flaws::default() }, |flaws| {
-        let mut world = World::new(flaws);
-        world.create();
-        world.pass(1_000);
-        world.elect(None, false);
-        world.pass(3_000);
-        world.keep(1);
-        world.elect(Some(1), false);
-        world.pass(2_000);
-        world
+        let mut cluster = TestCluster::new(flaws);
+        cluster.create();
+        cluster.pass(1_000);
+        cluster.elect(None, false);
+        cluster.pass(3_000);
+        cluster.keep(1);
+        cluster.elect(Some(1), false);
+        cluster.pass(2_000);
+        cluster
     });
 }
 
 #[test]
 fn an_injected_early_expiry_is_detected() {
     only_without(Flaws { hasty: true, ..Flaws::default() }, |flaws| {
-        let mut world = World::new(flaws);
-        world.create();
-        world.keep(1);
-        world.pass(4_000);
-        world
+        let mut cluster = TestCluster::new(flaws);
+        cluster.create();
+        cluster.keep(1);
+        cluster.pass(4_000);
+        cluster
     });
 }
 

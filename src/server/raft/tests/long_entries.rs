@@ -11,14 +11,14 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use super::storage::{
     all, as_killed, close, directory, entries, entry, open, open_with, rejection,
 };
+use crate::env::system_disk::SystemDisk;
 use crate::raft::encoding::Encodable;
 use crate::raft::log::durable::{Fdatasync, SledDatabase};
 use crate::raft::log::journal;
 use crate::raft::log::layout::{PURGED, chunk_key, piece_key};
 use crate::raft::log::store::{LogLimits, LogStore};
 use crate::raft::types::{LogEntry, LogId, Proposal};
-use crate::tests::clusters::test_world;
-use crate::world::system_disk::SystemDisk;
+use crate::tests::clusters::test_env;
 
 /// Returns an entry of `len` bytes, which takes several values in sled if it is long.
 fn long_entry(term: u64, index: u64, len: usize) -> LogEntry {
@@ -91,7 +91,7 @@ async fn a_purge_of_more_pieces_than_are_deleted_at_once_leaves_no_part_of_an_en
 async fn a_long_entry_is_read_from_disk_after_the_cache_has_evicted_it() {
     let data = directory();
     let (mut store, _closed) = LogStore::open(
-        &test_world(),
+        &test_env(),
         data.path(),
         false,
         Box::new(Fdatasync),
@@ -235,7 +235,7 @@ async fn recovery_keeps_no_more_of_the_wal_in_memory_than_the_cache_allows() {
 
     let limits = LogLimits { cache_bytes: 64 * 1024, ..LogLimits::default() };
     let (mut again, _closed) =
-        LogStore::open(&test_world(), &killed, true, Box::new(Fdatasync), limits).unwrap();
+        LogStore::open(&test_env(), &killed, true, Box::new(Fdatasync), limits).unwrap();
     assert!(again.cached_bytes() <= limits.cache_bytes, "{}", again.cached_bytes());
     assert_eq!(all(&mut again).await, expected);
 }

@@ -35,7 +35,7 @@ use crate::raft::types::{
     ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,
 };
 use crate::tests::clusters::raft::{Cluster, addition, change_members};
-use crate::tests::clusters::test_world;
+use crate::tests::clusters::test_env;
 
 async fn node(data: &TempDir) -> (Raft, LogStore) {
     node_over(network().await, data).await
@@ -45,7 +45,7 @@ async fn network() -> NetworkFactory {
     let identity =
         NodeIdentity { cluster: "test".into(), node: 1, incarnation: 1, policy: "oldest".into() };
     let links = Links::bind(
-        test_world().network,
+        test_env().network,
         identity,
         "127.0.0.1:0".parse().unwrap(),
         FaultTable::new(1),
@@ -68,7 +68,7 @@ where
 
 fn log(data: &TempDir) -> LogStore {
     LogStore::open(
-        &test_world(),
+        &test_env(),
         &data.path().join("raft"),
         false,
         Box::new(Fdatasync),
@@ -87,7 +87,7 @@ where
     S: RaftLogStorage<TypeConfig>,
 {
     let snapshots =
-        SnapshotStore::open(&test_world(), &data.path().join("snap"), false, Box::new(Fdatasync))
+        SnapshotStore::open(&test_env(), &data.path().join("snap"), false, Box::new(Fdatasync))
             .unwrap();
     let (machine, _) =
         StateMachine::new(snapshots, Some(log.durable()), Feed::new(1, 100), Arc::default());
@@ -387,7 +387,7 @@ async fn a_panic_in_openrafts_task_stops_the_node() {
     tokio::spawn(end_node_when_raft_fails(
         raft.clone(),
         watch_role(&raft),
-        test_world().on_fatal(move |line| said.send(line.to_owned()).unwrap()),
+        test_env().on_fatal(move |line| said.send(line.to_owned()).unwrap()),
     ));
     let bootstrapped =
         raft.initialize(BTreeMap::from([(1, ClusterMember::new("127.0.0.1:1"))])).await;

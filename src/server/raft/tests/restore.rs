@@ -13,7 +13,7 @@ use crate::raft::backup::{self, BackupDraft, BackupError};
 use crate::raft::log::durable::Fdatasync;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::table::{Events, Table};
-use crate::tests::clusters::test_world;
+use crate::tests::clusters::test_env;
 use crate::{Source, restore};
 
 /// The time to live of each lease, in the order of their creation.
@@ -35,7 +35,7 @@ async fn c11_leases_are_restored_from_a_backup() {
     write(&file, table);
     restore(Source::Backup(&file), &data, None, "127.0.0.1:1", None).await.unwrap();
     let store =
-        SnapshotStore::open(&test_world(), &data.join("snap"), true, Box::new(Fdatasync)).unwrap();
+        SnapshotStore::open(&test_env(), &data.join("snap"), true, Box::new(Fdatasync)).unwrap();
     let found = store.current().unwrap();
     let content = store.install(&found.meta, &found.snapshot).unwrap();
     assert_eq!(ttls(&content.table), [60_000, 20_000, 50_000]);

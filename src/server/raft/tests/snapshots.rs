@@ -15,6 +15,7 @@ use quorate_api::{Action, Command, Condition, Holder, Meta, Page, Query, QueryRe
 use test_support::own_process::in_own_process;
 
 use super::storage::{self, Gate, as_killed, directory, entries};
+use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
 use crate::raft::backup::read_survivor;
 use crate::raft::log::durable::{DataOwner, Fdatasync, SledDatabase};
@@ -25,8 +26,7 @@ use crate::raft::step::Step;
 use crate::raft::table::Events;
 use crate::raft::types::{LogEntry, LogId, Proposal, SnapshotMeta, Vote};
 use crate::tests::clusters::raft::Cluster;
-use crate::tests::clusters::test_world;
-use crate::world::system_disk::SystemDisk;
+use crate::tests::clusters::test_env;
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -60,7 +60,7 @@ fn meta(index: u64) -> SnapshotMeta {
 }
 
 fn open(path: &Path) -> Arc<SnapshotStore> {
-    SnapshotStore::open(&test_world(), path, false, Box::new(Fdatasync)).unwrap()
+    SnapshotStore::open(&test_env(), path, false, Box::new(Fdatasync)).unwrap()
 }
 
 fn close(store: Arc<SnapshotStore>) {
@@ -335,13 +335,9 @@ async fn the_current_snapshot_can_be_queried_while_the_next_one_waits_for_the_di
     let (go, gate) = channel();
     // Opening the store takes the first sync.
     go.send(()).unwrap();
-    let store = SnapshotStore::open(
-        &test_world(),
-        data.path(),
-        false,
-        Box::new(Gate { arrived, go: gate }),
-    )
-    .unwrap();
+    let store =
+        SnapshotStore::open(&test_env(), data.path(), false, Box::new(Gate { arrived, go: gate }))
+            .unwrap();
     arrivals.recv().unwrap();
     let (mut machine, _view) =
         StateMachine::new(store.clone(), None, Feed::new(1, 10), Arc::default());

@@ -17,6 +17,8 @@ use openraft::{EntryPayload, StorageError};
 use tempfile::TempDir;
 use test_support::temporary;
 
+use crate::env::disk::DiskFile;
+use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
 use crate::raft::RaftStartError;
 use crate::raft::log::durable::{Barrier, DataOwner, Fdatasync, SledDatabase};
@@ -25,9 +27,7 @@ use crate::raft::log::store::{CloseSignal, LogLimits, LogStore};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{LogEntry, LogId, Proposal, TypeConfig, Vote};
-use crate::tests::clusters::test_world;
-use crate::world::disk::DiskFile;
-use crate::world::system_disk::SystemDisk;
+use crate::tests::clusters::test_env;
 
 pub fn directory() -> TempDir {
     temporary()
@@ -38,7 +38,7 @@ pub fn open_with(
     required: bool,
     barrier: impl Barrier,
 ) -> Result<(LogStore, CloseSignal), RaftStartError> {
-    LogStore::open(&test_world(), path, required, Box::new(barrier), LogLimits::default())
+    LogStore::open(&test_env(), path, required, Box::new(barrier), LogLimits::default())
 }
 
 pub fn open(path: &Path) -> Result<(LogStore, CloseSignal), RaftStartError> {
@@ -107,13 +107,9 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Stores {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let data = directory();
         let (store, _) = open(&data.path().join("raft")).unwrap();
-        let snapshots = SnapshotStore::open(
-            &test_world(),
-            &data.path().join("snap"),
-            false,
-            Box::new(Fdatasync),
-        )
-        .unwrap();
+        let snapshots =
+            SnapshotStore::open(&test_env(), &data.path().join("snap"), false, Box::new(Fdatasync))
+                .unwrap();
         // openraft's suite applies entries that were never appended.
         let (machine, _) = StateMachine::new(snapshots, None, Feed::new(1, 100), Arc::default());
         Ok((data, store, machine))
@@ -256,10 +252,10 @@ async fn a_failed_sync_is_reported_once_and_is_final() {
     let fails = Arc::new(Mutex::new(false));
     let errors = Arc::new(Mutex::new(Vec::new()));
     let fatal = errors.clone();
-    let world = test_world().on_fatal(move |line| fatal.lock().unwrap().push(line.to_owned()));
+    let env = test_env().on_fatal(move |line| fatal.lock().unwrap().push(line.to_owned()));
     let barrier = Box::new(Failing(fails.clone()));
     let (mut store, _closed) =
-        LogStore::open(&world, data.path(), false, barrier, LogLimits::default()).unwrap();
+        LogStore::open(&env, data.path(), false, barrier, LogLimits::default()).unwrap();
     store.blocking_append([entry(1, 0)]).await.unwrap();
     *fails.lock().unwrap() = true;
     assert!(store.blocking_append([entry(1, 1)]).await.is_err());
@@ -331,7 +327,7 @@ async fn a_log_larger_than_its_cache_is_read_completely() {
     let data = directory();
     let mirror_bytes_max = 64 * 1024;
     let (mut store, _closed) = LogStore::open(
-        &test_world(),
+        &test_env(),
         data.path(),
         false,
         Box::new(Fdatasync),
@@ -371,7 +367,7 @@ async fn a_read_that_begins_before_the_log_has_no_hole_in_it() {
     let data = directory();
     // So small that older entries are read from the disk.
     let (mut store, _closed) = LogStore::open(
-        &test_world(),
+        &test_env(),
         data.path(),
         false,
         Box::new(Fdatasync),

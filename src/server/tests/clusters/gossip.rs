@@ -13,11 +13,11 @@ use quorate_api::{
 use tokio::time::Instant;
 
 use super::links::{bind, isolate};
-use super::{register, temporary, test_world};
-use crate::World;
+use super::{register, temporary, test_env};
+use crate::Env;
+use crate::internals::env::Clock;
 use crate::internals::gossip::{self, GossipConfig, GossipNode};
 use crate::internals::net::{Direction, InjectedFault, Links};
-use crate::internals::world::Clock;
 use crate::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 
 /// A watcher that lags by more events is disconnected.
@@ -35,7 +35,7 @@ pub struct Cluster {
     pub directory: tempfile::TempDir,
     tune: fn(&mut GossipConfig),
     incarnations: u64,
-    world: World,
+    env: Env,
     pub clock: Arc<JumpingClock>,
 }
 
@@ -58,25 +58,25 @@ impl Clock for JumpingClock {
 
 impl Cluster {
     pub async fn start(nodes: u64) -> Self {
-        Self::start_in(test_world(), nodes).await
+        Self::start_in(test_env(), nodes).await
     }
 
-    pub async fn start_in(world: World, nodes: u64) -> Self {
-        Self::start_tuned(world, nodes, |_| {}).await
+    pub async fn start_in(env: Env, nodes: u64) -> Self {
+        Self::start_tuned(env, nodes, |_| {}).await
     }
 
     /// Starts a cluster in which `tune` adjusts the settings of each node.
-    pub async fn start_tuned(mut world: World, nodes: u64, tune: fn(&mut GossipConfig)) -> Self {
+    pub async fn start_tuned(mut env: Env, nodes: u64, tune: fn(&mut GossipConfig)) -> Self {
         let clock = Arc::new(JumpingClock {
-            machine: world.clock,
+            machine: env.clock,
             ahead_ms: 0.into(),
             suspended_ms: 0.into(),
         });
-        world.clock = clock.clone();
+        env.clock = clock.clone();
         let directory = temporary();
         let mut bound = Vec::new();
         for node in 1..=nodes {
-            bound.push(bind(&world, node, node * 1000, "127.0.0.1:0").await);
+            bound.push(bind(&env, node, node * 1000, "127.0.0.1:0").await);
         }
         let addrs = bound
             .iter()
@@ -88,7 +88,7 @@ impl Cluster {
             directory,
             tune,
             incarnations: nodes * 1000,
-            world,
+            env,
             clock,
         };
         for links in bound {
@@ -117,7 +117,7 @@ impl Cluster {
         let node = links.identity().node;
         let data = self.directory.path().join(node.to_string());
         let mut config = GossipConfig::new(node, self.addrs.clone(), data);
-        config.world = self.world.clone();
+        config.env = self.env.clone();
         config.watch_history = WATCH_HISTORY;
         config.watch_progress = Duration::from_millis(300);
         (self.tune)(&mut config);
@@ -134,14 +134,14 @@ impl Cluster {
     pub async fn restart(&mut self, node: NodeId) {
         self.incarnations += 1;
         let addr = self.addrs[&node].clone();
-        let links = bind(&self.world, node, self.incarnations, &addr).await;
+        let links = bind(&self.env, node, self.incarnations, &addr).await;
         self.start_node(links).await;
     }
 
     /// Starts a new incarnation of a node, which cannot reach any peer yet.
     pub async fn restart_alone(&mut self, node: NodeId) {
         self.incarnations += 1;
-        let links = bind(&self.world, node, self.incarnations, &self.addrs[&node].clone()).await;
+        let links = bind(&self.env, node, self.incarnations, &self.addrs[&node].clone()).await;
         let drop = InjectedFault { drop: true, ..InjectedFault::default() };
         links.faults().set(self.addrs.keys().map(|peer| ((*peer, Direction::Outgoing), drop)));
         self.start_node(links).await;

@@ -5,20 +5,20 @@ use std::time::Duration;
 use quorate_api::NodeId;
 use tokio::time::Instant;
 
-use crate::World;
+use crate::Env;
 use crate::internals::net::{
     Direction, FaultTable, InjectedFault, Links, NodeIdentity, NodeInfo, Purpose, SeedQuestion,
     SeedResponse, ask, to_payload,
 };
 
 /// Binds the links of one incarnation of a node, and waits if the port is still in use.
-pub async fn bind(world: &World, node: NodeId, incarnation: u64, at: &str) -> Links {
+pub async fn bind(env: &Env, node: NodeId, incarnation: u64, at: &str) -> Links {
     let identity =
         NodeIdentity { cluster: "test".into(), node, incarnation, policy: "oldest".into() };
     let began = Instant::now();
     loop {
         let bound = Links::bind(
-            world.network.clone(),
+            env.network.clone(),
             identity.clone(),
             at.parse().unwrap(),
             FaultTable::new(node),

@@ -1,4 +1,4 @@
-//! Clusters in the test's own process, in the real world or in a simulated one.
+//! Clusters in the test's own process, in the real environment or in a simulated one.
 //!
 //! The unit tests and the system suites share these helpers. They cannot be a separate crate,
 //! because the unit tests would then see a second copy of the server's types.
@@ -14,11 +14,11 @@ pub mod raft_watches;
 use quorate_api::{Action, Condition, Meta};
 use tempfile::TempDir;
 
-use crate::World;
+use crate::Env;
 
-/// Returns the real world for a node within a test's process. A fatal error fails the test.
-pub fn test_world() -> World {
-    World::system().on_fatal(|line| panic!("{line}"))
+/// Returns the real environment for a node within a test's process. A fatal error fails the test.
+pub fn test_env() -> Env {
+    Env::system().on_fatal(|line| panic!("{line}"))
 }
 
 /// Returns an empty directory beside the test program, because `/tmp` is often not a real disk.

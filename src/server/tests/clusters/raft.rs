@@ -12,8 +12,8 @@ use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::links::{bind, isolate};
-use super::{register, temporary, test_world};
-use crate::World;
+use super::{register, temporary, test_env};
+use crate::Env;
 use crate::internals::flaws::{Flaw, FlawedRegistry};
 use crate::internals::net::{Direction, InjectedFault, Links};
 use crate::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
@@ -34,7 +34,7 @@ pub struct Cluster {
     members: BTreeMap<NodeId, String>,
     /// A simulated disk uses only the path of this directory.
     data: TempDir,
-    world: World,
+    env: Env,
     tune: fn(&mut RaftConfig),
 }
 
@@ -44,15 +44,15 @@ impl Cluster {
     }
 
     pub async fn start_tuned(count: u64, tune: fn(&mut RaftConfig)) -> Self {
-        Self::start_in(test_world(), count, tune).await
+        Self::start_in(test_env(), count, tune).await
     }
 
-    pub async fn start_in(world: World, count: u64, tune: fn(&mut RaftConfig)) -> Self {
+    pub async fn start_in(env: Env, count: u64, tune: fn(&mut RaftConfig)) -> Self {
         let data = temporary();
         let nodes = BTreeMap::new();
         let links = BTreeMap::new();
         let members = BTreeMap::new();
-        let mut cluster = Self { nodes, links, members, data, world, tune };
+        let mut cluster = Self { nodes, links, members, data, env, tune };
         for id in 1..=count {
             let links = cluster.bind(id, "127.0.0.1:0").await;
             cluster.members.insert(id, links.local_addr().to_string());
@@ -75,13 +75,13 @@ impl Cluster {
     }
 
     async fn bind(&self, id: NodeId, at: &str) -> Links {
-        bind(&self.world, id, self.world.random(), at).await
+        bind(&self.env, id, self.env.random(), at).await
     }
 
     async fn run(&mut self, id: NodeId) -> Result<(), RaftStartError> {
         let mut config = RaftConfig::new(id, self.members.clone(), self.data_dir(id));
         config.timing = timing();
-        config.world = self.world.clone();
+        config.env = self.env.clone();
         (self.tune)(&mut config);
         self.nodes.insert(id, start(config, self.links[&id].clone()).await?);
         Ok(())

@@ -15,12 +15,12 @@ use quorate_server::internals::net::{Direction, InjectedFault};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
 use tokio::time::Instant;
 
-use crate::scenarios::{simulated, world_of};
+use crate::scenarios::{env_of, simulated};
 
 #[test]
 fn a_name_registered_on_one_node_is_visible_on_all() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 3).await;
+        let cluster = Cluster::start_in(env_of(&test), 3).await;
         let entry = granted(cluster.register(1, "billing", "b1").await);
         assert_eq!(entry.node, 1);
         cluster.wait("all see it", |cluster| cluster.all_say("billing", Some("b1"))).await;
@@ -40,7 +40,7 @@ fn a_name_registered_on_one_node_is_visible_on_all() {
 #[test]
 fn a13_a_slow_dial_does_not_make_a_node_serve_without_state() {
     simulated(async |_, test| {
-        let mut cluster = Cluster::start_in(world_of(&test), 2).await;
+        let mut cluster = Cluster::start_in(env_of(&test), 2).await;
         granted(cluster.register(1, "x", "o").await);
         cluster.kill(2);
         cluster.restart_alone(2).await;
@@ -64,7 +64,7 @@ fn a13_a_slow_dial_does_not_make_a_node_serve_without_state() {
 #[test]
 fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 3).await;
+        let cluster = Cluster::start_in(env_of(&test), 3).await;
         granted(cluster.register(1, "old", "before").await);
         cluster.wait("all see it", |cluster| cluster.all_say("old", Some("before"))).await;
         cluster.cut(&[1]);
@@ -128,7 +128,7 @@ fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
 #[test]
 fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 3).await;
+        let cluster = Cluster::start_in(env_of(&test), 3).await;
         for name in ["a", "b", "c", "d"] {
             cluster.execute(1, register(name, "o"), 3).await;
         }
@@ -177,7 +177,7 @@ fn a_quorum_read_does_not_return_an_entry_that_one_node_has_removed() {
 #[test]
 fn a_node_that_stops_replicates_its_writes_first() {
     simulated(async |_, test| {
-        let mut cluster = Cluster::start_in(world_of(&test), 3).await;
+        let mut cluster = Cluster::start_in(env_of(&test), 3).await;
         // A node does not have to flush its writes to peers that it has not met, so wait for them.
         cluster
             .wait("all have met", |cluster| async {
@@ -201,7 +201,7 @@ fn a_node_that_stops_replicates_its_writes_first() {
 #[test]
 fn a_restarted_node_fetches_the_state_before_it_serves() {
     simulated(async |_, test| {
-        let mut cluster = Cluster::start_in(world_of(&test), 3).await;
+        let mut cluster = Cluster::start_in(env_of(&test), 3).await;
         for at in 0..50 {
             cluster.execute(1, register(&format!("name-{at}"), "owner"), 3).await;
         }
@@ -226,7 +226,7 @@ fn a_restarted_node_fetches_the_state_before_it_serves() {
 #[test]
 fn time_spent_suspended_counts_towards_lease_expiry() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 1).await;
+        let cluster = Cluster::start_in(env_of(&test), 1).await;
         cluster
             .execute(1, Action::CreateLease { lease: None, ttl_ms: 60_000, credential: None }, 1)
             .await;
@@ -242,7 +242,7 @@ fn time_spent_suspended_counts_towards_lease_expiry() {
 #[test]
 fn the_id_of_a_long_lease_is_freed_in_slices() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 3).await;
+        let cluster = Cluster::start_in(env_of(&test), 3).await;
         let lease = Some("long".parse().unwrap());
         let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
         cluster.execute(1, create.clone(), 2).await;
@@ -270,8 +270,8 @@ fn the_id_of_a_long_lease_is_freed_in_slices() {
 #[test]
 fn leases_expire_and_writes_continue_while_writing_the_clock_mark_hangs() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 1).await;
-        let mark = || test.world().disk.read(&cluster.directory.path().join("1/ap/clock")).unwrap();
+        let cluster = Cluster::start_in(env_of(&test), 1).await;
+        let mark = || test.env().disk.read(&cluster.directory.path().join("1/ap/clock")).unwrap();
         let before = mark();
         let began = Instant::now();
         test.machine().change_disk(|disk| disk.hangs = true);
@@ -302,14 +302,14 @@ fn leases_expire_and_writes_continue_while_writing_the_clock_mark_hangs() {
 #[test]
 fn injected_bugs_are_visible_after_a_partition_of_complete_nodes() {
     simulated(async |_, test| {
-        let forgetful = Cluster::start_tuned(world_of(&test), 3, |config| {
+        let forgetful = Cluster::start_tuned(env_of(&test), 3, |config| {
             config.flaws.transfer_without_version = true;
         })
         .await;
         granted(forgetful.register(1, "gone", "o").await);
         forgetful.wait("all see it", |cluster| cluster.all_say("gone", Some("o"))).await;
         let stubborn =
-            Cluster::start_tuned(world_of(&test), 3, |config| config.flaws.never_resolve = true)
+            Cluster::start_tuned(env_of(&test), 3, |config| config.flaws.never_resolve = true)
                 .await;
         for cluster in [&forgetful, &stubborn] {
             cluster.cut(&[1]);

@@ -15,7 +15,7 @@ use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Regi
 use test_support::{text, variants};
 use tokio::time::Instant;
 
-use crate::scenarios::{simulated, world_of};
+use crate::scenarios::{env_of, simulated};
 
 async fn batch(
     cluster: &Cluster,
@@ -30,7 +30,7 @@ async fn batch(
 #[test]
 fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 3).await;
+        let cluster = Cluster::start_in(env_of(&test), 3).await;
         // This entry comes from a different incarnation than the batch. The acknowledgement count
         // must cover that incarnation too.
         granted(cluster.register(2, "held", "h").await);
@@ -85,7 +85,7 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
 #[test]
 fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 3).await;
+        let cluster = Cluster::start_in(env_of(&test), 3).await;
         cluster.cut(&[1, 2]);
         cluster
             .wait("node 3 is marked as down", |cluster| async { cluster.all_down(1, &[3]) })
@@ -102,7 +102,7 @@ fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
 #[test]
 fn a9_a_grant_from_another_node_is_updated_and_deleted_without_forwarding() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let theirs = granted(cluster.register(1, "x", "o").await);
         cluster
             .wait("node 2 sees it", |cluster| async { cluster.owner(2, "x").await.is_some() })
@@ -139,7 +139,7 @@ fn a9_a_grant_from_another_node_is_updated_and_deleted_without_forwarding() {
 #[test]
 fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         cluster.cut(&[1]);
         let ahead = cluster.execute(1, register("x", "o"), 1).await.revision;
         let call = |revision: Revision, timeout| QueryOptions {
@@ -170,7 +170,7 @@ fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
 #[test]
 fn a11_a_read_accepts_a_watch_position_only_at_the_process_that_issued_it() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let watch = WatchRequest { filter: Filter::default(), from: WatchFrom::Now, initial: true };
         cluster.execute(1, register("x", "o"), 2).await;
         let mut reader = cluster.nodes[&2].gossip.registry.watch(watch, soon()).await.unwrap();
@@ -236,7 +236,7 @@ async fn reads_of_all_nodes_have_the_last_write(cluster: &Cluster) {
 #[test]
 fn a8_a_quorum_read_of_any_kind_has_the_last_write() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let late = InjectedFault { delay: Duration::from_millis(50), ..InjectedFault::default() };
         cluster.nodes[&1].links.faults().set([((2, Direction::Outgoing), late)]);
         reads_of_all_nodes_have_the_last_write(&cluster).await;
@@ -247,7 +247,7 @@ fn a8_a_quorum_read_of_any_kind_has_the_last_write() {
 #[test]
 fn a8_a_quorum_read_finds_its_way_across_a_bridge() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 3).await;
+        let cluster = Cluster::start_in(env_of(&test), 3).await;
         cluster.cut_link(1, 2);
         reads_of_all_nodes_have_the_last_write(&cluster).await;
     });
@@ -256,7 +256,7 @@ fn a8_a_quorum_read_finds_its_way_across_a_bridge() {
 #[test]
 fn a_revision_that_was_never_issued_differs_from_one_that_has_not_arrived() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let entry = granted(cluster.register(1, "x", "o").await);
         let issued = cluster.execute(1, register("y", "o"), 1).await.revision;
         let registry = &cluster.nodes[&2].gossip.registry;

@@ -19,7 +19,7 @@ use test_support::view::{View, kind};
 use tokio::time::Instant;
 
 use crate::machines::Process;
-use crate::scenarios::{raft, simulated, world_of};
+use crate::scenarios::{env_of, raft, simulated};
 
 type Reader = Box<dyn WatchStream>;
 
@@ -68,7 +68,7 @@ async fn position(reader: &mut Reader) -> Position {
 #[test]
 fn a_watch_sends_the_current_state_and_then_the_changes() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         for at in 0..1_200 {
             granted(cluster.register(1, &format!("jobs/{at:04}"), "o").await);
         }
@@ -152,7 +152,7 @@ async fn events_of_commands(registry: &dyn Registry) -> Vec<Vec<String>> {
 #[test]
 fn a10_the_same_commands_make_the_same_events_in_both_modes() {
     simulated(async |_, test| {
-        let ap = Cluster::start_in(world_of(&test), 1).await;
+        let ap = Cluster::start_in(env_of(&test), 1).await;
         let cp = raft::start(&test, 1).await;
         let leader = &cp.nodes[&cp.leader().await];
         let (of_ap, of_cp) = tokio::join!(
@@ -166,7 +166,7 @@ fn a10_the_same_commands_make_the_same_events_in_both_modes() {
 
 /// Returns the names that a watcher receives when it misses five, and resumes at the same process.
 async fn resumed(test: &Process, flaws: &[Flaw], from: fn(Position) -> WatchFrom) -> Vec<String> {
-    let cluster = Cluster::start_in(world_of(test), 2).await;
+    let cluster = Cluster::start_in(env_of(test), 2).await;
     let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
     granted(cluster.register(1, "first", "o").await);
     let (_, after_first) = changes_until(&mut reader, "first").await;
@@ -221,7 +221,7 @@ async fn cannot_resume(cluster: &Cluster, node: u64, from: &Position, name: &str
 #[test]
 fn a10_a_position_of_another_process_or_beyond_the_history_gets_a_resync() {
     simulated(async |_, test| {
-        let mut cluster = Cluster::start_in(world_of(&test), 2).await;
+        let mut cluster = Cluster::start_in(env_of(&test), 2).await;
         let of_one = position(&mut watch(&cluster, 1, WatchFrom::Now).await.unwrap()).await;
         let of_two = position(&mut watch(&cluster, 2, WatchFrom::Now).await.unwrap()).await;
         cannot_resume(&cluster, 2, &of_one, "another-node").await;
@@ -249,7 +249,7 @@ fn a10_a_position_of_another_process_or_beyond_the_history_gets_a_resync() {
 #[test]
 fn a10_a_watch_continues_from_the_revision_of_a_list_response() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let list = async || {
             let reply =
                 cluster.query(&cluster.nodes[&1], names(), Consistency::Local).await.unwrap();
@@ -280,7 +280,7 @@ fn a10_a_watch_continues_from_the_revision_of_a_list_response() {
 #[test]
 fn a10_a_candidate_waits_for_a_name_by_the_revision_of_its_holder() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         cluster.execute(1, register("leader", "a"), 2).await;
         let Outcome::Rejected(Rejection::NameTaken { current }) =
             cluster.register(2, "leader", "b").await
@@ -338,7 +338,7 @@ async fn until_sure(reader: &mut Reader) {
 #[test]
 fn a15_even_a_slow_watcher_gets_unsure_before_a_removal_caused_by_a_partition() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let mut quick = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
         assert_eq!(next(&mut quick).await.event, WatchEvent::Unsure, "the cluster is new");
         until_sure(&mut quick).await;
@@ -366,7 +366,7 @@ fn a15_even_a_slow_watcher_gets_unsure_before_a_removal_caused_by_a_partition() 
 #[test]
 fn a_slow_reader_is_disconnected_and_blocks_nothing() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let mut slow = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
         let mut quick = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
         let count = 3 * WATCH_HISTORY;
@@ -389,7 +389,7 @@ fn a_slow_reader_is_disconnected_and_blocks_nothing() {
 #[test]
 fn m4_a_watcher_that_the_writer_outruns_gets_a_resync_and_then_the_new_changes() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
         granted(cluster.register(1, "first", "o").await);
         changes_until(&mut reader, "first").await;
@@ -411,7 +411,7 @@ fn m4_a_watcher_that_the_writer_outruns_gets_a_resync_and_then_the_new_changes()
 #[test]
 fn a_stopped_node_ends_its_watches() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
         position(&mut reader).await;
         // The watch sends another position even though nothing has changed.
@@ -425,7 +425,7 @@ fn a_stopped_node_ends_its_watches() {
 #[test]
 fn a6_the_loser_of_a_conflict_is_reported_to_watchers() {
     simulated(async |_, test| {
-        let cluster = Cluster::start_in(world_of(&test), 2).await;
+        let cluster = Cluster::start_in(env_of(&test), 2).await;
         let mut reader = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
         cluster.cut(&[1]);
         let winner = granted(cluster.register(1, "x", "first").await);

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
 use quorate_server::internals::clusters::raft::timing;
+use quorate_server::internals::env::DiskFile;
 use quorate_server::internals::net::{NodeInfo, Purpose};
 use quorate_server::internals::raft::{Barrier, RaftConfig, RaftResponse, Timing, Vote, rpc};
-use quorate_server::internals::world::DiskFile;
 use tokio::time::Instant;
 
 use super::{start, start_tuned};

@@ -13,7 +13,7 @@ mod watch_cluster;
 use quorate_server::internals::clusters::raft::Cluster;
 use quorate_server::internals::raft::RaftConfig;
 
-use super::world_of;
+use super::env_of;
 use crate::machines::Process;
 
 pub async fn start(test: &Process, count: u64) -> Cluster {
@@ -21,5 +21,5 @@ pub async fn start(test: &Process, count: u64) -> Cluster {
 }
 
 async fn start_tuned(test: &Process, count: u64, tune: fn(&mut RaftConfig)) -> Cluster {
-    Cluster::start_in(world_of(test), count, tune).await
+    Cluster::start_in(env_of(test), count, tune).await
 }

@@ -8,8 +8,8 @@ use quorate_api::{Consistency, NodeId, Query, QueryResult};
 use quorate_server::internals::clusters::raft::{
     change_members, command_call, query_call, with_meta,
 };
+use quorate_server::internals::env::DiskFile;
 use quorate_server::internals::raft::Barrier;
-use quorate_server::internals::world::DiskFile;
 use quorate_server::internals::{MembershipChange, Registry};
 use tokio::time::Instant;
 

@@ -20,14 +20,14 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Debug + Send + Sync {}
 impl<T: AsyncRead + AsyncWrite + Debug + Send + Sync> ByteStream for T {}
 
 /// The network, clock and randomness of a client.
-pub trait ClientWorld: Debug + Send + Sync + 'static {
+pub trait ClientEnv: Debug + Send + Sync + 'static {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>>;
     fn now(&self) -> BootInstant;
     /// Returns 64 random bits.
     fn random(&self) -> u64;
 }
 
-impl dyn ClientWorld {
+impl dyn ClientEnv {
     /// Returns a random number within a range.
     pub(super) fn jitter(&self, Range { start, end }: Range<f64>) -> f64 {
         start + (end - start) * (self.random() as f64 / u64::MAX as f64)
@@ -35,14 +35,14 @@ impl dyn ClientWorld {
 }
 
 /// Returns the given environment, or the real one for `None`.
-pub(super) fn or_system(world: Option<Arc<dyn ClientWorld>>) -> Arc<dyn ClientWorld> {
-    world.unwrap_or_else(|| Arc::new(SystemWorld))
+pub(super) fn or_system(env: Option<Arc<dyn ClientEnv>>) -> Arc<dyn ClientEnv> {
+    env.unwrap_or_else(|| Arc::new(SystemEnv))
 }
 
 #[derive(Debug)]
-struct SystemWorld;
+struct SystemEnv;
 
-impl ClientWorld for SystemWorld {
+impl ClientEnv for SystemEnv {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Pin<Box<dyn ByteStream>>>> {
         Box::pin(async move {
             let stream = TcpStream::connect(to).await?;

@@ -63,7 +63,7 @@ enum SimEvent {
     Tick(NodeId),
 }
 
-pub struct World {
+pub struct TestCluster {
     pub seed: u64,
     config: SimConfig,
     rng: StdRng,
@@ -107,9 +107,9 @@ pub struct World {
 
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-impl World {
+impl TestCluster {
     pub fn new(seed: u64, size: u64, config: SimConfig) -> Self {
-        let mut world = Self {
+        let mut cluster = Self {
             seed,
             config,
             rng: StdRng::seed_from_u64(seed),
@@ -137,10 +137,10 @@ impl World {
             wrong: Vec::new(),
         };
         for node in 1..=size {
-            world.start(node, false);
+            cluster.start(node, false);
         }
-        world.run(3_000);
-        world
+        cluster.run(3_000);
+        cluster
     }
 
     /// Jumps one node's wall clock.
@@ -191,8 +191,8 @@ impl World {
         self.nodes.remove(&node);
     }
 
-    /// Pauses a process until [`World::resume`]. Its clock keeps running, and its messages queue
-    /// up.
+    /// Pauses a process until [`TestCluster::resume`]. Its clock keeps running, and its messages
+    /// queue up.
     pub fn pause(&mut self, node: NodeId) {
         self.paused.insert(node);
     }
@@ -453,8 +453,8 @@ impl World {
         node: NodeId,
         keep: &KeepAlive,
     ) -> Vec<Result<KeepAliveReply, Rejection>> {
-        let is_decided = |world: &Self| {
-            keep.leases.iter().all(|lease| world.nodes[&node].leases().is_decided(lease))
+        let is_decided = |cluster: &Self| {
+            keep.leases.iter().all(|lease| cluster.nodes[&node].leases().is_decided(lease))
         };
         if !is_decided(self) {
             self.with(node, |core, now, effects| {

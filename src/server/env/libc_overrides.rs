@@ -86,7 +86,7 @@ mod glibc {
     use std::{fs, io, thread};
 
     use super::DIRECTORIES;
-    use crate::world::disk::is_disk_full;
+    use crate::env::disk::is_disk_full;
 
     const RETRY_PERIOD: Duration = Duration::from_millis(100);
 

@@ -1,6 +1,6 @@
 //! A node's only access to its environment: network, disk, clocks, threads and randomness.
 //!
-//! A node gets its [`World`] as an argument, so that a deterministic simulation can run a whole
+//! A node gets its [`Env`] as an argument, so that a deterministic simulation can run a whole
 //! cluster in one thread from one seed. `clippy.toml` forbids direct access everywhere else in this
 //! crate. Timeouts use tokio's clock, which the simulation controls.
 //!
@@ -42,7 +42,7 @@ use crate::panics::end_process;
 
 /// The environment of one node. Clones share it.
 #[derive(Clone)]
-pub struct World {
+pub struct Env {
     pub network: Arc<dyn Transport>,
     pub disk: Arc<dyn Disk>,
     pub clock: Arc<dyn Clock>,
@@ -54,7 +54,7 @@ pub struct World {
     pub fatal: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
-impl World {
+impl Env {
     /// Returns the real environment, in which a fatal error exits the process.
     pub fn system() -> Self {
         Self {
