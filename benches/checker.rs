@@ -13,12 +13,12 @@ use quorate_check::models::{
 };
 use quorate_check::{Budget, Call, CheckResult, check, export};
 use test_support::generated_histories::{
-    self, FLAWS, SeededRng, Shape, ToyKv, ToyName, ToyRegister,
+    self, BUGS, SeededRng, Shape, ToyKv, ToyName, ToyRegister,
 };
 use test_support::porcupine;
 
 fn shape(calls: usize, processes: usize, open_percent: usize) -> Shape {
-    Shape { calls, processes, open_percent, flaw: None }
+    Shape { calls, processes, open_percent, bug: None }
 }
 
 /// Generates operations on many names, with the given number of concurrent processes per name.
@@ -88,8 +88,8 @@ fn like_etcd(seeds: u64) -> Vec<Vec<Call<RegisterOp, RegisterRet>>> {
     (0..seeds)
         .map(|seed| {
             let mut rng = SeededRng::new(seed);
-            let flaw = rng.percent(70).then(|| (20 + rng.below(50), FLAWS[rng.below(FLAWS.len())]));
-            let shape = Shape { calls: 90, processes: 5, open_percent: 15, flaw };
+            let bug = rng.percent(70).then(|| (20 + rng.below(50), BUGS[rng.below(BUGS.len())]));
+            let shape = Shape { calls: 90, processes: 5, open_percent: 15, bug };
             generated_histories::run(ToyRegister::new(5, true), shape, &mut rng)
         })
         .collect()
@@ -99,10 +99,10 @@ fn kv(seeds: u64) -> Vec<Vec<Call<KvOp, KvRet>>> {
     (0..seeds)
         .map(|seed| {
             let mut rng = SeededRng::new(seed);
-            let flaw = rng.percent(70).then(|| (rng.below(180), FLAWS[rng.below(FLAWS.len())]));
+            let bug = rng.percent(70).then(|| (rng.below(180), BUGS[rng.below(BUGS.len())]));
             generated_histories::run(
                 ToyKv::new(100),
-                Shape { calls: 200, processes: 12, open_percent: 0, flaw },
+                Shape { calls: 200, processes: 12, open_percent: 0, bug },
                 &mut rng,
             )
         })

@@ -36,8 +36,8 @@ pub struct CoreConfig {
     /// The seed for choosing the peers for anti-entropy and for relaying.
     pub seed: u64,
     /// The bugs that a test injects.
-    #[cfg(any(test, feature = "flaws"))]
-    pub flaws: crate::GossipFlaws,
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub bugs: crate::GossipBugs,
 }
 
 impl CoreConfig {
@@ -54,8 +54,8 @@ impl CoreConfig {
             kept_bytes: KEPT_BYTES_DEFAULT,
             page_bytes: BATCH_BYTES_MAX,
             seed: incarnation.bits,
-            #[cfg(any(test, feature = "flaws"))]
-            flaws: Default::default(),
+            #[cfg(any(test, feature = "injected-bugs"))]
+            bugs: Default::default(),
         }
     }
 }

@@ -42,8 +42,8 @@ const PAUSE_THRESHOLD_MS: u64 = 1_000;
 /// Call the methods that change the registry inside [`Core::step`], and then carry out the
 /// effects. Methods that only read need no step.
 pub struct Core {
-    #[cfg(any(test, feature = "flaws"))]
-    flaws: crate::flaws::FlawInjector,
+    #[cfg(any(test, feature = "injected-bugs"))]
+    bugs: crate::injected_bugs::BugInjector,
     replica: Replica,
     contacts: PeerContacts,
     exchange: Exchange,
@@ -79,7 +79,7 @@ impl Core {
     pub fn new(config: CoreConfig, clock: HybridClock, now: Now) -> Self {
         let CoreConfig { incarnation, peers, removed, is_joining, policy, seed, .. } = config;
         let visibility = Visibility::new(policy);
-        flaw!(let visibility = config.flaws.damage_visibility(visibility, incarnation.node));
+        bug!(let visibility = config.bugs.damage_visibility(visibility, incarnation.node));
         let startup = Startup {
             began_ms: (!is_joining).then_some(now.ms),
             progress_ms: 0,
@@ -87,8 +87,8 @@ impl Core {
         };
         let log = OperationLog::new(config.kept_operations, config.kept_bytes);
         Self {
-            #[cfg(any(test, feature = "flaws"))]
-            flaws: crate::flaws::FlawInjector::new(config.flaws),
+            #[cfg(any(test, feature = "injected-bugs"))]
+            bugs: crate::injected_bugs::BugInjector::new(config.bugs),
             replica: Replica::new(incarnation, visibility, log, clock),
             contacts: PeerContacts::new(incarnation, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
@@ -121,14 +121,14 @@ impl Core {
             self.tick(now, effects);
         }
         let result = work(self, now, effects);
-        flaw!(self.damage_state(now));
+        bug!(self.damage_state(now));
         // A new process has only part of the state, and treats peers that it has not heard from yet
         // as gone. It would wrongly withdraw their grants.
         if self.is_serving() {
             self.undecided.resolve_changed(&mut self.replica, &self.contacts, now);
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
-        flaw!(self.damage_state(now));
+        bug!(self.damage_state(now));
         self.replica.events.finish_step(&mut self.replica.map);
         self.update_certainty(now, effects);
         let changes = self.replica.map.grants.changes;
@@ -224,7 +224,7 @@ impl Core {
         now: Now,
     ) -> Vec<Result<KeepAliveReply, Rejection>> {
         let replies = self.lease_handler(now).keep_alive(keep);
-        flaw!(let replies = self.flaws.damage_replies(replies));
+        bug!(let replies = self.bugs.damage_replies(replies));
         replies
     }
 
@@ -383,7 +383,7 @@ impl Core {
     /// Returns the events since the last call. See [`Core::start_events`].
     pub fn take_events(&mut self) -> Vec<ChangeSet> {
         let events = self.replica.events.take();
-        flaw!(let events = self.flaws.damage_events(events));
+        bug!(let events = self.bugs.damage_events(events));
         events
     }
 
@@ -442,7 +442,7 @@ impl Core {
         if !self.is_plausible(from, &message) {
             return;
         }
-        flaw!(let Some(message) = self.damage_message(from, via, message, now) else { return });
+        bug!(let Some(message) = self.damage_message(from, via, message, now) else { return });
         // Pings and pongs are also exchanged with peers that are down. They carry no operations, so
         // they do not count as contact across a partition.
         if !matches!(message, Message::Ping(_) | Message::Pong { .. }) {
@@ -627,11 +627,11 @@ impl Core {
 }
 
 /// Lends the core's private parts to the injected bugs.
-#[cfg(any(test, feature = "flaws"))]
+#[cfg(any(test, feature = "injected-bugs"))]
 impl Core {
     fn damage_state(&mut self, now: Now) {
-        let Self { replica, contacts, exchange, undecided, flaws, .. } = self;
-        flaws.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
+        let Self { replica, contacts, exchange, undecided, bugs, .. } = self;
+        bugs.damage_state(SyncHandler { replica, contacts, exchange, now }, undecided);
     }
 
     fn damage_message(
@@ -641,8 +641,8 @@ impl Core {
         mut message: Message,
         now: Now,
     ) -> Option<Message> {
-        let Self { replica, contacts, exchange, flaws, .. } = self;
+        let Self { replica, contacts, exchange, bugs, .. } = self;
         let sync = SyncHandler { replica, contacts, exchange, now };
-        flaws.damage_message(from, via, &mut message, sync).then_some(message)
+        bugs.damage_message(from, via, &mut message, sync).then_some(message)
     }
 }

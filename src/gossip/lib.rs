@@ -4,13 +4,13 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 /// Marks a statement that lets a test inject a bug. Other builds do not compile the statement.
-#[cfg(any(test, feature = "flaws"))]
-macro_rules! flaw {
+#[cfg(any(test, feature = "injected-bugs"))]
+macro_rules! bug {
     ($($hook:tt)*) => { $($hook)*; };
 }
 
-#[cfg(not(any(test, feature = "flaws")))]
-macro_rules! flaw {
+#[cfg(not(any(test, feature = "injected-bugs")))]
+macro_rules! bug {
     ($($hook:tt)*) => {};
 }
 
@@ -25,10 +25,10 @@ mod crdt;
 mod effects;
 mod entry_scan;
 mod events;
-#[cfg(any(test, feature = "flaws"))]
-mod flaws;
 mod garbage;
 mod heartbeats;
+#[cfg(any(test, feature = "injected-bugs"))]
+mod injected_bugs;
 mod leases;
 mod message;
 mod operation_log;
@@ -58,5 +58,5 @@ pub use crate::crdt::map::ReplicatedMap;
 pub use crate::entry_scan::EntryScan;
 pub use crate::revision::{EventPosition, RevisionParts};
 
-#[cfg(any(test, feature = "flaws"))]
-pub use crate::flaws::{GossipFlaws, LeaseFlaw};
+#[cfg(any(test, feature = "injected-bugs"))]
+pub use crate::injected_bugs::{GossipBugs, LeaseBug};

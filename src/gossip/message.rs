@@ -84,7 +84,7 @@ pub enum Message {
 
 /// Rejects a message of the next version, as a release that predates the message would.
 fn only_in_test_builds<'de, D: Deserializer<'de>>(_: D) -> Result<(), D::Error> {
-    let is_test_build = cfg!(any(test, feature = "flaws"));
+    let is_test_build = cfg!(any(test, feature = "injected-bugs"));
     if is_test_build { Ok(()) } else { Err(de::Error::custom("this release has no next version")) }
 }
 

@@ -49,7 +49,7 @@ impl Exchange {
         Self { page_bytes, ..Self::default() }
     }
 
-    #[cfg(any(test, feature = "flaws"))]
+    #[cfg(any(test, feature = "injected-bugs"))]
     pub fn pull_id(&self) -> Option<u64> {
         self.pull.as_ref().map(|pull| pull.id)
     }

@@ -34,9 +34,9 @@ mod cluster;
 mod delivery;
 mod env;
 mod feed;
-mod flaws;
 mod gossip;
 mod http;
+mod injected_bugs;
 mod live_page;
 mod log_queue;
 mod messages;
@@ -49,7 +49,7 @@ mod registry;
 mod room;
 mod service;
 
-#[cfg(any(test, feature = "flaws"))]
+#[cfg(any(test, feature = "injected-bugs"))]
 mod tests;
 
 pub use crate::env::Env;
@@ -74,7 +74,7 @@ pub mod identity {
 
 /// For the simulation, and for the few tests that need the real program or the referee. A test that
 /// needs any other private part belongs in this crate.
-#[cfg(any(test, feature = "flaws"))]
+#[cfg(any(test, feature = "injected-bugs"))]
 #[doc(hidden)]
 pub mod internals {
     pub use crate::budget::Budget;
@@ -86,9 +86,9 @@ pub mod internals {
     };
     pub use crate::tests::clusters;
 
-    pub mod flaws {
-        pub use crate::flaws::Flaw;
-        pub use crate::node::flaws::registry::FlawedRegistry;
+    pub mod injected_bugs {
+        pub use crate::injected_bugs::InjectedBug;
+        pub use crate::node::injected_bugs::registry::BuggyRegistry;
     }
 
     pub mod gossip {
@@ -154,4 +154,4 @@ pub mod internals {
 }
 
 /// True in test builds, which can inject bugs and support a made-up next protocol version.
-const FLAWS: bool = cfg!(any(test, feature = "flaws"));
+const IS_TEST_BUILD: bool = cfg!(any(test, feature = "injected-bugs"));

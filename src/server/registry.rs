@@ -130,7 +130,7 @@ pub trait WatchStream: Send {
     async fn next_item(&mut self) -> Option<WatchItem>;
 
     /// Returns the next message without its encoding.
-    #[cfg(any(test, feature = "flaws"))]
+    #[cfg(any(test, feature = "injected-bugs"))]
     async fn next(&mut self) -> Option<WatchMessage> {
         self.next_item().await.map(WatchItem::into_message)
     }

@@ -1,8 +1,8 @@
 //! Controls: systems with one injected bug each, which a whole run of the referee has to detect.
 //!
-//! `tests/simulation/flaws.rs` does the same for the injected bugs of the server, in much less
-//! time. This file has one control with real processes, and the controls that the simulation lacks.
-//! Run them with `.ci/long controls`.
+//! `tests/simulation/injected_bugs.rs` does the same for the injected bugs of the server, in much
+//! less time. This file has one control with real processes, and the controls that the simulation
+//! lacks. Run them with `.ci/long controls`.
 
 use quorate_referee::Verdict;
 

@@ -17,7 +17,7 @@ use quorate_referee::{
     CheckOptions, HistoryModel, ResultCount, ResultKind, check_file, compare_results, read_expected,
 };
 use test_support::generated_histories::{
-    self, FLAWS, SeededRng, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister,
+    self, BUGS, SeededRng, Shape, Toy, ToyGroup, ToyKv, ToyMutex, ToyName, ToyRegister,
     ToyRegisters,
 };
 use test_support::skipped;
@@ -89,8 +89,8 @@ fn file<T: Toy, O: Clone, R: Clone, S: Spec<Op = O, Ret = R>>(
         let mut found = 0;
         for seed in 0.. {
             let mut rng = SeededRng::new(seed);
-            let flaw = (!expected).then(|| (rng.below(7), FLAWS[rng.below(FLAWS.len())]));
-            let shape = Shape { calls: 8, processes: 3, open_percent: [0, 15][rng.below(2)], flaw };
+            let bug = (!expected).then(|| (rng.below(7), BUGS[rng.below(BUGS.len())]));
+            let shape = Shape { calls: 8, processes: 3, open_percent: [0, 15][rng.below(2)], bug };
             let calls = convert(generated_histories::run(toy(), shape, &mut rng));
             let spec = spec(&calls.iter().collect::<Vec<_>>());
             if calls.len() < 6 || generated_histories::brute_force(&spec, &calls) != expected {

@@ -8,16 +8,16 @@ use std::process::Command;
 use quorate_check::Budget;
 use quorate_check::models::{NameCall, RegisterRet, check_names};
 use quorate_referee::{CheckResult, ResultKind, export, read_history};
-use test_support::generated_histories::{self, FLAWS, SeededRng, Shape, ToyName};
+use test_support::generated_histories::{self, BUGS, SeededRng, Shape, ToyName};
 use test_support::porcupine::Porcupine;
 use test_support::skipped;
 
 use crate::history_writers;
 
-fn name_history(seed: u64, calls: usize, flawed: bool) -> Vec<NameCall> {
+fn name_history(seed: u64, calls: usize, buggy: bool) -> Vec<NameCall> {
     let mut rng = SeededRng::new(seed);
-    let flaw = flawed.then(|| (calls / 3 + rng.below(calls / 3), FLAWS[rng.below(FLAWS.len())]));
-    let shape = Shape { calls, processes: 4, open_percent: [0, 5][rng.below(2)], flaw };
+    let bug = buggy.then(|| (calls / 3 + rng.below(calls / 3), BUGS[rng.below(BUGS.len())]));
+    let shape = Shape { calls, processes: 4, open_percent: [0, 5][rng.below(2)], bug };
     let toy = ToyName::new([0, 3][rng.below(2)]);
     let name = format!("name {} \"{seed}\"", rng.below(2));
     generated_histories::run(toy, shape, &mut rng)

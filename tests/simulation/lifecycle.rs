@@ -66,13 +66,12 @@ fn seeds_start_and_replace_machines_and_keep_one_cluster() {
     );
 }
 
-/// Runs one seed, with these values of `--flaw`.
-pub fn run(seed: u64, flaws: &[&str]) -> Ending<()> {
-    let flaws =
-        flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect::<Vec<_>>();
+/// Runs one seed, with these values of `--inject-bug`.
+pub fn run(seed: u64, bugs: &[&str]) -> Ending<()> {
+    let bugs = bugs.iter().map(|bug| ValueEnum::from_str(bug, false).unwrap()).collect::<Vec<_>>();
     simulate(seed, async |simulation, test| {
         let nodes = Nodes::unstarted(&simulation, &test, MACHINES, move |config| {
-            config.flaws = flaws.clone()
+            config.bugs = bugs.clone()
         });
         nodes.disable_raft_checks();
         let mut random = simulation.fork();

@@ -16,7 +16,7 @@
 //! - [`clusters`]: nodes of one mode, whose registries some of those tests call directly
 //! - [`openraft_assumptions`]: the undocumented behaviour that our elections rely on
 //! - [`feed`]: the timing of a watcher's wakeups
-//! - [`flaws`]: injected bugs, which these checks must detect
+//! - [`injected_bugs`]: injected bugs, which these checks must detect
 
 #[cfg(not(tokio_unstable))]
 compile_error!(
@@ -28,8 +28,8 @@ mod candidates;
 mod cluster;
 mod failover;
 mod feed;
-mod flaws;
 mod full_registry;
+mod injected_bugs;
 mod lifecycle;
 mod machines;
 mod metas;

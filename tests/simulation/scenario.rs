@@ -45,8 +45,8 @@ pub struct Scenario {
     pub last_table_bytes: Option<usize>,
     /// The failure of the leader at the very end.
     pub failover: Option<Failover>,
-    /// The values of `--flaw`.
-    pub flaws: Vec<&'static str>,
+    /// The values of `--inject-bug`.
+    pub bugs: Vec<&'static str>,
 }
 
 impl Scenario {
@@ -88,7 +88,7 @@ impl Scenario {
             disk_size: pick(random, &[None, Some(64 << 20), Some(100 << 20)]),
             outages: (heals && random.random_ratio(2, 3)).then(|| Outages::draw(random)),
             last_table_bytes: Some(pick(random, &[512 << 10, 1 << 20])),
-            flaws: Vec::new(),
+            bugs: Vec::new(),
         };
         // Each page costs a round trip. The referee's bounds are for a state that arrives within
         // a second or so, as it does with real pages.
@@ -193,8 +193,8 @@ impl fmt::Display for Scenario {
         )?;
         writeln!(
             f,
-            "resets: {}, history: {watch_history}, flaws: {:?}",
-            self.has_resets, self.flaws
+            "resets: {}, history: {watch_history}, bugs: {:?}",
+            self.has_resets, self.bugs
         )?;
         writeln!(
             f,

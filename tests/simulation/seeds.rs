@@ -40,7 +40,7 @@ struct Totals {
 }
 
 /// Without `QUORATE_SEEDS`, each seed runs twice to check determinism. `QUORATE_SECONDS` limits the
-/// duration. `QUORATE_FLAW` injects a bug to measure how many ordinary seeds detect it, and
+/// duration. `QUORATE_BUG` injects a bug to measure how many ordinary seeds detect it, and
 /// disables shrinking.
 #[test]
 fn seeds_keep_every_guarantee() {
@@ -48,9 +48,9 @@ fn seeds_keep_every_guarantee() {
     let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
     let mut totals = Totals::default();
     let mut failed = Vec::new();
-    let flaws = Vec::from_iter(std::env::var("QUORATE_FLAW").ok().map(|flaw| &*flaw.leak()));
+    let bugs = Vec::from_iter(std::env::var("QUORATE_BUG").ok().map(|bug| &*bug.leak()));
     for seed in seeds().take_while(|_| began.elapsed() < limit) {
-        let scenario = Scenario { flaws: flaws.clone(), ..Scenario::draw(seed) };
+        let scenario = Scenario { bugs: bugs.clone(), ..Scenario::draw(seed) };
         // Such a seed takes too long for `cargo test-system`.
         let has_bulk_writer =
             scenario.outages.as_ref().is_some_and(|outages| outages.has_bulk_writer);
@@ -95,8 +95,8 @@ fn seeds_keep_every_guarantee() {
     if let Some((scenario, run)) = failed.first() {
         let seeds = failed.iter().map(|(scenario, _)| scenario.seed).collect::<Vec<_>>();
         assert!(
-            flaws.is_empty(),
-            "{} of {} seeds fail with {flaws:?}: {seeds:?}",
+            bugs.is_empty(),
+            "{} of {} seeds fail with {bugs:?}: {seeds:?}",
             seeds.len(),
             totals.runs
         );

@@ -56,7 +56,7 @@ impl SimulatedSystem {
             disk_size,
             ..
         } = *scenario;
-        let flaws = scenario.flaws.clone();
+        let bugs = scenario.bugs.clone();
         let cluster =
             Arc::new(Cluster::new(simulation, test, scenario.plan.nodes, move |config| {
                 config.thresholds = thresholds;
@@ -64,8 +64,8 @@ impl SimulatedSystem {
                 config.memory = memory;
                 // The link probes need the fault API.
                 config.faults_enabled = true;
-                config.flaws =
-                    flaws.iter().map(|flaw| ValueEnum::from_str(flaw, false).unwrap()).collect();
+                config.bugs =
+                    bugs.iter().map(|bug| ValueEnum::from_str(bug, false).unwrap()).collect();
             }));
         let mut random = simulation.fork();
         simulation.set_latency(scenario.latency_ms_max);

@@ -51,11 +51,11 @@ pub struct Shape {
     /// Percentage of calls that never return.
     pub open_percent: usize,
     /// The call at which the object misbehaves, and how. `None` if it is correct.
-    pub flaw: Option<(usize, Flaw)>,
+    pub bug: Option<(usize, InjectedBug)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum InjectedBug {
     /// The call is acknowledged, but has no effect.
     DroppedEffect,
     /// The call is served from an earlier state, and has no effect.
@@ -67,7 +67,8 @@ pub enum Flaw {
     Repeated,
 }
 
-pub const FLAWS: [Flaw; 4] = [Flaw::DroppedEffect, Flaw::Stale, Flaw::Swapped, Flaw::Repeated];
+pub const BUGS: [InjectedBug; 4] =
+    [InjectedBug::DroppedEffect, InjectedBug::Stale, InjectedBug::Swapped, InjectedBug::Repeated];
 
 enum ProcessState<T: Toy> {
     Idle,
@@ -112,10 +113,12 @@ pub fn run<T: Toy>(mut toy: T, shape: Shape, rng: &mut SeededRng) -> Vec<Call<T:
                 if past.len() > 6 {
                     past.remove(0);
                 }
-                let ret = match shape.flaw {
-                    Some((at, Flaw::DroppedEffect)) if at + 1 == taken => toy.clone().take(&op),
-                    Some((at, Flaw::Stale)) if at + 1 == taken => past[0].clone().take(&op),
-                    Some((at, Flaw::Repeated)) if at + 1 == taken => {
+                let ret = match shape.bug {
+                    Some((at, InjectedBug::DroppedEffect)) if at + 1 == taken => {
+                        toy.clone().take(&op)
+                    }
+                    Some((at, InjectedBug::Stale)) if at + 1 == taken => past[0].clone().take(&op),
+                    Some((at, InjectedBug::Repeated)) if at + 1 == taken => {
                         toy = past[past.len().saturating_sub(2)].clone();
                         toy.take(&op)
                     }
@@ -138,7 +141,7 @@ pub fn run<T: Toy>(mut toy: T, shape: Shape, rng: &mut SeededRng) -> Vec<Call<T:
             }
         };
     }
-    if let Some((at, Flaw::Swapped)) = shape.flaw {
+    if let Some((at, InjectedBug::Swapped)) = shape.bug {
         let find = |number: usize| calls.iter().position(|(taken, _)| *taken == number);
         // Only swap results of the same kind of operation, because a history could not represent
         // other combinations.

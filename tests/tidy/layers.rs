@@ -35,7 +35,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("server/messages", &["registry"]),
     ("server/budget", &[]),
     ("server/room", &[]),
-    ("server/flaws", &[]),
+    ("server/injected_bugs", &[]),
     ("server/feed", &["budget", "registry"]),
     ("server/log_queue", &[]),
     ("server/panics", &["log_queue"]),
@@ -47,8 +47,16 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "server/raft",
         &[
-            "budget", "room", "registry", "cluster", "feed", "metrics", "net", "panics", "env",
-            "flaws",
+            "budget",
+            "room",
+            "registry",
+            "cluster",
+            "feed",
+            "metrics",
+            "net",
+            "panics",
+            "env",
+            "injected_bugs",
         ],
     ),
     ("server/delivery", &["registry", "messages", "net"]),
@@ -70,8 +78,22 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "server/node",
         &[
-            "registry", "messages", "cluster", "feed", "metrics", "net", "gossip", "raft",
-            "delivery", "service", "http", "panics", "env", "budget", "room", "flaws",
+            "registry",
+            "messages",
+            "cluster",
+            "feed",
+            "metrics",
+            "net",
+            "gossip",
+            "raft",
+            "delivery",
+            "service",
+            "http",
+            "panics",
+            "env",
+            "budget",
+            "room",
+            "injected_bugs",
         ],
     ),
     ("check/call", &[]),
@@ -210,11 +232,12 @@ fn violations(source: &Source) -> Vec<Violation> {
         if ["cfg(feature", "cfg(any(feature", "cfg(all(feature"]
             .iter()
             .any(|cfg| code.contains(cfg))
-            && !code.contains("\"flaws\"")
+            && !code.contains("\"injected-bugs\"")
         {
             violation(
                 number,
-                "only lib.rs and the command line depend on features other than flaws".to_owned(),
+                "only lib.rs and the command line depend on features other than injected-bugs"
+                    .to_owned(),
             );
         }
         for path in paths(code, &module) {

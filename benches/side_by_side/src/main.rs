@@ -140,10 +140,13 @@ fn check_builds(quorate: &Path) -> anyhow::Result<()> {
 
     // `--features system-tests` leaves a test build at the same path. Every build rejects this
     // flag, but a test build gives another reason.
-    let output = Command::new(quorate).args(["serve", "--flaw=unknown"]).output();
+    let output = Command::new(quorate).args(["serve", "--inject-bug=unknown"]).output();
     let output = output.with_context(|| format!("cannot run {}", quorate.display()))?;
     let is_for_users = String::from_utf8_lossy(&output.stderr).contains("unexpected argument");
-    ensure!(is_for_users, "--write needs a program without the test feature `flaws`: {HINT}");
+    ensure!(
+        is_for_users,
+        "--write needs a program without the test feature `injected-bugs`: {HINT}"
+    );
     Ok(())
 }
 

@@ -59,7 +59,7 @@ fn long_correct_histories_are_linearizable() {
     for seed in 0..20 {
         let mut rng = SeededRng::new(seed);
         let shape =
-            Shape { calls: 3_000, processes: 6, open_percent: (seed % 2) as usize, flaw: None };
+            Shape { calls: 3_000, processes: 6, open_percent: (seed % 2) as usize, bug: None };
         let budget = Budget::unlimited();
         let register = generated_histories::run(ToyRegister::new(5, true), shape, &mut rng);
         assert_eq!(
@@ -83,7 +83,7 @@ fn long_correct_histories_are_linearizable() {
 #[test]
 fn a_stale_read_in_a_long_history_gets_a_short_counterexample() {
     for seed in 0..5 {
-        let shape = Shape { calls: 2_000, processes: 5, open_percent: 0, flaw: None };
+        let shape = Shape { calls: 2_000, processes: 5, open_percent: 0, bug: None };
         let mut calls =
             generated_histories::run(ToyRegister::new(0, false), shape, &mut SeededRng::new(seed));
         let end = calls.iter().filter_map(|call| call.complete).max().unwrap();

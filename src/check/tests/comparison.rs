@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use quorate_check::{Budget, Call, CheckResult, Counterexample, Engines, Spec, check_with};
-use test_support::generated_histories::{self, FLAWS, SeededRng, Shape, Toy};
+use test_support::generated_histories::{self, BUGS, SeededRng, Shape, Toy};
 
 /// Number of histories of each kind.
 const ROUNDS: u64 = 1_500;
@@ -26,12 +26,12 @@ pub fn agree_with_brute_force<T: Toy, S: Spec>(
     let mut counted = VerdictCounts { legal: 0, illegal: 0 };
     for seed in 0..ROUNDS {
         let mut rng = SeededRng::new(seed);
-        let flaw = rng.percent(70).then(|| (rng.below(7), FLAWS[rng.below(FLAWS.len())]));
+        let bug = rng.percent(70).then(|| (rng.below(7), BUGS[rng.below(BUGS.len())]));
         let shape = Shape {
             calls: 3 + rng.below(6),
             processes: 2 + rng.below(3),
             open_percent: [0, 20, 40][rng.below(3)],
-            flaw,
+            bug,
         };
         let calls = convert(generated_histories::run(toy(&mut rng), shape, &mut rng));
         if calls.is_empty() {
@@ -41,7 +41,7 @@ pub fn agree_with_brute_force<T: Toy, S: Spec>(
         if compare_with_brute_force(&spec, &calls, seed) {
             counted.legal += 1;
         } else {
-            assert!(flaw.is_some(), "seed {seed}: a sound history is called illegal: {calls:#?}");
+            assert!(bug.is_some(), "seed {seed}: a sound history is called illegal: {calls:#?}");
             counted.illegal += 1;
         }
     }

@@ -162,7 +162,7 @@ fn a_call_with_an_unknown_outcome_takes_effect_at_most_once_and_not_before_its_s
 
 #[test]
 fn reducing_a_counterexample_does_not_build_huge_states() {
-    let shape = Shape { calls: 1_000, processes: 2, open_percent: 0, flaw: None };
+    let shape = Shape { calls: 1_000, processes: 2, open_percent: 0, bug: None };
     let mut calls = generated_histories::run(Queue::default(), shape, &mut SeededRng::new(0));
     calls.push(Call::unknown(8, 100_000.., QueueOp::Push(8)));
     calls.push(Call::returned(9, 100_001..=100_002, QueueOp::Pop, Some(9)));

@@ -16,9 +16,9 @@
 pub mod change_log;
 pub mod charges;
 pub mod entries;
-#[cfg(any(test, feature = "flaws"))]
-pub mod flaws;
 pub mod grants;
+#[cfg(any(test, feature = "injected-bugs"))]
+pub mod injected_bugs;
 pub mod lease_timers;
 pub mod losses;
 pub mod map;

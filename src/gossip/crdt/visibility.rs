@@ -10,8 +10,8 @@ use super::rank::{Rank, RankPolicy};
 #[derive(Clone, Debug, Default)]
 pub struct Visibility {
     pub policy: RankPolicy,
-    #[cfg(any(test, feature = "flaws"))]
-    pub flaw: Option<super::flaws::RankFlaw>,
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub bug: Option<super::injected_bugs::RankBug>,
     /// The leases that have timers. A flat hash table would move all its entries at once when it
     /// grows, under the core's lock.
     leases: imbl::HashMap<LeaseId, LeaseState>,
@@ -61,7 +61,7 @@ impl Visibility {
         &self,
         held: impl Iterator<Item = &'a CurrentGrant>,
     ) -> Option<&'a CurrentGrant> {
-        flaw! { if let Some(flaw) = self.flaw { return flaw.best(self.policy, held) } }
+        bug! { if let Some(bug) = self.bug { return bug.best(self.policy, held) } }
         held.min_by_key(|held| Rank::of(self.policy, &held.grant))
     }
 }

@@ -4,15 +4,15 @@
 use quorate_api::NodeId;
 
 use super::cluster::{SimConfig, TestCluster, granted};
-use crate::flaws::{GossipFlaws, LeaseFlaw};
+use crate::injected_bugs::{GossipBugs, LeaseBug};
 
 const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];
 
 /// Keeps a two-second lease alive through every node in turn while a bridge forms and ends. Reports
 /// when and where the lease's name went missing.
-fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
-    let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut cluster = TestCluster::new(seed, 5, SimConfig { flaws, ..SimConfig::default() });
+fn bridged(seed: u64, bug: Option<LeaseBug>) -> Result<(), String> {
+    let bugs = GossipBugs { leases: bug, ..GossipBugs::default() };
+    let mut cluster = TestCluster::new(seed, 5, SimConfig { bugs, ..SimConfig::default() });
     let period_ms = 400 + seed % 7 * 100;
     let lease = cluster.lease(1 + seed % 5, 2_000);
     cluster.run(50);
@@ -50,19 +50,19 @@ fn bridged(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
 
 #[test]
 fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
-    let flickers = |flaw| (0..10).filter_map(|seed| bridged(seed, flaw).err()).collect::<Vec<_>>();
+    let flickers = |bug| (0..10).filter_map(|seed| bridged(seed, bug).err()).collect::<Vec<_>>();
     assert_eq!(flickers(None), Vec::<String>::new());
-    let flawed = flickers(Some(LeaseFlaw::GoesStraight));
+    let buggy = flickers(Some(LeaseBug::GoesStraight));
     assert!(
-        flawed.iter().any(|flicker| flicker.contains("hidden")),
-        "the injected bug is detected: {flawed:?}"
+        buggy.iter().any(|flicker| flicker.contains("hidden")),
+        "the injected bug is detected: {buggy:?}"
     );
 }
 
 /// Returns three nodes, of which 1 and 2 reach each other only through 3.
-fn bridge_of_three(seed: u64, flaw: Option<LeaseFlaw>) -> TestCluster {
-    let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    let mut cluster = TestCluster::new(seed, 3, SimConfig { flaws, ..SimConfig::default() });
+fn bridge_of_three(seed: u64, bug: Option<LeaseBug>) -> TestCluster {
+    let bugs = GossipBugs { leases: bug, ..GossipBugs::default() };
+    let mut cluster = TestCluster::new(seed, 3, SimConfig { bugs, ..SimConfig::default() });
     cluster.cut_with_bridge(3, &[&[1], &[2], &[3]]);
     cluster.run(2_000 + seed * 17);
     cluster
@@ -89,8 +89,8 @@ fn a6_a_conflict_with_a_restarted_peer_is_decided_across_a_bridge() {
 
 #[test]
 fn a5_the_lease_of_a_previous_incarnation_wins_no_conflict_across_a_bridge() {
-    let losers = |seed, flaw| {
-        let mut cluster = bridge_of_three(seed, flaw);
+    let losers = |seed, bug| {
+        let mut cluster = bridge_of_three(seed, bug);
         let lease = cluster.lease(1, 2_000);
         granted(cluster.register_with(1, "x", "old", &lease));
         cluster.run(100);
@@ -104,15 +104,15 @@ fn a5_the_lease_of_a_previous_incarnation_wins_no_conflict_across_a_bridge() {
     };
     assert!((0..5).all(|seed| losers(seed, None).is_empty()));
     assert!(
-        (0..5).any(|seed| losers(seed, Some(LeaseFlaw::KeepsFormerIncarnation)) == ["new"]),
+        (0..5).any(|seed| losers(seed, Some(LeaseBug::KeepsFormerIncarnation)) == ["new"]),
         "the injected bug is detected"
     );
 }
 
 #[test]
 fn a1_the_leases_of_a_restarted_peer_are_shown_across_a_bridge_after_a_full_partition() {
-    let owners = |flaw| {
-        let mut cluster = bridge_of_three(1, flaw);
+    let owners = |bug| {
+        let mut cluster = bridge_of_three(1, bug);
         cluster.restart(1);
         cluster.run(3_000);
         let lease = cluster.lease(1, 2_000);
@@ -127,7 +127,7 @@ fn a1_the_leases_of_a_restarted_peer_are_shown_across_a_bridge_after_a_full_part
     };
     assert_eq!(owners(None), vec![Some("o".to_owned()); 3]);
     assert_eq!(
-        owners(Some(LeaseFlaw::KeepsFormerIncarnation))[1],
+        owners(Some(LeaseBug::KeepsFormerIncarnation))[1],
         None,
         "the injected bug is detected"
     );

@@ -21,7 +21,7 @@ use crate::crdt::operation::{Grant, Operation, RemoveReason};
 use crate::crdt::rank::{Rank, RankPolicy};
 use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::effects::{Effect, Effects};
-use crate::flaws::GossipFlaws;
+use crate::injected_bugs::GossipBugs;
 use crate::message::{BATCH_BYTES_MAX, Envelope, Message};
 
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub struct SimConfig {
     pub page_bytes: usize,
     /// The fraction of messages that wait at a broken link until it heals, as in a socket's buffer.
     pub blocked: f64,
-    pub flaws: GossipFlaws,
+    pub bugs: GossipBugs,
 }
 
 impl Default for SimConfig {
@@ -48,7 +48,7 @@ impl Default for SimConfig {
             kept_operations: 10_000,
             page_bytes: BATCH_BYTES_MAX,
             blocked: 0.0,
-            flaws: GossipFlaws::default(),
+            bugs: GossipBugs::default(),
         }
     }
 }
@@ -178,7 +178,7 @@ impl TestCluster {
             kept_bytes: 64 << 20,
             page_bytes: self.config.page_bytes,
             seed: self.seed ^ self.incarnations,
-            flaws: self.config.flaws,
+            bugs: self.config.bugs,
         };
         let mut core = Core::new(core_config, HybridClock::default(), self.now(node));
         core.start_events();
@@ -540,8 +540,8 @@ impl TestCluster {
             .collect()
     }
 
-    pub fn is_flawed(&self) -> bool {
-        self.config.flaws != GossipFlaws::default()
+    pub fn is_buggy(&self) -> bool {
+        self.config.bugs != GossipBugs::default()
     }
 }
 

@@ -8,11 +8,11 @@ use quorate_api::{
 use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use crate::contacts::Liveness;
 use crate::crdt::lease_timers::LeaseState;
-use crate::flaws::{GossipFlaws, LeaseFlaw};
+use crate::injected_bugs::{GossipBugs, LeaseBug};
 
-fn healthy_cluster(size: u64, flaw: Option<LeaseFlaw>) -> TestCluster {
-    let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
-    TestCluster::new(1, size, SimConfig { flaws, ..SimConfig::default() })
+fn healthy_cluster(size: u64, bug: Option<LeaseBug>) -> TestCluster {
+    let bugs = GossipBugs { leases: bug, ..GossipBugs::default() };
+    TestCluster::new(1, size, SimConfig { bugs, ..SimConfig::default() })
 }
 
 /// Creates a lease at the first node, and registers `x` for `o` under it at the given node.
@@ -86,8 +86,8 @@ fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
 
 /// One stray keep-alive reaches the other side of a partition, while the lease's own side keeps it
 /// alive.
-fn stray(flaw: Option<LeaseFlaw>) -> Option<u64> {
-    let mut cluster = healthy_cluster(3, flaw);
+fn stray(bug: Option<LeaseBug>) -> Option<u64> {
+    let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 4_000, 1);
     cluster.run(50);
     cluster.cut(&[&[1], &[2, 3]]);
@@ -143,8 +143,8 @@ fn a2_two_timers_of_one_lease_expire_independently() {
 
 /// One side of a partition keeps a lease alive that has expired on the side with its original
 /// timer.
-fn kept_alive_across_a_partition(flaw: Option<LeaseFlaw>) -> Option<String> {
-    let mut cluster = healthy_cluster(3, flaw);
+fn kept_alive_across_a_partition(bug: Option<LeaseBug>) -> Option<String> {
+    let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 3_000, 1);
     cluster.run(50);
     cluster.cut(&[&[1], &[2, 3]]);
@@ -180,19 +180,19 @@ fn kept_alive_across_a_partition(flaw: Option<LeaseFlaw>) -> Option<String> {
 fn a3_nothing_is_removed_while_an_unreachable_member_may_keep_the_lease_alive() {
     assert_eq!(kept_alive_across_a_partition(None), None);
     assert!(
-        kept_alive_across_a_partition(Some(LeaseFlaw::CollectsAtOnce)).is_some(),
+        kept_alive_across_a_partition(Some(LeaseBug::CollectsAtOnce)).is_some(),
         "the injected bug is detected"
     );
     assert!(
-        kept_alive_across_a_partition(Some(LeaseFlaw::ExpiryEndsAll)).is_none(),
+        kept_alive_across_a_partition(Some(LeaseBug::ExpiryEndsAll)).is_none(),
         "the other side's timer was not known here"
     );
 }
 
 /// One side keeps a lease alive. A second timer, from the other side, expires where both timers are
 /// known.
-fn expiry_of_one_of_two(flaw: Option<LeaseFlaw>) -> bool {
-    let mut cluster = healthy_cluster(3, flaw);
+fn expiry_of_one_of_two(bug: Option<LeaseBug>) -> bool {
+    let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 4_000, 1);
     cluster.run(50);
     cluster.cut(&[&[1], &[2, 3]]);
@@ -213,12 +213,12 @@ fn expiry_of_one_of_two(flaw: Option<LeaseFlaw>) -> bool {
 #[test]
 fn a2_an_expiring_timer_ends_no_other_timer() {
     assert!(expiry_of_one_of_two(None));
-    assert!(!expiry_of_one_of_two(Some(LeaseFlaw::ExpiryEndsAll)), "the injected bug is detected");
+    assert!(!expiry_of_one_of_two(Some(LeaseBug::ExpiryEndsAll)), "the injected bug is detected");
 }
 
 /// Node 4 considers the node with the timer down, and hears of it only through two other nodes.
-fn chained(flaw: Option<LeaseFlaw>) -> Option<u64> {
-    let mut cluster = healthy_cluster(4, flaw);
+fn chained(bug: Option<LeaseBug>) -> Option<u64> {
+    let mut cluster = healthy_cluster(4, bug);
     let lease = bound_lease(&mut cluster, 2_000, 1);
     cluster.run(50);
     cluster.cut_to_chain();
@@ -233,7 +233,7 @@ fn chained(flaw: Option<LeaseFlaw>) -> Option<u64> {
 #[test]
 fn a1_a_timer_is_not_hidden_while_its_node_is_heard_by_any_route() {
     assert_eq!(chained(None), None);
-    assert!(chained(Some(LeaseFlaw::HidesWithContact)).is_some(), "the injected bug is detected");
+    assert!(chained(Some(LeaseBug::HidesWithContact)).is_some(), "the injected bug is detected");
     // A bridge between the sides.
     let mut cluster = healthy_cluster(5, None);
     let lease = bound_lease(&mut cluster, 8_000, 1);
@@ -317,10 +317,10 @@ fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
 
 /// A lease is kept alive on its own side of a partition, and revoked there just before the
 /// partition heals. Meanwhile, the other side has granted its name to another owner.
-fn revoked_across(seed: u64, flaw: Option<LeaseFlaw>) -> Result<(), String> {
-    let flaws = GossipFlaws { leases: flaw, ..GossipFlaws::default() };
+fn revoked_across(seed: u64, bug: Option<LeaseBug>) -> Result<(), String> {
+    let bugs = GossipBugs { leases: bug, ..GossipBugs::default() };
     let mut cluster =
-        TestCluster::new(seed, 2, SimConfig { delay_ms_max: 100, flaws, ..SimConfig::default() });
+        TestCluster::new(seed, 2, SimConfig { delay_ms_max: 100, bugs, ..SimConfig::default() });
     let lease = bound_lease(&mut cluster, 3_000, 1);
     cluster.run(200);
     cluster.cut(&[&[1], &[2]]);
@@ -347,7 +347,7 @@ fn a5_a_lease_revoked_during_a_partition_wins_no_conflict_afterwards() {
     for seed in 0..20 {
         revoked_across(seed, None).unwrap();
     }
-    let hasty = |seed| revoked_across(seed, Some(LeaseFlaw::CountsOnContact)).is_err();
+    let hasty = |seed| revoked_across(seed, Some(LeaseBug::CountsOnContact)).is_err();
     assert!((0..20).any(hasty), "the injected bug is detected");
 }
 

@@ -18,7 +18,7 @@ use super::simulation::{cut_at_random, find_seed, lossy_config, pick, restart_de
 use crate::crdt::lease_timers::LeaseState;
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::{Incarnation, OpId};
-use crate::flaws::{GossipFlaws, LeaseFlaw};
+use crate::injected_bugs::{GossipBugs, LeaseBug};
 
 const TTL_MS_MAX: u64 = 3_000;
 /// A timer ends half a second after its deadline, and a peer that is partitioned at that moment
@@ -363,13 +363,13 @@ impl Storm {
 }
 
 /// Runs a storm, and returns all violations.
-fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> Vec<String> {
+fn storm(seed: u64, kills: bool, kept_operations: usize, bugs: GossipBugs) -> Vec<String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
     let cluster = TestCluster::new(
         seed,
         size,
-        SimConfig { kept_operations, ..lossy_config(RankPolicy::Oldest, flaws) },
+        SimConfig { kept_operations, ..lossy_config(RankPolicy::Oldest, bugs) },
     );
     let moves = if rng.random_bool(0.5) { 0.02 } else { 0.3 };
     let mut storm = Storm {
@@ -409,7 +409,7 @@ fn storm(seed: u64, kills: bool, kept_operations: usize, flaws: GossipFlaws) -> 
 
 fn assert_storms_hold(seeds: std::ops::Range<u64>, kills: bool, kept_operations: usize) {
     let storms =
-        seeds.map(|seed| (seed, storm(seed, kills, kept_operations, GossipFlaws::default())));
+        seeds.map(|seed| (seed, storm(seed, kills, kept_operations, GossipBugs::default())));
     let failed = storms
         .filter_map(|(seed, violations)| Some(format!("seed {seed}: {}", violations.first()?)));
     assert_eq!(failed.take(10).collect::<Vec<_>>(), Vec::<String>::new());
@@ -431,36 +431,36 @@ fn leases_survive_a_very_short_operation_log() {
     assert_storms_hold(seeds(4_000, 20), true, 40);
 }
 
-fn assert_detected(first_seed: u64, flaws: GossipFlaws, symptom: &str) {
+fn assert_detected(first_seed: u64, bugs: GossipBugs, symptom: &str) {
     find_seed(first_seed, |seed| {
-        storm(seed, true, 10_000, flaws).iter().any(|violation| violation.contains(symptom))
+        storm(seed, true, 10_000, bugs).iter().any(|violation| violation.contains(symptom))
     });
 }
 
-fn with(flaw: LeaseFlaw) -> GossipFlaws {
-    GossipFlaws { leases: Some(flaw), ..GossipFlaws::default() }
+fn with(bug: LeaseBug) -> GossipBugs {
+    GossipBugs { leases: Some(bug), ..GossipBugs::default() }
 }
 
 #[test]
 fn a_node_that_forgets_an_undecided_conflict_is_detected() {
     assert_detected(
         0,
-        GossipFlaws { forget_undecided: true, ..GossipFlaws::default() },
+        GossipBugs { forget_undecided: true, ..GossipBugs::default() },
         "several owners",
     );
 }
 
 #[test]
 fn a_split_brain_that_persists_while_a_node_stays_dead_is_detected() {
-    assert_detected(0, with(LeaseFlaw::DoubtsAbsentHome), "neither shown nor notified");
+    assert_detected(0, with(LeaseBug::DoubtsAbsentHome), "neither shown nor notified");
 }
 
 #[test]
 fn a_previous_incarnation_whose_lease_wins_across_a_bridge_is_detected() {
-    assert_detected(74, with(LeaseFlaw::KeepsFormerIncarnation), "had expired and won");
+    assert_detected(74, with(LeaseBug::KeepsFormerIncarnation), "had expired and won");
 }
 
 #[test]
 fn a_restarted_process_whose_leases_stay_hidden_across_a_bridge_is_detected() {
-    assert_detected(35, with(LeaseFlaw::KeepsFormerIncarnation), "lives, and is shown only");
+    assert_detected(35, with(LeaseBug::KeepsFormerIncarnation), "lives, and is shown only");
 }

@@ -6,7 +6,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::cluster::{SimConfig, TestCluster, register, unregister, whereis};
 use crate::crdt::rank::RankPolicy;
-use crate::flaws::GossipFlaws;
+use crate::injected_bugs::GossipBugs;
 
 /// Replaces the current network faults with a random one. Returns the bridge node, if there is one.
 pub fn cut_at_random(cluster: &mut TestCluster, size: u64, rng: &mut StdRng) -> Option<NodeId> {
@@ -130,14 +130,14 @@ pub fn command(
     if let (Outcome::Granted { entry, .. }, Some(name)) = (cluster.execute(node, action), key) {
         let shown = cluster.query(node, &whereis(&name, Some(entry.token)));
         assert!(
-            matches!(shown, QueryResult::Entry(_)) || cluster.is_flawed(),
+            matches!(shown, QueryResult::Entry(_)) || cluster.is_buggy(),
             "a node shows its own write: {shown:?}"
         );
         tokens.push((name, entry.token));
     }
 }
 
-pub fn lossy_config(policy: RankPolicy, flaws: GossipFlaws) -> SimConfig {
+pub fn lossy_config(policy: RankPolicy, bugs: GossipBugs) -> SimConfig {
     SimConfig {
         policy,
         loss: 0.05,
@@ -147,7 +147,7 @@ pub fn lossy_config(policy: RankPolicy, flaws: GossipFlaws) -> SimConfig {
         // Two or three keys: every state has many pages.
         page_bytes: 120,
         blocked: 0.5,
-        flaws,
+        bugs,
     }
 }
 
@@ -173,7 +173,7 @@ pub fn find_seed(first: u64, finds: impl Fn(u64) -> bool) {
 fn after_any_storm_all_nodes_agree_on_the_live_entries() {
     for seed in seeds(0, 50) {
         let policy = if seed % 3 == 0 { RankPolicy::Newest } else { RankPolicy::Oldest };
-        storm(seed, lossy_config(policy, GossipFlaws::default()), false).holds();
+        storm(seed, lossy_config(policy, GossipBugs::default()), false).holds();
     }
 }
 
@@ -182,7 +182,7 @@ fn nodes_converge_with_a_very_short_operation_log() {
     for seed in seeds(1_000, 30) {
         let config = SimConfig {
             kept_operations: 12,
-            ..lossy_config(RankPolicy::Oldest, GossipFlaws::default())
+            ..lossy_config(RankPolicy::Oldest, GossipBugs::default())
         };
         // The simulation reads a command's operations from the log. Twelve are enough for that, but
         // seldom for a peer.
@@ -198,7 +198,7 @@ fn nodes_that_lose_their_state_recover_it_from_peers() {
             seed,
             SimConfig {
                 kept_operations,
-                ..lossy_config(RankPolicy::Oldest, GossipFlaws::default())
+                ..lossy_config(RankPolicy::Oldest, GossipBugs::default())
             },
             true,
         )
@@ -209,7 +209,7 @@ fn nodes_that_lose_their_state_recover_it_from_peers() {
 #[test]
 fn one_seed_gives_one_run() {
     let run = || {
-        let cluster = storm(7, lossy_config(RankPolicy::Oldest, GossipFlaws::default()), true);
+        let cluster = storm(7, lossy_config(RankPolicy::Oldest, GossipBugs::default()), true);
         cluster
             .nodes
             .iter()
@@ -221,18 +221,18 @@ fn one_seed_gives_one_run() {
 
 #[test]
 fn a_node_that_never_resolves_conflicts_is_detected() {
-    let flaws = GossipFlaws { never_resolve: true, ..GossipFlaws::default() };
+    let bugs = GossipBugs { never_resolve: true, ..GossipBugs::default() };
     let detected = (0..10).filter(|seed| {
-        storm(*seed, lossy_config(RankPolicy::Oldest, flaws), false).verdict().is_err()
+        storm(*seed, lossy_config(RankPolicy::Oldest, bugs), false).verdict().is_err()
     });
     assert!(detected.count() > 5);
 }
 
 #[test]
 fn a_state_transfer_without_a_version_vector_is_detected() {
-    let flaws = GossipFlaws { transfer_without_version: true, ..GossipFlaws::default() };
+    let bugs = GossipBugs { transfer_without_version: true, ..GossipBugs::default() };
     let detected = (0..10).filter_map(|seed| {
-        storm(seed, lossy_config(RankPolicy::Oldest, flaws), false).verdict().err()
+        storm(seed, lossy_config(RankPolicy::Oldest, bugs), false).verdict().err()
     });
     let returned = detected.filter(|wrong| wrong.contains("has ended")).count();
     assert!(returned > 5, "{returned}");
@@ -240,9 +240,9 @@ fn a_state_transfer_without_a_version_vector_is_detected() {
 
 #[test]
 fn mixing_pages_from_different_state_transfers_is_detected() {
-    let flaws = GossipFlaws { mix_pages: true, ..GossipFlaws::default() };
+    let bugs = GossipBugs { mix_pages: true, ..GossipBugs::default() };
     let config =
-        SimConfig { kept_operations: 12, twice: 0.3, ..lossy_config(RankPolicy::Oldest, flaws) };
+        SimConfig { kept_operations: 12, twice: 0.3, ..lossy_config(RankPolicy::Oldest, bugs) };
     find_seed(34, |seed| {
         storm(seed, config.clone(), true).verdict().is_err_and(|why| why.contains("has lost"))
     });

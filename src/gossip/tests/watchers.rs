@@ -15,7 +15,7 @@ use super::views::{Watchers, listed};
 use crate::crdt::operation::Operation;
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::OpId;
-use crate::flaws::GossipFlaws;
+use crate::injected_bugs::GossipBugs;
 
 /// Clients that contend for a few keys, so that both sides of a partition write the same keys.
 struct Clients {
@@ -92,13 +92,13 @@ impl Clients {
 
 /// Runs requests under partitions, bridges and restarts. With odd seeds, peers catch up by state
 /// transfer.
-fn watched_storm(seed: u64, flaws: GossipFlaws) -> Watchers {
+fn watched_storm(seed: u64, bugs: GossipBugs) -> Watchers {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=4);
     let policy = if seed.is_multiple_of(3) { RankPolicy::Newest } else { RankPolicy::Oldest };
     let kept_operations = if seed.is_multiple_of(2) { 10_000 } else { 12 };
     let mut cluster =
-        TestCluster::new(seed, size, SimConfig { kept_operations, ..lossy_config(policy, flaws) });
+        TestCluster::new(seed, size, SimConfig { kept_operations, ..lossy_config(policy, bugs) });
     cluster.watchers = Some(Watchers::default());
     let mut clients =
         Clients { rng: StdRng::seed_from_u64(!seed), leases: Vec::new(), tokens: Vec::new() };
@@ -126,7 +126,7 @@ fn watched_storm(seed: u64, flaws: GossipFlaws) -> Watchers {
 fn a10_after_every_step_of_a_storm_a_watcher_has_what_its_node_shows() {
     let mut kinds = BTreeSet::new();
     for seed in seeds(0, 20) {
-        let watchers = watched_storm(seed, GossipFlaws::default());
+        let watchers = watched_storm(seed, GossipBugs::default());
         assert_eq!(watchers.wrong, None, "seed {seed}");
         kinds.extend(watchers.kinds);
     }
@@ -141,9 +141,9 @@ fn a10_after_every_step_of_a_storm_a_watcher_has_what_its_node_shows() {
     );
 }
 
-fn first_error(flaws: GossipFlaws) -> String {
+fn first_error(bugs: GossipBugs) -> String {
     let (seed, wrong) = (0..30)
-        .find_map(|seed| Some((seed, watched_storm(seed, flaws).wrong?)))
+        .find_map(|seed| Some((seed, watched_storm(seed, bugs).wrong?)))
         .expect("no storm detects the injected bug");
     println!("found with seed {seed}: {wrong}");
     wrong
@@ -151,13 +151,13 @@ fn first_error(flaws: GossipFlaws) -> String {
 
 #[test]
 fn a_watcher_that_keeps_a_departed_member_forever_is_detected() {
-    let wrong = first_error(GossipFlaws { leaves_once: true, ..GossipFlaws::default() });
+    let wrong = first_error(GossipBugs { leaves_once: true, ..GossipBugs::default() });
     assert!(wrong.contains("Member") && wrong.ends_with("its node shows None"), "{wrong}");
 }
 
 /// Returns a quiet cluster with watchers.
-fn watched(size: u64, flaws: GossipFlaws) -> TestCluster {
-    let mut cluster = TestCluster::new(1, size, SimConfig { flaws, ..SimConfig::default() });
+fn watched(size: u64, bugs: GossipBugs) -> TestCluster {
+    let mut cluster = TestCluster::new(1, size, SimConfig { bugs, ..SimConfig::default() });
     cluster.watchers = Some(Watchers::default());
     cluster
 }
@@ -178,7 +178,7 @@ fn join(member: &str, meta: &str, lease: &LeaseId) -> Action {
 
 #[test]
 fn a10_a_member_whose_lease_expires_on_one_side_and_whose_meta_changes_on_the_other_leaves_once() {
-    let mut cluster = watched(2, GossipFlaws::default());
+    let mut cluster = watched(2, GossipBugs::default());
     let lease = cluster.lease(1, 3_000);
     granted(cluster.execute(1, join("bob", "{}", &lease)));
     cluster.run(100);
@@ -193,7 +193,7 @@ fn a10_a_member_whose_lease_expires_on_one_side_and_whose_meta_changes_on_the_ot
 
 #[test]
 fn an_entry_that_ends_with_its_lease_has_one_end_event() {
-    let mut cluster = watched(3, GossipFlaws::default());
+    let mut cluster = watched(3, GossipBugs::default());
     let lease = cluster.lease(1, 1_000);
     let token = granted(cluster.register_with(1, "x", "a", &lease)).token;
     let id = cluster.grant(token).id;
@@ -216,8 +216,8 @@ fn an_entry_that_ends_with_its_lease_has_one_end_event() {
 
 #[test]
 fn removing_a_loser_without_a_conflict_record_is_detected() {
-    let records = |flaws| {
-        let mut cluster = watched(2, flaws);
+    let records = |bugs| {
+        let mut cluster = watched(2, bugs);
         cluster.cut(&[&[1], &[2]]);
         cluster.register(1, "x", "a");
         cluster.run(100);
@@ -228,8 +228,8 @@ fn removing_a_loser_without_a_conflict_record_is_detected() {
         assert_eq!(cluster.owners("x"), vec![Some("a".to_owned()); 2], "it is resolved");
         kinds_at(&cluster, 1).iter().filter(|kind| *kind == "conflict").count()
     };
-    assert_eq!(records(GossipFlaws::default()), 1);
-    assert_eq!(records(GossipFlaws { forget_records: true, ..GossipFlaws::default() }), 0);
+    assert_eq!(records(GossipBugs::default()), 1);
+    assert_eq!(records(GossipBugs { forget_records: true, ..GossipBugs::default() }), 0);
 }
 
 /// Lists are ahead of the events while a large lease is being recounted. If the lease reappears in

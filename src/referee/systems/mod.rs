@@ -17,15 +17,15 @@
 //! - [`maelstrom`]: nodes that were written for Maelstrom
 //! - [`external`]: real servers that a file describes, such as etcd
 //! - [`teaching`]: small protocol implementations to read alongside their papers
-//! - `flaws`: systems with an injected bug, in test builds only
+//! - `injected_bugs`: systems with an injected bug, in test builds only
 
 mod calls;
 pub mod clock;
 pub mod disk;
 pub mod environment;
 mod external;
-#[cfg(any(test, feature = "flaws"))]
-mod flaws;
+#[cfg(any(test, feature = "injected-bugs"))]
+mod injected_bugs;
 pub mod leftovers;
 mod maelstrom;
 mod messages;
@@ -74,8 +74,8 @@ pub fn system_named(
     name: &str,
     environment: &TestEnvironment,
 ) -> Result<Box<dyn System>, SystemChoiceError> {
-    #[cfg(any(test, feature = "flaws"))]
-    if let Some(system) = flaws::system_named(name, environment) {
+    #[cfg(any(test, feature = "injected-bugs"))]
+    if let Some(system) = injected_bugs::system_named(name, environment) {
         return Ok(system);
     }
     if let Some((name, mode, setting)) = OURS.into_iter().find(|(known, ..)| *known == name) {
@@ -167,8 +167,8 @@ fn all_names() -> String {
 /// Quorate and the user's systems, and false for the other built-in systems.
 pub fn decides(name: &str) -> bool {
     let others = other_names();
-    #[cfg(any(test, feature = "flaws"))]
-    let others = others.chain([teaching::flaws::FORGETS_FREE.name]);
+    #[cfg(any(test, feature = "injected-bugs"))]
+    let others = others.chain([teaching::injected_bugs::FORGETS_FREE.name]);
     name == CP_AGENT || !others.into_iter().any(|other| other == name)
 }
 
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn an_injected_bug_does_not_change_what_a_system_guarantees() {
-        for (name, mode, _) in flaws::FLAWED {
+        for (name, mode, _) in injected_bugs::BUGGY {
             assert_eq!(system(name).guarantees(), system(mode.as_str()).guarantees());
         }
     }

@@ -35,7 +35,7 @@ use super::sled::is_unfinished_index;
 /// Returns 0, or -1 with an `errno`.
 #[unsafe(no_mangle)]
 extern "C" fn sync_file_range(file: c_int, _offset: i64, _len: i64, _flags: c_uint) -> c_int {
-    #[cfg(any(test, feature = "flaws"))]
+    #[cfg(any(test, feature = "injected-bugs"))]
     if super::sled::KEEPS_RANGE_SYNCS.load(std::sync::atomic::Ordering::Relaxed) {
         // SAFETY: the call takes no pointer.
         return unsafe { libc::syscall(libc::SYS_sync_file_range, file, _offset, _len, _flags) }

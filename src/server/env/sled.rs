@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::path::Path;
 use std::sync::Once;
-#[cfg(any(test, feature = "flaws"))]
+#[cfg(any(test, feature = "injected-bugs"))]
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
@@ -32,7 +32,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const SETTINGS_FILE: &str = "conf";
 
 /// Injects a bug into the whole process: sled's `sync_file_range` is not replaced by `fdatasync`.
-#[cfg(any(test, feature = "flaws"))]
+#[cfg(any(test, feature = "injected-bugs"))]
 pub static KEEPS_RANGE_SYNCS: AtomicBool = AtomicBool::new(false);
 
 /// A database of one tree. The tree's handle is dropped first.

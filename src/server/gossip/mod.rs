@@ -24,5 +24,5 @@ mod watch;
 mod tests;
 
 pub use node::{GossipConfig, GossipNode, GossipStartError, start};
-#[cfg(feature = "flaws")]
-pub use quorate_gossip::{GossipFlaws, LeaseFlaw};
+#[cfg(feature = "injected-bugs")]
+pub use quorate_gossip::{GossipBugs, LeaseBug};

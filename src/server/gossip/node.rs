@@ -50,8 +50,8 @@ pub struct GossipConfig {
     pub watch_history: usize,
     /// The interval between progress events.
     pub watch_progress: Duration,
-    #[cfg(feature = "flaws")]
-    pub flaws: super::GossipFlaws,
+    #[cfg(feature = "injected-bugs")]
+    pub bugs: super::GossipBugs,
 }
 
 impl GossipConfig {
@@ -71,8 +71,8 @@ impl GossipConfig {
             page_bytes: BATCH_BYTES_MAX,
             watch_history: usize::MAX,
             watch_progress: WATCH_PROGRESS,
-            #[cfg(feature = "flaws")]
-            flaws: Default::default(),
+            #[cfg(feature = "injected-bugs")]
+            bugs: Default::default(),
         }
     }
 }
@@ -127,8 +127,8 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
         kept_bytes: config.budget.history(),
         page_bytes: config.page_bytes,
         seed: config.seed,
-        #[cfg(feature = "flaws")]
-        flaws: config.flaws,
+        #[cfg(feature = "injected-bugs")]
+        bugs: config.bugs,
         ..CoreConfig::new(incarnation, peers.keys().copied().collect())
     };
     let core = Core::new(core, hlc, Now { ms: 0, wall_ms });

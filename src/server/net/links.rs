@@ -125,7 +125,7 @@ impl DialError {
 
 impl Links {
     /// Listens at an address, without encryption.
-    #[cfg(any(test, feature = "flaws"))]
+    #[cfg(any(test, feature = "injected-bugs"))]
     pub async fn bind(
         transport: Arc<dyn Transport>,
         identity: NodeIdentity,

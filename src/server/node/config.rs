@@ -13,7 +13,7 @@ use super::flags::{host_pattern, memory_size, node_name, number, peer_address};
 use super::memory::cgroup_limit;
 use super::security::{Security, SecurityArgs};
 use crate::budget::BUDGET_DEFAULT;
-use crate::flaws::FlawSet;
+use crate::injected_bugs::InjectedBugs;
 use crate::net::identity::Versions;
 
 /// Long enough for a running cluster to find a lost node again, since its members dial every
@@ -170,9 +170,9 @@ pub struct ServeArgs {
     #[arg(long, hide = true)]
     pub exit_with_stdin: bool,
     /// Inject a bug
-    #[cfg(any(test, feature = "flaws"))]
+    #[cfg(any(test, feature = "injected-bugs"))]
     #[arg(long, hide = true)]
-    pub flaw: Vec<crate::flaws::Flaw>,
+    pub inject_bug: Vec<crate::injected_bugs::InjectedBug>,
     /// Also support the next protocol version (only in test builds)
     #[arg(long, hide = true)]
     pub next_version: bool,
@@ -249,8 +249,8 @@ pub struct Config {
     /// The address at which `quorate dev` kills and starts this node.
     pub control: Option<SocketAddr>,
     pub exit_with_stdin: bool,
-    #[cfg(any(test, feature = "flaws"))]
-    pub flaws: Vec<crate::flaws::Flaw>,
+    #[cfg(any(test, feature = "injected-bugs"))]
+    pub bugs: Vec<crate::injected_bugs::InjectedBug>,
     /// Tiny thresholds in place of the usual ones. No flag sets them.
     #[doc(hidden)]
     pub thresholds: Option<Thresholds>,
@@ -260,11 +260,11 @@ pub struct Config {
 }
 
 impl Config {
-    pub(super) fn flaw_set(&self) -> FlawSet {
-        #[cfg(any(test, feature = "flaws"))]
-        return self.flaws.iter().copied().collect();
-        #[cfg(not(any(test, feature = "flaws")))]
-        FlawSet::default()
+    pub(super) fn bug_set(&self) -> InjectedBugs {
+        #[cfg(any(test, feature = "injected-bugs"))]
+        return self.bugs.iter().copied().collect();
+        #[cfg(not(any(test, feature = "injected-bugs")))]
+        InjectedBugs::default()
     }
 
     /// Returns the number of empty nodes that bootstrap a cluster, or `None` if this node only
@@ -327,7 +327,7 @@ impl TryFrom<ServeArgs> for Config {
             }
             _ => {}
         }
-        if args.next_version && !crate::FLAWS {
+        if args.next_version && !crate::IS_TEST_BUILD {
             return Err(ConfigError("--next-version: this build has no next version".to_owned()));
         }
         let mut versions = Versions::default();
@@ -373,8 +373,8 @@ impl TryFrom<ServeArgs> for Config {
             faults_enabled: args.enable_faults,
             control: args.control,
             exit_with_stdin: args.exit_with_stdin,
-            #[cfg(any(test, feature = "flaws"))]
-            flaws: args.flaw,
+            #[cfg(any(test, feature = "injected-bugs"))]
+            bugs: args.inject_bug,
             thresholds: None,
             watch_history: usize::MAX,
         })

@@ -19,7 +19,7 @@
 //! - [`usage`]: who uses the registries
 //! - [`client_limits`]: the limits of connections and streams
 //! - [`memory`]: how freed memory goes back to the system
-//! - `flaws`: wrappers that inject bugs, only in test builds
+//! - `injected_bugs`: wrappers that inject bugs, only in test builds
 
 mod bootstrap;
 mod client_limits;
@@ -27,9 +27,9 @@ mod cluster;
 pub mod config;
 mod cp_slot;
 pub mod flags;
-#[cfg(any(test, feature = "flaws"))]
-pub mod flaws;
 pub mod identity;
+#[cfg(any(test, feature = "injected-bugs"))]
+pub mod injected_bugs;
 pub mod memory;
 mod monitor;
 mod newcomers;

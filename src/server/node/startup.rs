@@ -76,8 +76,8 @@ impl RunningNode {
 }
 
 async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> {
-    #[cfg(any(test, feature = "flaws"))]
-    let env = super::flaws::wrap_env(&config, env);
+    #[cfg(any(test, feature = "injected-bugs"))]
+    let env = super::injected_bugs::wrap_env(&config, env);
     let mut node = StartingNode::open(Arc::new(config), env).await?;
     if node.store.current().node == NO_ID {
         node.bootstrap_or_join().await?;
@@ -374,9 +374,9 @@ impl StartingNode {
             cluster: view.clone(),
             meter: self.meter.clone(),
         };
-        #[cfg(any(test, feature = "flaws"))]
+        #[cfg(any(test, feature = "injected-bugs"))]
         let backends =
-            super::flaws::wrap_registries(&self.config.flaws, &self.env, &view.cp, backends);
+            super::injected_bugs::wrap_registries(&self.config.bugs, &self.env, &view.cp, backends);
 
         let service = Service::new(backends).with_connections(self.connections.clone());
         match self.credentials.clone() {
@@ -579,7 +579,7 @@ fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> RaftC
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
     raft.timing.heartbeat = config.election_timeout / 4;
-    raft.flaws = config.flaw_set();
+    raft.bugs = config.bug_set();
     raft.remove_dead_after = config.remove_dead_after;
     raft.watch_history = config.watch_history;
     raft.env = env.clone();
@@ -611,8 +611,8 @@ fn gossip_config(
         gossip.kept_operations = tiny.kept_operations;
         gossip.page_bytes = tiny.page_bytes;
     }
-    #[cfg(feature = "flaws")]
-    super::flaws::inject_into_gossip(config, &mut gossip);
+    #[cfg(feature = "injected-bugs")]
+    super::injected_bugs::inject_into_gossip(config, &mut gossip);
     gossip
 }
 

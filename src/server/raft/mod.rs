@@ -62,7 +62,7 @@ pub mod watch;
 #[cfg(test)]
 mod tests;
 
-#[cfg(any(test, feature = "flaws"))]
+#[cfg(any(test, feature = "injected-bugs"))]
 pub use leadership::Timing;
 pub use log::durable::RaftStartError;
 pub use node::{RaftConfig, RaftNode};

@@ -31,7 +31,7 @@ use super::types::{ClusterMember, LogId, Roster};
 use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
 use crate::env::Env;
-use crate::flaws::FlawSet;
+use crate::injected_bugs::InjectedBugs;
 use crate::metrics::Meter;
 use crate::net::identity::RELEASE;
 use crate::registry::QueryOptions;
@@ -80,7 +80,7 @@ pub struct RaftConfig {
     pub log_limits: LogLimits,
     pub env: Env,
     pub meter: Meter,
-    pub flaws: FlawSet,
+    pub bugs: InjectedBugs,
 }
 
 impl RaftConfig {
@@ -107,7 +107,7 @@ impl RaftConfig {
             log_limits: LogLimits::default(),
             env: Env::system(),
             meter: Meter::default(),
-            flaws: FlawSet::default(),
+            bugs: InjectedBugs::default(),
         }
     }
 }

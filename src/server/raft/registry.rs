@@ -32,7 +32,7 @@ use super::watch::{RaftWatch, WatchSource};
 use crate::budget::Budget;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
-use crate::flaws::{FlawSet, injected};
+use crate::injected_bugs::{InjectedBugs, injected};
 use crate::net::identity::NextVersion;
 use crate::net::links::Links;
 use crate::net::rpc::RpcError;
@@ -82,7 +82,7 @@ pub struct RaftRegistry {
     /// The commands that a quorum has disk space for, as of the last heartbeat (protocol S4).
     /// `None` if no quorum has working disks.
     pub(super) quorum_room: std::sync::Mutex<Option<DiskRoom>>,
-    pub(super) flaws: FlawSet,
+    pub(super) bugs: InjectedBugs,
     pub(super) watches: WatchSource,
     pub(super) contacts: Arc<Contacts>,
     pub(super) timing: Timing,
@@ -101,7 +101,7 @@ impl RaftRegistry {
     }
 
     /// Returns a copy of the table, if this node believes that it leads.
-    #[cfg(any(test, feature = "flaws"))]
+    #[cfg(any(test, feature = "injected-bugs"))]
     pub(crate) fn table_if_leading(&self) -> Option<super::table::Table> {
         (self.leadership.leader() == KnownLeader::ThisNode).then(|| self.view.now().table.clone())
     }
@@ -331,7 +331,8 @@ impl Registry for RaftRegistry {
                 Step::CommandBy { by: by.clone(), command: self.command(action) }
             }
             (action, _)
-                if crate::FLAWS && self.view.roster().borrow().version() >= NextVersion::NUMBER =>
+                if crate::IS_TEST_BUILD
+                    && self.view.roster().borrow().version() >= NextVersion::NUMBER =>
             {
                 Step::CommandOfNextVersion(NextVersion, self.command(action))
             }
@@ -592,7 +593,7 @@ impl RaftRegistry {
             match request {
                 ForwardRequest::Command { .. } => sleep(self.timing.election_min / 2).await,
                 ForwardRequest::TransferLead { .. } => sleep(self.timing.election_max).await,
-                ForwardRequest::KeepAlive(_) if injected!(self.flaws, WaitForOldLeader) => {
+                ForwardRequest::KeepAlive(_) if injected!(self.bugs, WaitForOldLeader) => {
                     std::future::pending().await
                 }
                 ForwardRequest::ReadIndex
@@ -629,7 +630,7 @@ impl RaftRegistry {
             ForwardRequest::Command { proposal } => {
                 self.check_version(&proposal)?;
                 let permit = self.admit_to_log(&proposal, deadline).await?;
-                let permit = Some(permit).filter(|_| !injected!(self.flaws, UnlimitedBacklog));
+                let permit = Some(permit).filter(|_| !injected!(self.bugs, UnlimitedBacklog));
                 until_deadline(deadline, self.proposals.call((proposal, permit)))
                     .await
                     .map(ForwardReply::Applied)

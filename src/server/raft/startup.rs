@@ -76,7 +76,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
         bytes_max: config.log_bytes_max,
         view: registry.view.clone(),
         disk: registry.disk.clone(),
-        flaws: config.flaws,
+        bugs: config.bugs,
         slow_followers: slow_followers.clone(),
     };
     trimmer.measure_disk().await;
@@ -210,7 +210,7 @@ fn build_registry(
         reads: reads.clone(),
         clock: lease_clock,
         leadership: leadership.clone(),
-        flaws: config.flaws,
+        bugs: config.bugs,
     });
     let watches = WatchSource {
         cluster: cluster_hash(&links.identity().cluster),
@@ -238,7 +238,7 @@ fn build_registry(
         budget: config.budget.clone(),
         disk: DiskBudget::new(&config.env, &config.data_dir),
         quorum_room: std::sync::Mutex::default(),
-        flaws: config.flaws,
+        bugs: config.bugs,
         watches,
         contacts,
         timing: config.timing,
@@ -288,7 +288,7 @@ fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<A
         leadership: leadership.clone(),
         log: log.clone(),
         timing: config.timing,
-        flaws: config.flaws,
+        bugs: config.bugs,
     };
     vec![
         spawn(end_node_when_raft_fails(

@@ -16,7 +16,7 @@ use super::snapshot::SnapshotStore;
 use super::snapshot_format::PIECE_LEN_MAX;
 use super::state_machine::{Raft, StateView};
 use super::types::LogId;
-use crate::flaws::{FlawSet, injected};
+use crate::injected_bugs::{InjectedBugs, injected};
 
 /// How often the size of an idle log is checked.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -81,7 +81,7 @@ pub struct Trimmer {
     pub bytes_max: u64,
     pub view: StateView,
     pub disk: DiskBudget,
-    pub flaws: FlawSet,
+    pub bugs: InjectedBugs,
     pub slow_followers: Arc<SlowFollowers>,
 }
 
@@ -170,7 +170,7 @@ impl Trimmer {
     /// Updates the disk budget, and returns the maximum size of the log in bytes.
     pub async fn measure_disk(&self) -> u64 {
         let usage = self.disk.measure().await;
-        if injected!(self.flaws, NoDiskBudget) {
+        if injected!(self.bugs, NoDiskBudget) {
             self.disk.set(BudgetState { usage, ..self.disk.state() });
             return u64::MAX;
         }

@@ -8,7 +8,7 @@ import quorate
 client = quorate.Client(os.environ["QUORATE_ENDPOINTS"])
 tokens = os.open(os.environ["HOLDERS_FILE"], os.O_WRONLY | os.O_APPEND)
 # The injected bug: a leader that never checks whether it is still the leader.
-is_careless = "HOLDERS_FLAW" in os.environ
+is_careless = "HOLDERS_BUG" in os.environ
 while True:
     try:
         with client.election("job", owner="python", ttl=float(os.environ["HOLDERS_TTL"])) as leader:

@@ -55,7 +55,7 @@ impl Candidate {
         worker: Option<(Recipe, usize)>,
         servers: &[u16],
         file: &Path,
-        has_flaw: bool,
+        has_bug: bool,
     ) -> Self {
         let network = Network::to(servers);
         let output = LogPipe::open();
@@ -69,7 +69,7 @@ impl Candidate {
         }
         command.env("QUORATE_ENDPOINTS", urls.join(",")).env_remove("QUORATE_MODE");
         command.env("HOLDERS_FILE", file).env("HOLDERS_TTL", TTL.as_secs().to_string());
-        command.envs(has_flaw.then_some(("HOLDERS_FLAW", "1")));
+        command.envs(has_bug.then_some(("HOLDERS_BUG", "1")));
         command.stdin(Stdio::null()).stdout(output.stdio()).stderr(output.stdio());
         Self { program, network, output, job: Job::start(&mut command), command }
     }

@@ -77,7 +77,7 @@ struct Run {
 }
 
 impl Run {
-    fn start(programs: &[Program], has_flaw: bool, seed: u64) -> Self {
+    fn start(programs: &[Program], has_bug: bool, seed: u64) -> Self {
         let ports = (0..SERVERS).map(|_| (free_port(), free_port())).collect();
         let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--enable-faults"]);
         let logs = (0..SERVERS).map(|_| LogPipe::open()).collect::<Vec<_>>();
@@ -88,7 +88,7 @@ impl Run {
         let servers = (0..SERVERS).map(|at| nodes.http_port(at)).collect::<Vec<_>>();
         let candidates = programs
             .iter()
-            .map(|program| Candidate::start(*program, None, &servers, &file, has_flaw))
+            .map(|program| Candidate::start(*program, None, &servers, &file, has_bug))
             .collect();
         Self {
             candidates,

@@ -13,7 +13,7 @@ tokens = os.open(os.environ["HOLDERS_FILE"], os.O_WRONLY | os.O_APPEND)
 ttl = float(os.environ["HOLDERS_TTL"])
 worker = os.environ["HOLDERS_WORKER"]
 # The injected bug: a worker that never checks whether it still holds anything.
-is_careless = "HOLDERS_FLAW" in os.environ
+is_careless = "HOLDERS_BUG" in os.environ
 
 
 def use_semaphore():

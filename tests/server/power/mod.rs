@@ -32,7 +32,7 @@ use self::workload::Workload;
 use super::mounts::{enter_own_mounts, run};
 
 /// The flags of a node in which sled's `sync_file_range` is not replaced, as in release 0.2.0.
-const WITHOUT_REAL_SYNCS: &[&str] = &["--flaw", "range-syncs"];
+const WITHOUT_REAL_SYNCS: &[&str] = &["--inject-bug", "range-syncs"];
 /// The time within which each test must detect that injected bug.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const EVIDENCE_IS_IN: &str = "the files are in ";

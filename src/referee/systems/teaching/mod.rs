@@ -5,13 +5,13 @@
 //! - [`protocol`]: the interface that the core of each protocol implements
 //! - [`caspaxos`], [`commit`] (two and three phases): the cores, without network or clock
 //! - [`cluster`]: runs the cores as tasks, and decides where a partition interrupts them
-//! - `flaws`: CASPaxos with injected bugs, in test builds only
+//! - `injected_bugs`: CASPaxos with injected bugs, in test builds only
 
 mod caspaxos;
 mod cluster;
 mod commit;
-#[cfg(any(test, feature = "flaws"))]
-pub(super) mod flaws;
+#[cfg(any(test, feature = "injected-bugs"))]
+pub(super) mod injected_bugs;
 mod protocol;
 #[cfg(test)]
 mod simulation;
@@ -28,8 +28,8 @@ use crate::run::system::{Abilities, Guarantees, Running, System};
 enum Kind {
     CasPaxos,
     Commit(Phases),
-    #[cfg(any(test, feature = "flaws"))]
-    FlawedCasPaxos(flaws::Flaws),
+    #[cfg(any(test, feature = "injected-bugs"))]
+    BuggyCasPaxos(injected_bugs::Bugs),
 }
 
 /// A teaching model that `--systems` can select.
@@ -79,8 +79,8 @@ impl System for Model {
         let nodes = (1..=nodes as NodeId).collect::<Vec<_>>();
         let all = nodes.iter();
         Ok(match self.kind {
-            #[cfg(any(test, feature = "flaws"))]
-            Kind::FlawedCasPaxos(flaws) => flaws.start(self.about, &nodes).await,
+            #[cfg(any(test, feature = "injected-bugs"))]
+            Kind::BuggyCasPaxos(bugs) => bugs.start(self.about, &nodes).await,
             Kind::CasPaxos => {
                 let cores = all.map(|me| CasPaxos::new(*me, &nodes)).collect();
                 Box::new(Cluster::start(self.about, cores).await)

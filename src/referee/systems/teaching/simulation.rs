@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::caspaxos::CasPaxos;
 use super::commit::{Phases, Site};
-use super::flaws::Flaws;
+use super::injected_bugs::Bugs;
 use super::protocol::{CallId, ClientResponse, Outbox, Protocol};
 use crate::formats::own;
 use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
@@ -220,17 +220,17 @@ fn caspaxos_is_linearizable_under_message_faults_and_crashes() {
 
 #[test]
 fn an_acceptor_that_forgets_is_detected() {
-    let low_promise = Flaws { low_promise: true, ..Flaws::default() };
-    let forget_free = Flaws { forget_free: true, ..Flaws::default() };
-    for flaws in [low_promise, forget_free] {
+    let low_promise = Bugs { low_promise: true, ..Bugs::default() };
+    let forget_free = Bugs { forget_free: true, ..Bugs::default() };
+    for bugs in [low_promise, forget_free] {
         let violating = |seed: &u64| {
             let run =
-                Simulation::new(*seed, |me| flaws.inject(CasPaxos::new(me, &NODES))).disorder();
+                Simulation::new(*seed, |me| bugs.inject(CasPaxos::new(me, &NODES))).disorder();
             run.verdict().violation().is_some()
         };
         let found = (0..5_000).find(violating);
-        println!("{flaws:?}: seed {found:?}");
-        assert!(found.is_some(), "{flaws:?}");
+        println!("{bugs:?}: seed {found:?}");
+        assert!(found.is_some(), "{bugs:?}");
     }
 }
 

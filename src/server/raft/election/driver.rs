@@ -21,7 +21,7 @@ use super::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     PreVoteDecision, ProbeResult,
 };
-use crate::flaws::injected;
+use crate::injected_bugs::injected;
 use crate::net::links::{DialError, Purpose};
 use crate::raft::leadership::KnownLeader;
 use crate::raft::log::store::VoteProgress;
@@ -71,7 +71,7 @@ impl Elector {
         &self,
         request: Candidacy,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
-        let RaftRegistry { raft, timing, flaws, .. } = &*self.registry;
+        let RaftRegistry { raft, timing, bugs, .. } = &*self.registry;
         let view = observe(&self.registry);
         if !self.machine().admits_vote(request.is_transfer, &view) {
             return Ok(VoteResponse::new(view.stored_vote, view.last_log_id, false));
@@ -84,7 +84,7 @@ impl Elector {
             leadership_transfer_from: Some(view.stored_vote),
         };
         let mut response = raft.vote(request).await?;
-        if injected!(*flaws, FixedElectionTime) && view.now.elapsed() > timing.election_min {
+        if injected!(*bugs, FixedElectionTime) && view.now.elapsed() > timing.election_min {
             response.vote_granted = false;
         }
         Ok(response)
@@ -92,7 +92,7 @@ impl Elector {
 
     /// Steps the state machine and executes its effects, until openraft stops.
     pub async fn run(self: Arc<Self>) -> Result<(), Fatal<TypeConfig>> {
-        let RaftRegistry { node, raft, leadership, env, flaws, .. } = &*self.registry;
+        let RaftRegistry { node, raft, leadership, env, bugs, .. } = &*self.registry;
         let mut role_changes = leadership.role_changes();
         let mut disconnected = self.disconnected.subscribe();
         let mut probes = FuturesUnordered::new();
@@ -111,7 +111,7 @@ impl Elector {
                         leadership.prepare_heartbeat(view.disk_stall);
                         raft.trigger().heartbeat().await?;
                     }
-                    ElectionEffect::ResignTo(_) if injected!(*flaws, NeverResign) => {}
+                    ElectionEffect::ResignTo(_) if injected!(*bugs, NeverResign) => {}
                     ElectionEffect::ResignTo(successor) => {
                         raft.trigger().transfer_leader(successor).await?
                     }
@@ -174,7 +174,7 @@ pub async fn campaign(
 
 /// Collects the facts about a node. None of them waits for the disk or for openraft's task.
 fn observe(registry: &RaftRegistry) -> ElectionView {
-    let RaftRegistry { node, raft, log, leadership, contacts, flaws, .. } = registry;
+    let RaftRegistry { node, raft, log, leadership, contacts, bugs, .. } = registry;
     let membership = raft.server_metrics().borrow_watched().membership_config.clone();
     let leads = leadership.leader() == KnownLeader::ThisNode;
     ElectionView {
@@ -183,7 +183,7 @@ fn observe(registry: &RaftRegistry) -> ElectionView {
         leader_silence: contacts.leader_silence(),
         stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
         vote_progress: match log.vote_progress() {
-            VoteProgress::Saving(_) if injected!(*flaws, ForgetUnsavedVote) => {
+            VoteProgress::Saving(_) if injected!(*bugs, ForgetUnsavedVote) => {
                 VoteProgress::Unchanged
             }
             progress => progress,
@@ -196,7 +196,7 @@ fn observe(registry: &RaftRegistry) -> ElectionView {
 }
 
 fn observe_leader(registry: &RaftRegistry) -> LeaderView {
-    let RaftRegistry { node, raft, log, leadership, flaws, .. } = registry;
+    let RaftRegistry { node, raft, log, leadership, bugs, .. } = registry;
     let roster = registry.view.roster().borrow().clone();
     let committed = raft.metrics().borrow_watched().cluster_committed;
     let durable_end = *log.durable().borrow();
@@ -211,7 +211,7 @@ fn observe_leader(registry: &RaftRegistry) -> LeaderView {
         committed_index: committed.map(|committed| committed.index()),
         durable_end,
         sync_stall: match log.sync_times().stall() {
-            _ if injected!(*flaws, ResignOnlyAfterCommit) => Duration::ZERO,
+            _ if injected!(*bugs, ResignOnlyAfterCommit) => Duration::ZERO,
             stall => stall,
         },
         own_room: registry.disk.state().room,

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::timers::{LeaseClock, LeaseTimers, RETRY};
 use crate::env::Env;
-use crate::flaws::{FlawSet, injected};
+use crate::injected_bugs::{InjectedBugs, injected};
 use crate::metrics::Counter;
 use crate::raft::leadership::{Leadership, Timing};
 use crate::raft::log::store::LogStore;
@@ -32,7 +32,7 @@ pub struct LeaseExpiry {
     pub leadership: Arc<Leadership>,
     pub log: LogStore,
     pub timing: Timing,
-    pub flaws: FlawSet,
+    pub bugs: InjectedBugs,
 }
 
 impl LeaseExpiry {
@@ -107,7 +107,7 @@ impl LeaseExpiry {
                 changed = role_changes.changed() => if changed.is_err() { return },
                 () = sleep_until(check_at) => {
                     checked_at = Instant::now();
-                    has_quorum = injected!(self.flaws, ExpireDuringOutage)
+                    has_quorum = injected!(self.bugs, ExpireDuringOutage)
                         || self.follow_quorum(&mut quorum_seen, checked_at);
                     let due = if has_quorum && expiring.is_none() {
                         self.due(leadership, checked_at)

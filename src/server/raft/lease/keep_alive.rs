@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::timers::{LeaseClock, TimerState};
-use crate::flaws::{FlawSet, injected};
+use crate::injected_bugs::{InjectedBugs, injected};
 use crate::net::batch_timer::BatchTimer;
 use crate::raft::batcher::{BatchLimits, Batcher};
 use crate::raft::forward::{
@@ -41,7 +41,7 @@ pub struct LeaseRenewer {
     pub reads: Arc<Reads>,
     pub clock: Arc<LeaseClock>,
     pub leadership: Arc<Leadership>,
-    pub flaws: FlawSet,
+    pub bugs: InjectedBugs,
 }
 
 /// The state at the start of a keep-alive round.
@@ -80,7 +80,7 @@ impl LeaseRenewer {
 
     /// Renews the leases of all requests. Returns a reply for each request, or one failure for all.
     async fn keep(&self, callers: &[KeepAlive]) -> Result<Vec<ForwardReply>, CommandFailure> {
-        if !self.leadership.has_quorum() && !injected!(self.flaws, KeepAliveWithoutRound) {
+        if !self.leadership.has_quorum() && !injected!(self.bugs, KeepAliveWithoutRound) {
             return Err(CommandFailure::NotApplied(FailureReason::NoQuorum));
         }
         let mut clock_changed = self.clock.subscribe();
@@ -94,7 +94,7 @@ impl LeaseRenewer {
                 wait(&mut clock_changed).await;
                 continue;
             };
-            let counts = injected!(self.flaws, KeepAliveWithoutRound)
+            let counts = injected!(self.bugs, KeepAliveWithoutRound)
                 || (!round.expiring && self.confirm(&round).await?);
             if counts && let Some(replies) = self.replies(&round, callers) {
                 return Ok(replies);
@@ -159,7 +159,7 @@ impl LeaseRenewer {
                 };
                 let is_running = timers.state(facts.number) == TimerState::Running;
                 if !round.moved.contains(&facts.number)
-                    || !(is_running || injected!(self.flaws, KeepAliveWithoutRound))
+                    || !(is_running || injected!(self.bugs, KeepAliveWithoutRound))
                 {
                     return None;
                 }

@@ -21,7 +21,7 @@ const TICK_MS: u64 = 100;
 
 /// The rule that is disabled.
 #[derive(Clone, Copy, Debug, Default)]
-struct Flaws {
+struct Bugs {
     /// Leases expire after half their TTL.
     hasty: bool,
     /// A leader starts its timers, and responds, before it has applied the entries that it
@@ -54,12 +54,12 @@ struct TestCluster {
     /// In the leader's log, but not committed yet.
     in_flight: Option<Vec<u64>>,
     clients: BTreeMap<u64, Client>,
-    flaws: Flaws,
+    bugs: Bugs,
     violations: Vec<String>,
 }
 
 impl TestCluster {
-    fn new(flaws: Flaws) -> Self {
+    fn new(bugs: Bugs) -> Self {
         let began = Instant::now();
         let table = Table::default();
         let timers = LeaseTimers::begin(1, table.leases(), began);
@@ -73,7 +73,7 @@ impl TestCluster {
             old: BTreeMap::new(),
             in_flight: None,
             clients: BTreeMap::new(),
-            flaws,
+            bugs,
             violations: Vec::new(),
         }
     }
@@ -104,7 +104,7 @@ impl TestCluster {
     }
 
     fn create(&mut self) {
-        let ttl_ms = if self.flaws.hasty { TTL_MS / 2 } else { TTL_MS };
+        let ttl_ms = if self.bugs.hasty { TTL_MS / 2 } else { TTL_MS };
         let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
         self.apply(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }));
     }
@@ -143,7 +143,7 @@ impl TestCluster {
         let acknowledged = match arrival {
             TimerState::Running => true,
             // The keep-alive waits until the lease has expired.
-            TimerState::Expiring => self.flaws.over_expiry,
+            TimerState::Expiring => self.bugs.over_expiry,
             TimerState::Unknown => false,
         };
         let client = self.clients.get_mut(&number).expect("it lives");
@@ -166,7 +166,7 @@ impl TestCluster {
             let last = std::mem::replace(&mut cluster.timers, timers);
             cluster.old.insert(last.leadership(), last);
         };
-        if self.flaws.before_first_entry {
+        if self.bugs.before_first_entry {
             first(self);
             self.in_flight = inherited;
         } else {
@@ -175,7 +175,7 @@ impl TestCluster {
             }
             first(self);
         }
-        if self.flaws.old_timers
+        if self.bugs.old_timers
             && let Some(old) =
                 leadership_to_go_on_with.and_then(|leadership| self.old.remove(&leadership))
         {
@@ -206,8 +206,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     proptest::collection::vec(event, 1..80)
 }
 
-fn run(events: &[Event], flaws: Flaws) -> TestCluster {
-    let mut cluster = TestCluster::new(flaws);
+fn run(events: &[Event], bugs: Bugs) -> TestCluster {
+    let mut cluster = TestCluster::new(bugs);
     cluster.create();
     for event in events {
         match event {
@@ -229,7 +229,7 @@ proptest! {
 
     #[test]
     fn no_lease_expires_early_and_every_abandoned_lease_expires(events in events()) {
-        let cluster = run(&events, Flaws::default());
+        let cluster = run(&events, Bugs::default());
         prop_assert!(cluster.violations.is_empty(), "{:?}", cluster.violations);
     }
 }
@@ -237,7 +237,7 @@ proptest! {
 /// Protocol C5: the log has no keep-alives, so a new leader cannot know how old the last one is.
 #[test]
 fn a_new_leader_resets_every_lease_to_its_full_ttl() {
-    let mut cluster = TestCluster::new(Flaws::default());
+    let mut cluster = TestCluster::new(Bugs::default());
     cluster.create();
     for _ in 0..3 {
         cluster.pass(TTL_MS - 500);
@@ -254,11 +254,11 @@ fn a_new_leader_resets_every_lease_to_its_full_ttl() {
 }
 
 /// Checks that the scenario expires a lease early without this rule, but not with all rules.
-fn only_without(flaws: Flaws, run: fn(Flaws) -> TestCluster) {
-    let sound = run(Flaws::default());
+fn only_without(bugs: Bugs, run: fn(Bugs) -> TestCluster) {
+    let sound = run(Bugs::default());
     assert!(sound.violations.is_empty(), "{:?}", sound.violations);
-    let flawed = run(flaws);
-    assert!(flawed.early(), "nothing is wrong without the rule: {:?}", flawed.violations);
+    let buggy = run(bugs);
+    assert!(buggy.early(), "nothing is wrong without the rule: {:?}", buggy.violations);
 }
 
 /// Passes time until an expiry is in flight.
@@ -271,8 +271,8 @@ fn until_due(cluster: &mut TestCluster) {
 
 #[test]
 fn an_inherited_expiry_is_applied_before_the_new_leader_keeps_anything_alive() {
-    only_without(Flaws { before_first_entry: true, ..Flaws::default() }, |flaws| {
-        let mut cluster = TestCluster::new(flaws);
+    only_without(Bugs { before_first_entry: true, ..Bugs::default() }, |bugs| {
+        let mut cluster = TestCluster::new(bugs);
         cluster.create();
         until_due(&mut cluster);
         cluster.elect(None, true);
@@ -284,8 +284,8 @@ fn an_inherited_expiry_is_applied_before_the_new_leader_keeps_anything_alive() {
 
 #[test]
 fn a_keep_alive_waits_for_an_expiry_in_flight() {
-    only_without(Flaws { over_expiry: true, ..Flaws::default() }, |flaws| {
-        let mut cluster = TestCluster::new(flaws);
+    only_without(Bugs { over_expiry: true, ..Bugs::default() }, |bugs| {
+        let mut cluster = TestCluster::new(bugs);
         cluster.create();
         until_due(&mut cluster);
         cluster.keep(1);
@@ -296,8 +296,8 @@ fn a_keep_alive_waits_for_an_expiry_in_flight() {
 
 #[test]
 fn a_node_that_leads_again_has_forgotten_its_old_deadlines() {
-    only_without(Flaws { old_timers: true, ..Flaws::default() }, |flaws| {
-        let mut cluster = TestCluster::new(flaws);
+    only_without(Bugs { old_timers: true, ..Bugs::default() }, |bugs| {
+        let mut cluster = TestCluster::new(bugs);
         cluster.create();
         cluster.pass(1_000);
         cluster.elect(None, false);
@@ -311,8 +311,8 @@ fn a_node_that_leads_again_has_forgotten_its_old_deadlines() {
 
 #[test]
 fn an_injected_early_expiry_is_detected() {
-    only_without(Flaws { hasty: true, ..Flaws::default() }, |flaws| {
-        let mut cluster = TestCluster::new(flaws);
+    only_without(Bugs { hasty: true, ..Bugs::default() }, |bugs| {
+        let mut cluster = TestCluster::new(bugs);
         cluster.create();
         cluster.keep(1);
         cluster.pass(4_000);

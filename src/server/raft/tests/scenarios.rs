@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_api::{Action, Consistency, EndTime, Outcome, Rejection};
 
-use crate::flaws::Flaw;
+use crate::injected_bugs::InjectedBug;
 use crate::registry::Registry;
 use crate::tests::clusters::raft::{Cluster, command_call, whereis_in};
 
@@ -13,12 +13,12 @@ fn unregister(name: &str) -> Action {
 }
 
 /// Checks the rejections of a node that receives everything late (protocol C2).
-async fn rejections_of_a_lagging_node_are_linearizable(flaws: &[Flaw]) -> Result<(), String> {
+async fn rejections_of_a_lagging_node_are_linearizable(bugs: &[InjectedBug]) -> Result<(), String> {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let late = leader % 3 + 1;
     cluster.delay(late, Duration::from_millis(60));
-    let registry = cluster.flawed(late, flaws);
+    let registry = cluster.buggy(late, bugs);
     let mut has_lagged = false;
     for at in 0..5 {
         let name = format!("n{at}");
@@ -60,5 +60,5 @@ async fn a_lagging_node_does_not_reject_commands_based_on_its_stale_state() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_node_that_reads_locally_is_detected() {
-    rejections_of_a_lagging_node_are_linearizable(&[Flaw::LocalReads]).await.unwrap_err();
+    rejections_of_a_lagging_node_are_linearizable(&[InjectedBug::LocalReads]).await.unwrap_err();
 }

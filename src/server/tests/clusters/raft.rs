@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::links::{bind, isolate};
 use super::{register, temporary, test_env};
 use crate::Env;
-use crate::internals::flaws::{Flaw, FlawedRegistry};
+use crate::internals::injected_bugs::{BuggyRegistry, InjectedBug};
 use crate::internals::net::{Direction, InjectedFault, Links};
 use crate::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
 use crate::internals::{
@@ -175,8 +175,8 @@ impl Cluster {
     }
 
     /// Returns a node's registry with these bugs injected.
-    pub fn flawed(&self, node: NodeId, flaws: &[Flaw]) -> FlawedRegistry {
-        FlawedRegistry::cp(self.nodes[&node].registry.clone(), flaws)
+    pub fn buggy(&self, node: NodeId, bugs: &[InjectedBug]) -> BuggyRegistry {
+        BuggyRegistry::cp(self.nodes[&node].registry.clone(), bugs)
     }
 
     pub async fn whereis(

@@ -11,7 +11,7 @@ use quorate_api::{
 use tokio::time::Instant;
 
 use super::raft::query_call;
-use crate::internals::flaws::{Flaw, FlawedRegistry};
+use crate::internals::injected_bugs::{BuggyRegistry, InjectedBug};
 use crate::internals::raft::RaftNode;
 use crate::internals::{Registry, WatchFailure, WatchStream};
 
@@ -88,14 +88,14 @@ pub struct Reader {
     pub events: Vec<Arc<ChangeSet>>,
     pub position: u64,
     /// The bugs to inject into the nodes that this reader watches.
-    pub flaws: Vec<Flaw>,
+    pub bugs: Vec<InjectedBug>,
 }
 
 impl Reader {
     pub async fn watch(&self, node: &RaftNode) -> Box<dyn WatchStream> {
         let from = WatchFrom::After(Revision::Cp(self.position).into());
         let watch = WatchRequest { filter: Filter::default(), from, initial: false };
-        FlawedRegistry::cp(node.registry.clone(), &self.flaws)
+        BuggyRegistry::cp(node.registry.clone(), &self.bugs)
             .watch(watch, Instant::now() + TIMEOUT)
             .await
             .unwrap()

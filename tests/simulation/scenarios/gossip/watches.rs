@@ -12,7 +12,7 @@ use quorate_server::internals::clusters::gossip::{
     Cluster, WATCH_HISTORY, create_lease, granted, join, names, soon, unregister,
 };
 use quorate_server::internals::clusters::register;
-use quorate_server::internals::flaws::{Flaw, FlawedRegistry};
+use quorate_server::internals::injected_bugs::{BuggyRegistry, InjectedBug};
 use quorate_server::internals::{CommandOptions, Registry, WatchFailure, WatchStream};
 use test_support::text;
 use test_support::view::{View, kind};
@@ -165,7 +165,11 @@ fn a10_the_same_commands_make_the_same_events_in_both_modes() {
 }
 
 /// Returns the names that a watcher receives when it misses five, and resumes at the same process.
-async fn resumed(test: &Process, flaws: &[Flaw], from: fn(Position) -> WatchFrom) -> Vec<String> {
+async fn resumed(
+    test: &Process,
+    bugs: &[InjectedBug],
+    from: fn(Position) -> WatchFrom,
+) -> Vec<String> {
     let cluster = Cluster::start_in(env_of(test), 2).await;
     let mut reader = watch(&cluster, 1, WatchFrom::Now).await.unwrap();
     granted(cluster.register(1, "first", "o").await);
@@ -176,7 +180,7 @@ async fn resumed(test: &Process, flaws: &[Flaw], from: fn(Position) -> WatchFrom
     }
     let request =
         WatchRequest { filter: Filter::default(), from: from(after_first), initial: false };
-    let registry = FlawedRegistry::ap(cluster.nodes[&1].gossip.registry.clone(), flaws);
+    let registry = BuggyRegistry::ap(cluster.nodes[&1].gossip.registry.clone(), bugs);
     let mut reader = registry.watch(request, soon()).await.unwrap();
     granted(cluster.register(2, "last", "o").await);
     let (changes, _) = changes_until(&mut reader, "last").await;
@@ -195,7 +199,7 @@ fn a10_a_watch_resumes_at_its_process_with_exactly_what_it_has_missed() {
 #[test]
 fn a_watch_that_drops_events_on_resume_is_detected() {
     simulated(async |_, test| {
-        assert_eq!(resumed(&test, &[Flaw::DropOnResume], WatchFrom::Resume).await, ["last"]);
+        assert_eq!(resumed(&test, &[InjectedBug::DropOnResume], WatchFrom::Resume).await, ["last"]);
     });
 }
 

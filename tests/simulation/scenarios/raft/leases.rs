@@ -12,7 +12,7 @@ use quorate_server::internals::clusters::raft::{Cluster, command_call};
 use quorate_server::internals::clusters::raft_leases::{
     KeepAliveResult, create, execute, id, keep, keep_all, status,
 };
-use quorate_server::internals::flaws::Flaw;
+use quorate_server::internals::injected_bugs::InjectedBug;
 use quorate_server::internals::raft::{
     Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, Step,
 };
@@ -288,12 +288,12 @@ fn nothing_is_bound_to_the_lease_of_another_credential() {
 }
 
 /// Returns a leader's response to a keep-alive just after the leader was partitioned.
-async fn isolate(test: &Process, is_flawed: bool) -> Result<KeepAliveResult, CommandFailure> {
-    let flawed = |config: &mut RaftConfig| {
-        config.flaws = [Flaw::KeepAliveWithoutRound].into_iter().collect()
+async fn isolate(test: &Process, is_buggy: bool) -> Result<KeepAliveResult, CommandFailure> {
+    let buggy = |config: &mut RaftConfig| {
+        config.bugs = [InjectedBug::KeepAliveWithoutRound].into_iter().collect()
     };
     let sound = |_: &mut RaftConfig| {};
-    let cluster = start_tuned(test, 3, if is_flawed { flawed } else { sound }).await;
+    let cluster = start_tuned(test, 3, if is_buggy { buggy } else { sound }).await;
     let leader = cluster.leader().await;
     execute(&cluster, leader, create("l", 60_000)).await;
     assert!(keep(&cluster, leader, "l").await.is_ok());
@@ -331,7 +331,7 @@ fn the_injected_early_expiry_expires_a_lease_before_its_ttl() {
         let cluster = start(&test, 1).await;
         cluster.leader().await;
         let created = cluster
-            .flawed(1, &[Flaw::EarlyExpiry])
+            .buggy(1, &[InjectedBug::EarlyExpiry])
             .execute(create("l", 20_000), &command_call(10_000))
             .await;
         assert_eq!(

@@ -12,7 +12,7 @@ use quorate_server::internals::clusters::raft_watches::{
     Reader, TIMEOUT, begin, fold, names, next, number, revision,
 };
 use quorate_server::internals::clusters::register;
-use quorate_server::internals::flaws::Flaw;
+use quorate_server::internals::injected_bugs::InjectedBug;
 use quorate_server::internals::raft::RaftConfig;
 use quorate_server::internals::{CommandFailure, Registry, WatchFailure, WatchStream};
 use tokio::time::Instant;
@@ -323,10 +323,10 @@ async fn write(
 /// A reader fails over from node to node, while each node crashes in the middle of its stream.
 async fn a_reader_follows_through_leader_deaths(
     test: &Process,
-    flaws: Vec<Flaw>,
+    bugs: Vec<InjectedBug>,
 ) -> Result<(), String> {
     let mut cluster = start(test, 3).await;
-    let mut reader = Reader { flaws, ..Reader::default() };
+    let mut reader = Reader { bugs, ..Reader::default() };
     let mut acknowledged = BTreeMap::new();
     let mut at = 0;
     for _ in 0..2 {
@@ -378,7 +378,7 @@ fn every_revision_is_sent_once_and_in_order_although_leaders_and_the_readers_nod
 #[test]
 fn the_injected_drop_on_resume_is_detected() {
     simulated(async |_, test| {
-        let why = a_reader_follows_through_leader_deaths(&test, vec![Flaw::DropOnResume])
+        let why = a_reader_follows_through_leader_deaths(&test, vec![InjectedBug::DropOnResume])
             .await
             .unwrap_err();
         assert!(why.contains("was due") || why.contains("received up to"), "{why}");

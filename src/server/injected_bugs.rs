@@ -1,16 +1,16 @@
 //! Bugs that tests inject, to show that the referee and the simulation detect them.
 //!
-//! Only this crate's unit tests and builds with the feature `flaws` contain these bugs. Most are
-//! implemented by the wrappers in `node/flaws/`. The others are one-line hooks in the production
-//! code: search for `injected!`.
+//! Only this crate's unit tests and builds with the feature `injected-bugs` contain these bugs.
+//! Most are implemented by the wrappers in `node/injected_bugs/`. The others are one-line hooks in
+//! the production code: search for `injected!`.
 
 /// Returns whether a test has injected a bug. In other builds, this expands to `false`.
 macro_rules! injected {
-    ($flaws:expr, $flaw:ident) => {{
-        let _flaws: $crate::flaws::FlawSet = $flaws;
-        #[cfg(any(test, feature = "flaws"))]
-        let is_injected = _flaws.contains($crate::flaws::Flaw::$flaw);
-        #[cfg(not(any(test, feature = "flaws")))]
+    ($bugs:expr, $bug:ident) => {{
+        let _bugs: $crate::injected_bugs::InjectedBugs = $bugs;
+        #[cfg(any(test, feature = "injected-bugs"))]
+        let is_injected = _bugs.contains($crate::injected_bugs::InjectedBug::$bug);
+        #[cfg(not(any(test, feature = "injected-bugs")))]
         let is_injected = false;
         is_injected
     }};
@@ -19,26 +19,26 @@ pub(crate) use injected;
 
 /// The bugs that are injected into one node. In other builds, this type is zero-sized.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct FlawSet(#[cfg(any(test, feature = "flaws"))] u64);
+pub struct InjectedBugs(#[cfg(any(test, feature = "injected-bugs"))] u64);
 
-#[cfg(any(test, feature = "flaws"))]
-impl FlawSet {
-    pub fn contains(self, flaw: Flaw) -> bool {
-        self.0 & (1 << flaw as u32) != 0
+#[cfg(any(test, feature = "injected-bugs"))]
+impl InjectedBugs {
+    pub fn contains(self, bug: InjectedBug) -> bool {
+        self.0 & (1 << bug as u32) != 0
     }
 }
 
-#[cfg(any(test, feature = "flaws"))]
-impl FromIterator<Flaw> for FlawSet {
-    fn from_iter<I: IntoIterator<Item = Flaw>>(flaws: I) -> Self {
-        Self(flaws.into_iter().fold(0, |bits, flaw| bits | (1 << flaw as u32)))
+#[cfg(any(test, feature = "injected-bugs"))]
+impl FromIterator<InjectedBug> for InjectedBugs {
+    fn from_iter<I: IntoIterator<Item = InjectedBug>>(bugs: I) -> Self {
+        Self(bugs.into_iter().fold(0, |bits, bug| bits | (1 << bug as u32)))
     }
 }
 
-/// A value of `serve --flaw`.
-#[cfg(any(test, feature = "flaws"))]
+/// A value of `serve --inject-bug`.
+#[cfg(any(test, feature = "injected-bugs"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Flaw {
+pub enum InjectedBug {
     /// `cp` serves linearizable reads from the node's local state, which may be stale.
     LocalReads,
     /// `cp` acknowledges a write before it is replicated.

@@ -11,7 +11,7 @@ use quorate_api::{
 };
 use tokio::time::{Instant, timeout};
 
-use crate::flaws::Flaw;
+use crate::injected_bugs::InjectedBug;
 use crate::raft::RaftRegistry;
 use crate::raft::table::Events;
 use crate::registry::{
@@ -25,34 +25,34 @@ const ONLY_TOKEN: Token = Token::Cp(1);
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Wraps a correct registry, and injects bugs that clients can observe.
-pub struct FlawedRegistry {
+pub struct BuggyRegistry {
     inner: Arc<dyn Registry>,
     /// The same registry, if it is `cp`.
     raft: Option<Arc<RaftRegistry>>,
-    flaws: Vec<Flaw>,
+    bugs: Vec<InjectedBug>,
 }
 
-impl FlawedRegistry {
-    pub fn cp(inner: Arc<RaftRegistry>, flaws: &[Flaw]) -> Self {
-        Self { inner: inner.clone(), raft: Some(inner), flaws: flaws.to_vec() }
+impl BuggyRegistry {
+    pub fn cp(inner: Arc<RaftRegistry>, bugs: &[InjectedBug]) -> Self {
+        Self { inner: inner.clone(), raft: Some(inner), bugs: bugs.to_vec() }
     }
 
     /// Wraps `ap`, and injects only the bugs that apply to both modes.
-    pub fn ap(inner: Arc<dyn Registry>, flaws: &[Flaw]) -> Self {
+    pub fn ap(inner: Arc<dyn Registry>, bugs: &[InjectedBug]) -> Self {
         Self {
             inner,
             raft: None,
-            flaws: flaws.iter().copied().filter(|flaw| *flaw == Flaw::DropOnResume).collect(),
+            bugs: bugs.iter().copied().filter(|bug| *bug == InjectedBug::DropOnResume).collect(),
         }
     }
 
-    fn has(&self, flaw: Flaw) -> bool {
-        self.flaws.contains(&flaw)
+    fn has(&self, bug: InjectedBug) -> bool {
+        self.bugs.contains(&bug)
     }
 
     /// Returns the fraction of its TTL that a lease really lasts, as numerator and denominator.
     fn lease_share(&self) -> (u64, u64) {
-        match (self.has(Flaw::EarlyExpiry), self.has(Flaw::LateExpiry)) {
+        match (self.has(InjectedBug::EarlyExpiry), self.has(InjectedBug::LateExpiry)) {
             (true, _) => (1, 2),
             (false, true) => (3, 1),
             (false, false) => (1, 1),
@@ -75,7 +75,7 @@ impl FlawedRegistry {
                     credential,
                 }
             }
-            _ if !self.has(Flaw::NoFencing) => action,
+            _ if !self.has(InjectedBug::NoFencing) => action,
             Action::Unregister { name, .. } => Action::Unregister { name, token: None },
             Action::Leave { group, member, .. } => Action::Leave { group, member, token: None },
             Action::Register { condition: Condition::Token(_), .. } => {
@@ -90,7 +90,7 @@ impl FlawedRegistry {
             Outcome::LeaseCreated { ttl_ms, .. } | Outcome::LeaseHeld { ttl_ms, .. } => {
                 self.disguise(ttl_ms)
             }
-            _ if !self.has(Flaw::NoFencing) => {}
+            _ if !self.has(InjectedBug::NoFencing) => {}
             Outcome::Granted { entry, .. } | Outcome::Held { entry } => entry.token = ONLY_TOKEN,
             Outcome::Rejected(Rejection::NameTaken { current }) => current.token = ONLY_TOKEN,
             _ => {}
@@ -99,12 +99,14 @@ impl FlawedRegistry {
 
     fn damage_result(&self, response: &mut QueryResult, lists_members: bool) {
         match response {
-            QueryResult::Entry(entry) if self.has(Flaw::NoFencing) => entry.token = ONLY_TOKEN,
+            QueryResult::Entry(entry) if self.has(InjectedBug::NoFencing) => {
+                entry.token = ONLY_TOKEN
+            }
             QueryResult::Entries { entries, .. } => {
-                if self.has(Flaw::NoFencing) {
+                if self.has(InjectedBug::NoFencing) {
                     entries.iter_mut().for_each(|entry| entry.token = ONLY_TOKEN);
                 }
-                if self.has(Flaw::DuplicateMember) && lists_members {
+                if self.has(InjectedBug::DuplicateMember) && lists_members {
                     entries.extend(entries.first().cloned());
                 }
             }
@@ -142,14 +144,14 @@ async fn acknowledge_early(
 }
 
 #[async_trait]
-impl Registry for FlawedRegistry {
+impl Registry for BuggyRegistry {
     async fn execute(
         &self,
         action: Action,
         call: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         let action = self.damage_action(action);
-        let mut reply = match self.raft.as_ref().filter(|_| self.has(Flaw::AckEarly)) {
+        let mut reply = match self.raft.as_ref().filter(|_| self.has(InjectedBug::AckEarly)) {
             Some(raft) => acknowledge_early(raft, action, call).await?,
             None => self.inner.execute(action, call).await?,
         };
@@ -163,7 +165,7 @@ impl Registry for FlawedRegistry {
         call: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         let lists_members = matches!(query, Query::Members { .. });
-        let is_local = self.has(Flaw::LocalReads)
+        let is_local = self.has(InjectedBug::LocalReads)
             && call.consistency == Consistency::Linearizable
             // Only the leader knows the time of a lease.
             && !matches!(query, Query::Lease { .. });
@@ -192,7 +194,7 @@ impl Registry for FlawedRegistry {
         mut watch: WatchRequest,
         deadline: Instant,
     ) -> Result<Box<dyn WatchStream>, WatchFailure> {
-        if self.has(Flaw::DropOnResume) && !matches!(watch.from, WatchFrom::Now) {
+        if self.has(InjectedBug::DropOnResume) && !matches!(watch.from, WatchFrom::Now) {
             watch.from = WatchFrom::Now;
             watch.initial = false;
         }

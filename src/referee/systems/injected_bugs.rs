@@ -5,11 +5,11 @@ use quorate_api::Mode;
 
 use super::environment::TestEnvironment;
 use super::quorate::{ClientSetting, Quorate};
-use super::teaching::flaws::FORGETS_FREE;
+use super::teaching::injected_bugs::FORGETS_FREE;
 use crate::run::system::System;
 
-/// Our systems with an injected bug: name, mode, and the value of `serve --flaw`.
-pub(super) const FLAWED: [(&str, Mode, &str); 5] = [
+/// Our systems with an injected bug: name, mode, and the value of `serve --inject-bug`.
+pub(super) const BUGGY: [(&str, Mode, &str); 5] = [
     ("cp-local-reads", Mode::Cp, "local-reads"),
     ("ap-never-resolves", Mode::Ap, "never-resolve"),
     ("cp-loses-fsyncs", Mode::Cp, "lost-fsync"),
@@ -22,12 +22,12 @@ pub(super) fn system_named(name: &str, environment: &TestEnvironment) -> Option<
     if name == FORGETS_FREE.name {
         return Some(Box::new(FORGETS_FREE));
     }
-    let (_, mode, flaw) = FLAWED.into_iter().find(|(known, ..)| *known == name)?;
+    let (_, mode, bug) = BUGGY.into_iter().find(|(known, ..)| *known == name)?;
     Some(Box::new(Quorate {
         name: name.to_owned(),
         mode,
         setting: ClientSetting::Default,
-        flags: vec!["--flaw".to_owned(), flaw.to_owned()],
+        flags: vec!["--inject-bug".to_owned(), bug.to_owned()],
         environment: environment.for_system(name),
     }))
 }

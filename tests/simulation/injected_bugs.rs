@@ -1,5 +1,5 @@
-//! Injected bugs. The simulation must detect each value of `--flaw`, and the same run must pass
-//! without the bug. The exception is `range-syncs`, which needs real sled and is tested in
+//! Injected bugs. The simulation must detect each value of `--inject-bug`, and the same run must
+//! pass without the bug. The exception is `range-syncs`, which needs real sled and is tested in
 //! `tests/server/power/`.
 
 use std::sync::Arc;
@@ -49,20 +49,20 @@ enum ScriptName {
 }
 
 /// Generates a test for each entry: the injected bug, its trial, and part of the expected failure.
-macro_rules! flaws {
+macro_rules! bugs {
     ($(
         $(#[$attribute:meta])*
-        $test:ident: $flaw:literal, $trial:expr, $expected_failure:literal;
+        $test:ident: $bug:literal, $trial:expr, $expected_failure:literal;
     )*) => {$(
         #[test]
         $(#[$attribute])*
         fn $test() {
-            assert_found($flaw, $trial, $expected_failure);
+            assert_found($bug, $trial, $expected_failure);
         }
     )*};
 }
 
-flaws! {
+bugs! {
     a_leader_that_stays_with_a_hanging_disk_is_found:
         "never-resign", Failing(LeaderFault::HangDisk, 0), "no write";
     elections_that_outrun_slow_disks_are_found:
@@ -119,7 +119,7 @@ flaws! {
         "collect-at-once", Outages, "a live lease of ap";
 }
 
-fn assert_found(flaw: &'static str, trial: Trial, expected_failure: &str) {
+fn assert_found(bug: &'static str, trial: Trial, expected_failure: &str) {
     let began = Instant::now();
     let seeds = match trial {
         Outages => SEEDS_MAX_FOR_OUTAGES,
@@ -127,26 +127,23 @@ fn assert_found(flaw: &'static str, trial: Trial, expected_failure: &str) {
         _ => SEEDS_MAX,
     };
     for seed in 1..=seeds {
-        let failures = trial.failures(seed, vec![flaw]);
+        let failures = trial.failures(seed, vec![bug]);
         if let Some(failure) = failures.iter().find(|failure| failure.contains(expected_failure)) {
-            println!(
-                "{flaw}: seed {seed}, after {:.1} s: {failure}",
-                began.elapsed().as_secs_f64()
-            );
+            println!("{bug}: seed {seed}, after {:.1} s: {failure}", began.elapsed().as_secs_f64());
             return assert_eq!(
                 trial.failures(seed, Vec::new()),
                 [""; 0],
                 "seed {seed} also fails without the injected bug"
             );
         }
-        println!("{flaw}: seed {seed} finds only {failures:?}");
+        println!("{bug}: seed {seed} finds only {failures:?}");
     }
-    panic!("{flaw} was not found in {seeds} seeds");
+    panic!("{bug} was not found in {seeds} seeds");
 }
 
 impl Trial {
     /// Runs one seed, and returns all its failures.
-    fn failures(self, seed: u64, flaws: Vec<&'static str>) -> Vec<String> {
+    fn failures(self, seed: u64, bugs: Vec<&'static str>) -> Vec<String> {
         let (mode, faults) =
             if let Referee(mode, faults) = self { (mode, faults) } else { (Mode::Cp, "none") };
         let nodes = if matches!(
@@ -170,7 +167,7 @@ impl Trial {
             outages: None,
             last_table_bytes: None,
             failover: None,
-            flaws,
+            bugs,
             ..Scenario::draw(seed)
         };
         match self {
@@ -180,11 +177,11 @@ impl Trial {
                 play(&scenario, async |cluster| failover.check(cluster).await.map(drop))
             }
             Outages => {
-                let drawn = Scenario { flaws: scenario.flaws, ..Scenario::draw(seed) };
+                let drawn = Scenario { bugs: scenario.bugs, ..Scenario::draw(seed) };
                 let Some(outages) = &drawn.outages else { return Vec::new() };
                 play(&drawn, async |cluster| outages.check(cluster, drawn.memory).await)
             }
-            Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &scenario.flaws).result.err()),
+            Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &scenario.bugs).result.err()),
             Script(ScriptName::ElectionWithUnevenDisks) => {
                 play(&scenario, election_with_uneven_disks)
             }

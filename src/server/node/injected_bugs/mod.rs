@@ -12,22 +12,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use self::disk::UnsyncedLog;
-use self::registry::FlawedRegistry;
+use self::registry::BuggyRegistry;
 use super::config::Config;
 use super::cp_slot::CpSlot;
 use crate::env::Env;
 use crate::env::sled::KEEPS_RANGE_SYNCS;
-use crate::flaws::Flaw;
-#[cfg(feature = "flaws")]
-use crate::gossip::{GossipConfig, GossipFlaws, LeaseFlaw};
+#[cfg(feature = "injected-bugs")]
+use crate::gossip::{GossipBugs, GossipConfig, LeaseBug};
+use crate::injected_bugs::InjectedBug;
 use crate::service::Backends;
 
 /// Returns the environment as a node with these injected bugs sees it.
 pub fn wrap_env(config: &Config, env: Env) -> Env {
-    if config.flaws.contains(&Flaw::RangeSyncs) || config.flaws.contains(&Flaw::LostFsync) {
+    if config.bugs.contains(&InjectedBug::RangeSyncs)
+        || config.bugs.contains(&InjectedBug::LostFsync)
+    {
         KEEPS_RANGE_SYNCS.store(true, Ordering::Relaxed);
     }
-    if !config.flaws.contains(&Flaw::LostFsync) {
+    if !config.bugs.contains(&InjectedBug::LostFsync) {
         return env;
     }
     Env {
@@ -38,41 +40,41 @@ pub fn wrap_env(config: &Config, env: Env) -> Env {
 
 /// Returns `cp` and `ap` as the clients of a node with these injected bugs see them.
 pub fn wrap_registries(
-    flaws: &[Flaw],
+    bugs: &[InjectedBug],
     env: &Env,
     cp: &Arc<CpSlot>,
     backends: Backends,
 ) -> Backends {
-    let Some(cp) = cp.get().filter(|_| !flaws.is_empty()).map(|cp| cp.registry.clone()) else {
+    let Some(cp) = cp.get().filter(|_| !bugs.is_empty()).map(|cp| cp.registry.clone()) else {
         return backends;
     };
-    if flaws.contains(&Flaw::WallClockLeases) {
+    if bugs.contains(&InjectedBug::WallClockLeases) {
         tokio::spawn(wall_clock::end_leases(Arc::downgrade(&cp), env.clock.clone()));
     }
     Backends {
-        cp: Arc::new(FlawedRegistry::cp(cp, flaws)),
-        ap: Arc::new(FlawedRegistry::ap(backends.ap, flaws)),
+        cp: Arc::new(BuggyRegistry::cp(cp, bugs)),
+        ap: Arc::new(BuggyRegistry::ap(backends.ap, bugs)),
         ..backends
     }
 }
 
 /// Passes on the bugs that have their hooks in the core of `ap`. That crate has them only with the
 /// feature, so the unit tests of this crate cannot inject them.
-#[cfg(feature = "flaws")]
+#[cfg(feature = "injected-bugs")]
 pub fn inject_into_gossip(config: &Config, gossip: &mut GossipConfig) {
-    gossip.flaws = GossipFlaws {
-        never_resolve: config.flaws.contains(&Flaw::NeverResolve),
-        transfer_without_version: config.flaws.contains(&Flaw::ForgetContext),
-        remote_wins: config.flaws.contains(&Flaw::RemoteWins),
-        mute_losers: config.flaws.contains(&Flaw::MuteLosers),
-        forget_records: config.flaws.contains(&Flaw::ForgetRecords),
-        sure_with_majority: config.flaws.contains(&Flaw::SureWithMajority),
+    gossip.bugs = GossipBugs {
+        never_resolve: config.bugs.contains(&InjectedBug::NeverResolve),
+        transfer_without_version: config.bugs.contains(&InjectedBug::ForgetContext),
+        remote_wins: config.bugs.contains(&InjectedBug::RemoteWins),
+        mute_losers: config.bugs.contains(&InjectedBug::MuteLosers),
+        forget_records: config.bugs.contains(&InjectedBug::ForgetRecords),
+        sure_with_majority: config.bugs.contains(&InjectedBug::SureWithMajority),
         leases: [
-            (Flaw::DoubtAbsentHome, LeaseFlaw::DoubtsAbsentHome),
-            (Flaw::CollectAtOnce, LeaseFlaw::CollectsAtOnce),
+            (InjectedBug::DoubtAbsentHome, LeaseBug::DoubtsAbsentHome),
+            (InjectedBug::CollectAtOnce, LeaseBug::CollectsAtOnce),
         ]
         .into_iter()
-        .find_map(|(flaw, of_leases)| config.flaws.contains(&flaw).then_some(of_leases)),
-        ..GossipFlaws::default()
+        .find_map(|(bug, of_leases)| config.bugs.contains(&bug).then_some(of_leases)),
+        ..GossipBugs::default()
     };
 }

@@ -6,14 +6,14 @@ use super::operation::CurrentGrant;
 use super::rank::{Rank, RankPolicy};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RankFlaw {
+pub enum RankBug {
     /// A node shows the grant that it heard of first.
     FirstCome,
     /// This node prefers the grants of all other nodes to its own.
     Remote(NodeId),
 }
 
-impl RankFlaw {
+impl RankBug {
     /// Returns the grant that a node with this bug shows.
     pub fn best<'a>(
         self,

@@ -15,21 +15,21 @@ use crate::systems::calls::Change;
 pub(in crate::systems) const FORGETS_FREE: Model = Model {
     name: "caspaxos-forgets-free",
     about: "CASPaxos whose acceptors forget a name when it becomes free",
-    kind: Kind::FlawedCasPaxos(Flaws { low_promise: false, forget_free: true }),
+    kind: Kind::BuggyCasPaxos(Bugs { low_promise: false, forget_free: true }),
 };
 
 /// The bugs to inject.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Flaws {
+pub(super) struct Bugs {
     /// Accepting does not raise the promised ballot (scylladb/scylladb#6139).
     pub low_promise: bool,
     /// An acceptor forgets a name that it accepted as free (peterbourgon/caspaxos#4).
     pub forget_free: bool,
 }
 
-impl Flaws {
-    pub fn inject(self, core: CasPaxos) -> FlawedCasPaxos {
-        FlawedCasPaxos { core, flaws: self }
+impl Bugs {
+    pub fn inject(self, core: CasPaxos) -> BuggyCasPaxos {
+        BuggyCasPaxos { core, bugs: self }
     }
 
     /// Starts a cluster in which every node has these bugs.
@@ -40,12 +40,12 @@ impl Flaws {
 }
 
 /// A node that damages its acceptor's state each time that it has accepted a value.
-pub(super) struct FlawedCasPaxos {
+pub(super) struct BuggyCasPaxos {
     core: CasPaxos,
-    flaws: Flaws,
+    bugs: Bugs,
 }
 
-impl Protocol for FlawedCasPaxos {
+impl Protocol for BuggyCasPaxos {
     type Message = Message;
 
     fn receive(&mut self, from: NodeId, call: CallId, message: Message, out: &mut Outbox<Message>) {
@@ -55,11 +55,11 @@ impl Protocol for FlawedCasPaxos {
         let promised = self.core.registers.entry(name.clone()).or_default().promised;
         self.core.receive(from, call, message, out);
 
-        if self.flaws.low_promise {
+        if self.bugs.low_promise {
             self.core.registers.entry(name.clone()).or_default().promised = promised;
         }
         let was_accepted = ballot >= promised;
-        if self.flaws.forget_free && was_accepted && value.is_none() {
+        if self.bugs.forget_free && was_accepted && value.is_none() {
             self.core.registers.remove(&name);
         }
     }

@@ -10,7 +10,7 @@ use quorate_api::{Change, ChangeSet, KeepAliveReply, NodeId, Rejection, Token};
 use crate::conflicts::UndecidedNames;
 use crate::contacts::Liveness;
 use crate::crdt::entries::GrantSlot;
-use crate::crdt::flaws::RankFlaw;
+use crate::crdt::injected_bugs::RankBug;
 use crate::crdt::operation::{Operation, RemoveReason, TimerEnd};
 use crate::crdt::version_vector::VersionVector;
 use crate::crdt::visibility::Visibility;
@@ -19,7 +19,7 @@ use crate::sync::SyncHandler;
 
 /// The bugs to inject into a node. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GossipFlaws {
+pub struct GossipBugs {
     /// No loser of a conflict is withdrawn: each node shows the owner that it heard of first.
     pub never_resolve: bool,
     /// A node that catches up keeps what its peer has removed, like a union without versions.
@@ -38,12 +38,12 @@ pub struct GossipFlaws {
     pub leaves_once: bool,
     /// A node is sure as soon as it reaches a majority.
     pub sure_with_majority: bool,
-    pub leases: Option<LeaseFlaw>,
+    pub leases: Option<LeaseBug>,
 }
 
 /// An injected bug in lease handling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseFlaw {
+pub enum LeaseBug {
     /// An expired timer ends the lease's timers at all other nodes too.
     ExpiryEndsAll,
     /// Entries are removed as soon as this node knows no timer of their lease.
@@ -64,15 +64,15 @@ pub enum LeaseFlaw {
 
 /// The injected bugs of one process, with their state.
 #[derive(Debug)]
-pub struct FlawInjector {
-    flaws: GossipFlaws,
+pub struct BugInjector {
+    bugs: GossipBugs,
     /// The fencing tokens of members that have left before. Empty unless `leaves_once` is set.
     left: BTreeSet<Token>,
 }
 
-impl FlawInjector {
-    pub fn new(flaws: GossipFlaws) -> Self {
-        Self { flaws, left: BTreeSet::new() }
+impl BugInjector {
+    pub fn new(bugs: GossipBugs) -> Self {
+        Self { bugs, left: BTreeSet::new() }
     }
 
     /// Corrupts an incoming message. Returns false if the message should be dropped.
@@ -83,7 +83,7 @@ impl FlawInjector {
         message: &mut Message,
         sync: SyncHandler,
     ) -> bool {
-        match (&mut *message, sync.exchange.pull_id().filter(|_| self.flaws.mix_pages)) {
+        match (&mut *message, sync.exchange.pull_id().filter(|_| self.bugs.mix_pages)) {
             (Message::State(page), Some(id)) => {
                 page.id = id;
                 page.delta.receiver = VersionVector::default();
@@ -93,8 +93,8 @@ impl FlawInjector {
         }
         let is_catching_up = matches!(message, Message::Operations(_))
             || sync.contacts.liveness(from) != Liveness::Alive;
-        let keeps_removed = self.flaws.transfer_without_version && is_catching_up;
-        let ends_all = self.flaws.leases == Some(LeaseFlaw::ExpiryEndsAll);
+        let keeps_removed = self.bugs.transfer_without_version && is_catching_up;
+        let ends_all = self.bugs.leases == Some(LeaseBug::ExpiryEndsAll);
         if let Message::Push { operations }
         | Message::Operations(OperationsPage { operations, .. }) = message
         {
@@ -110,8 +110,8 @@ impl FlawInjector {
                 _ => {}
             });
         }
-        if let (Message::Pong { heartbeats, .. }, Some(LeaseFlaw::KeepsFormerIncarnation)) =
-            (message, self.flaws.leases)
+        if let (Message::Pong { heartbeats, .. }, Some(LeaseBug::KeepsFormerIncarnation)) =
+            (message, self.bugs.leases)
         {
             for heartbeat in heartbeats.iter_mut().filter(|heartbeat| heartbeat.is_direct).skip(1) {
                 let former = sync
@@ -122,7 +122,7 @@ impl FlawInjector {
                 heartbeat.incarnation = former.unwrap_or(heartbeat.incarnation);
             }
         }
-        via.is_none() || self.flaws.leases != Some(LeaseFlaw::GoesStraight)
+        via.is_none() || self.bugs.leases != Some(LeaseBug::GoesStraight)
     }
 
     /// Damages the state of a node, before and after it resolves conflicts.
@@ -132,46 +132,46 @@ impl FlawInjector {
         names: &mut UndecidedNames,
     ) {
         let map = &mut replica.map;
-        if self.flaws.never_resolve {
+        if self.bugs.never_resolve {
             map.grants.take_contested(usize::MAX);
         }
-        if self.flaws.forget_undecided {
+        if self.bugs.forget_undecided {
             *names = UndecidedNames::default();
         }
-        if self.flaws.forget_records {
+        if self.bugs.forget_records {
             map.records = Default::default();
         }
-        if self.flaws.sure_with_majority && contacts.has_majority() {
+        if self.bugs.sure_with_majority && contacts.has_majority() {
             contacts.certainty.note_sure_state();
             contacts.certainty.update(true, false, now);
             contacts.certainty.update(true, true, now);
         }
-        let Some(flaw) = self.flaws.leases else { return };
+        let Some(bug) = self.bugs.leases else { return };
         let absent = map
             .timers
             .incarnations()
             .filter(|incarnation| contacts.liveness_of(*incarnation) != Liveness::Alive)
             .collect::<Vec<_>>()
             .into_iter();
-        match flaw {
-            LeaseFlaw::CollectsAtOnce => {
+        match bug {
+            LeaseBug::CollectsAtOnce => {
                 let grants =
                     map.grants.orphaned().keys().flat_map(|lease| map.grants.bound_to(lease));
                 let grants = grants.collect::<Vec<_>>();
                 replica.remove_all(&grants, &RemoveReason::LeaseEnded, now);
             }
-            LeaseFlaw::HidesWithContact => {
+            LeaseBug::HidesWithContact => {
                 absent.for_each(|incarnation| _ = map.hide_timers(incarnation, u64::MAX))
             }
-            LeaseFlaw::CountsOnContact => {
+            LeaseBug::CountsOnContact => {
                 let returning = contacts
                     .peers
                     .values_mut()
                     .filter(|peer| peer.liveness == Liveness::CatchingUp);
                 returning.for_each(|peer| peer.liveness = Liveness::Alive);
             }
-            LeaseFlaw::KeepsRemoved => contacts.removed.clear(),
-            LeaseFlaw::DoubtsAbsentHome => {
+            LeaseBug::KeepsRemoved => contacts.removed.clear(),
+            LeaseBug::DoubtsAbsentHome => {
                 map.grants.take_contested(usize::MAX);
                 let shown = |slot: &GrantSlot| {
                     slot.shown(&map.grants.visibility).map(|held| held.grant.id.incarnation.node)
@@ -184,9 +184,8 @@ impl FlawInjector {
                     .filter(|(_, slot)| shown(slot).is_some_and(is_present));
                 names.names = decidable.map(|(name, _)| name.clone()).collect();
             }
-            LeaseFlaw::ExpiryEndsAll
-            | LeaseFlaw::GoesStraight
-            | LeaseFlaw::KeepsFormerIncarnation => {}
+            LeaseBug::ExpiryEndsAll | LeaseBug::GoesStraight | LeaseBug::KeepsFormerIncarnation => {
+            }
         }
     }
 
@@ -195,10 +194,10 @@ impl FlawInjector {
         mut replies: Vec<Result<KeepAliveReply, Rejection>>,
     ) -> Vec<Result<KeepAliveReply, Rejection>> {
         for reply in replies.iter_mut().flatten() {
-            if self.flaws.leases == Some(LeaseFlaw::DoubtsAbsentHome) {
+            if self.bugs.leases == Some(LeaseBug::DoubtsAbsentHome) {
                 reply.unconfirmed.clear();
             }
-            if self.flaws.mute_losers {
+            if self.bugs.mute_losers {
                 reply.lost.clear();
             }
         }
@@ -208,9 +207,9 @@ impl FlawInjector {
     pub fn damage_events(&mut self, mut events: Vec<ChangeSet>) -> Vec<ChangeSet> {
         for event in &mut events {
             event.changes.retain(|change| match change {
-                Change::Conflict { .. } => !self.flaws.forget_records,
+                Change::Conflict { .. } => !self.bugs.forget_records,
                 Change::Left { entry, .. } => {
-                    !self.flaws.leaves_once || self.left.insert(entry.token)
+                    !self.bugs.leaves_once || self.left.insert(entry.token)
                 }
                 _ => true,
             });
@@ -219,12 +218,12 @@ impl FlawInjector {
     }
 }
 
-impl GossipFlaws {
+impl GossipBugs {
     /// Changes how this node picks one of several owners.
     pub(crate) fn damage_visibility(&self, mut visibility: Visibility, me: NodeId) -> Visibility {
-        visibility.flaw = match (self.never_resolve, self.remote_wins) {
-            (true, _) => Some(RankFlaw::FirstCome),
-            (false, true) => Some(RankFlaw::Remote(me)),
+        visibility.bug = match (self.never_resolve, self.remote_wins) {
+            (true, _) => Some(RankBug::FirstCome),
+            (false, true) => Some(RankBug::Remote(me)),
             (false, false) => None,
         };
         visibility
