@@ -36,6 +36,8 @@
 
 #[doc(hidden)]
 pub mod connection_table;
+#[doc(hidden)]
+pub mod injected_bugs;
 #[cfg(feature = "memory")]
 #[doc(hidden)]
 pub mod memory;

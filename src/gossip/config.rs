@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_api::NodeId;
+use quorate_api::injected_bugs::InjectedBugs;
 
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::Incarnation;
@@ -36,8 +37,8 @@ pub struct CoreConfig {
     /// The seed for choosing the peers for anti-entropy and for relaying.
     pub seed: u64,
     /// The bugs that a test injects.
-    #[cfg(any(test, feature = "injected-bugs"))]
-    pub bugs: crate::GossipBugs,
+    #[doc(hidden)]
+    pub bugs: InjectedBugs,
 }
 
 impl CoreConfig {
@@ -54,7 +55,6 @@ impl CoreConfig {
             kept_bytes: KEPT_BYTES_DEFAULT,
             page_bytes: BATCH_BYTES_MAX,
             seed: incarnation.bits,
-            #[cfg(any(test, feature = "injected-bugs"))]
             bugs: Default::default(),
         }
     }

@@ -79,7 +79,9 @@ impl Core {
     pub fn new(config: CoreConfig, clock: HybridClock, now: Now) -> Self {
         let CoreConfig { incarnation, peers, removed, is_joining, policy, seed, .. } = config;
         let visibility = Visibility::new(policy);
-        bug!(let visibility = config.bugs.damage_visibility(visibility, incarnation.node));
+        #[cfg(any(test, feature = "injected-bugs"))]
+        let visibility =
+            crate::injected_bugs::damage_visibility(config.bugs, visibility, incarnation.node);
         let startup = Startup {
             began_ms: (!is_joining).then_some(now.ms),
             progress_ms: 0,
@@ -121,14 +123,16 @@ impl Core {
             self.tick(now, effects);
         }
         let result = work(self, now, effects);
-        bug!(self.damage_state(now));
+        #[cfg(any(test, feature = "injected-bugs"))]
+        self.damage_state(now);
         // A new process has only part of the state, and treats peers that it has not heard from yet
         // as gone. It would wrongly withdraw their grants.
         if self.is_serving() {
             self.undecided.resolve_changed(&mut self.replica, &self.contacts, now);
             self.is_unfinished |= self.replica.map.grants.has_changed_contested();
         }
-        bug!(self.damage_state(now));
+        #[cfg(any(test, feature = "injected-bugs"))]
+        self.damage_state(now);
         self.replica.events.finish_step(&mut self.replica.map);
         self.update_certainty(now, effects);
         let changes = self.replica.map.grants.changes;
@@ -224,7 +228,8 @@ impl Core {
         now: Now,
     ) -> Vec<Result<KeepAliveReply, Rejection>> {
         let replies = self.lease_handler(now).keep_alive(keep);
-        bug!(let replies = self.bugs.damage_replies(replies));
+        #[cfg(any(test, feature = "injected-bugs"))]
+        let replies = self.bugs.damage_replies(replies);
         replies
     }
 
@@ -383,7 +388,8 @@ impl Core {
     /// Returns the events since the last call. See [`Core::start_events`].
     pub fn take_events(&mut self) -> Vec<ChangeSet> {
         let events = self.replica.events.take();
-        bug!(let events = self.bugs.damage_events(events));
+        #[cfg(any(test, feature = "injected-bugs"))]
+        let events = self.bugs.damage_events(events);
         events
     }
 
@@ -442,7 +448,8 @@ impl Core {
         if !self.is_plausible(from, &message) {
             return;
         }
-        bug!(let Some(message) = self.damage_message(from, via, message, now) else { return });
+        #[cfg(any(test, feature = "injected-bugs"))]
+        let Some(message) = self.damage_message(from, via, message, now) else { return };
         // Pings and pongs are also exchanged with peers that are down. They carry no operations, so
         // they do not count as contact across a partition.
         if !matches!(message, Message::Ping(_) | Message::Pong { .. }) {

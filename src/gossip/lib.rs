@@ -3,17 +3,6 @@
 // Unit tests read files. `clippy.toml` is for the protocol.
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
-/// Marks a statement that lets a test inject a bug. Other builds do not compile the statement.
-#[cfg(any(test, feature = "injected-bugs"))]
-macro_rules! bug {
-    ($($hook:tt)*) => { $($hook)*; };
-}
-
-#[cfg(not(any(test, feature = "injected-bugs")))]
-macro_rules! bug {
-    ($($hook:tt)*) => {};
-}
-
 mod certainty;
 mod clock;
 mod commands;
@@ -57,6 +46,3 @@ pub use crate::crdt::charges::GROUP_BYTES;
 pub use crate::crdt::map::ReplicatedMap;
 pub use crate::entry_scan::EntryScan;
 pub use crate::revision::{EventPosition, RevisionParts};
-
-#[cfg(any(test, feature = "injected-bugs"))]
-pub use crate::injected_bugs::{GossipBugs, LeaseBug};

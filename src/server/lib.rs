@@ -36,7 +36,6 @@ mod env;
 mod feed;
 mod gossip;
 mod http;
-mod injected_bugs;
 mod live_page;
 mod log_queue;
 mod messages;
@@ -87,7 +86,6 @@ pub mod internals {
     pub use crate::tests::clusters;
 
     pub mod injected_bugs {
-        pub use crate::injected_bugs::InjectedBug;
         pub use crate::node::injected_bugs::registry::BuggyRegistry;
     }
 

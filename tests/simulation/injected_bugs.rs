@@ -1,6 +1,6 @@
 //! Injected bugs. The simulation must detect each value of `--inject-bug`, and the same run must
-//! pass without the bug. The exception is `range-syncs`, which needs real sled and is tested in
-//! `tests/server/power/`.
+//! pass without the bug. The exceptions are `range-syncs`, which needs real sled and is tested in
+//! `tests/server/power/`, and the bugs that the simulation of the gossip crate detects.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

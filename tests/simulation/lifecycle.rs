@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use clap::ValueEnum;
 use quorate_api::NodeId;
 use quorate_client::Call;
 use quorate_referee::BrokenLinks;
@@ -68,11 +67,10 @@ fn seeds_start_and_replace_machines_and_keep_one_cluster() {
 
 /// Runs one seed, with these values of `--inject-bug`.
 pub fn run(seed: u64, bugs: &[&str]) -> Ending<()> {
-    let bugs = bugs.iter().map(|bug| ValueEnum::from_str(bug, false).unwrap()).collect::<Vec<_>>();
+    let bugs = bugs.iter().map(|bug| bug.parse().unwrap()).collect();
     simulate(seed, async |simulation, test| {
-        let nodes = Nodes::unstarted(&simulation, &test, MACHINES, move |config| {
-            config.bugs = bugs.clone()
-        });
+        let nodes =
+            Nodes::unstarted(&simulation, &test, MACHINES, move |config| config.bugs = bugs);
         nodes.disable_raft_checks();
         let mut random = simulation.fork();
         simulation.set_latency(random.random_range(1..=20));

@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clap::ValueEnum;
 use futures_util::future::join_all;
 use quorate_api::{DiskFault, Mode, NodeId};
 use quorate_client::{Call, CallOptions};
@@ -64,8 +63,7 @@ impl SimulatedSystem {
                 config.memory = memory;
                 // The link probes need the fault API.
                 config.faults_enabled = true;
-                config.bugs =
-                    bugs.iter().map(|bug| ValueEnum::from_str(bug, false).unwrap()).collect();
+                config.bugs = bugs.iter().map(|bug| bug.parse().unwrap()).collect();
             }));
         let mut random = simulation.fork();
         simulation.set_latency(scenario.latency_ms_max);

@@ -61,7 +61,10 @@ impl Visibility {
         &self,
         held: impl Iterator<Item = &'a CurrentGrant>,
     ) -> Option<&'a CurrentGrant> {
-        bug! { if let Some(bug) = self.bug { return bug.best(self.policy, held) } }
+        #[cfg(any(test, feature = "injected-bugs"))]
+        if let Some(bug) = self.bug {
+            return bug.best(self.policy, held);
+        }
         held.min_by_key(|held| Rank::of(self.policy, &held.grant))
     }
 }

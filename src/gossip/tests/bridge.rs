@@ -2,16 +2,16 @@
 //! entry flickers.
 
 use quorate_api::NodeId;
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 
 use super::cluster::{SimConfig, TestCluster, granted};
-use crate::injected_bugs::{GossipBugs, LeaseBug};
 
 const NODES: [NodeId; 5] = [1, 2, 3, 4, 5];
 
 /// Keeps a two-second lease alive through every node in turn while a bridge forms and ends. Reports
 /// when and where the lease's name went missing.
-fn bridged(seed: u64, bug: Option<LeaseBug>) -> Result<(), String> {
-    let bugs = GossipBugs { leases: bug, ..GossipBugs::default() };
+fn bridged(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
+    let bugs = InjectedBugs::from_iter(bug);
     let mut cluster = TestCluster::new(seed, 5, SimConfig { bugs, ..SimConfig::default() });
     let period_ms = 400 + seed % 7 * 100;
     let lease = cluster.lease(1 + seed % 5, 2_000);
@@ -52,7 +52,7 @@ fn bridged(seed: u64, bug: Option<LeaseBug>) -> Result<(), String> {
 fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
     let flickers = |bug| (0..10).filter_map(|seed| bridged(seed, bug).err()).collect::<Vec<_>>();
     assert_eq!(flickers(None), Vec::<String>::new());
-    let buggy = flickers(Some(LeaseBug::GoesStraight));
+    let buggy = flickers(Some(InjectedBug::DropRelayed));
     assert!(
         buggy.iter().any(|flicker| flicker.contains("hidden")),
         "the injected bug is detected: {buggy:?}"
@@ -60,8 +60,8 @@ fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
 }
 
 /// Returns three nodes, of which 1 and 2 reach each other only through 3.
-fn bridge_of_three(seed: u64, bug: Option<LeaseBug>) -> TestCluster {
-    let bugs = GossipBugs { leases: bug, ..GossipBugs::default() };
+fn bridge_of_three(seed: u64, bug: Option<InjectedBug>) -> TestCluster {
+    let bugs = InjectedBugs::from_iter(bug);
     let mut cluster = TestCluster::new(seed, 3, SimConfig { bugs, ..SimConfig::default() });
     cluster.cut_with_bridge(3, &[&[1], &[2], &[3]]);
     cluster.run(2_000 + seed * 17);
@@ -104,7 +104,7 @@ fn a5_the_lease_of_a_previous_incarnation_wins_no_conflict_across_a_bridge() {
     };
     assert!((0..5).all(|seed| losers(seed, None).is_empty()));
     assert!(
-        (0..5).any(|seed| losers(seed, Some(LeaseBug::KeepsFormerIncarnation)) == ["new"]),
+        (0..5).any(|seed| losers(seed, Some(InjectedBug::KeepFormerIncarnation)) == ["new"]),
         "the injected bug is detected"
     );
 }
@@ -127,7 +127,7 @@ fn a1_the_leases_of_a_restarted_peer_are_shown_across_a_bridge_after_a_full_part
     };
     assert_eq!(owners(None), vec![Some("o".to_owned()); 3]);
     assert_eq!(
-        owners(Some(LeaseBug::KeepsFormerIncarnation))[1],
+        owners(Some(InjectedBug::KeepFormerIncarnation))[1],
         None,
         "the injected bug is detected"
     );

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
     Action, ApStatus, ChangeSet, Condition, Entry, KeepAlive, KeepAliveReply, LeaseId, Meta,
     NodeId, Outcome, Query, QueryResult, Rejection, Token,
@@ -21,7 +22,6 @@ use crate::crdt::operation::{Grant, Operation, RemoveReason};
 use crate::crdt::rank::{Rank, RankPolicy};
 use crate::crdt::version_vector::{Incarnation, OpId};
 use crate::effects::{Effect, Effects};
-use crate::injected_bugs::GossipBugs;
 use crate::message::{BATCH_BYTES_MAX, Envelope, Message};
 
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub struct SimConfig {
     pub page_bytes: usize,
     /// The fraction of messages that wait at a broken link until it heals, as in a socket's buffer.
     pub blocked: f64,
-    pub bugs: GossipBugs,
+    pub bugs: InjectedBugs,
 }
 
 impl Default for SimConfig {
@@ -48,7 +48,7 @@ impl Default for SimConfig {
             kept_operations: 10_000,
             page_bytes: BATCH_BYTES_MAX,
             blocked: 0.0,
-            bugs: GossipBugs::default(),
+            bugs: InjectedBugs::default(),
         }
     }
 }
@@ -541,7 +541,7 @@ impl TestCluster {
     }
 
     pub fn is_buggy(&self) -> bool {
-        self.config.bugs != GossipBugs::default()
+        !self.config.bugs.is_empty()
     }
 }
 

@@ -1,6 +1,7 @@
 //! The lease scenarios of docs/protocol.md. Some also run with an injected bug that they must
 //! detect.
 
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
     Action, EndTime, KeepAlive, LeaseId, NodeId, Outcome, Rejection, Token, TokenDigest,
 };
@@ -8,10 +9,9 @@ use quorate_api::{
 use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use crate::contacts::Liveness;
 use crate::crdt::lease_timers::LeaseState;
-use crate::injected_bugs::{GossipBugs, LeaseBug};
 
-fn healthy_cluster(size: u64, bug: Option<LeaseBug>) -> TestCluster {
-    let bugs = GossipBugs { leases: bug, ..GossipBugs::default() };
+fn healthy_cluster(size: u64, bug: Option<InjectedBug>) -> TestCluster {
+    let bugs = InjectedBugs::from_iter(bug);
     TestCluster::new(1, size, SimConfig { bugs, ..SimConfig::default() })
 }
 
@@ -86,7 +86,7 @@ fn a2_a_lease_kept_alive_elsewhere_survives_the_death_of_its_node() {
 
 /// One stray keep-alive reaches the other side of a partition, while the lease's own side keeps it
 /// alive.
-fn stray(bug: Option<LeaseBug>) -> Option<u64> {
+fn stray(bug: Option<InjectedBug>) -> Option<u64> {
     let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 4_000, 1);
     cluster.run(50);
@@ -143,7 +143,7 @@ fn a2_two_timers_of_one_lease_expire_independently() {
 
 /// One side of a partition keeps a lease alive that has expired on the side with its original
 /// timer.
-fn kept_alive_across_a_partition(bug: Option<LeaseBug>) -> Option<String> {
+fn kept_alive_across_a_partition(bug: Option<InjectedBug>) -> Option<String> {
     let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 3_000, 1);
     cluster.run(50);
@@ -180,18 +180,18 @@ fn kept_alive_across_a_partition(bug: Option<LeaseBug>) -> Option<String> {
 fn a3_nothing_is_removed_while_an_unreachable_member_may_keep_the_lease_alive() {
     assert_eq!(kept_alive_across_a_partition(None), None);
     assert!(
-        kept_alive_across_a_partition(Some(LeaseBug::CollectsAtOnce)).is_some(),
+        kept_alive_across_a_partition(Some(InjectedBug::CollectAtOnce)).is_some(),
         "the injected bug is detected"
     );
     assert!(
-        kept_alive_across_a_partition(Some(LeaseBug::ExpiryEndsAll)).is_none(),
+        kept_alive_across_a_partition(Some(InjectedBug::ExpiryEndsAll)).is_none(),
         "the other side's timer was not known here"
     );
 }
 
 /// One side keeps a lease alive. A second timer, from the other side, expires where both timers are
 /// known.
-fn expiry_of_one_of_two(bug: Option<LeaseBug>) -> bool {
+fn expiry_of_one_of_two(bug: Option<InjectedBug>) -> bool {
     let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 4_000, 1);
     cluster.run(50);
@@ -213,11 +213,14 @@ fn expiry_of_one_of_two(bug: Option<LeaseBug>) -> bool {
 #[test]
 fn a2_an_expiring_timer_ends_no_other_timer() {
     assert!(expiry_of_one_of_two(None));
-    assert!(!expiry_of_one_of_two(Some(LeaseBug::ExpiryEndsAll)), "the injected bug is detected");
+    assert!(
+        !expiry_of_one_of_two(Some(InjectedBug::ExpiryEndsAll)),
+        "the injected bug is detected"
+    );
 }
 
 /// Node 4 considers the node with the timer down, and hears of it only through two other nodes.
-fn chained(bug: Option<LeaseBug>) -> Option<u64> {
+fn chained(bug: Option<InjectedBug>) -> Option<u64> {
     let mut cluster = healthy_cluster(4, bug);
     let lease = bound_lease(&mut cluster, 2_000, 1);
     cluster.run(50);
@@ -233,7 +236,7 @@ fn chained(bug: Option<LeaseBug>) -> Option<u64> {
 #[test]
 fn a1_a_timer_is_not_hidden_while_its_node_is_heard_by_any_route() {
     assert_eq!(chained(None), None);
-    assert!(chained(Some(LeaseBug::HidesWithContact)).is_some(), "the injected bug is detected");
+    assert!(chained(Some(InjectedBug::HideWithContact)).is_some(), "the injected bug is detected");
     // A bridge between the sides.
     let mut cluster = healthy_cluster(5, None);
     let lease = bound_lease(&mut cluster, 8_000, 1);
@@ -317,8 +320,8 @@ fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
 
 /// A lease is kept alive on its own side of a partition, and revoked there just before the
 /// partition heals. Meanwhile, the other side has granted its name to another owner.
-fn revoked_across(seed: u64, bug: Option<LeaseBug>) -> Result<(), String> {
-    let bugs = GossipBugs { leases: bug, ..GossipBugs::default() };
+fn revoked_across(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
+    let bugs = InjectedBugs::from_iter(bug);
     let mut cluster =
         TestCluster::new(seed, 2, SimConfig { delay_ms_max: 100, bugs, ..SimConfig::default() });
     let lease = bound_lease(&mut cluster, 3_000, 1);
@@ -347,7 +350,7 @@ fn a5_a_lease_revoked_during_a_partition_wins_no_conflict_afterwards() {
     for seed in 0..20 {
         revoked_across(seed, None).unwrap();
     }
-    let hasty = |seed| revoked_across(seed, Some(LeaseBug::CountsOnContact)).is_err();
+    let hasty = |seed| revoked_across(seed, Some(InjectedBug::CountOnContact)).is_err();
     assert!((0..20).any(hasty), "the injected bug is detected");
 }
 

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
     Action, Change, Condition, Entry, Holder, KeepAlive, LeaseId, NodeId, Outcome, Query,
     QueryResult, Rejection,
@@ -18,7 +19,6 @@ use super::simulation::{cut_at_random, find_seed, lossy_config, pick, restart_de
 use crate::crdt::lease_timers::LeaseState;
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::{Incarnation, OpId};
-use crate::injected_bugs::{GossipBugs, LeaseBug};
 
 const TTL_MS_MAX: u64 = 3_000;
 /// A timer ends half a second after its deadline, and a peer that is partitioned at that moment
@@ -363,7 +363,7 @@ impl Storm {
 }
 
 /// Runs a storm, and returns all violations.
-fn storm(seed: u64, kills: bool, kept_operations: usize, bugs: GossipBugs) -> Vec<String> {
+fn storm(seed: u64, kills: bool, kept_operations: usize, bugs: InjectedBugs) -> Vec<String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=5);
     let cluster = TestCluster::new(
@@ -409,7 +409,7 @@ fn storm(seed: u64, kills: bool, kept_operations: usize, bugs: GossipBugs) -> Ve
 
 fn assert_storms_hold(seeds: std::ops::Range<u64>, kills: bool, kept_operations: usize) {
     let storms =
-        seeds.map(|seed| (seed, storm(seed, kills, kept_operations, GossipBugs::default())));
+        seeds.map(|seed| (seed, storm(seed, kills, kept_operations, InjectedBugs::default())));
     let failed = storms
         .filter_map(|(seed, violations)| Some(format!("seed {seed}: {}", violations.first()?)));
     assert_eq!(failed.take(10).collect::<Vec<_>>(), Vec::<String>::new());
@@ -431,36 +431,28 @@ fn leases_survive_a_very_short_operation_log() {
     assert_storms_hold(seeds(4_000, 20), true, 40);
 }
 
-fn assert_detected(first_seed: u64, bugs: GossipBugs, symptom: &str) {
+fn assert_detected(first_seed: u64, bugs: InjectedBugs, symptom: &str) {
     find_seed(first_seed, |seed| {
         storm(seed, true, 10_000, bugs).iter().any(|violation| violation.contains(symptom))
     });
 }
 
-fn with(bug: LeaseBug) -> GossipBugs {
-    GossipBugs { leases: Some(bug), ..GossipBugs::default() }
-}
-
 #[test]
 fn a_node_that_forgets_an_undecided_conflict_is_detected() {
-    assert_detected(
-        0,
-        GossipBugs { forget_undecided: true, ..GossipBugs::default() },
-        "several owners",
-    );
+    assert_detected(0, InjectedBug::ForgetUndecided.into(), "several owners");
 }
 
 #[test]
 fn a_split_brain_that_persists_while_a_node_stays_dead_is_detected() {
-    assert_detected(0, with(LeaseBug::DoubtsAbsentHome), "neither shown nor notified");
+    assert_detected(0, InjectedBug::DoubtAbsentHome.into(), "neither shown nor notified");
 }
 
 #[test]
 fn a_previous_incarnation_whose_lease_wins_across_a_bridge_is_detected() {
-    assert_detected(74, with(LeaseBug::KeepsFormerIncarnation), "had expired and won");
+    assert_detected(74, InjectedBug::KeepFormerIncarnation.into(), "had expired and won");
 }
 
 #[test]
 fn a_restarted_process_whose_leases_stay_hidden_across_a_bridge_is_detected() {
-    assert_detected(35, with(LeaseBug::KeepsFormerIncarnation), "lives, and is shown only");
+    assert_detected(35, InjectedBug::KeepFormerIncarnation.into(), "lives, and is shown only");
 }

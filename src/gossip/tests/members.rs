@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{EndTime, NodeId, Outcome};
 
 use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use crate::crdt::lease_timers::LeaseState;
-use crate::injected_bugs::{GossipBugs, LeaseBug};
 
 fn healthy_cluster(size: u64) -> TestCluster {
     TestCluster::new(1, size, SimConfig::default())
@@ -62,12 +62,12 @@ fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
 #[test]
 fn a3_removing_a_node_deletes_only_the_leases_that_nobody_keeps_alive() {
     removed_home(None).unwrap();
-    removed_home(Some(LeaseBug::KeepsRemoved)).expect_err("the injected bug is detected");
+    removed_home(Some(InjectedBug::KeepRemoved)).expect_err("the injected bug is detected");
 }
 
 /// Node 4 is removed. Some of its operations reach nodes 1 and 2 only after that.
-fn removed_home(bug: Option<LeaseBug>) -> Result<(), String> {
-    let bugs = GossipBugs { leases: bug, ..GossipBugs::default() };
+fn removed_home(bug: Option<InjectedBug>) -> Result<(), String> {
+    let bugs = InjectedBugs::from_iter(bug);
     let mut cluster = TestCluster::new(1, 4, SimConfig { bugs, ..SimConfig::default() });
     let moved = cluster.lease(4, 3_000);
     let abandoned = cluster.lease(4, 3_000);

@@ -1,12 +1,12 @@
 //! Seeded fault simulations ("storms") of the core: inject faults, heal, and check that all nodes
 //! agree with the model.
 
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{Action, Condition, NodeId, Outcome, QueryResult, Token};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::cluster::{SimConfig, TestCluster, register, unregister, whereis};
 use crate::crdt::rank::RankPolicy;
-use crate::injected_bugs::GossipBugs;
 
 /// Replaces the current network faults with a random one. Returns the bridge node, if there is one.
 pub fn cut_at_random(cluster: &mut TestCluster, size: u64, rng: &mut StdRng) -> Option<NodeId> {
@@ -137,7 +137,7 @@ pub fn command(
     }
 }
 
-pub fn lossy_config(policy: RankPolicy, bugs: GossipBugs) -> SimConfig {
+pub fn lossy_config(policy: RankPolicy, bugs: InjectedBugs) -> SimConfig {
     SimConfig {
         policy,
         loss: 0.05,
@@ -173,7 +173,7 @@ pub fn find_seed(first: u64, finds: impl Fn(u64) -> bool) {
 fn after_any_storm_all_nodes_agree_on_the_live_entries() {
     for seed in seeds(0, 50) {
         let policy = if seed % 3 == 0 { RankPolicy::Newest } else { RankPolicy::Oldest };
-        storm(seed, lossy_config(policy, GossipBugs::default()), false).holds();
+        storm(seed, lossy_config(policy, InjectedBugs::default()), false).holds();
     }
 }
 
@@ -182,7 +182,7 @@ fn nodes_converge_with_a_very_short_operation_log() {
     for seed in seeds(1_000, 30) {
         let config = SimConfig {
             kept_operations: 12,
-            ..lossy_config(RankPolicy::Oldest, GossipBugs::default())
+            ..lossy_config(RankPolicy::Oldest, InjectedBugs::default())
         };
         // The simulation reads a command's operations from the log. Twelve are enough for that, but
         // seldom for a peer.
@@ -198,7 +198,7 @@ fn nodes_that_lose_their_state_recover_it_from_peers() {
             seed,
             SimConfig {
                 kept_operations,
-                ..lossy_config(RankPolicy::Oldest, GossipBugs::default())
+                ..lossy_config(RankPolicy::Oldest, InjectedBugs::default())
             },
             true,
         )
@@ -209,7 +209,7 @@ fn nodes_that_lose_their_state_recover_it_from_peers() {
 #[test]
 fn one_seed_gives_one_run() {
     let run = || {
-        let cluster = storm(7, lossy_config(RankPolicy::Oldest, GossipBugs::default()), true);
+        let cluster = storm(7, lossy_config(RankPolicy::Oldest, InjectedBugs::default()), true);
         cluster
             .nodes
             .iter()
@@ -221,7 +221,7 @@ fn one_seed_gives_one_run() {
 
 #[test]
 fn a_node_that_never_resolves_conflicts_is_detected() {
-    let bugs = GossipBugs { never_resolve: true, ..GossipBugs::default() };
+    let bugs = InjectedBug::NeverResolve.into();
     let detected = (0..10).filter(|seed| {
         storm(*seed, lossy_config(RankPolicy::Oldest, bugs), false).verdict().is_err()
     });
@@ -230,7 +230,7 @@ fn a_node_that_never_resolves_conflicts_is_detected() {
 
 #[test]
 fn a_state_transfer_without_a_version_vector_is_detected() {
-    let bugs = GossipBugs { transfer_without_version: true, ..GossipBugs::default() };
+    let bugs = InjectedBug::ForgetContext.into();
     let detected = (0..10).filter_map(|seed| {
         storm(seed, lossy_config(RankPolicy::Oldest, bugs), false).verdict().err()
     });
@@ -240,7 +240,7 @@ fn a_state_transfer_without_a_version_vector_is_detected() {
 
 #[test]
 fn mixing_pages_from_different_state_transfers_is_detected() {
-    let bugs = GossipBugs { mix_pages: true, ..GossipBugs::default() };
+    let bugs = InjectedBug::MixPages.into();
     let config =
         SimConfig { kept_operations: 12, twice: 0.3, ..lossy_config(RankPolicy::Oldest, bugs) };
     find_seed(34, |seed| {

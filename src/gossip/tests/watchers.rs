@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{Action, Change, Condition, Filter, LeaseId, NodeId, Outcome, Token};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
@@ -15,7 +16,6 @@ use super::views::{Watchers, listed};
 use crate::crdt::operation::Operation;
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::OpId;
-use crate::injected_bugs::GossipBugs;
 
 /// Clients that contend for a few keys, so that both sides of a partition write the same keys.
 struct Clients {
@@ -92,7 +92,7 @@ impl Clients {
 
 /// Runs requests under partitions, bridges and restarts. With odd seeds, peers catch up by state
 /// transfer.
-fn watched_storm(seed: u64, bugs: GossipBugs) -> Watchers {
+fn watched_storm(seed: u64, bugs: InjectedBugs) -> Watchers {
     let mut rng = StdRng::seed_from_u64(seed);
     let size = rng.random_range(2..=4);
     let policy = if seed.is_multiple_of(3) { RankPolicy::Newest } else { RankPolicy::Oldest };
@@ -126,7 +126,7 @@ fn watched_storm(seed: u64, bugs: GossipBugs) -> Watchers {
 fn a10_after_every_step_of_a_storm_a_watcher_has_what_its_node_shows() {
     let mut kinds = BTreeSet::new();
     for seed in seeds(0, 20) {
-        let watchers = watched_storm(seed, GossipBugs::default());
+        let watchers = watched_storm(seed, InjectedBugs::default());
         assert_eq!(watchers.wrong, None, "seed {seed}");
         kinds.extend(watchers.kinds);
     }
@@ -141,7 +141,7 @@ fn a10_after_every_step_of_a_storm_a_watcher_has_what_its_node_shows() {
     );
 }
 
-fn first_error(bugs: GossipBugs) -> String {
+fn first_error(bugs: InjectedBugs) -> String {
     let (seed, wrong) = (0..30)
         .find_map(|seed| Some((seed, watched_storm(seed, bugs).wrong?)))
         .expect("no storm detects the injected bug");
@@ -151,12 +151,12 @@ fn first_error(bugs: GossipBugs) -> String {
 
 #[test]
 fn a_watcher_that_keeps_a_departed_member_forever_is_detected() {
-    let wrong = first_error(GossipBugs { leaves_once: true, ..GossipBugs::default() });
+    let wrong = first_error(InjectedBug::LeaveOnce.into());
     assert!(wrong.contains("Member") && wrong.ends_with("its node shows None"), "{wrong}");
 }
 
 /// Returns a quiet cluster with watchers.
-fn watched(size: u64, bugs: GossipBugs) -> TestCluster {
+fn watched(size: u64, bugs: InjectedBugs) -> TestCluster {
     let mut cluster = TestCluster::new(1, size, SimConfig { bugs, ..SimConfig::default() });
     cluster.watchers = Some(Watchers::default());
     cluster
@@ -178,7 +178,7 @@ fn join(member: &str, meta: &str, lease: &LeaseId) -> Action {
 
 #[test]
 fn a10_a_member_whose_lease_expires_on_one_side_and_whose_meta_changes_on_the_other_leaves_once() {
-    let mut cluster = watched(2, GossipBugs::default());
+    let mut cluster = watched(2, InjectedBugs::default());
     let lease = cluster.lease(1, 3_000);
     granted(cluster.execute(1, join("bob", "{}", &lease)));
     cluster.run(100);
@@ -193,7 +193,7 @@ fn a10_a_member_whose_lease_expires_on_one_side_and_whose_meta_changes_on_the_ot
 
 #[test]
 fn an_entry_that_ends_with_its_lease_has_one_end_event() {
-    let mut cluster = watched(3, GossipBugs::default());
+    let mut cluster = watched(3, InjectedBugs::default());
     let lease = cluster.lease(1, 1_000);
     let token = granted(cluster.register_with(1, "x", "a", &lease)).token;
     let id = cluster.grant(token).id;
@@ -228,8 +228,8 @@ fn removing_a_loser_without_a_conflict_record_is_detected() {
         assert_eq!(cluster.owners("x"), vec![Some("a".to_owned()); 2], "it is resolved");
         kinds_at(&cluster, 1).iter().filter(|kind| *kind == "conflict").count()
     };
-    assert_eq!(records(GossipBugs::default()), 1);
-    assert_eq!(records(GossipBugs { forget_records: true, ..GossipBugs::default() }), 0);
+    assert_eq!(records(InjectedBugs::default()), 1);
+    assert_eq!(records(InjectedBug::ForgetRecords.into()), 0);
 }
 
 /// Lists are ahead of the events while a large lease is being recounted. If the lease reappears in

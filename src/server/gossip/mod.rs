@@ -24,5 +24,3 @@ mod watch;
 mod tests;
 
 pub use node::{GossipConfig, GossipNode, GossipStartError, start};
-#[cfg(feature = "injected-bugs")]
-pub use quorate_gossip::{GossipBugs, LeaseBug};

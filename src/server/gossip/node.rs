@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{ApStatus, ConflictRecord, FailureReason, NodeId, PeerState, RecordId};
 use quorate_gossip::{BATCH_BYTES_MAX, Core, CoreConfig, Incarnation, Now, RankPolicy};
 use tokio::task::AbortHandle;
@@ -50,8 +51,7 @@ pub struct GossipConfig {
     pub watch_history: usize,
     /// The interval between progress events.
     pub watch_progress: Duration,
-    #[cfg(feature = "injected-bugs")]
-    pub bugs: super::GossipBugs,
+    pub bugs: InjectedBugs,
 }
 
 impl GossipConfig {
@@ -71,7 +71,6 @@ impl GossipConfig {
             page_bytes: BATCH_BYTES_MAX,
             watch_history: usize::MAX,
             watch_progress: WATCH_PROGRESS,
-            #[cfg(feature = "injected-bugs")]
             bugs: Default::default(),
         }
     }
@@ -127,7 +126,6 @@ async fn start_parts(config: GossipConfig, links: Links) -> Result<GossipNode, G
         kept_bytes: config.budget.history(),
         page_bytes: config.page_bytes,
         seed: config.seed,
-        #[cfg(feature = "injected-bugs")]
         bugs: config.bugs,
         ..CoreConfig::new(incarnation, peers.keys().copied().collect())
     };

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_api::injected;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -22,7 +23,6 @@ use super::seeds::{
     ask, survey, wrong_cluster_id,
 };
 use crate::env::Env;
-use crate::injected_bugs::injected;
 use crate::net::links::{DialError, Links, NO_ID};
 use crate::raft::types::ClusterMember;
 
@@ -386,7 +386,7 @@ impl Newcomer {
 
         let count = initial_members.len();
         let expected = self.config.expected_nodes().unwrap_or_default();
-        if count == expected || injected!(self.config.bug_set(), BootstrapAnyNumber) {
+        if count == expected || injected!(self.config.bugs, BootstrapAnyNumber) {
             return Ok(());
         }
         let names = list_names(initial_members.iter().map(|initial_member| &initial_member.member));
@@ -463,7 +463,7 @@ impl Newcomer {
         };
         if let Some(undecided) =
             initial_members[1..].iter().find(|initial_member| !agrees(initial_member))
-            && !injected!(self.config.bug_set(), BootstrapUncommitted)
+            && !injected!(self.config.bugs, BootstrapUncommitted)
         {
             return Err(Delay::brief(format!(
                 "node {} has not agreed yet to bootstrap a cluster of {}: its log says what it \

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use quorate_api::Mode;
+use quorate_api::injected_bugs::InjectedBugs;
 
 use super::flags::{host_pattern, memory_size, node_name, number, peer_address};
 use super::memory::cgroup_limit;
 use super::security::{Security, SecurityArgs};
 use crate::budget::BUDGET_DEFAULT;
-use crate::injected_bugs::InjectedBugs;
 use crate::net::identity::Versions;
 
 /// Long enough for a running cluster to find a lost node again, since its members dial every
@@ -172,7 +172,7 @@ pub struct ServeArgs {
     /// Inject a bug
     #[cfg(any(test, feature = "injected-bugs"))]
     #[arg(long, hide = true)]
-    pub inject_bug: Vec<crate::injected_bugs::InjectedBug>,
+    pub inject_bug: Vec<quorate_api::injected_bugs::InjectedBug>,
     /// Also support the next protocol version (only in test builds)
     #[arg(long, hide = true)]
     pub next_version: bool,
@@ -249,8 +249,8 @@ pub struct Config {
     /// The address at which `quorate dev` kills and starts this node.
     pub control: Option<SocketAddr>,
     pub exit_with_stdin: bool,
-    #[cfg(any(test, feature = "injected-bugs"))]
-    pub bugs: Vec<crate::injected_bugs::InjectedBug>,
+    #[doc(hidden)]
+    pub bugs: InjectedBugs,
     /// Tiny thresholds in place of the usual ones. No flag sets them.
     #[doc(hidden)]
     pub thresholds: Option<Thresholds>,
@@ -260,13 +260,6 @@ pub struct Config {
 }
 
 impl Config {
-    pub(super) fn bug_set(&self) -> InjectedBugs {
-        #[cfg(any(test, feature = "injected-bugs"))]
-        return self.bugs.iter().copied().collect();
-        #[cfg(not(any(test, feature = "injected-bugs")))]
-        InjectedBugs::default()
-    }
-
     /// Returns the number of empty nodes that bootstrap a cluster, or `None` if this node only
     /// joins.
     pub(super) fn expected_nodes(&self) -> Option<usize> {
@@ -374,7 +367,9 @@ impl TryFrom<ServeArgs> for Config {
             control: args.control,
             exit_with_stdin: args.exit_with_stdin,
             #[cfg(any(test, feature = "injected-bugs"))]
-            bugs: args.inject_bug,
+            bugs: args.inject_bug.into_iter().collect(),
+            #[cfg(not(any(test, feature = "injected-bugs")))]
+            bugs: InjectedBugs::default(),
             thresholds: None,
             watch_history: usize::MAX,
         })

@@ -376,7 +376,7 @@ impl StartingNode {
         };
         #[cfg(any(test, feature = "injected-bugs"))]
         let backends =
-            super::injected_bugs::wrap_registries(&self.config.bugs, &self.env, &view.cp, backends);
+            super::injected_bugs::wrap_registries(self.config.bugs, &self.env, &view.cp, backends);
 
         let service = Service::new(backends).with_connections(self.connections.clone());
         match self.credentials.clone() {
@@ -579,7 +579,7 @@ fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> RaftC
     raft.timing.election_min = config.election_timeout;
     raft.timing.election_max = 2 * config.election_timeout;
     raft.timing.heartbeat = config.election_timeout / 4;
-    raft.bugs = config.bug_set();
+    raft.bugs = config.bugs;
     raft.remove_dead_after = config.remove_dead_after;
     raft.watch_history = config.watch_history;
     raft.env = env.clone();
@@ -611,8 +611,7 @@ fn gossip_config(
         gossip.kept_operations = tiny.kept_operations;
         gossip.page_bytes = tiny.page_bytes;
     }
-    #[cfg(feature = "injected-bugs")]
-    super::injected_bugs::inject_into_gossip(config, &mut gossip);
+    gossip.bugs = config.bugs;
     gossip
 }
 

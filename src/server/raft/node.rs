@@ -9,6 +9,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal as RaftFatal;
 use openraft::{Config, SnapshotPolicy};
+use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
     Consistency, CpStatus, DiskFault, DiskStatus, FailureReason, NodeId, Role, UnixMillis,
 };
@@ -31,7 +32,6 @@ use super::types::{ClusterMember, LogId, Roster};
 use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
 use crate::env::Env;
-use crate::injected_bugs::InjectedBugs;
 use crate::metrics::Meter;
 use crate::net::identity::RELEASE;
 use crate::registry::QueryOptions;

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
     Action, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder,
     KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, QueryResult,
-    Rejection, Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest,
+    Rejection, Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest, injected,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -32,7 +33,6 @@ use super::watch::{RaftWatch, WatchSource};
 use crate::budget::Budget;
 use crate::cluster::MembershipChange;
 use crate::env::Env;
-use crate::injected_bugs::{InjectedBugs, injected};
 use crate::net::identity::NextVersion;
 use crate::net::links::Links;
 use crate::net::rpc::RpcError;

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use quorate_api::injected;
+use quorate_api::injected_bugs::InjectedBugs;
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
 
@@ -16,7 +18,6 @@ use super::snapshot::SnapshotStore;
 use super::snapshot_format::PIECE_LEN_MAX;
 use super::state_machine::{Raft, StateView};
 use super::types::LogId;
-use crate::injected_bugs::{InjectedBugs, injected};
 
 /// How often the size of an idle log is checked.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
     Action, Condition, Consistency, FailureReason, Holder, KeepAliveReply, Mode, Name, Outcome,
     Position, Provenance, Query, QueryResult, Rejection, Reply, Revision, TTL_MS_MAX, Token,
-    WatchFrom, WatchRequest,
+    WatchFrom, WatchRequest, injected,
 };
 use tokio::time::{Instant, timeout};
 
-use crate::injected_bugs::InjectedBug;
 use crate::raft::RaftRegistry;
 use crate::raft::table::Events;
 use crate::registry::{
@@ -29,30 +29,29 @@ pub struct BuggyRegistry {
     inner: Arc<dyn Registry>,
     /// The same registry, if it is `cp`.
     raft: Option<Arc<RaftRegistry>>,
-    bugs: Vec<InjectedBug>,
+    bugs: InjectedBugs,
 }
 
 impl BuggyRegistry {
-    pub fn cp(inner: Arc<RaftRegistry>, bugs: &[InjectedBug]) -> Self {
-        Self { inner: inner.clone(), raft: Some(inner), bugs: bugs.to_vec() }
+    pub fn cp(inner: Arc<RaftRegistry>, bugs: InjectedBugs) -> Self {
+        Self { inner: inner.clone(), raft: Some(inner), bugs }
     }
 
     /// Wraps `ap`, and injects only the bugs that apply to both modes.
-    pub fn ap(inner: Arc<dyn Registry>, bugs: &[InjectedBug]) -> Self {
+    pub fn ap(inner: Arc<dyn Registry>, bugs: InjectedBugs) -> Self {
         Self {
             inner,
             raft: None,
-            bugs: bugs.iter().copied().filter(|bug| *bug == InjectedBug::DropOnResume).collect(),
+            bugs: injected!(bugs, DropOnResume)
+                .then_some(InjectedBug::DropOnResume)
+                .into_iter()
+                .collect(),
         }
-    }
-
-    fn has(&self, bug: InjectedBug) -> bool {
-        self.bugs.contains(&bug)
     }
 
     /// Returns the fraction of its TTL that a lease really lasts, as numerator and denominator.
     fn lease_share(&self) -> (u64, u64) {
-        match (self.has(InjectedBug::EarlyExpiry), self.has(InjectedBug::LateExpiry)) {
+        match (injected!(self.bugs, EarlyExpiry), injected!(self.bugs, LateExpiry)) {
             (true, _) => (1, 2),
             (false, true) => (3, 1),
             (false, false) => (1, 1),
@@ -75,7 +74,7 @@ impl BuggyRegistry {
                     credential,
                 }
             }
-            _ if !self.has(InjectedBug::NoFencing) => action,
+            _ if !injected!(self.bugs, NoFencing) => action,
             Action::Unregister { name, .. } => Action::Unregister { name, token: None },
             Action::Leave { group, member, .. } => Action::Leave { group, member, token: None },
             Action::Register { condition: Condition::Token(_), .. } => {
@@ -90,7 +89,7 @@ impl BuggyRegistry {
             Outcome::LeaseCreated { ttl_ms, .. } | Outcome::LeaseHeld { ttl_ms, .. } => {
                 self.disguise(ttl_ms)
             }
-            _ if !self.has(InjectedBug::NoFencing) => {}
+            _ if !injected!(self.bugs, NoFencing) => {}
             Outcome::Granted { entry, .. } | Outcome::Held { entry } => entry.token = ONLY_TOKEN,
             Outcome::Rejected(Rejection::NameTaken { current }) => current.token = ONLY_TOKEN,
             _ => {}
@@ -99,14 +98,14 @@ impl BuggyRegistry {
 
     fn damage_result(&self, response: &mut QueryResult, lists_members: bool) {
         match response {
-            QueryResult::Entry(entry) if self.has(InjectedBug::NoFencing) => {
+            QueryResult::Entry(entry) if injected!(self.bugs, NoFencing) => {
                 entry.token = ONLY_TOKEN
             }
             QueryResult::Entries { entries, .. } => {
-                if self.has(InjectedBug::NoFencing) {
+                if injected!(self.bugs, NoFencing) {
                     entries.iter_mut().for_each(|entry| entry.token = ONLY_TOKEN);
                 }
-                if self.has(InjectedBug::DuplicateMember) && lists_members {
+                if injected!(self.bugs, DuplicateMember) && lists_members {
                     entries.extend(entries.first().cloned());
                 }
             }
@@ -151,7 +150,7 @@ impl Registry for BuggyRegistry {
         call: &CommandOptions,
     ) -> Result<Reply<Outcome>, CommandFailure> {
         let action = self.damage_action(action);
-        let mut reply = match self.raft.as_ref().filter(|_| self.has(InjectedBug::AckEarly)) {
+        let mut reply = match self.raft.as_ref().filter(|_| injected!(self.bugs, AckEarly)) {
             Some(raft) => acknowledge_early(raft, action, call).await?,
             None => self.inner.execute(action, call).await?,
         };
@@ -165,7 +164,7 @@ impl Registry for BuggyRegistry {
         call: &QueryOptions,
     ) -> Result<Reply<QueryResult>, QueryFailure> {
         let lists_members = matches!(query, Query::Members { .. });
-        let is_local = self.has(InjectedBug::LocalReads)
+        let is_local = injected!(self.bugs, LocalReads)
             && call.consistency == Consistency::Linearizable
             // Only the leader knows the time of a lease.
             && !matches!(query, Query::Lease { .. });
@@ -194,7 +193,7 @@ impl Registry for BuggyRegistry {
         mut watch: WatchRequest,
         deadline: Instant,
     ) -> Result<Box<dyn WatchStream>, WatchFailure> {
-        if self.has(InjectedBug::DropOnResume) && !matches!(watch.from, WatchFrom::Now) {
+        if injected!(self.bugs, DropOnResume) && !matches!(watch.from, WatchFrom::Now) {
             watch.from = WatchFrom::Now;
             watch.initial = false;
         }

@@ -13,7 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
-use quorate_api::NodeId;
+use quorate_api::{NodeId, injected};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -21,7 +21,6 @@ use super::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     PreVoteDecision, ProbeResult,
 };
-use crate::injected_bugs::injected;
 use crate::net::links::{DialError, Purpose};
 use crate::raft::leadership::KnownLeader;
 use crate::raft::log::store::VoteProgress;
@@ -84,7 +83,7 @@ impl Elector {
             leadership_transfer_from: Some(view.stored_vote),
         };
         let mut response = raft.vote(request).await?;
-        if injected!(*bugs, FixedElectionTime) && view.now.elapsed() > timing.election_min {
+        if injected!(bugs, FixedElectionTime) && view.now.elapsed() > timing.election_min {
             response.vote_granted = false;
         }
         Ok(response)
@@ -111,7 +110,7 @@ impl Elector {
                         leadership.prepare_heartbeat(view.disk_stall);
                         raft.trigger().heartbeat().await?;
                     }
-                    ElectionEffect::ResignTo(_) if injected!(*bugs, NeverResign) => {}
+                    ElectionEffect::ResignTo(_) if injected!(bugs, NeverResign) => {}
                     ElectionEffect::ResignTo(successor) => {
                         raft.trigger().transfer_leader(successor).await?
                     }
@@ -183,7 +182,7 @@ fn observe(registry: &RaftRegistry) -> ElectionView {
         leader_silence: contacts.leader_silence(),
         stored_vote: log.stored_vote().unwrap_or(Vote::new(0, *node)),
         vote_progress: match log.vote_progress() {
-            VoteProgress::Saving(_) if injected!(*bugs, ForgetUnsavedVote) => {
+            VoteProgress::Saving(_) if injected!(bugs, ForgetUnsavedVote) => {
                 VoteProgress::Unchanged
             }
             progress => progress,
@@ -211,7 +210,7 @@ fn observe_leader(registry: &RaftRegistry) -> LeaderView {
         committed_index: committed.map(|committed| committed.index()),
         durable_end,
         sync_stall: match log.sync_times().stall() {
-            _ if injected!(*bugs, ResignOnlyAfterCommit) => Duration::ZERO,
+            _ if injected!(bugs, ResignOnlyAfterCommit) => Duration::ZERO,
             stall => stall,
         },
         own_room: registry.disk.state().room,

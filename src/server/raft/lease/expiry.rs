@@ -8,12 +8,13 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use quorate_api::injected;
+use quorate_api::injected_bugs::InjectedBugs;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::timers::{LeaseClock, LeaseTimers, RETRY};
 use crate::env::Env;
-use crate::injected_bugs::{InjectedBugs, injected};
 use crate::metrics::Counter;
 use crate::raft::leadership::{Leadership, Timing};
 use crate::raft::log::store::LogStore;

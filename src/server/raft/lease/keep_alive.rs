@@ -13,12 +13,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{FailureReason, LeaseId, Token};
+use quorate_api::injected_bugs::InjectedBugs;
+use quorate_api::{FailureReason, LeaseId, Token, injected};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::timers::{LeaseClock, TimerState};
-use crate::injected_bugs::{InjectedBugs, injected};
 use crate::net::batch_timer::BatchTimer;
 use crate::raft::batcher::{BatchLimits, Batcher};
 use crate::raft::forward::{

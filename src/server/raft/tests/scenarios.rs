@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{Action, Consistency, EndTime, Outcome, Rejection};
 
-use crate::injected_bugs::InjectedBug;
 use crate::registry::Registry;
 use crate::tests::clusters::raft::{Cluster, command_call, whereis_in};
 
@@ -13,7 +13,7 @@ fn unregister(name: &str) -> Action {
 }
 
 /// Checks the rejections of a node that receives everything late (protocol C2).
-async fn rejections_of_a_lagging_node_are_linearizable(bugs: &[InjectedBug]) -> Result<(), String> {
+async fn rejections_of_a_lagging_node_are_linearizable(bugs: InjectedBugs) -> Result<(), String> {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let late = leader % 3 + 1;
@@ -55,10 +55,12 @@ async fn rejections_of_a_lagging_node_are_linearizable(bugs: &[InjectedBug]) -> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_node_does_not_reject_commands_based_on_its_stale_state() {
-    rejections_of_a_lagging_node_are_linearizable(&[]).await.unwrap();
+    rejections_of_a_lagging_node_are_linearizable(InjectedBugs::default()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lagging_node_that_reads_locally_is_detected() {
-    rejections_of_a_lagging_node_are_linearizable(&[InjectedBug::LocalReads]).await.unwrap_err();
+    rejections_of_a_lagging_node_are_linearizable(InjectedBug::LocalReads.into())
+        .await
+        .unwrap_err();
 }

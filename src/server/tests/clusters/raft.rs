@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
     Action, Condition, Consistency, FailureReason, NodeId, Outcome, Page, Query, QueryResult,
     Rejection,
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 use super::links::{bind, isolate};
 use super::{register, temporary, test_env};
 use crate::Env;
-use crate::internals::injected_bugs::{BuggyRegistry, InjectedBug};
+use crate::internals::injected_bugs::BuggyRegistry;
 use crate::internals::net::{Direction, InjectedFault, Links};
 use crate::internals::raft::{ClusterMember, RaftConfig, RaftNode, RaftStartError, Timing, start};
 use crate::internals::{
@@ -175,7 +176,7 @@ impl Cluster {
     }
 
     /// Returns a node's registry with these bugs injected.
-    pub fn buggy(&self, node: NodeId, bugs: &[InjectedBug]) -> BuggyRegistry {
+    pub fn buggy(&self, node: NodeId, bugs: InjectedBugs) -> BuggyRegistry {
         BuggyRegistry::cp(self.nodes[&node].registry.clone(), bugs)
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
     Change, ChangeSet, Consistency, Entry, Filter, Holder, Page, Query, QueryResult, Revision,
     WatchEvent, WatchFrom, WatchMessage, WatchRequest,
@@ -11,7 +12,7 @@ use quorate_api::{
 use tokio::time::Instant;
 
 use super::raft::query_call;
-use crate::internals::injected_bugs::{BuggyRegistry, InjectedBug};
+use crate::internals::injected_bugs::BuggyRegistry;
 use crate::internals::raft::RaftNode;
 use crate::internals::{Registry, WatchFailure, WatchStream};
 
@@ -88,14 +89,14 @@ pub struct Reader {
     pub events: Vec<Arc<ChangeSet>>,
     pub position: u64,
     /// The bugs to inject into the nodes that this reader watches.
-    pub bugs: Vec<InjectedBug>,
+    pub bugs: InjectedBugs,
 }
 
 impl Reader {
     pub async fn watch(&self, node: &RaftNode) -> Box<dyn WatchStream> {
         let from = WatchFrom::After(Revision::Cp(self.position).into());
         let watch = WatchRequest { filter: Filter::default(), from, initial: false };
-        BuggyRegistry::cp(node.registry.clone(), &self.bugs)
+        BuggyRegistry::cp(node.registry.clone(), self.bugs)
             .watch(watch, Instant::now() + TIMEOUT)
             .await
             .unwrap()

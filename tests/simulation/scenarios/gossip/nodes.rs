@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_api::injected_bugs::InjectedBug;
 use quorate_api::{
     Action, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, QueryResult,
     Rejection, Revision,
@@ -303,13 +304,15 @@ fn leases_expire_and_writes_continue_while_writing_the_clock_mark_hangs() {
 fn injected_bugs_are_visible_after_a_partition_of_complete_nodes() {
     simulated(async |_, test| {
         let forgetful = Cluster::start_tuned(env_of(&test), 3, |config| {
-            config.bugs.transfer_without_version = true;
+            config.bugs = InjectedBug::ForgetContext.into();
         })
         .await;
         granted(forgetful.register(1, "gone", "o").await);
         forgetful.wait("all see it", |cluster| cluster.all_say("gone", Some("o"))).await;
-        let stubborn =
-            Cluster::start_tuned(env_of(&test), 3, |config| config.bugs.never_resolve = true).await;
+        let stubborn = Cluster::start_tuned(env_of(&test), 3, |config| {
+            config.bugs = InjectedBug::NeverResolve.into()
+        })
+        .await;
         for cluster in [&forgetful, &stubborn] {
             cluster.cut(&[1]);
         }

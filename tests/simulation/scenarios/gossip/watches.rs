@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
     Action, Change, Condition, Consistency, EndReason, Entry, Filter, Holder, LeaseId, Outcome,
     Position, QueryResult, Rejection, Revision, WatchEvent, WatchFrom, WatchMessage, WatchRequest,
@@ -12,7 +13,7 @@ use quorate_server::internals::clusters::gossip::{
     Cluster, WATCH_HISTORY, create_lease, granted, join, names, soon, unregister,
 };
 use quorate_server::internals::clusters::register;
-use quorate_server::internals::injected_bugs::{BuggyRegistry, InjectedBug};
+use quorate_server::internals::injected_bugs::BuggyRegistry;
 use quorate_server::internals::{CommandOptions, Registry, WatchFailure, WatchStream};
 use test_support::text;
 use test_support::view::{View, kind};
@@ -167,7 +168,7 @@ fn a10_the_same_commands_make_the_same_events_in_both_modes() {
 /// Returns the names that a watcher receives when it misses five, and resumes at the same process.
 async fn resumed(
     test: &Process,
-    bugs: &[InjectedBug],
+    bugs: InjectedBugs,
     from: fn(Position) -> WatchFrom,
 ) -> Vec<String> {
     let cluster = Cluster::start_in(env_of(test), 2).await;
@@ -191,7 +192,10 @@ async fn resumed(
 fn a10_a_watch_resumes_at_its_process_with_exactly_what_it_has_missed() {
     simulated(async |_, test| {
         for from in [WatchFrom::Resume, WatchFrom::After] {
-            assert_eq!(resumed(&test, &[], from).await, ["0", "1", "2", "3", "4", "last"]);
+            assert_eq!(
+                resumed(&test, InjectedBugs::default(), from).await,
+                ["0", "1", "2", "3", "4", "last"]
+            );
         }
     });
 }
@@ -199,7 +203,10 @@ fn a10_a_watch_resumes_at_its_process_with_exactly_what_it_has_missed() {
 #[test]
 fn a_watch_that_drops_events_on_resume_is_detected() {
     simulated(async |_, test| {
-        assert_eq!(resumed(&test, &[InjectedBug::DropOnResume], WatchFrom::Resume).await, ["last"]);
+        assert_eq!(
+            resumed(&test, InjectedBug::DropOnResume.into(), WatchFrom::Resume).await,
+            ["last"]
+        );
     });
 }
 

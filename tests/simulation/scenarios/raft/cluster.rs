@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use quorate_api::injected_bugs::InjectedBug;
 use quorate_api::{Consistency, FailureReason, Outcome, Query, QueryResult, Rejection, Revision};
 use quorate_server::internals::clusters::raft::{
     command_call, is_granted, query_call, timing, whereis_in,
 };
 use quorate_server::internals::clusters::register;
-use quorate_server::internals::injected_bugs::InjectedBug;
 use quorate_server::internals::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry,
 };
@@ -252,7 +252,7 @@ fn the_injected_early_acknowledgement_loses_acknowledged_writes() {
         let majority = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>();
         cluster.cut(&[leader]);
         tokio::time::sleep(timing().election_max * 3).await;
-        let buggy = cluster.buggy(leader, &[InjectedBug::AckEarly]);
+        let buggy = cluster.buggy(leader, InjectedBug::AckEarly.into());
         let reply = buggy.execute(register("contested", "minority"), &command_call(3_000)).await;
         assert!(is_granted(&reply.map(|reply| reply.value)));
         cluster.leader_among(&majority).await;
@@ -279,7 +279,7 @@ fn the_injected_local_read_returns_stale_data() {
         let cut = leader % 3 + 1;
         cluster.cut(&[cut]);
         assert!(is_granted(&cluster.register(leader, "x", "a").await));
-        let buggy = cluster.buggy(cut, &[InjectedBug::LocalReads]);
+        let buggy = cluster.buggy(cut, InjectedBug::LocalReads.into());
         assert_eq!(whereis_in(&buggy, "x", Consistency::Linearizable).await, Ok(None));
     });
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::injected_bugs::InjectedBug;
 use quorate_api::{
     Action, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, NodeId,
     Outcome, Rejection, Token,
@@ -12,7 +13,6 @@ use quorate_server::internals::clusters::raft::{Cluster, command_call};
 use quorate_server::internals::clusters::raft_leases::{
     KeepAliveResult, create, execute, id, keep, keep_all, status,
 };
-use quorate_server::internals::injected_bugs::InjectedBug;
 use quorate_server::internals::raft::{
     Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, Step,
 };
@@ -289,9 +289,7 @@ fn nothing_is_bound_to_the_lease_of_another_credential() {
 
 /// Returns a leader's response to a keep-alive just after the leader was partitioned.
 async fn isolate(test: &Process, is_buggy: bool) -> Result<KeepAliveResult, CommandFailure> {
-    let buggy = |config: &mut RaftConfig| {
-        config.bugs = [InjectedBug::KeepAliveWithoutRound].into_iter().collect()
-    };
+    let buggy = |config: &mut RaftConfig| config.bugs = InjectedBug::KeepAliveWithoutRound.into();
     let sound = |_: &mut RaftConfig| {};
     let cluster = start_tuned(test, 3, if is_buggy { buggy } else { sound }).await;
     let leader = cluster.leader().await;
@@ -331,7 +329,7 @@ fn the_injected_early_expiry_expires_a_lease_before_its_ttl() {
         let cluster = start(&test, 1).await;
         cluster.leader().await;
         let created = cluster
-            .buggy(1, &[InjectedBug::EarlyExpiry])
+            .buggy(1, InjectedBug::EarlyExpiry.into())
             .execute(create("l", 20_000), &command_call(10_000))
             .await;
         assert_eq!(

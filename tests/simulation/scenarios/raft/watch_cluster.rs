@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
     Action, Condition, FailureReason, Filter, NodeId, Outcome, Reply, Revision, WatchEvent,
     WatchFrom, WatchRequest,
@@ -12,7 +13,6 @@ use quorate_server::internals::clusters::raft_watches::{
     Reader, TIMEOUT, begin, fold, names, next, number, revision,
 };
 use quorate_server::internals::clusters::register;
-use quorate_server::internals::injected_bugs::InjectedBug;
 use quorate_server::internals::raft::RaftConfig;
 use quorate_server::internals::{CommandFailure, Registry, WatchFailure, WatchStream};
 use tokio::time::Instant;
@@ -323,7 +323,7 @@ async fn write(
 /// A reader fails over from node to node, while each node crashes in the middle of its stream.
 async fn a_reader_follows_through_leader_deaths(
     test: &Process,
-    bugs: Vec<InjectedBug>,
+    bugs: InjectedBugs,
 ) -> Result<(), String> {
     let mut cluster = start(test, 3).await;
     let mut reader = Reader { bugs, ..Reader::default() };
@@ -371,14 +371,14 @@ async fn a_reader_follows_through_leader_deaths(
 #[test]
 fn every_revision_is_sent_once_and_in_order_although_leaders_and_the_readers_nodes_die() {
     simulated(async |_, test| {
-        a_reader_follows_through_leader_deaths(&test, Vec::new()).await.unwrap();
+        a_reader_follows_through_leader_deaths(&test, InjectedBugs::default()).await.unwrap();
     });
 }
 
 #[test]
 fn the_injected_drop_on_resume_is_detected() {
     simulated(async |_, test| {
-        let why = a_reader_follows_through_leader_deaths(&test, vec![InjectedBug::DropOnResume])
+        let why = a_reader_follows_through_leader_deaths(&test, InjectedBug::DropOnResume.into())
             .await
             .unwrap_err();
         assert!(why.contains("was due") || why.contains("received up to"), "{why}");

@@ -1,43 +1,61 @@
 //! Bugs that tests inject, to show that the referee and the simulation detect them.
 //!
-//! Only this crate's unit tests and builds with the feature `injected-bugs` contain these bugs.
-//! Most are implemented by the wrappers in `node/injected_bugs/`. The others are one-line hooks in
-//! the production code: search for `injected!`.
+//! This crate only names the bugs, because the server and the gossip core both need the names.
+//! Their code is compiled only for unit tests and with the feature `injected-bugs`. Most of it is
+//! in modules named `injected_bugs`. The rest are one-line hooks: search for `injected!`.
 
-/// Returns whether a test has injected a bug. In other builds, this expands to `false`.
+use std::str::FromStr;
+
+use serde::Deserialize;
+use serde::de::IntoDeserializer;
+
+/// Returns whether a test has injected a bug. Outside of test builds, this is the constant `false`.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! injected {
-    ($bugs:expr, $bug:ident) => {{
-        let _bugs: $crate::injected_bugs::InjectedBugs = $bugs;
-        #[cfg(any(test, feature = "injected-bugs"))]
-        let is_injected = _bugs.contains($crate::injected_bugs::InjectedBug::$bug);
-        #[cfg(not(any(test, feature = "injected-bugs")))]
-        let is_injected = false;
-        is_injected
-    }};
+    ($bugs:expr, $bug:ident) => {
+        cfg!(any(test, feature = "injected-bugs"))
+            && $bugs.contains($crate::injected_bugs::InjectedBug::$bug)
+    };
 }
-pub(crate) use injected;
 
-/// The bugs that are injected into one node. In other builds, this type is zero-sized.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct InjectedBugs(#[cfg(any(test, feature = "injected-bugs"))] u64);
+/// The bugs that are injected into one node. The default has none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InjectedBugs(u64);
 
-#[cfg(any(test, feature = "injected-bugs"))]
 impl InjectedBugs {
     pub fn contains(self, bug: InjectedBug) -> bool {
         self.0 & (1 << bug as u32) != 0
     }
+
+    pub fn is_empty(self) -> bool {
+        self.0 == 0
+    }
 }
 
-#[cfg(any(test, feature = "injected-bugs"))]
+impl From<InjectedBug> for InjectedBugs {
+    fn from(bug: InjectedBug) -> Self {
+        Self::from_iter([bug])
+    }
+}
+
 impl FromIterator<InjectedBug> for InjectedBugs {
     fn from_iter<I: IntoIterator<Item = InjectedBug>>(bugs: I) -> Self {
         Self(bugs.into_iter().fold(0, |bits, bug| bits | (1 << bug as u32)))
     }
 }
 
-/// A value of `serve --inject-bug`.
-#[cfg(any(test, feature = "injected-bugs"))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+impl FromStr for InjectedBug {
+    type Err = serde::de::value::Error;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        Self::deserialize(name.into_deserializer())
+    }
+}
+
+/// A value of `serve --inject-bug`, which only test builds have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum InjectedBug {
     /// `cp` serves linearizable reads from the node's local state, which may be stale.
     LocalReads,
@@ -98,4 +116,24 @@ pub enum InjectedBug {
     BootstrapAnyNumber,
     /// The coordinator of a bootstrap does not wait for the commitments of the other nodes.
     BootstrapUncommitted,
+
+    // The gossip crate's own simulation detects the remaining bugs of `ap`.
+    /// A conflict that cannot be decided immediately is never retried.
+    ForgetUndecided,
+    /// Any page of a peer's state is accepted as the requested page.
+    MixPages,
+    /// The second `left` of a token is dropped as a duplicate, though the member had come back.
+    LeaveOnce,
+    /// An expired timer ends the lease's timers at all other nodes too.
+    ExpiryEndsAll,
+    /// A node's timers are hidden as soon as the node is unreachable.
+    HideWithContact,
+    /// A peer counts as alive before this node has caught up with it.
+    CountOnContact,
+    /// Relayed messages are dropped.
+    DropRelayed,
+    /// The timers of a node that was removed from the cluster are never ended.
+    KeepRemoved,
+    /// A peer that is heard only through a third node is mistaken for its previous incarnation.
+    KeepFormerIncarnation,
 }
