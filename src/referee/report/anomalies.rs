@@ -11,7 +11,7 @@ use super::rows::TwoOwners;
 use crate::analysis::faults::ms;
 use crate::analysis::ops::ClientOutcome;
 use crate::analysis::timeline::Timeline;
-use crate::promises::{JudgedGuarantee, Violation};
+use crate::guarantees::{JudgedGuarantee, Violation};
 use crate::run::finished::FinishedRun;
 use crate::run::history::{EventKind, HistoryEvent, Process};
 use crate::saved::HISTORY_FILE;

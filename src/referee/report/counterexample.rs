@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::analysis::faults::ms;
 use crate::analysis::timeline::Timeline;
-use crate::promises::Violation;
+use crate::guarantees::Violation;
 use crate::run::history::ObjectKey;
 
 /// Maximum number of requests that are listed.

@@ -16,7 +16,7 @@ use crate::analysis::interrupted::{self, InterruptedRegistration, InterruptionOu
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, servers};
-use crate::promises::{JudgedGuarantee, Verdict, Violation};
+use crate::guarantees::{JudgedGuarantee, Verdict, Violation};
 use crate::run::history::{ObjectKey, Operation};
 use crate::run::registers::ReadResult;
 use crate::run::system::interruption_fact;
@@ -408,7 +408,7 @@ mod tests {
 
     #[test]
     fn every_guarantee_has_a_symptom() {
-        for id in crate::promises::ids() {
+        for id in crate::guarantees::ids() {
             assert!(SYMPTOMS.iter().any(|symptom| symptom.guarantee == id), "add {id} to SYMPTOMS");
         }
     }

@@ -18,7 +18,7 @@ use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::owners::{self, Duplicates};
 use crate::analysis::stale::{self, StaleReads};
 use crate::analysis::timeline::Timeline;
-use crate::promises::{self, JudgedGuarantee, Verdict};
+use crate::guarantees::{self, JudgedGuarantee, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::history::FaultState;
 use crate::run::system::ADAPTER_TIME;
@@ -133,7 +133,7 @@ fn count_records(timeline: &Timeline) -> Option<RecordCount> {
 /// Checks every guarantee of a run, and computes its figures.
 pub fn analyse(run: &FinishedRun) -> Findings {
     let timeline = Timeline::of(run);
-    let guarantees = promises::judge_all(&timeline);
+    let guarantees = guarantees::judge_all(&timeline);
     let doubts = coverage::doubts(&timeline);
     let worst = guarantees
         .iter()

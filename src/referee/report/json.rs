@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::findings::Findings;
 use super::opening::Opening;
 use super::{JudgedRuns, prose};
-use crate::promises::Verdict;
+use crate::guarantees::Verdict;
 use crate::run::finished::{Bounds, Fact, SkippedSystem};
 
 #[derive(Serialize)]

@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 use rayon::prelude::*;
 
 pub use self::findings::{Findings, analyse};
-use crate::promises::Verdict;
+use crate::guarantees::Verdict;
 use crate::run::finished::RunSet;
 
 /// The runs of a comparison, with their verdicts.

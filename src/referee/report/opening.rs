@@ -8,7 +8,7 @@ use super::figures::{duration, some_cuts_without_ack, time_of_disagreement, time
 use super::findings::{FaultFound, Findings};
 use crate::analysis::availability::Period;
 use crate::analysis::words::{enumerate, plural};
-use crate::promises::Verdict;
+use crate::guarantees::Verdict;
 use crate::run::faults::kinds::FaultKind;
 use crate::run::history::FaultState;
 use crate::run::system::SERVERS;

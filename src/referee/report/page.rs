@@ -19,7 +19,7 @@ use crate::analysis::faults::ms;
 use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
-use crate::promises::{JudgedGuarantee, Verdict};
+use crate::guarantees::{JudgedGuarantee, Verdict};
 use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
 use crate::run::system::ABOUT;
 

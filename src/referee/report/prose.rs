@@ -7,7 +7,7 @@ use super::findings::Findings;
 use super::opening::behaviour;
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::words::{plural, servers};
-use crate::promises::{JudgedGuarantee, Verdict};
+use crate::guarantees::{JudgedGuarantee, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::system::{MODEL, interruption_fact};
 

@@ -11,7 +11,7 @@ use super::figures::{self, FigureRow, Measured};
 use super::opening::{Opening, advice};
 use super::{JudgedRuns, prose};
 use crate::analysis::words::plural;
-use crate::promises::Verdict;
+use crate::guarantees::Verdict;
 
 /// Maximum length of a line of text, regardless of the terminal's width.
 const TEXT_MAX: u16 = 100;

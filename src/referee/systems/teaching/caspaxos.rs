@@ -78,7 +78,7 @@ struct Proposal {
 }
 
 enum Phase {
-    Prepare { promises: BTreeMap<NodeId, (Ballot, Holder)> },
+    Prepare { guarantees: BTreeMap<NodeId, (Ballot, Holder)> },
     Accept { found: Holder, value: Holder, accepted: BTreeSet<NodeId> },
 }
 
@@ -152,7 +152,7 @@ impl CasPaxos {
         let own = self.registers.get(&name).map_or(0, |register| register.promised.number);
         let ballot = Ballot { number: own.max(promised) + 1, proposer: self.me };
         out.send_all(&self.nodes, call, &Message::Prepare { name: name.clone(), ballot });
-        let phase = Phase::Prepare { promises: BTreeMap::new() };
+        let phase = Phase::Prepare { guarantees: BTreeMap::new() };
         let proposal =
             Proposal { name, change, ballot, phase, conflicts: BTreeSet::new(), promised, age };
         self.proposals.insert(call, proposal);
@@ -167,12 +167,12 @@ impl CasPaxos {
     ) {
         let majority = self.majority();
         let Some(proposal) = self.proposals.get_mut(&call) else { return };
-        let Phase::Prepare { promises } = &mut proposal.phase else { return };
-        promises.insert(from, accepted);
-        if promises.len() < majority {
+        let Phase::Prepare { guarantees } = &mut proposal.phase else { return };
+        guarantees.insert(from, accepted);
+        if guarantees.len() < majority {
             return;
         }
-        let latest = promises.values().max_by_key(|(ballot, _)| *ballot);
+        let latest = guarantees.values().max_by_key(|(ballot, _)| *ballot);
         let found = latest.and_then(|(_, holder)| holder.clone());
         let value = proposal.change.apply(&found);
         let name = proposal.name.clone();

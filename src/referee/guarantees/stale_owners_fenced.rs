@@ -88,8 +88,8 @@ fn judge(timeline: &Timeline) -> Judgement {
 pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, MS, Mutation};
-    use crate::promises::no_early_expiry::tests::ran_out;
+    use crate::guarantees::mutations::{Edit, MS, Mutation};
+    use crate::guarantees::no_early_expiry::tests::ran_out;
     use crate::run::history::{Operation, Process};
 
     fn write(edit: &mut Edit, grant: &AckedGrant, at: u64, accepted: bool) -> Option<String> {

@@ -174,8 +174,8 @@ fn violation(
 pub mod tests {
     use super::*;
     use crate::analysis::grants::AckedGrant;
-    use crate::promises::entry_edits::*;
-    use crate::promises::mutations::{MS, Mutation, SECOND};
+    use crate::guarantees::entry_edits::*;
+    use crate::guarantees::mutations::{MS, Mutation, SECOND};
     use crate::run::history::{EndResult, EventKind, Operation, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[

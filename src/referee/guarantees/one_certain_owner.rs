@@ -80,8 +80,8 @@ fn judge(timeline: &Timeline) -> Judgement {
 pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, MS, Mutation};
-    use crate::promises::no_early_expiry::tests::{grant_to_competitor, ran_out};
+    use crate::guarantees::mutations::{Edit, MS, Mutation};
+    use crate::guarantees::no_early_expiry::tests::{grant_to_competitor, ran_out};
     use crate::run::history::Operation;
 
     /// Grants a name briefly to a competing client, just before or after the owner's lease may have

@@ -45,7 +45,7 @@ fn judge(timeline: &Timeline) -> Judgement {
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use crate::promises::mutations::{Edit, Mutation};
+    use crate::guarantees::mutations::{Edit, Mutation};
     use crate::run::history::{EventKind, Operation};
 
     fn fail_read(timeline: &Timeline, edit: &mut Edit, error: &str) -> Option<String> {

@@ -33,8 +33,8 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::linearizable_groups::tests::{change_list, list};
-    use crate::promises::mutations::Mutation;
+    use crate::guarantees::linearizable_groups::tests::{change_list, list};
+    use crate::guarantees::mutations::Mutation;
     use crate::run::history::Operation;
 
     pub const MUTATIONS: &[Mutation] = &[

@@ -1,7 +1,7 @@
 //! The mutations that test `watch-exact`, and edits of watch events that other tests use too.
 
 use crate::analysis::timeline::Timeline;
-use crate::promises::mutations::{Edit, Mutation, SECOND};
+use crate::guarantees::mutations::{Edit, Mutation, SECOND};
 use crate::run::history::{EventKind, HistoryEvent, Operation, Process};
 use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 

@@ -109,8 +109,8 @@ fn describe(timeline: &Timeline, (node, writes): (NodeId, bool), outage: &Outage
 pub mod tests {
     use crate::analysis::faults::Span;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::entry_edits::whereis;
-    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::guarantees::entry_edits::whereis;
+    use crate::guarantees::mutations::{Edit, Mutation, SECOND};
     use crate::run::history::{EventKind, NOT_STARTED, Operation};
 
     /// Adds one rejected read per second at one node, for `seconds` seconds after the run.

@@ -47,10 +47,10 @@ fn violation(timeline: &Timeline, duplicate: &Duplicate) -> Violation {
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::faults::Span;
-    use crate::promises::linearizable_names::tests::{
+    use crate::guarantees::linearizable_names::tests::{
         LOST_RESPONSE, SECOND_GRANT, ended, register_intruder,
     };
-    use crate::promises::mutations::{Mutation, SECOND};
+    use crate::guarantees::mutations::{Mutation, SECOND};
     use crate::run::history::{Operation, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[

@@ -203,8 +203,8 @@ pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, Mutation};
-    use crate::promises::no_early_expiry::tests::all_expired;
+    use crate::guarantees::mutations::{Edit, Mutation};
+    use crate::guarantees::no_early_expiry::tests::all_expired;
     use crate::run::history::{EventKind, KeepAliveResult, Operation};
 
     fn is_alive(op: &ClientOp) -> bool {

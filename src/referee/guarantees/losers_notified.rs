@@ -261,8 +261,8 @@ fn find_error(
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use crate::promises::entry_edits::*;
-    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::guarantees::entry_edits::*;
+    use crate::guarantees::mutations::{Edit, Mutation, SECOND};
     use crate::run::history::EventKind;
 
     fn keep_alive(lease: &str, seen: Vec<String>, lost: Vec<Conflict>) -> Operation {

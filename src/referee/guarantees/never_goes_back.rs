@@ -192,8 +192,8 @@ fn revision_of(shown: Shown) -> Option<u64> {
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use crate::promises::entry_edits::*;
-    use crate::promises::mutations::{Mutation, SECOND};
+    use crate::guarantees::entry_edits::*;
+    use crate::guarantees::mutations::{Mutation, SECOND};
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::detected("cp", "a restarted server lacks a name that it had", |real, edit| {

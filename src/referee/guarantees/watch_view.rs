@@ -309,8 +309,8 @@ pub mod tests {
     use crate::analysis::faults::Span;
     use crate::analysis::timeline::Timeline;
     use crate::analysis::watches::{ReceivedEvent, WatchedSlot, watchers};
-    use crate::promises::mutations::{Edit, MS, Mutation, SECOND};
-    use crate::promises::watch_exact::tests::{drop_changes, pick_change, rewrite};
+    use crate::guarantees::mutations::{Edit, MS, Mutation, SECOND};
+    use crate::guarantees::watch_exact::tests::{drop_changes, pick_change, rewrite};
     use crate::run::history::{Operation, Process};
     use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 

@@ -53,7 +53,7 @@ fn source_of_value(timeline: &Timeline, call: usize) -> Option<usize> {
 pub mod tests {
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, Mutation};
+    use crate::guarantees::mutations::{Edit, Mutation};
     use crate::run::history::{EventKind, Operation};
     use crate::run::registers::{CasResult, ReadResult, RegisterKey};
 

@@ -100,8 +100,8 @@ fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Sighting) -> Op
 pub mod tests {
     use super::*;
     use crate::analysis::grants::AckedGrant;
-    use crate::promises::entry_edits::*;
-    use crate::promises::mutations::Mutation;
+    use crate::guarantees::entry_edits::*;
+    use crate::guarantees::mutations::Mutation;
     use crate::run::history::{EndResult, EventKind, RegisterResult};
 
     pub const MUTATIONS: &[Mutation] = &[

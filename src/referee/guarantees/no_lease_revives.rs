@@ -149,8 +149,8 @@ pub mod tests {
 
     use crate::analysis::faults::Span;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, Mutation, SECOND};
-    use crate::promises::no_early_expiry::tests::{join, keep_alive, ran_out};
+    use crate::guarantees::mutations::{Edit, Mutation, SECOND};
+    use crate::guarantees::no_early_expiry::tests::{join, keep_alive, ran_out};
     use crate::run::history::{EndResult, KeepAliveResult, Operation};
     use crate::run::watched::WatcherEvent;
 

@@ -332,9 +332,9 @@ pub mod tests {
     use crate::analysis::faults::Span;
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, Mutation, SECOND};
-    use crate::promises::no_early_expiry::tests::{all_expired, keep_alive};
-    use crate::promises::watch_exact::tests::drop_changes;
+    use crate::guarantees::mutations::{Edit, Mutation, SECOND};
+    use crate::guarantees::no_early_expiry::tests::{all_expired, keep_alive};
+    use crate::guarantees::watch_exact::tests::drop_changes;
     use crate::run::history::{EventKind, KeepAliveResult, Operation, View};
 
     /// Chooses an entry whose lease expired long before the last operation. Returns it with the

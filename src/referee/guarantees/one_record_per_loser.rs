@@ -356,8 +356,8 @@ impl NameContest<'_> {
 pub mod tests {
     use super::*;
     use crate::analysis::grants::AckedGrant;
-    use crate::promises::entry_edits::*;
-    use crate::promises::mutations::{Edit, MS, Mutation, SECOND};
+    use crate::guarantees::entry_edits::*;
+    use crate::guarantees::mutations::{Edit, MS, Mutation, SECOND};
     use crate::run::history::RegisterResult;
 
     /// Changes the records of each server, which reports them after the referee has waited.

@@ -90,7 +90,7 @@ fn leaves_minority(timeline: &Timeline, fault: &RecordedFault) -> bool {
 pub mod tests {
     use crate::analysis::ops::{ClientOp, OpOutcome};
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, MS, Mutation};
+    use crate::guarantees::mutations::{Edit, MS, Mutation};
     use crate::run::history::{EventKind, Operation, Process, RegisterResult, Side};
 
     /// Chooses a rejected registration on a minority, and returns it with the time of the heal.

@@ -174,8 +174,8 @@ pub mod tests {
     use super::*;
     use crate::analysis::grants::{AckedGrant, GrantIndex};
     use crate::analysis::timeline::Observation;
-    use crate::promises::entry_edits::*;
-    use crate::promises::mutations::{Edit, MS, Mutation};
+    use crate::guarantees::entry_edits::*;
+    use crate::guarantees::mutations::{Edit, MS, Mutation};
     use crate::run::history::{EndResult, EventKind, Operation, RegisterResult, View};
 
     /// Chooses a grant without a lease, and a view that has to show it because the one before did.

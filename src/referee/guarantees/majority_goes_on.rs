@@ -146,7 +146,7 @@ fn leaves_majority(timeline: &Timeline, fault: &RecordedFault) -> bool {
 pub mod tests {
     use crate::analysis::faults::Span;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::guarantees::mutations::{Edit, Mutation, SECOND};
     use crate::run::history::{EventKind, Side};
 
     fn in_force(real: &Timeline, edit: &mut Edit) -> Option<Span> {

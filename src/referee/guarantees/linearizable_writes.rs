@@ -23,11 +23,11 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::linearizable_groups::tests::SECOND_JOIN;
-    use crate::promises::linearizable_names::tests::{
+    use crate::guarantees::linearizable_groups::tests::SECOND_JOIN;
+    use crate::guarantees::linearizable_names::tests::{
         LOST_RESPONSE, SECOND_GRANT, ended, register_intruder, whereis,
     };
-    use crate::promises::mutations::Mutation;
+    use crate::guarantees::mutations::Mutation;
     use crate::run::history::RegisterResult;
 
     pub const MUTATIONS: &[Mutation] = &[

@@ -78,7 +78,7 @@ fn judge(timeline: &Timeline) -> Judgement {
 pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, Mutation};
+    use crate::guarantees::mutations::{Edit, Mutation};
     use crate::run::history::{EventKind, Operation, RegisterResult};
 
     /// Gives a grant a fencing token that is near that of the grant before it.

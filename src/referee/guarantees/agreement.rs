@@ -124,8 +124,8 @@ fn first_difference(
 pub mod tests {
     use super::*;
     use crate::analysis::grants::AckedGrant;
-    use crate::promises::entry_edits::*;
-    use crate::promises::mutations::{Edit, Mutation, SECOND};
+    use crate::guarantees::entry_edits::*;
+    use crate::guarantees::mutations::{Edit, Mutation, SECOND};
     use crate::run::history::Operation;
 
     /// Removes a name from one server's final views, and extends the observation period.

@@ -30,11 +30,11 @@ fn judge(timeline: &Timeline) -> Judgement {
 
 #[cfg(test)]
 pub mod tests {
-    use crate::promises::linearizable_groups::tests::MISSED_MEMBER;
-    use crate::promises::linearizable_names::tests::{
+    use crate::guarantees::linearizable_groups::tests::MISSED_MEMBER;
+    use crate::guarantees::linearizable_names::tests::{
         EARLY_READ, ENDED_GRANT, LOST_RESPONSE, MISSED_GRANT, ended, whereis,
     };
-    use crate::promises::mutations::Mutation;
+    use crate::guarantees::mutations::Mutation;
 
     pub const MUTATIONS: &[Mutation] = &[
         MISSED_GRANT,

@@ -57,7 +57,7 @@ fn judge(timeline: &Timeline) -> Judgement {
 pub mod tests {
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, Mutation};
+    use crate::guarantees::mutations::{Edit, Mutation};
     use crate::run::history::{EventKind, RESPONSE_DROPPED, Side};
 
     /// Removes the result of an operation on the given side, outside any machine stall.

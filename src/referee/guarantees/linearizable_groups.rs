@@ -24,7 +24,7 @@ fn judge(timeline: &Timeline) -> Judgement {
 pub mod tests {
     use crate::analysis::ops::ClientOp;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, MS, Mutation};
+    use crate::guarantees::mutations::{Edit, MS, Mutation};
     use crate::run::history::{EventKind, JoinResult, MembersResult, Operation};
 
     /// Chooses a successful read of a non-empty group.

@@ -46,7 +46,7 @@ pub fn judge_keys(timeline: &Timeline, scope: Scope) -> Judgement {
 pub mod tests {
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, MS, Mutation};
+    use crate::guarantees::mutations::{Edit, MS, Mutation};
     use crate::run::history::{EventKind, ObjectKey, Operation, RegisterResult, WhereisResult};
 
     /// Chooses a grant that nothing can have deleted in the millisecond after its response.

@@ -221,7 +221,7 @@ pub mod tests {
     use crate::analysis::faults::Span;
     use crate::analysis::grants::AckedGrant;
     use crate::analysis::timeline::Timeline;
-    use crate::promises::mutations::{Edit, MS, Mutation};
+    use crate::guarantees::mutations::{Edit, MS, Mutation};
     use crate::run::history::{
         JoinResult, KeepAliveResult, Operation, Process, RegisterResult, View,
     };
