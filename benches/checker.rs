@@ -109,14 +109,14 @@ fn kv(seeds: u64) -> Vec<Vec<Call<KvOp, KvRet>>> {
         .collect()
 }
 
-fn judge(calls: &[Call<RegisterOp, RegisterRet>]) -> CheckResult {
+fn check_register(calls: &[Call<RegisterOp, RegisterRet>]) -> CheckResult {
     let verdict =
         check(&RegisterSpec::of(&calls.iter().collect::<Vec<_>>()), calls, &Budget::unlimited());
     assert!(!matches!(verdict, CheckResult::Unknown(_)));
     verdict
 }
 
-fn judge_names(calls: &[NameCall]) -> CheckResult {
+fn check_name_history(calls: &[NameCall]) -> CheckResult {
     let verdict = check_names(calls, &Budget::unlimited());
     assert!(!matches!(verdict, CheckResult::Unknown(_)));
     verdict
@@ -131,15 +131,15 @@ fn benches(criterion: &mut Criterion) {
 
     let calls = many_names(100, 100_000, 10, 1);
     group.bench_function("100,000 operations, 100 names, 1 % open", |b| {
-        b.iter(|| judge_names(black_box(&calls)))
+        b.iter(|| check_name_history(black_box(&calls)))
     });
     let calls = many_names(1, 100_000, 10, 0);
     group.bench_function("100,000 operations, one name", |b| {
-        b.iter(|| judge_names(black_box(&calls)))
+        b.iter(|| check_name_history(black_box(&calls)))
     });
     let calls = stale_name(calls);
     group.bench_function("100,000 operations, one name, a stale read", |b| {
-        b.iter(|| judge_names(black_box(&calls)))
+        b.iter(|| check_name_history(black_box(&calls)))
     });
     let calls = generated_histories::run(
         ToyRegister::new(5, true),
@@ -147,15 +147,15 @@ fn benches(criterion: &mut Criterion) {
         &mut SeededRng::new(0),
     );
     group.bench_function("100,000 operations, one register of 5 values", |b| {
-        b.iter(|| judge(black_box(&calls)))
+        b.iter(|| check_register(black_box(&calls)))
     });
     let calls = stale_register(calls);
     group.bench_function("100,000 operations, one register of 5 values, a stale read", |b| {
-        b.iter(|| judge(black_box(&calls)));
+        b.iter(|| check_register(black_box(&calls)));
     });
     let calls = like_etcd(100);
     group.bench_function("100 histories like etcd's of 2014", |b| {
-        b.iter(|| calls.iter().for_each(|calls| drop(judge(black_box(calls)))));
+        b.iter(|| calls.iter().for_each(|calls| drop(check_register(black_box(calls)))));
     });
     let calls = kv(10);
     group.bench_function("10 keys of a kv store, 200 operations each, 12 processes", |b| {
@@ -206,11 +206,11 @@ fn compare_with_porcupine(_: &mut Criterion) {
             std::fs::write(&path, export::log(history)).unwrap();
             path
         });
-        let theirs = porcupine.judge(&files.collect::<Vec<_>>());
+        let theirs = porcupine.check(&files.collect::<Vec<_>>());
         let began = Instant::now();
         let ours = histories
             .iter()
-            .map(|history| judge(black_box(history)).is_linearizable())
+            .map(|history| check_register(black_box(history)).is_linearizable())
             .collect::<Vec<_>>();
         let took = began.elapsed();
         let mut finished = 0;
@@ -220,7 +220,7 @@ fn compare_with_porcupine(_: &mut Criterion) {
             assert_eq!(*ours, theirs.verdict == "linearizable", "{what}");
             finished += 1;
         }
-        let their_time: Duration = theirs.iter().map(|judged| judged.took).sum();
+        let their_time: Duration = theirs.iter().map(|checked| checked.took).sum();
         println!(
             "{what}: {took:.2?}; porcupine {their_time:.2?} ({finished} of {} finished), {:.1} \
              times as long",

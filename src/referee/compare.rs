@@ -20,7 +20,7 @@ use crate::run::workload::context::Settings;
 use crate::saved::{self, HISTORY_FILE};
 
 /// Minimum length of a fault during which the majority must elect a leader and make progress.
-const SHORTEST_JUDGED: Duration = Duration::from_millis(2_000);
+const SHORTEST_CHECKED: Duration = Duration::from_millis(2_000);
 
 pub struct Comparison {
     /// Systems in the order of the report.
@@ -186,9 +186,9 @@ fn bounds(plan: &FaultPlan, pace: Pace) -> Bounds {
     let usual = Bounds::default();
     let spans = plan.faults.iter().filter_map(|fault| Some(fault.until()? - fault.at()));
     // Progress is not checked during shorter faults.
-    let shortest = spans.filter(|span| *span >= SHORTEST_JUDGED).min();
-    let judged = shortest.map(|span| span - Duration::from_millis(500));
-    let shortened = judged.map_or(usual.election, |judged| judged.min(usual.election));
+    let shortest = spans.filter(|span| *span >= SHORTEST_CHECKED).min();
+    let checked = shortest.map(|span| span - Duration::from_millis(500));
+    let shortened = checked.map_or(usual.election, |checked| checked.min(usual.election));
     Bounds {
         election: pace.election.unwrap_or(shortened),
         convergence: pace.convergence.unwrap_or(usual.convergence),

@@ -6,8 +6,8 @@
 //!
 //! ```no_run
 //! use quorate_referee::{
-//!     Comparison, Entrant, FaultPlan, Settings, TestEnvironment, compare, judge, system_named,
-//!     write_report,
+//!     Comparison, Entrant, FaultPlan, Settings, TestEnvironment, compare, check_runs,
+//!     system_named, write_report,
 //! };
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -33,8 +33,8 @@
 //!     facts: Vec::new(),
 //! };
 //! let (_stop, stopped) = tokio::sync::watch::channel(false);
-//! let judged = judge(compare(comparison, stopped, &|_, _| {}).await?);
-//! println!("{:?}: {}", judged.verdict(), write_report(&judged, &out)?.display());
+//! let checked = check_runs(compare(comparison, stopped, &|_, _| {}).await?);
+//! println!("{:?}: {}", checked.verdict(), write_report(&checked, &out)?.display());
 //! # Ok(()) }
 //! ```
 //!
@@ -42,7 +42,7 @@
 //! |---|---|
 //! | test a system of your own | [`system_named`], or implement [`System`] |
 //! | run systems through faults | [`compare()`], with a [`FaultPlan`] |
-//! | get verdicts, and show them | [`judge`], [`terminal_table`], [`write_report`] |
+//! | get verdicts, and show them | [`check_runs`], [`terminal_table`], [`write_report`] |
 //! | recheck a saved run | [`read_runs`] |
 //! | check a history in a file for linearizability | [`check_file`] |
 
@@ -67,9 +67,9 @@ pub use crate::check::{
 };
 pub use crate::compare::{CompareError, Comparison, Entrant, compare};
 pub use crate::formats::{History, read_history};
-pub use crate::guarantees::{JudgedGuarantee, Verdict, Violation};
+pub use crate::guarantees::{CheckedGuarantee, Verdict, Violation};
 pub use crate::machine::{is_in_memory, machine_facts};
-pub use crate::report::{Findings, JudgedRuns, analyse, judge, terminal_table, write_report};
+pub use crate::report::{CheckedRuns, Findings, analyse, check_runs, terminal_table, write_report};
 pub use crate::run::faults::actions::{ActionName, NodeEffect};
 pub use crate::run::faults::active::BrokenLinks;
 pub use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds, ParseFaultsError};

@@ -47,7 +47,7 @@ struct SharedFacts {
     schedule: Value,
 }
 
-/// Reason why a saved run cannot be judged.
+/// Reason why a saved run cannot be checked.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     #[error("{}: {error}", path.display())]

@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use quorate_referee::internals::write_history;
 use quorate_referee::{
-    EventKind, HistoryEvent, Operation, Process, RegisterResult, RunSet, judge, write_report,
+    EventKind, HistoryEvent, Operation, Process, RegisterResult, RunSet, check_runs, write_report,
 };
 use serde_json::Value;
 use test_support::temporary;
@@ -20,7 +20,7 @@ fn written(set: RunSet, dir: &Path) -> Value {
         std::fs::create_dir(&system).expect("a directory");
         write_history(&system.join("history.ndjson"), run, &set, &[]).expect("it is written");
     }
-    let index = write_report(&judge(set), dir).expect("it is written");
+    let index = write_report(&check_runs(set), dir).expect("it is written");
     let page = std::fs::read_to_string(index).expect("it exists");
     data_in(&page)
 }

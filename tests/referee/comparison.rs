@@ -5,8 +5,8 @@ use std::process::Command;
 
 use quorate_referee::internals::systems::clock;
 use quorate_referee::{
-    Comparison, Entrant, FaultPlan, Findings, Settings, TestEnvironment, Verdict, compare, decides,
-    judge, system_named,
+    Comparison, Entrant, FaultPlan, Findings, Settings, TestEnvironment, Verdict, check_runs,
+    compare, decides, system_named,
 };
 use serde_json::Value;
 use test_support::temporary;
@@ -24,7 +24,7 @@ pub struct Run {
 }
 
 impl Run {
-    pub async fn judged(self) -> (Vec<Findings>, Option<Verdict>) {
+    pub async fn checked(self) -> (Vec<Findings>, Option<Verdict>) {
         let _turn = TURN.lock().await;
         // Below the target directory, because a temporary directory may be in memory.
         let out = temporary();
@@ -39,9 +39,9 @@ impl Run {
                 "{system} left its data behind"
             );
         }
-        let judged = tokio::task::spawn_blocking(|| judge(set)).await.unwrap();
-        let verdict = judged.verdict();
-        (judged.findings, verdict)
+        let checked = tokio::task::spawn_blocking(|| check_runs(set)).await.unwrap();
+        let verdict = checked.verdict();
+        (checked.findings, verdict)
     }
 
     /// Returns the comparison, in which `program` starts our nodes.
@@ -91,7 +91,7 @@ pub fn compare_in_child(out: &Path, args: &[&str]) -> (Option<i32>, Value, Strin
 }
 
 pub fn shown(found: &Findings) -> String {
-    let line = |p: &quorate_referee::JudgedGuarantee| {
+    let line = |p: &quorate_referee::CheckedGuarantee| {
         format!(
             "{} promised={} {:?}: {} {:#?}",
             p.id,
@@ -121,7 +121,7 @@ pub fn verdict_on(found: &Findings, id: &str) -> Verdict {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges() {
     let run = Run { systems: &["cp", "ap"], nodes: 5, seconds: 14, faults: "halves", seed: 1 };
-    let (findings, verdict) = run.judged().await;
+    let (findings, verdict) = run.checked().await;
     let cp = &findings[0];
     let ap = &findings[1];
     assert_eq!(verdict, Some(Verdict::Holds), "{}\n{}", shown(cp), shown(ap));
@@ -161,6 +161,6 @@ async fn in_a_partition_cp_stays_consistent_and_ap_stays_available_and_converges
 #[ignore = "long: a whole comparison"]
 async fn both_modes_keep_their_guarantees_through_kills_and_pauses() {
     let run = Run { systems: &["cp", "ap"], nodes: 3, seconds: 14, faults: "kill,pause", seed: 2 };
-    let (findings, verdict) = run.judged().await;
+    let (findings, verdict) = run.checked().await;
     assert_eq!(verdict, Some(Verdict::Holds), "{}\n{}", shown(&findings[0]), shown(&findings[1]));
 }

@@ -10,7 +10,7 @@ use crate::comparison::{Run, shown};
 
 /// Checks that this guarantee applies and is violated.
 async fn assert_detects(run: Run, id: &str) {
-    let (findings, _) = run.judged().await;
+    let (findings, _) = run.checked().await;
     let found = &findings[0];
     let is_violated = found
         .guarantees

@@ -10,7 +10,7 @@ use super::comparison::{Run, compare_in_child, shown};
 
 async fn assert_guarantees_hold(run: Run) {
     let kinds = run.faults.split(',').map(str::to_owned).collect::<Vec<_>>();
-    let (findings, verdict) = run.judged().await;
+    let (findings, verdict) = run.checked().await;
     for found in &findings {
         for kind in &kinds {
             let installed =

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_referee::terminal_table;
 use serde_json::{Value, json};
 
-use crate::report::{RUNS, data_in, judged, page_and_json};
+use crate::report::{RUNS, checked, data_in, page_and_json};
 
 const MS: f64 = 1e6;
 
@@ -459,14 +459,14 @@ fn time(ms: f64) -> String {
 
 /// Returns the page's data, and the history of each system.
 fn page_and_histories() -> (Value, Vec<History>) {
-    let (page, report) = page_and_json(judged());
+    let (page, report) = page_and_json(checked());
     (data_in(&page), list(&report["systems"]).iter().map(History::read).collect())
 }
 
 #[test]
 fn every_figure_of_the_page_and_the_terminal_matches_the_history() {
     let (page, histories) = page_and_histories();
-    let terminal = terminal_table(judged(), 250);
+    let terminal = terminal_table(checked(), 250);
     let cells: Vec<Vec<&str>> =
         terminal.lines().map(|line| line.split(['│', '┆']).map(str::trim).collect()).collect();
     assert!(
@@ -497,7 +497,7 @@ fn every_figure_of_the_page_and_the_terminal_matches_the_history() {
 
 #[test]
 fn the_summary_matches_the_history() {
-    let (_, report) = page_and_json(judged());
+    let (_, report) = page_and_json(checked());
     let [cp, ap] = &list(&report["systems"]).iter().map(History::read).collect::<Vec<_>>()[..]
     else {
         panic!("two")
@@ -527,7 +527,7 @@ fn the_summary_matches_the_history() {
         time(ap.longest_disagreement().expect("both sides took members"))
     );
     assert_eq!(report["summary"], opening);
-    let terminal = terminal_table(judged(), 100);
+    let terminal = terminal_table(checked(), 100);
     assert!(terminal.replace('\n', " ").starts_with(&format!("{opening}  Use cp for ")));
     let row = terminal.lines().find(|line| line.contains("This run was")).expect("a row");
     assert_eq!(

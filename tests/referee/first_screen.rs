@@ -11,7 +11,7 @@ use std::path::Path;
 
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::internals::MODEL;
-use quorate_referee::{EventKind, Fact, FinishedRun, RunSet, judge, terminal_table};
+use quorate_referee::{EventKind, Fact, FinishedRun, RunSet, check_runs, terminal_table};
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::temporary;
@@ -101,7 +101,7 @@ async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
     let mut again = set.runs[0].clone();
     again.header.system = "etcd".to_owned();
     set.runs.push(again);
-    let files = report_files(&judge(set));
+    let files = report_files(&check_runs(set));
     let summary = files.json["summary"].as_str().expect("a text");
     assert!(
         summary.contains(" cp and etcd kept working ")
@@ -141,15 +141,15 @@ fn blocked_run(system: &str, splits: bool) -> FinishedRun {
 async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_gets_the_name() {
     let mut set = comparison();
     set.runs = vec![blocked_run("2pc", false), blocked_run("3pc", true)];
-    let judged = judge(set);
-    let files = report_files(&judged);
+    let checked = check_runs(set);
+    let files = report_files(&checked);
     assert_eq!(
         files.json["summary"],
         "3pc returned data that no accepted request can have written. Five servers, partitioned. \
          2pc blocked new writes on both sides, and no name had two owners. 3pc blocked new writes \
          on both sides, and 1 name or group still differed between servers at the end."
     );
-    let terminal = terminal_table(&judged, 120);
+    let terminal = terminal_table(&checked, 120);
     assert_eq!(terminal.matches("teaching model").count(), 2, "{terminal}");
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     for system in ["2pc", "3pc"] {
@@ -177,8 +177,10 @@ fn a_side_that_acknowledged_nothing_in_one_of_two_partitions_is_named() {
     );
     log.cut(3_000.0, 4_000.0);
     log.ok(4, 4, Majority, 3_500.0, 3_501.0, register("scheduler", "bob", "1"));
-    let terminal =
-        terminal_table(&judge(RunSet { runs: vec![log.run("database", CP)], ..comparison() }), 120);
+    let terminal = terminal_table(
+        &check_runs(RunSet { runs: vec![log.run("database", CP)], ..comparison() }),
+        120,
+    );
     for words in [
         "acknowledged no write on the majority side in 1 of 2 partitions",
         "none in 1 of 2 partitions; 1 rejected",
@@ -202,7 +204,8 @@ async fn the_page_opens_on_two_owners_even_if_they_came_long_after_the_partition
     log.ok(1, 1, Whole, 8_000.0, 8_001.0, register("scheduler", "alice", "1"));
     log.ok(2, 4, Whole, 8_100.0, 8_101.0, register("scheduler", "bob", "2"));
     log.ok(2, 4, Whole, 9_000.0, 9_001.0, whereis("scheduler", Some(("bob", "2"))));
-    let files = report_files(&judge(RunSet { runs: vec![log.run("global", CP)], ..comparison() }));
+    let files =
+        report_files(&check_runs(RunSet { runs: vec![log.run("global", CP)], ..comparison() }));
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     assert_eq!(
         browser.eval("document.getElementById('owners').innerText.includes('two owners')").await,

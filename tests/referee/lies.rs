@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_referee::{Findings, Verdict, compare, judge};
+use quorate_referee::{Findings, Verdict, check_runs, compare};
 use rustix::process::{Pid, Signal, kill_process_group};
 use test_support::temporary;
 use tokio::sync::watch;
@@ -96,7 +96,8 @@ impl LyingRun {
         let comparison = run.comparison(write_starter(dir.path(), lies), &out);
         let (_keep, stop) = watch::channel(false);
         let set = compare(comparison, stop, &|_, _| {}).await.unwrap();
-        let found = tokio::task::spawn_blocking(|| judge(set)).await.unwrap().findings.remove(0);
+        let found =
+            tokio::task::spawn_blocking(|| check_runs(set)).await.unwrap().findings.remove(0);
         let log =
             |node| fs::read_to_string(out.join(system).join(format!("node-{node}.log"))).unwrap();
         Self { found, logs: (1..=3).map(log).collect() }

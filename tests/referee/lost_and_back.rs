@@ -151,10 +151,10 @@ fn the_token_of_a_deleted_grant_does_not_delete_a_later_grant() {
         }
         log
     };
-    for judge in [ap, cp] {
-        assert_ne!(verdict(&judge(history(true)), "nothing-resurrected"), Violated);
+    for check_runs in [ap, cp] {
+        assert_ne!(verdict(&check_runs(history(true)), "nothing-resurrected"), Violated);
         assert_eq!(
-            verdict(&judge(history(false)), "nothing-resurrected"),
+            verdict(&check_runs(history(false)), "nothing-resurrected"),
             Violated,
             "the leave removed every existing grant"
         );

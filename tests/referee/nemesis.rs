@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_referee::internals::RESPONSE_DROPPED;
 use quorate_referee::{
     ActionName, Comparison, Entrant, EventKind, FaultPlan, FaultState, HistoryEvent, Operation,
-    Process, Side, Verdict, compare, judge,
+    Process, Side, Verdict, check_runs, compare,
 };
 use test_support::temporary;
 use tokio::sync::watch;
@@ -13,20 +13,20 @@ use tokio::sync::watch;
 use super::comparison::{shown, verdict_on};
 use super::runner::{FakeSystem, comparison, run_on};
 
-async fn judged(fake: FakeSystem, faults: &str, seconds: u64) -> quorate_referee::Findings {
+async fn checked(fake: FakeSystem, faults: &str, seconds: u64) -> quorate_referee::Findings {
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let plan = FaultPlan::new(&faults.parse().unwrap(), seconds, 5, 11).unwrap();
     let entrants = vec![Entrant { system: Box::new(fake), decides: true }];
     let wanted = Comparison { entrants, plan, ..comparison(out.path(), "none") };
-    judge(compare(wanted, stop, &|_, _| {}).await.unwrap()).findings.remove(0)
+    check_runs(compare(wanted, stop, &|_, _| {}).await.unwrap()).findings.remove(0)
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_majority_that_keeps_serving_passes_and_one_that_stalls_is_detected() {
     let (good, dead) = tokio::join!(
-        judged(FakeSystem::default(), "core-only", 12),
-        judged(FakeSystem { unknown_every: 1, ..FakeSystem::default() }, "core-only", 12)
+        checked(FakeSystem::default(), "core-only", 12),
+        checked(FakeSystem { unknown_every: 1, ..FakeSystem::default() }, "core-only", 12)
     );
     assert_eq!(good.verdict, Verdict::Holds, "{}", shown(&good));
     let lasting = good.faults.iter().filter(|fault| fault.to_ms.is_none()).collect::<Vec<_>>();
@@ -53,7 +53,7 @@ async fn lost_responses_leave_operations_open_and_are_not_violations() {
     let share = lost.len() as f64
         / recorded.events.iter().filter(|event| event.side == Some(Side::Majority)).count() as f64;
     assert!((0.02..0.25).contains(&share), "{share}");
-    let found = judged(FakeSystem::default(), "drop-response", 8).await;
+    let found = checked(FakeSystem::default(), "drop-response", 8).await;
     assert_eq!(found.verdict, Verdict::Holds, "{}", shown(&found));
     assert_eq!(verdict_on(&found, "all-answer"), Verdict::Holds, "{}", shown(&found));
 }

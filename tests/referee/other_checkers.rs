@@ -160,17 +160,17 @@ fn porcupine_gives_the_same_verdicts() {
     let dir = tempfile::tempdir().unwrap();
     let histories = many();
     let files = written(dir.path(), &histories, "log", |history| &history.log);
-    let judged = porcupine.judge(&files);
-    assert_eq!(judged.len(), histories.len());
-    for (history, judged) in histories.iter().zip(&judged) {
-        assert_eq!(history.register.to_string(), judged.verdict, "{}", history.log);
+    let checked = porcupine.check(&files);
+    assert_eq!(checked.len(), histories.len());
+    for (history, checked) in histories.iter().zip(&checked) {
+        assert_eq!(history.register.to_string(), checked.verdict, "{}", history.log);
     }
     println!(
         "porcupine searched for {:?}",
-        judged.iter().map(|judged| judged.took).sum::<std::time::Duration>()
+        checked.iter().map(|checked| checked.took).sum::<std::time::Duration>()
     );
     assert_both_verdicts_occur(
-        &judged.iter().map(|judged| judged.verdict.as_str()).collect::<Vec<_>>(),
+        &checked.iter().map(|checked| checked.verdict.as_str()).collect::<Vec<_>>(),
     );
 }
 

@@ -6,14 +6,14 @@ use fantoccini::Locator;
 use fantoccini::key::Key;
 use fantoccini::wd::PrintConfiguration;
 use quorate_referee::Side::Whole;
-use quorate_referee::{FinishedRun, JudgedRuns, Verdict, judge, write_report};
+use quorate_referee::{CheckedRuns, FinishedRun, Verdict, check_runs, write_report};
 use serde_json::{Value, json};
 use test_support::browser::Browser;
 use test_support::temporary;
 
 use crate::history_builder::{Log, alive, claim, create_lease, whereis};
 use crate::long_run::repeat;
-use crate::report::{comparison, judged};
+use crate::report::{checked, comparison};
 
 /// Page on disk, with the contents of its `report.json`.
 pub struct ReportFiles {
@@ -22,9 +22,9 @@ pub struct ReportFiles {
     pub json: Value,
 }
 
-pub fn report_files(judged: &JudgedRuns) -> ReportFiles {
+pub fn report_files(checked: &CheckedRuns) -> ReportFiles {
     let dir = temporary();
-    let index = write_report(judged, dir.path()).expect("it is written");
+    let index = write_report(checked, dir.path()).expect("it is written");
     let json = std::fs::read_to_string(dir.path().join("report.json")).expect("it exists");
     ReportFiles { _dir: dir, index, json: serde_json::from_str(&json).expect("it is JSON") }
 }
@@ -41,7 +41,7 @@ async fn open_sections(browser: &Browser) {
 }
 
 pub fn default_report() -> ReportFiles {
-    report_files(judged())
+    report_files(checked())
 }
 
 /// Replaces a prefix of names.
@@ -83,9 +83,9 @@ async fn the_verdicts_shown_are_those_of_the_report() {
     // Make one system violate a guarantee, so that the verdicts differ.
     let ap = set.runs.iter_mut().find(|run| run.header.system == "ap").expect("it ran");
     ap.guarantees.one_order = true;
-    let judged = judge(set);
-    assert!(judged.findings.iter().any(|found| found.verdict == Verdict::Violated));
-    let files = report_files(&judged);
+    let checked = check_runs(set);
+    assert!(checked.findings.iter().any(|found| found.verdict == Verdict::Violated));
+    let files = report_files(&checked);
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     let shown = browser
         .eval(
@@ -131,7 +131,7 @@ async fn an_anomaly_opens_to_the_operations_that_show_it() {
     let files = default_report();
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
-    let title = |id: &str| judged().findings[1].guarantee(id).expect("it is judged").title;
+    let title = |id: &str| checked().findings[1].guarantee(id).expect("it is checked").title;
     let row = format!("#anomalies tr.case[data-kind='{}']", title("linearizable-names"));
     browser.click(&format!("{row} button")).await;
     let below = format!("document.querySelector(\"{row}\").nextElementSibling");
@@ -302,7 +302,7 @@ async fn names_that_are_scripts_are_shown_and_not_run() {
     }
     set.command = format!("quorate compare --out {hostile}");
     set.skipped[0].why = hostile.to_owned();
-    let files = report_files(&judge(set));
+    let files = report_files(&check_runs(set));
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
     browser
@@ -370,7 +370,7 @@ async fn the_guarantees_fit_on_one_screen_with_their_legend_and_evidence() {
         !document.querySelector(`#legend [class='${m.className}']`)).length";
     assert_eq!(browser.eval(unexplained).await, json!(0));
     // The count covers the whole run, not just the sample on the page.
-    let stale = judged().findings[1].guarantee("fresh-reads").expect("it is judged");
+    let stale = checked().findings[1].guarantee("fresh-reads").expect("it is checked");
     let text = async |id: &str| {
         browser.eval(&format!("document.getElementById('{id}').textContent")).await.to_string()
     };
@@ -415,7 +415,7 @@ async fn eleven_systems_fit_side_by_side() {
             run
         })
         .collect();
-    let files = report_files(&judge(set));
+    let files = report_files(&check_runs(set));
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;
     let heads = "[...document.querySelectorAll('#promises thead th')]";
@@ -461,7 +461,7 @@ async fn the_timeline_marks_when_a_lease_expires() {
         let mut set = comparison();
         set.runs.truncate(1);
         set.runs[0].events = log.events();
-        let files = report_files(&judge(set));
+        let files = report_files(&check_runs(set));
         let Some(browser) = Browser::open(&files.index, &[]).await else { return };
         browser.click("#detailed").await;
         let marks = browser.eval("document.querySelector('#owners').textContent").await;
@@ -493,20 +493,20 @@ async fn the_printed_page_has_its_sections_open_and_clips_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "long: judges a hundred thousand calls"]
+#[ignore = "long: checks a hundred thousand calls"]
 async fn a_hundred_thousand_operations_make_a_page_of_less_than_5_mb() {
     let mut set = comparison();
-    let once = judge(set.clone()).findings.iter().map(|found| found.operations).sum::<usize>();
+    let once = check_runs(set.clone()).findings.iter().map(|found| found.operations).sum::<usize>();
     set.runs.iter_mut().for_each(|run| repeat(run, (100_000 / once + 1) as u64));
-    let judged = judge(set);
-    let guarantees = judged.findings.iter().flat_map(|found| &found.guarantees);
+    let checked = check_runs(set);
+    let guarantees = checked.findings.iter().flat_map(|found| &found.guarantees);
     let broken = guarantees
         .filter(|guarantee| guarantee.guaranteed)
         .filter_map(|guarantee| guarantee.violations.first());
     assert_eq!(broken.map(ToString::to_string).collect::<Vec<_>>(), Vec::<String>::new());
-    let calls: usize = judged.findings.iter().map(|found| found.operations).sum();
+    let calls: usize = checked.findings.iter().map(|found| found.operations).sum();
     assert!(calls >= 100_000, "{calls} calls");
-    let files = report_files(&judged);
+    let files = report_files(&checked);
     let size = std::fs::metadata(&files.index).expect("it exists").len();
     assert!(size < 5 * 1024 * 1024, "{size} bytes");
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };

@@ -59,7 +59,7 @@ fn a_majority_that_stalls_after_the_election_is_detected() {
 }
 
 #[test]
-fn a_majoritys_progress_is_judged_by_its_nodes_not_by_the_number_of_rejections() {
+fn a_majoritys_progress_is_checked_by_its_nodes_not_by_the_number_of_rejections() {
     let history = |going_on: u64| {
         let mut log = Log::default();
         log.cut(1_000.0, 9_000.0);

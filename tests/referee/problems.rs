@@ -3,19 +3,19 @@
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::internals::{MAELSTROM_NAMES, MODEL, interruption_fact};
 use quorate_referee::{
-    EventKind, Fact, FinishedRun, Guarantees, JudgedRuns, RunSet, Verdict, judge,
+    CheckedRuns, EventKind, Fact, FinishedRun, Guarantees, RunSet, Verdict, check_runs,
 };
 use serde_json::json;
 use test_support::browser::Browser;
 
 use crate::history_builder::{AP, CP, Log, join, members, register, unregister, whereis};
 use crate::page::report_files;
-use crate::report::{judged, terminal_words};
+use crate::report::{checked, terminal_words};
 
-/// Judges the runs, and checks that each violated guarantee belongs to exactly one problem.
-fn diagnose(runs: Vec<FinishedRun>) -> JudgedRuns {
-    let judged = judge(RunSet { runs, ..judged().set.clone() });
-    for found in &judged.findings {
+/// Checks the runs, and asserts that each violated guarantee belongs to exactly one problem.
+fn diagnose(runs: Vec<FinishedRun>) -> CheckedRuns {
+    let checked = check_runs(RunSet { runs, ..checked().set.clone() });
+    for found in &checked.findings {
         for guarantee in &found.guarantees {
             let problems = found.problems.iter();
             let covering = problems.filter(|of| {
@@ -25,7 +25,7 @@ fn diagnose(runs: Vec<FinishedRun>) -> JudgedRuns {
             assert_eq!(covering.count(), usize::from(is_violated), "{}", guarantee.id);
         }
     }
-    judged
+    checked
 }
 
 fn sentences(run: FinishedRun) -> Vec<String> {
@@ -49,8 +49,8 @@ fn missed_write(at_end: Option<(&str, &str)>) -> Log {
 
 #[test]
 fn a_stale_read_opens_the_terminal_output_and_is_not_called_a_loss() {
-    let judged = diagnose(vec![missed_write(Some(("bob", "1"))).run("db", CP)]);
-    let text = terminal_words(&judged);
+    let checked = diagnose(vec![missed_write(Some(("bob", "1"))).run("db", CP)]);
+    let text = terminal_words(&checked);
     let opening = "✗ db is not linearizable: it served 1 stale read. Shortest counterexample to \
         “No read is stale”: 1.500 to 1.510 s server 4 register x for bob: granted, token 1 ✗ 2.500 \
         to 2.501 s server 1 whereis x: nobody ";
@@ -60,7 +60,7 @@ fn a_stale_read_opens_the_terminal_output_and_is_not_called_a_loss() {
         "{text}"
     );
     assert_eq!(
-        judged.findings[0].problems[0].consequences,
+        checked.findings[0].problems[0].consequences,
         ["linearizable-names", "nothing-lost", "nothing-resurrected"]
     );
 }
@@ -116,8 +116,8 @@ fn a_split_commit_names_both_sides_and_the_message() {
         Fact::new(MODEL, "in memory"),
         Fact::new(interruption_fact("x", "bob"), "After message 2."),
     ];
-    let judged = diagnose(vec![FinishedRun { facts, ..log.run("3pc", CP) }]);
-    let problem = &judged.findings[0].problems[0];
+    let checked = diagnose(vec![FinishedRun { facts, ..log.run("3pc", CP) }]);
+    let problem = &checked.findings[0].problems[0];
     assert_eq!(
         problem.sentence,
         "3pc had a split brain: servers 1 and 2 committed a write to x, but servers 3, 4 and 5 \
@@ -135,14 +135,14 @@ async fn the_counterexample_of_a_maelstrom_node_without_names_is_marked_on_the_f
     log.ok(4, 4, Majority, 25_000.0, 25_010.0, join("g", "m", "1"));
     log.ok(1, 1, Minority, 25_300.0, 25_301.0, members("g", &[], None));
     log.ok(1, 1, Whole, 60_000.0, 60_001.0, members("g", &[], None));
-    let judged = diagnose(vec![FinishedRun {
+    let checked = diagnose(vec![FinishedRun {
         facts: vec![Fact::new(MAELSTROM_NAMES, "")],
         ..log.run("db", CP)
     }]);
-    let loss = &judged.findings[0].guarantee("nothing-lost").unwrap().violations[0].text;
+    let loss = &checked.findings[0].guarantee("nothing-lost").unwrap().violations[0].text;
     assert!(loss.starts_with("n3 responded ") && loss.contains("yet n0 responded "), "{loss}");
 
-    let files = report_files(&judged);
+    let files = report_files(&checked);
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     assert_eq!(
         browser.eval("document.querySelector('h1').innerText").await,

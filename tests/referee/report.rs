@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use quorate_referee::{
-    FaultState, JudgedRuns, Operation, RunSet, SkippedSystem, Verdict, judge, read_runs,
+    CheckedRuns, FaultState, Operation, RunSet, SkippedSystem, Verdict, check_runs, read_runs,
     terminal_table, write_report,
 };
 use serde_json::Value;
@@ -21,17 +21,17 @@ pub fn comparison() -> RunSet {
     set
 }
 
-/// The comparison, judged once for all tests that only read it.
-pub fn judged() -> &'static JudgedRuns {
-    static JUDGED: LazyLock<JudgedRuns> = LazyLock::new(|| judge(comparison()));
-    &JUDGED
+/// The comparison, checked once for all tests that only read it.
+pub fn checked() -> &'static CheckedRuns {
+    static CHECKED: LazyLock<CheckedRuns> = LazyLock::new(|| check_runs(comparison()));
+    &CHECKED
 }
 
 /// Writes the report, and returns its page and its JSON.
-pub fn page_and_json(judged: &JudgedRuns) -> (String, Value) {
+pub fn page_and_json(checked: &CheckedRuns) -> (String, Value) {
     let temporary = temporary();
     let out = temporary.path();
-    let index = write_report(judged, out).expect("it is written");
+    let index = write_report(checked, out).expect("it is written");
     assert_eq!(index, out.join("index.html"));
     let json = std::fs::read_to_string(out.join("report.json")).expect("it exists");
     (
@@ -48,13 +48,13 @@ pub fn data_in(page: &str) -> Value {
 }
 
 /// Returns the terminal's report in one line.
-pub fn terminal_words(judged: &JudgedRuns) -> String {
-    terminal_table(judged, 250).split_whitespace().collect::<Vec<_>>().join(" ")
+pub fn terminal_words(checked: &CheckedRuns) -> String {
+    terminal_table(checked, 250).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[test]
 fn the_page_loads_nothing_and_is_small() {
-    let (page, _) = page_and_json(judged());
+    let (page, _) = page_and_json(checked());
     assert!(page.len() < 5 * 1024 * 1024, "{} bytes", page.len());
     for load in [
         "http://",
@@ -79,7 +79,7 @@ fn the_data_in_the_page_parses_and_cannot_end_its_element() {
     let mut set = comparison();
     set.command = "quorate compare --out '</script><!--'".to_owned();
     let temporary = temporary();
-    let index = write_report(&judge(set), temporary.path()).expect("it is written");
+    let index = write_report(&check_runs(set), temporary.path()).expect("it is written");
     let page = std::fs::read_to_string(index).expect("it exists");
     let data = data_in(&page);
     assert_eq!(data["command"], "quorate compare --out '</script><!--'");
@@ -89,9 +89,9 @@ fn the_data_in_the_page_parses_and_cannot_end_its_element() {
 
 #[test]
 fn report_json_has_the_findings_of_each_system() {
-    let (_, json) = page_and_json(judged());
+    let (_, json) = page_and_json(checked());
     assert_eq!(json["format"], 1);
-    assert_eq!(json["verdict"].as_str(), judged().verdict().map(Verdict::as_str));
+    assert_eq!(json["verdict"].as_str(), checked().verdict().map(Verdict::as_str));
     assert_eq!(json["skipped"][0]["system"], "etcd");
     for system in json["systems"].as_array().expect("a list") {
         for pointer in [
@@ -117,9 +117,9 @@ fn the_terminal_output_has_the_summary_and_fits_its_width() {
     // Make one system violate a guarantee, so that the output includes evidence.
     let mut set = comparison();
     set.runs[1].guarantees.one_order = true;
-    let judged = judge(set);
+    let checked = check_runs(set);
     for width in [60, 80, 120] {
-        let text = terminal_table(&judged, width);
+        let text = terminal_table(&checked, width);
         let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(flat.starts_with("✗ ap "), "{text}");
         let summary = "Three servers, partitioned twice, and a minority killed. cp kept working ";
@@ -132,14 +132,14 @@ fn the_terminal_output_has_the_summary_and_fits_its_width() {
 
 #[test]
 fn the_same_runs_make_the_same_report() {
-    let one = page_and_json(judged());
-    let two = page_and_json(&judge(comparison()));
+    let one = page_and_json(checked());
+    let two = page_and_json(&check_runs(comparison()));
     assert!(one.0 == two.0 && one.1 == two.1);
 }
 
 #[test]
 fn the_group_chart_has_what_every_node_showed() {
-    let (page, _) = page_and_json(judged());
+    let (page, _) = page_and_json(checked());
     let data = data_in(&page);
     for system in data["systems"].as_array().expect("a list") {
         let nodes = system["groups"][0]["nodes"].as_array().expect("rows");
@@ -179,11 +179,11 @@ fn a_system_that_skipped_faults_is_not_reported_as_having_had_all() {
                 fault.state = state;
             }
         }
-        let judged = judge(set);
-        let text = terminal_words(&judged);
+        let checked = check_runs(set);
+        let text = terminal_words(&checked);
         assert!(text.contains(words) && text.contains("run inconclusive"), "{text}");
-        assert_ne!(judged.findings[1].verdict, Verdict::Holds);
-        let (page, _) = page_and_json(&judged);
+        assert_ne!(checked.findings[1].verdict, Verdict::Holds);
+        let (page, _) = page_and_json(&checked);
         assert_eq!(
             data_in(&page)["first_figures"][0]["values"][1],
             Value::Null,
@@ -194,16 +194,16 @@ fn a_system_that_skipped_faults_is_not_reported_as_having_had_all() {
 
 #[test]
 fn guarantees_that_were_not_tested_are_counted_beside_those_that_were_kept() {
-    let mut judged = judge(RunSet { runs: comparison().runs[..1].to_vec(), ..comparison() });
-    judged.findings[0]
+    let mut checked = check_runs(RunSet { runs: comparison().runs[..1].to_vec(), ..comparison() });
+    checked.findings[0]
         .guarantees
         .retain(|guarantee| guarantee.counts() && guarantee.verdict == Verdict::Holds);
-    judged.findings[0].verdict = Verdict::Holds;
-    let all = judged.findings[0].guarantees.len();
-    assert!(terminal_words(&judged).contains(&format!("✓ all {all} held")));
-    judged.findings[0].guarantees[0].tested = false;
-    assert!(terminal_words(&judged).contains(&format!("✓ {} held, 1 not tested", all - 1)));
-    let (page, _) = page_and_json(&judged);
+    checked.findings[0].verdict = Verdict::Holds;
+    let all = checked.findings[0].guarantees.len();
+    assert!(terminal_words(&checked).contains(&format!("✓ all {all} held")));
+    checked.findings[0].guarantees[0].tested = false;
+    assert!(terminal_words(&checked).contains(&format!("✓ {} held, 1 not tested", all - 1)));
+    let (page, _) = page_and_json(&checked);
     assert_eq!(
         data_in(&page)["systems"][0]["headline"],
         "all tested guarantees held (1 not tested)"
@@ -219,9 +219,11 @@ fn a_system_without_a_leader_is_not_said_to_have_lost_it() {
         }
     }
     assert!(
-        terminal_words(&judge(set.clone()))
+        terminal_words(&check_runs(set.clone()))
             .starts_with("Three servers, one of them isolated twice, ")
     );
     set.runs.truncate(1);
-    assert!(terminal_words(&judge(set)).starts_with("Three servers, the leader isolated twice, "));
+    assert!(
+        terminal_words(&check_runs(set)).starts_with("Three servers, the leader isolated twice, ")
+    );
 }

@@ -14,7 +14,7 @@ use quorate_referee::{
     Abilities, ActionName, BrokenLinks, Comparison, Completion, Conflict, Entrant, EventKind,
     FaultPlan, FaultState, Guarantees, Header, HistoryEvent, Operation, Process, Reach,
     RegisterResult, RunRecord, RunnerError, Running, Schedule, Settings, Side, System,
-    SystemClient, Verdict, View, Watcher, compare, judge, run, write_report,
+    SystemClient, Verdict, View, Watcher, check_runs, compare, run, write_report,
 };
 use test_support::temporary;
 use tokio::sync::watch;
@@ -531,14 +531,14 @@ async fn a_comparison_of_a_system_without_bugs_passes_and_leaves_schedule_histor
     let out = temporary();
     let (_keep, stop) = watch::channel(false);
     let set = compare(comparison(out.path(), "halves"), stop, &|_, _| {}).await.unwrap();
-    let judged = judge(set);
-    let guarantees = judged.findings[0].guarantees.iter().filter(|guarantee| guarantee.counts());
+    let checked = check_runs(set);
+    let guarantees = checked.findings[0].guarantees.iter().filter(|guarantee| guarantee.counts());
     let broken =
         guarantees.filter(|guarantee| guarantee.verdict != Verdict::Holds).collect::<Vec<_>>();
     assert!(broken.is_empty(), "{broken:#?}");
-    assert_eq!(judged.verdict(), Some(Verdict::Holds));
+    assert_eq!(checked.verdict(), Some(Verdict::Holds));
 
-    let page = write_report(&judged, out.path()).unwrap();
+    let page = write_report(&checked, out.path()).unwrap();
     assert!(std::fs::metadata(page).unwrap().len() > 10_000);
     let schedule = std::fs::read_to_string(out.path().join("schedule.json")).unwrap();
     let schedule: Schedule = serde_json::from_str(&schedule).unwrap();
@@ -548,7 +548,7 @@ async fn a_comparison_of_a_system_without_bugs_passes_and_leaves_schedule_histor
     assert_eq!(header.schedule, schedule.hash());
     let events =
         lines.map(|line| serde_json::from_str::<HistoryEvent>(line).unwrap()).collect::<Vec<_>>();
-    assert_eq!(events, judged.set.runs[0].events);
+    assert_eq!(events, checked.set.runs[0].events);
 }
 
 #[tokio::test(start_paused = true)]
@@ -560,8 +560,8 @@ async fn a_fault_that_had_no_effect_is_not_a_pass() {
         decides: true,
     };
     let leaky = Comparison { entrants: vec![leaky], ..comparison(out.path(), "halves") };
-    let judged = judge(compare(leaky, stop, &|_, _| {}).await.unwrap());
-    assert_eq!(judged.verdict(), Some(Verdict::Unknown));
+    let checked = check_runs(compare(leaky, stop, &|_, _| {}).await.unwrap());
+    assert_eq!(checked.verdict(), Some(Verdict::Unknown));
 }
 
 #[tokio::test(start_paused = true)]
@@ -576,12 +576,13 @@ async fn a_system_that_cannot_run_is_skipped_with_advice_and_does_not_affect_the
     let mut wanted = comparison(out.path(), "halves");
     wanted.entrants.insert(0, Entrant { system: Box::new(fake), decides: false });
     wanted.entrants.push(Entrant { system: Box::new(broken), decides: false });
-    let judged = judge(compare(wanted, stop, &|_, _| {}).await.unwrap());
-    let skipped = judged.set.skipped.iter().map(|skipped| skipped.why.as_str()).collect::<Vec<_>>();
+    let checked = check_runs(compare(wanted, stop, &|_, _| {}).await.unwrap());
+    let skipped =
+        checked.set.skipped.iter().map(|skipped| skipped.why.as_str()).collect::<Vec<_>>();
     assert_eq!(skipped[0], "no such program: apt-get install odd");
     assert!(skipped[1].contains("no such device"), "{skipped:?}");
-    assert_eq!(judged.set.runs.len(), 1);
-    assert_eq!(judged.verdict(), Some(Verdict::Holds));
+    assert_eq!(checked.set.runs.len(), 1);
+    assert_eq!(checked.verdict(), Some(Verdict::Holds));
 }
 
 #[tokio::test(start_paused = true)]
@@ -591,8 +592,8 @@ async fn a_fault_that_a_system_does_not_support_is_skipped_and_says_why() {
     let fake = FakeSystem { uncuttable: Some("needs --net netns"), ..FakeSystem::default() };
     let fake = Entrant { system: Box::new(fake), decides: true };
     let fake = Comparison { entrants: vec![fake], ..comparison(out.path(), "halves") };
-    let judged = judge(compare(fake, stop, &|_, _| {}).await.unwrap());
-    let found = &judged.findings[0];
+    let checked = check_runs(compare(fake, stop, &|_, _| {}).await.unwrap());
+    let found = &checked.findings[0];
     assert!(
         found
             .faults

@@ -186,13 +186,13 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     assert_eq!(["ap", "2pc", "3pc"].map(owners), [2, 0, 0], "{printed}");
 }
 
-async fn judged(
+async fn checked(
     system: &'static [&'static str],
     faults: &'static str,
     seconds: u64,
     seed: u64,
 ) -> Findings {
-    Run { systems: system, nodes: 5, seconds, faults, seed }.judged().await.0.remove(0)
+    Run { systems: system, nodes: 5, seconds, faults, seed }.checked().await.0.remove(0)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -203,7 +203,7 @@ async fn caspaxos_keeps_its_guarantees_through_every_fault_that_it_supports() {
         ("flap,drop-response", 24),
         ("kill,kill-all,pause", 24),
     ] {
-        let found = judged(&["caspaxos"], faults, seconds, 2).await;
+        let found = checked(&["caspaxos"], faults, seconds, 2).await;
         assert_eq!(found.verdict, Holds, "{faults}: {}", shown(&found));
     }
 }
@@ -212,7 +212,7 @@ async fn caspaxos_keeps_its_guarantees_through_every_fault_that_it_supports() {
 #[ignore = "long: whole comparisons"]
 async fn without_a_partition_every_model_keeps_the_guarantees_of_cp() {
     for system in [&["caspaxos"], &["2pc"], &["3pc"]] {
-        let found = judged(system, "none", 8, 4).await;
+        let found = checked(system, "none", 8, 4).await;
         assert_eq!(found.verdict, Holds, "{}", shown(&found));
         for id in ["linearizable-names", "one-owner", "nothing-lost", "agreement"] {
             assert_eq!(verdict_on(&found, id), Holds, "{id}: {}", shown(&found));
@@ -228,7 +228,7 @@ async fn without_a_partition_every_model_keeps_the_guarantees_of_cp() {
 #[ignore = "long: whole comparisons"]
 async fn three_phase_commit_has_a_violation_in_every_partition() {
     for seed in 3..6 {
-        let found = judged(&["3pc"], "halves", 8, seed).await;
+        let found = checked(&["3pc"], "halves", 8, seed).await;
         assert_eq!(
             verdict_on(&found, "linearizable-names"),
             Violated,

@@ -9,7 +9,7 @@ use super::comparison::{Run, shown, verdict_on};
 #[ignore = "long: a whole comparison"]
 async fn stale_reads_of_cp_are_found_and_its_writes_are_linearizable() {
     let run = Run { systems: &["cp-stale"], nodes: 3, seconds: 10, faults: "halves", seed: 21 };
-    let (findings, verdict) = run.judged().await;
+    let (findings, verdict) = run.checked().await;
     let found = &findings[0];
     assert_eq!(verdict, Some(Verdict::Holds), "{}", shown(found));
     assert_eq!(verdict_on(found, "linearizable-writes"), Verdict::Holds, "{}", shown(found));
@@ -22,7 +22,7 @@ async fn stale_reads_of_cp_are_found_and_its_writes_are_linearizable() {
 #[ignore = "long: a whole comparison"]
 async fn read_and_write_quorums_do_not_make_gossip_linearizable() {
     let run = Run { systems: &["ap-quorum"], nodes: 3, seconds: 10, faults: "halves", seed: 23 };
-    let (findings, verdict) = run.judged().await;
+    let (findings, verdict) = run.checked().await;
     let found = &findings[0];
     // Writes in a minority fail, so both sides of a partition grant a name only by chance. Without
     // such a name, conflict records are not tested.

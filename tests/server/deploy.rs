@@ -48,14 +48,14 @@ fn check_unit(file: &str, command: &str) {
         return skipped("systemd-analyze is not installed");
     };
     assert!(verified.status.success() && stderr(&verified).is_empty(), "{}", stderr(&verified));
-    let judged = run(Command::new("systemd-analyze")
+    let checked = run(Command::new("systemd-analyze")
         .args(["security", "--offline=true", "--threshold=20"])
         .arg(&unit));
-    let judged = judged.unwrap();
-    if stderr(&judged).contains("nrecognized option") {
+    let checked = checked.unwrap();
+    if stderr(&checked).contains("nrecognized option") {
         return skipped("this systemd-analyze cannot analyse a unit offline");
     }
-    assert!(judged.status.success(), "{}", String::from_utf8_lossy(&judged.stdout));
+    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
 }
 
 /// Builds a release, once for all tests, and returns its program.

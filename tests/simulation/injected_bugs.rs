@@ -194,8 +194,8 @@ impl Trial {
 }
 
 fn all_failures(run: Run) -> Vec<String> {
-    let Some(judged) = run.judged else { return Vec::from_iter(run.failure) };
-    let broken = judged.findings[0]
+    let Some(checked) = run.checked else { return Vec::from_iter(run.failure) };
+    let broken = checked.findings[0]
         .guarantees
         .iter()
         .filter(|it| it.guaranteed && it.verdict == Verdict::Violated);

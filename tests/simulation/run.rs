@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_api::Mode;
 use quorate_referee::{
-    Comparison, Entrant, JudgedRuns, RunSet, Settings, Verdict, compare, judge, write_report,
+    CheckedRuns, Comparison, Entrant, RunSet, Settings, Verdict, check_runs, compare, write_report,
 };
 use rand::RngExt;
 use tokio::sync::watch;
@@ -30,7 +30,7 @@ pub struct Run {
     /// The first thing that went wrong.
     pub failure: Option<String>,
     /// The referee's verdicts, or `None` if the run was aborted.
-    pub judged: Option<JudgedRuns>,
+    pub checked: Option<CheckedRuns>,
     pub coverage: Coverage,
     pub simulated: Duration,
     pub trace: Vec<String>,
@@ -46,21 +46,21 @@ impl Run {
             simulate(scenario.seed, async |simulation, test| {
                 run_workload(scenario, &simulation, &test, files.path()).await
             });
-        let (failure, judged, coverage) =
+        let (failure, checked, coverage) =
             match result.and_then(|result| result.map_err(|why| format!("{why:#}"))) {
                 Ok((set, coverage)) => {
-                    let judged = judge(set);
-                    (violation(&judged), Some(judged), coverage)
+                    let checked = check_runs(set);
+                    (violation(&checked), Some(checked), coverage)
                 }
                 Err(why) => (Some(why), None, Coverage::default()),
             };
-        Self { failure, judged, coverage, simulated, trace, digest, files }
+        Self { failure, checked, coverage, simulated, trace, digest, files }
     }
 
     /// Returns the first check that the referee could not decide, for example for lack of cases.
     pub fn doubt(&self) -> Option<String> {
         let findings = self
-            .judged
+            .checked
             .as_ref()?
             .findings
             .first()
@@ -79,11 +79,11 @@ impl Run {
         let _ = fs::remove_dir_all(&directory);
         fs::create_dir_all(&directory).unwrap();
         fs::write(directory.join("trace.txt"), self.trace.join("\n") + "\n").unwrap();
-        if let Some(judged) = &self.judged {
-            let history = Path::new(&judged.findings[0].system).join("history.ndjson");
+        if let Some(checked) = &self.checked {
+            let history = Path::new(&checked.findings[0].system).join("history.ndjson");
             fs::create_dir(directory.join(history.parent().unwrap())).unwrap();
             fs::copy(self.files.path().join(&history), directory.join(history)).unwrap();
-            write_report(judged, &directory).unwrap();
+            write_report(checked, &directory).unwrap();
         }
         directory
     }
@@ -164,8 +164,8 @@ async fn reset_connections(simulation: &Simulation) -> RunSet {
     }
 }
 
-fn violation(judged: &JudgedRuns) -> Option<String> {
-    let broken = judged.findings[0]
+fn violation(checked: &CheckedRuns) -> Option<String> {
+    let broken = checked.findings[0]
         .guarantees
         .iter()
         .find(|it| it.guaranteed && it.verdict == Verdict::Violated)?;

@@ -68,7 +68,7 @@ fn seeds_keep_every_guarantee() {
         }
         totals.runs += 1;
         totals.simulated += run.simulated;
-        totals.decided += u64::from(run.judged.is_some() && run.doubt().is_none());
+        totals.decided += u64::from(run.checked.is_some() && run.doubt().is_none());
         totals.with_outages += u64::from(scenario.outages.is_some());
         totals.with_election += u64::from(run.coverage.elections > 0);
         totals.with_snapshot_transfer += u64::from(run.coverage.snapshots_sent > 0);

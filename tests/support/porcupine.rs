@@ -52,7 +52,7 @@ impl Porcupine {
     }
 
     /// Checks the files, one after the other.
-    pub fn judge(&self, files: &[PathBuf]) -> Vec<FileVerdict> {
+    pub fn check(&self, files: &[PathBuf]) -> Vec<FileVerdict> {
         let run = Command::new(&self.program).args(files).output().expect("it was just built");
         assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
         let printed = String::from_utf8(run.stdout).expect("text");

@@ -111,7 +111,7 @@ impl HealthProbe {
             match self {
                 Self::Http(probe) => {
                     let code = probe.fetch(timeout).await?;
-                    Ok((probe.judge(code), format!("responded with {}", code.as_u16())))
+                    Ok((probe.status_of(code), format!("responded with {}", code.as_u16())))
                 }
                 Self::Tcp(address) => {
                     TcpStream::connect(address).await.map_err(|why| why.to_string())?;
@@ -146,7 +146,7 @@ impl HttpProbe {
         url.ok_or(InvalidProbe::NotHttp)
     }
 
-    fn judge(&self, code: StatusCode) -> HealthStatus {
+    fn status_of(&self, code: StatusCode) -> HealthStatus {
         match code.as_u16() {
             200..300 => HealthStatus::Passing,
             300..400 if self.redirects == Redirects::Pass => HealthStatus::Passing,

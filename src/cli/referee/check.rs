@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_referee::{
     CheckError, CheckOptions, CheckResult, CheckedHistory, ComparedResult, HistoryModel,
-    InitialValue, ResultCount, ResultKind, check_file, compare_results, judge, read_expected,
+    InitialValue, ResultCount, ResultKind, check_file, check_runs, compare_results, read_expected,
     read_runs, write_report,
 };
 use quorate_server::number;
@@ -113,14 +113,14 @@ pub(super) fn run(args: &CheckArgs) -> Exit {
 }
 
 fn recheck(dir: &Path, out: &Path, explain: bool) -> Exit {
-    let judged = match read_runs(dir) {
-        Ok(runs) => judge(runs),
+    let checked = match read_runs(dir) {
+        Ok(runs) => check_runs(runs),
         Err(error) => {
             eprintln!("quorate: {error}");
             return Exit::NotDone;
         }
     };
-    for found in judged.findings.iter().filter(|_| explain) {
+    for found in checked.findings.iter().filter(|_| explain) {
         for guarantee in &found.guarantees {
             let verdict = guarantee.verdict.as_str();
             let not = if guarantee.guaranteed { "" } else { " (not claimed)" };
@@ -132,8 +132,8 @@ fn recheck(dir: &Path, out: &Path, explain: bool) -> Exit {
                 .for_each(|line| eprintln!("  {line}"));
         }
     }
-    match std::fs::create_dir_all(out).and_then(|()| write_report(&judged, out)) {
-        Ok(page) => print_report(&judged, &page),
+    match std::fs::create_dir_all(out).and_then(|()| write_report(&checked, out)) {
+        Ok(page) => print_report(&checked, &page),
         Err(error) => {
             eprintln!(
                 "quorate: cannot write the page to {}: {error}. Choose another directory with \

@@ -14,10 +14,10 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
-    CompareError, Comparison, Entrant, Fact, FaultChoice, FaultKind, FaultKinds, FaultPlan,
-    JudgedRuns, Pace, RunnerError, Schedule, Settings, TestEnvironment, Verdict, WARNING, compare,
-    decides, is_in_memory, judge, leftovers, machine_facts, network, plural, shell_word,
-    system_named, terminal_table, write_report,
+    CheckedRuns, CompareError, Comparison, Entrant, Fact, FaultChoice, FaultKind, FaultKinds,
+    FaultPlan, Pace, RunnerError, Schedule, Settings, TestEnvironment, Verdict, WARNING,
+    check_runs, compare, decides, is_in_memory, leftovers, machine_facts, network, plural,
+    shell_word, system_named, terminal_table, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
@@ -173,16 +173,16 @@ fn run_in(
         .with_context(|| format!("cannot write to {}", out.display()))?;
     let progress = Progress::new(comparison.entrants.len(), comparison.plan.length_ms);
     let runtime = crate::cli::runtime()?;
-    let judged = runtime.block_on(async {
+    let checked = runtime.block_on(async {
         tokio::select! {
-            judged = compare_and_judge(comparison, &progress) => judged,
+            checked = compare_and_check(comparison, &progress) => checked,
             never = progress.tick() => match never {},
         }
     });
     // Do not wait for an analysis that was interrupted.
     runtime.shutdown_background();
-    let judged = match judged {
-        Ok(judged) => judged,
+    let checked = match checked {
+        Ok(checked) => checked,
         Err(CompareError::Runner(RunnerError::Interrupted)) => {
             progress.finish();
             eprintln!("quorate: interrupted; all started processes have been stopped");
@@ -197,9 +197,9 @@ fn run_in(
         }
     };
     progress.finish();
-    let page = write_report(&judged, out)
+    let page = write_report(&checked, out)
         .with_context(|| format!("cannot write the report to {}", out.display()))?;
-    let exit = print_report(&judged, &page);
+    let exit = print_report(&checked, &page);
     if args.open {
         open(&page);
     }
@@ -207,9 +207,9 @@ fn run_in(
 }
 
 /// Prints the table and the page's path, and returns the exit code of the verdicts.
-pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
-    println!("{}", terminal_table(judged, width()));
-    for (run, found) in judged.set.runs.iter().zip(&judged.findings) {
+pub(super) fn print_report(checked: &CheckedRuns, page: &Path) -> Exit {
+    println!("{}", terminal_table(checked, width()));
+    for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
         for fact in run.facts.iter().filter(|fact| fact.what == WARNING) {
             eprintln!("quorate: {}: {}", found.system, fact.value);
         }
@@ -227,9 +227,9 @@ pub(super) fn print_report(judged: &JudgedRuns, page: &Path) -> Exit {
     }
     println!("The full report, with the timeline and every guarantee and figure:");
     println!("{}", std::path::absolute(page).as_deref().unwrap_or(page).display());
-    match judged.verdict() {
+    match checked.verdict() {
         // Nothing ran, so nothing is known.
-        None if judged.set.runs.is_empty() => Exit::Unknown,
+        None if checked.set.runs.is_empty() => Exit::Unknown,
         Some(Verdict::Holds) | None => Exit::Yes,
         Some(Verdict::Violated) => Exit::No,
         Some(Verdict::Unknown) => Exit::Unknown,
@@ -334,16 +334,18 @@ fn facts(out: &Path, net: Net) -> anyhow::Result<Vec<Fact>> {
     Ok(facts)
 }
 
-async fn compare_and_judge(
+async fn compare_and_check(
     comparison: Comparison,
     progress: &Progress,
-) -> Result<JudgedRuns, CompareError> {
+) -> Result<CheckedRuns, CompareError> {
     let mut stop = interrupted();
     let set =
         compare(comparison, stop.clone(), &|system, phase| progress.tell(system, phase)).await?;
     progress.tell("all", "checking");
     tokio::select! {
-        judged = tokio::task::spawn_blocking(|| judge(set)) => judged.map_err(CompareError::Died),
+        checked = tokio::task::spawn_blocking(|| check_runs(set)) => {
+            checked.map_err(CompareError::Died)
+        }
         _ = stop.wait_for(|stop| *stop) => Err(CompareError::Runner(RunnerError::Interrupted)),
     }
 }

@@ -34,7 +34,8 @@ pub struct Duplicates {
     pub seconds: f64,
     pub names: usize,
     /// Names that two different owners requested, or were shown to have.
-    pub judged: usize,
+    #[serde(rename = "judged")]
+    pub checked: usize,
     /// By name, then by time.
     pub list: Vec<Duplicate>,
 }
@@ -59,7 +60,7 @@ pub fn find_duplicates(timeline: &Timeline) -> Duplicates {
     Duplicates {
         seconds: (seconds * 1e3).round() / 1e3,
         names: with_two,
-        judged: names.len(),
+        checked: names.len(),
         list,
     }
 }

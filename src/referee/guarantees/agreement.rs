@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::last_views;
 use crate::analysis::propagation::Propagation;
@@ -19,17 +19,17 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("entry", "entries"),
     applies: |run| run.abilities.views,
     guaranteed: |guarantees| guarantees.converges,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let sightings = Sightings::of(timeline);
     let propagation = Propagation::of(timeline);
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let mut undecided = BTreeSet::new();
     for entry in sightings.entries() {
         if let Some(violation) = first_difference(timeline, &propagation, entry) {
-            judgement.add(Some(violation));
+            result.add(Some(violation));
             continue;
         }
         let is_used = !entry.grants.is_empty()
@@ -40,7 +40,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             continue;
         };
         match last.iter().all(|seen| seen.shown == last[0].shown) {
-            true => judgement.add(None),
+            true => result.add(None),
             // The referee does not wait for leases to expire, so an expiry may fall between the
             // final views.
             false
@@ -49,7 +49,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             false => drop(undecided.insert(entry.key)),
         }
     }
-    judgement.doubt = match undecided.first() {
+    result.doubt = match undecided.first() {
         Some(key) => {
             let keys = plural(undecided.len(), "key");
             Some(format!(
@@ -57,10 +57,10 @@ fn judge(timeline: &Timeline) -> Judgement {
                  on {keys}, such as {key}"
             ))
         }
-        None => (judgement.cases == 0)
+        None => (result.cases == 0)
             .then(|| "not all servers were observed after the last heal".to_owned()),
     };
-    judgement
+    result
 }
 
 /// Returns whether the servers differ only because some have dropped the entry in their last view.

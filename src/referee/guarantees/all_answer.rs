@@ -1,6 +1,6 @@
 //! Every running node responds to every request, even during a partition.
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::availability;
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
@@ -15,11 +15,11 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("request", "requests"),
     applies: |_| true,
     guaranteed: |guarantees| guarantees.available,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
-    let mut judgement = Judgement::default();
+fn check(timeline: &Timeline) -> GuaranteeResult {
+    let mut result = GuaranteeResult::default();
     let mut in_faults = 0;
     let mut stalled = 0;
     for (call, op) in
@@ -34,7 +34,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             continue;
         }
         in_faults += usize::from(op.side.is_some_and(|side| side != Side::Whole));
-        judgement.add((op.outcome != OpOutcome::Ok).then(|| {
+        result.add((op.outcome != OpOutcome::Ok).then(|| {
             let why = op.error.map(|why| format!(" ({why})")).unwrap_or_default();
             let text = format!(
                 "{} returned no result at {}: {}{why}",
@@ -46,11 +46,11 @@ fn judge(timeline: &Timeline) -> Judgement {
         }));
     }
     if in_faults == 0 && timeline.faults.leave_a_node_running(timeline.run.header.nodes.len()) {
-        judgement.doubt = Some("no request was sent during a fault".to_owned());
+        result.doubt = Some("no request was sent during a fault".to_owned());
     }
-    judgement.note = (stalled > 0)
+    result.note = (stalled > 0)
         .then(|| format!("not checked: {} while the machine stalled", plural(stalled, "request")));
-    judgement
+    result
 }
 
 #[cfg(test)]

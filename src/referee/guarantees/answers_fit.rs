@@ -1,7 +1,7 @@
 //! Every response is one that the API allows for its request. The client performs this check,
 //! because the history format cannot represent a response about a different key.
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
@@ -16,11 +16,11 @@ pub const GUARANTEE: Guarantee = Guarantee {
     // The referee does not know every response that other systems may give.
     applies: |run| run.decides,
     guaranteed: |_| true,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
-    let mut judgement = Judgement::default();
+fn check(timeline: &Timeline) -> GuaranteeResult {
+    let mut result = GuaranteeResult::default();
     for (call, op) in timeline.ops.iter().enumerate() {
         if let Some(error) = op.error.filter(|error| error.starts_with(MISFIT)) {
             let text = format!("{} at {}: {error}", op.f(), seconds(op.invoked));
@@ -28,18 +28,18 @@ fn judge(timeline: &Timeline) -> Judgement {
             if violation.key.is_empty() {
                 violation.key = op.operation.lease().unwrap_or_default().to_owned();
             }
-            judgement.add(Some(violation));
+            result.add(Some(violation));
         } else if op.acked().is_some() {
-            judgement.add(None);
+            result.add(None);
         }
     }
     for event in timeline.run.events.iter().filter(|event| event.process == Process::Observer) {
         if let Some(error) = event.error.as_ref().filter(|error| error.starts_with(MISFIT)) {
             let text = format!("a list at {}: {error}", seconds(event.time));
-            judgement.add(Some(Violation::new("", text, Span::at(event.time), [])));
+            result.add(Some(Violation::new("", text, Span::at(event.time), [])));
         }
     }
-    judgement
+    result
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 
 use quorate_api::TokenDigest;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::horizons::{Horizons, is_calm, was_killed};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease};
@@ -22,7 +22,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("keep-alive", "keep-alives"),
     applies: |run| run.abilities.leases && run.abilities.tokens,
     guaranteed: |_| true,
-    judge,
+    check,
 };
 
 /// Maximum number of a lease's grants whose presence in a digest is uncertain. Each one doubles the
@@ -32,9 +32,9 @@ const DOUBTFUL_MAX: usize = 8;
 /// appear and expire unobserved.
 const VIEWS_APART_NS: u64 = 1_000_000_000;
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let horizons = Horizons::of(timeline);
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let mut after_loss = 0;
     let mut open = 0;
     for lease in leased::all(timeline).values() {
@@ -76,7 +76,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             };
             if fits(None) {
                 match doubtful.is_empty() {
-                    true => judgement.add(None),
+                    true => result.add(None),
                     false => open += 1,
                 }
                 after_loss +=
@@ -84,16 +84,16 @@ fn judge(timeline: &Timeline) -> Judgement {
                 continue;
             }
             let wrong = states.iter().find(|(leased, _)| fits(Some(leased.grant.token)));
-            judgement.add(Some(violation(timeline, lease, *call, wrong.copied())));
+            result.add(Some(violation(timeline, lease, *call, wrong.copied())));
         }
     }
-    judgement.doubt = (judgement.cases + open == 0).then(|| "no response had a digest".to_owned());
+    result.doubt = (result.cases + open == 0).then(|| "no response had a digest".to_owned());
     let left_out = plural(open, "keep-alive");
-    judgement.note = Some(format!(
+    result.note = Some(format!(
         "{after_loss} followed the loss of an entry; not checked: {left_out} while the state of an \
          entry was uncertain"
     ));
-    judgement
+    result
 }
 
 /// Returns whether a request without a response may have attached a grant to the lease.

@@ -1,7 +1,7 @@
 //! No read is stale. Linearizability implies this, but its checker reports only one read per key,
 //! whereas this check finds them all.
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::ms;
 use crate::analysis::stale::{self, StaleRead};
 use crate::analysis::timeline::Timeline;
@@ -14,10 +14,10 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("read", "reads"),
     applies: |run| run.abilities.has_entries(),
     guaranteed: |guarantees| guarantees.linearizable,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let found = stale::find(timeline);
     let violation = |StaleRead { read, write, age }: &StaleRead| {
         let shown = timeline.ops[*read].describe();
@@ -25,7 +25,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         let text = format!("“{shown}” began {:.1} ms after “{written}” was acknowledged", ms(*age));
         Violation::of_call(timeline, *read, text, [*write])
     };
-    Judgement::new(found.reads, found.list.iter().map(violation).collect())
+    GuaranteeResult::new(found.reads, found.list.iter().map(violation).collect())
 }
 
 #[cfg(test)]

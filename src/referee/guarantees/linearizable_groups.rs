@@ -1,7 +1,7 @@
 //! Groups are linearizable. Each group is checked separately.
 
-use super::linearizable_names::judge_keys;
-use super::{Guarantee, Judgement};
+use super::linearizable_names::check_keys;
+use super::{Guarantee, GuaranteeResult};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
 
@@ -13,11 +13,11 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("group", "groups"),
     applies: |run| run.abilities.groups,
     guaranteed: |guarantees| guarantees.linearizable,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
-    judge_keys(timeline, Scope::Groups)
+fn check(timeline: &Timeline) -> GuaranteeResult {
+    check_keys(timeline, Scope::Groups)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Names are linearizable (Herlihy and Wing 1990). Each name is checked separately.
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::linearizable::{self, KeyResult, Scope};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
@@ -13,33 +13,33 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("name", "names"),
     applies: |run| run.abilities.names,
     guaranteed: |guarantees| guarantees.linearizable,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
-    judge_keys(timeline, Scope::Names)
+fn check(timeline: &Timeline) -> GuaranteeResult {
+    check_keys(timeline, Scope::Names)
 }
 
 /// Checks each key, and counts those for which the search finished.
-pub fn judge_keys(timeline: &Timeline, scope: Scope) -> Judgement {
-    let mut judgement = Judgement::default();
+pub fn check_keys(timeline: &Timeline, scope: Scope) -> GuaranteeResult {
+    let mut result = GuaranteeResult::default();
     let mut undecided = Vec::new();
-    for (key, result) in linearizable::check(timeline, scope) {
-        match result {
-            KeyResult::Linearizable => judgement.add(None),
+    for (key, of_key) in linearizable::check(timeline, scope) {
+        match of_key {
+            KeyResult::Linearizable => result.add(None),
             KeyResult::Unknown(why) => undecided.push(format!("{key}: {why}")),
             KeyResult::NotLinearizable { culprit, calls, text } => {
-                judgement.add(Some(Violation {
+                result.add(Some(Violation {
                     key,
                     ..Violation::of_call(timeline, culprit, text, calls)
                 }));
             }
         }
     }
-    judgement.doubt = undecided
+    result.doubt = undecided
         .first()
         .map(|first| format!("{} not decided ({first})", plural(undecided.len(), "key")));
-    judgement
+    result
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Each key of Maelstrom's `lin-kv` workload is a linearizable compare-and-set register.
 
-use super::linearizable_names::judge_keys;
-use super::{Guarantee, Judgement};
+use super::linearizable_names::check_keys;
+use super::{Guarantee, GuaranteeResult};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
 use crate::run::history::Operation;
@@ -15,21 +15,21 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("key", "keys"),
     applies: |run| run.abilities.registers,
     guaranteed: |guarantees| guarantees.linearizable,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
-    let mut judgement = judge_keys(timeline, Scope::Registers);
+fn check(timeline: &Timeline) -> GuaranteeResult {
+    let mut result = check_keys(timeline, Scope::Registers);
     // The proof may not need the write of the impossible value, but a person who reads the report
     // does.
-    for violation in &mut judgement.violations {
+    for violation in &mut result.violations {
         let source = violation.culprit.and_then(|culprit| source_of_value(timeline, culprit));
         if let Some(source) = source.filter(|source| !violation.calls.contains(source)) {
             violation.calls.push(source);
             violation.span.from = violation.span.from.min(timeline.ops[source].invoked);
         }
     }
-    judgement
+    result
 }
 
 /// Returns the request that tried to write the value that another request read or compared with.

@@ -1,8 +1,8 @@
 //! Writes are linearizable, regardless of what reads return. Raft with follower reads guarantees
 //! this.
 
-use super::linearizable_names::judge_keys;
-use super::{Guarantee, Judgement};
+use super::linearizable_names::check_keys;
+use super::{Guarantee, GuaranteeResult};
 use crate::analysis::linearizable::Scope;
 use crate::analysis::timeline::Timeline;
 
@@ -14,11 +14,11 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("name or group", "names and groups"),
     applies: |run| run.abilities.has_entries(),
     guaranteed: |guarantees| guarantees.one_order,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
-    judge_keys(timeline, Scope::Writes)
+fn check(timeline: &Timeline) -> GuaranteeResult {
+    check_keys(timeline, Scope::Writes)
 }
 
 #[cfg(test)]

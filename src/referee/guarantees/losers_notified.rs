@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::propagation::Propagation;
@@ -22,7 +22,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("loser", "losers"),
     applies: |run| run.guarantees.records && run.abilities.conflicts && run.abilities.leases,
     guaranteed: |guarantees| guarantees.records,
-    judge,
+    check,
 };
 
 /// Evidence that a node had a loser's conflict record at some point within a span.
@@ -33,13 +33,13 @@ struct RecordAt {
     is_notice: bool,
 }
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let propagation = Propagation::of(timeline);
     let reported = timeline.reports.iter().flat_map(|report| report.records);
     let records: BTreeMap<&str, &Conflict> =
         reported.map(|record| (record.id.as_str(), record)).collect();
-    let mut judgement = Judgement::default();
-    let mut unjudged = 0;
+    let mut result = GuaranteeResult::default();
+    let mut unchecked = 0;
     let mut keep_alives: HashMap<&str, Vec<usize>> = HashMap::new();
     let mut had = conflict_events(timeline);
     let mut misled = BTreeMap::new();
@@ -61,27 +61,27 @@ fn judge(timeline: &Timeline) -> Judgement {
             }
         }
     }
-    misled.into_values().for_each(|violation| judgement.add(Some(violation)));
+    misled.into_values().for_each(|violation| result.add(Some(violation)));
     for record in records.values() {
         let Some(grant) = timeline.grant(&record.name, &record.loser.1) else { continue };
         let Some(lease) = grant.lease else { continue };
         let calls = keep_alives.get(lease).map_or(&[][..], Vec::as_slice);
         let had = had.get(grant.token).map_or(&[][..], Vec::as_slice);
         match check_loser(timeline, &propagation, record, grant, calls, had) {
-            Some(violation) => judgement.add(violation),
-            None => unjudged += 1,
+            Some(violation) => result.add(violation),
+            None => unchecked += 1,
         }
     }
-    judgement.untested_reason =
+    result.untested_reason =
         Some("no grant lost a conflict while its lease was kept alive".to_owned());
-    judgement.note = (unjudged > 0).then(|| {
+    result.note = (unchecked > 0).then(|| {
         format!(
             "not checked: {} that sent no keep-alive to a server that must have known of the \
              conflict",
-            plural(unjudged, "loser")
+            plural(unchecked, "loser")
         )
     });
-    judgement
+    result
 }
 
 /// Returns the lost conflicts in a keep-alive response, or `None` unless the keep-alive succeeded.
@@ -114,7 +114,7 @@ fn check_loser(
         lost(timeline.ops[call].operation).map(|lost| lost.iter().any(|lost| lost.id == record.id))
     };
     let dropped_at = dropped_everywhere_at(timeline, grant);
-    let mut is_judged = false;
+    let mut is_checked = false;
     let mut is_acknowledged = false;
     for call in keep_alives.iter().copied() {
         is_acknowledged |= acknowledges(&call);
@@ -156,9 +156,9 @@ fn check_loser(
                 ..Violation::of_call(timeline, call, text, [grant.op])
             }));
         }
-        is_judged = true;
+        is_checked = true;
     }
-    is_judged.then_some(None)
+    is_checked.then_some(None)
 }
 
 /// Returns which nodes sent a conflict event to a watcher and when, keyed by the loser's fencing

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{RecordedFault, Span, ms, ns};
 use crate::analysis::ops::{ClientOp, OpOutcome};
 use crate::analysis::timeline::Timeline;
@@ -20,17 +20,17 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("fault", "faults"),
     applies: |run| run.guarantees.majority,
     guaranteed: |guarantees| guarantees.majority,
-    judge,
+    check,
 };
 
 /// Maximum number of failed writes that a violation cites.
 const CALLS_SHOWN: usize = 5;
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let election = ns(timeline.run.bounds.election);
     let faults: Vec<_> =
         timeline.faults.all.iter().filter(|fault| leaves_majority(timeline, fault)).collect();
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let mut tried = 0;
     let mut acked = 0;
     for fault in &faults {
@@ -59,7 +59,7 @@ fn judge(timeline: &Timeline) -> Judgement {
                 .ops
                 .iter()
                 .rfind(|op| op.side == Some(Side::Majority) && op.writes() && is_within(op));
-            judgement.cases += usize::from(last.is_some_and(|op| op.outcome == OpOutcome::Ok));
+            result.cases += usize::from(last.is_some_and(|op| op.outcome == OpOutcome::Ok));
             continue;
         }
         let ok = by_node.values().map(|(ok, _)| ok).sum::<usize>();
@@ -72,7 +72,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         } else {
             going_on * 2 < by_node.len()
         };
-        judgement.add(has_stopped.then(|| {
+        result.add(has_stopped.then(|| {
             let kind = &fault.kind;
             let from = seconds(span.from);
             let bound = ms(election) / 1e3;
@@ -86,24 +86,23 @@ fn judge(timeline: &Timeline) -> Judgement {
         }));
     }
     let after = format!("{:.1} s", ms(election) / 1e3);
-    match (faults.len(), judgement.cases) {
+    match (faults.len(), result.cases) {
         (0, _) => {
-            judgement.untested_reason =
-                Some(format!("no fault left a majority for more than {after}"))
+            result.untested_reason = Some(format!("no fault left a majority for more than {after}"))
         }
         (_, 0) => {
-            judgement.doubt = Some(format!(
+            result.doubt = Some(format!(
                 "no write started at least {after} after a fault or a stall and finished before \
                  the fault was healed"
             ))
         }
         _ => {
-            judgement.note = Some(format!(
+            result.note = Some(format!(
                 "{acked} of {tried} writes acknowledged, excluding the first {after} of each fault"
             ))
         }
     }
-    judgement
+    result
 }
 
 /// Returns true if the majority acknowledged a write in the second half of a fault. If only the

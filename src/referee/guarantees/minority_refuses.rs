@@ -1,6 +1,6 @@
 //! The minority side of a partition acknowledges no write.
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
@@ -15,14 +15,14 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("write to a minority", "writes to a minority"),
     applies: |run| run.guarantees.majority || run.guarantees.quorum_writes,
     guaranteed: |guarantees| guarantees.majority || guarantees.quorum_writes,
-    judge,
+    check,
 };
 
 /// Time within which a node would have responded if it did not wait for a majority.
 const RESPONSE_NS: u64 = 100_000_000;
 
-fn judge(timeline: &Timeline) -> Judgement {
-    let mut judgement = Judgement::default();
+fn check(timeline: &Timeline) -> GuaranteeResult {
+    let mut result = GuaranteeResult::default();
     let mut rejected = 0;
     let mut unknown = 0;
     for (call, op) in timeline.ops.iter().enumerate() {
@@ -42,7 +42,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         }
         rejected += usize::from(op.outcome == OpOutcome::Fail);
         unknown += usize::from(op.outcome == OpOutcome::Info);
-        judgement.add(op.acked().filter(|_| timeline.faults.steady(op.span())).map(|acked| {
+        result.add(op.acked().filter(|_| timeline.faults.steady(op.span())).map(|acked| {
             let text = format!(
                 "{} responded at {} without a majority: {}",
                 op.server(),
@@ -52,13 +52,13 @@ fn judge(timeline: &Timeline) -> Judgement {
             Violation::of_call(timeline, call, text, [])
         }));
     }
-    judgement.note = (judgement.cases > 0)
+    result.note = (result.cases > 0)
         .then(|| format!("{rejected} rejected, {unknown} with an unknown outcome"));
     if !timeline.faults.all.iter().any(|fault| leaves_minority(timeline, fault)) {
-        judgement.untested_reason =
+        result.untested_reason =
             Some("no partition left a server without a majority for a second".to_owned());
     }
-    judgement
+    result
 }
 
 /// Returns whether a node can reach a peer that has a majority, for example across a bridge between

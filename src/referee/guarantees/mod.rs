@@ -1,7 +1,7 @@
 //! The guarantees, one per file. Each guarantee is checked on every system that has the relevant
 //! feature, but affects the verdict only of systems that claim it.
 //!
-//! - `judgement`: what a guarantee finds in a run, and how that becomes a verdict
+//! - `verdict`: what a guarantee finds in a run, and how that becomes a verdict
 //! - `mutations`: tests each guarantee by mutating the real histories in `tests/runs`
 //! - `entry_edits`: helpers that several of these tests share
 //!
@@ -10,9 +10,9 @@
 
 #[cfg(test)]
 mod entry_edits;
-mod judgement;
 #[cfg(test)]
 mod mutations;
+mod verdict;
 
 mod agreement;
 mod all_answer;
@@ -45,8 +45,8 @@ mod watch_view;
 
 use rayon::prelude::*;
 
-use self::judgement::{Guarantee, Judgement};
-pub use self::judgement::{JudgedGuarantee, Verdict, Violation};
+pub use self::verdict::{CheckedGuarantee, Verdict, Violation};
+use self::verdict::{Guarantee, GuaranteeResult};
 use crate::analysis::timeline::Timeline;
 
 /// Registers each guarantee and generates its mutation test, so that no guarantee is untested. The
@@ -103,7 +103,7 @@ pub fn ids() -> impl Iterator<Item = &'static str> {
 }
 
 /// Checks all guarantees that apply to the run's system.
-pub fn judge_all(timeline: &Timeline) -> Vec<JudgedGuarantee> {
+pub fn check_all(timeline: &Timeline) -> Vec<CheckedGuarantee> {
     ALL.par_iter()
         .filter(|guarantee| (guarantee.applies)(timeline.run))
         .map(|guarantee| guarantee.on(timeline))

@@ -222,18 +222,18 @@ fn try_at(
     if run.events == real.run.events {
         return Err("it changes nothing".to_owned());
     }
-    let judged = guarantee.on(&Timeline::of(&run));
+    let checked = guarantee.on(&Timeline::of(&run));
     let is_right = match mutation.expected {
-        Expected::Detected => judged.violations.iter().any(|violation| violation.key == key),
-        Expected::Harmless => judged.verdict == Verdict::Holds,
-        Expected::Unknown => judged.verdict == Verdict::Unknown,
+        Expected::Detected => checked.violations.iter().any(|violation| violation.key == key),
+        Expected::Harmless => checked.verdict == Verdict::Holds,
+        Expected::Unknown => checked.verdict == Verdict::Unknown,
     };
     let found = || {
         format!(
             "expected {:?} on {key:?}, found {}: {:?}",
             mutation.expected,
-            judged.detail,
-            judged.evidence()
+            checked.detail,
+            checked.evidence()
         )
     };
     if is_right { Ok(()) } else { Err(found()) }
@@ -249,8 +249,8 @@ fn with_events(run: &FinishedRun, events: Vec<HistoryEvent>) -> FinishedRun {
 fn no_guarantee_holds_in_an_empty_history() {
     for run in RUNS.iter() {
         let empty = with_events(run, Vec::new());
-        for judged in super::judge_all(&Timeline::of(&empty)) {
-            assert_eq!((judged.verdict, judged.cases), (Verdict::Unknown, 0), "{}", judged.id);
+        for checked in super::check_all(&Timeline::of(&empty)) {
+            assert_eq!((checked.verdict, checked.cases), (Verdict::Unknown, 0), "{}", checked.id);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::Knowledge;
 use crate::analysis::propagation::Propagation;
@@ -24,7 +24,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("write", "writes"),
     applies: |run| run.guarantees.monotonic_reads,
     guaranteed: |guarantees| guarantees.monotonic_reads,
-    judge,
+    check,
 };
 
 /// Progress of one node until it is replaced.
@@ -35,13 +35,13 @@ struct NodeProgress {
     reached: Vec<(u64, u64)>,
 }
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let sightings = Sightings::of(timeline);
     let propagation = Propagation::of(timeline);
     let nodes =
         timeline.run.header.nodes.iter().map(|node| NodeProgress::of(timeline, &sightings, *node));
     let nodes: Vec<NodeProgress> = nodes.collect();
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     for entry in sightings.entries() {
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
         let mut found: BTreeMap<usize, Option<Violation>> = BTreeMap::new();
@@ -51,10 +51,10 @@ fn judge(timeline: &Timeline) -> Judgement {
             let first = found.entry(grant).or_default();
             *first = first.take().or(violation);
         }
-        found.into_values().for_each(|violation| judgement.add(violation));
+        found.into_values().for_each(|violation| result.add(violation));
     }
-    judgement.violations.extend(nodes.iter().flat_map(|node| node.check_lists(timeline)));
-    judgement
+    result.violations.extend(nodes.iter().flat_map(|node| node.check_lists(timeline)));
+    result
 }
 
 impl NodeProgress {

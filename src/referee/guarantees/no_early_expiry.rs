@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::horizons::{Horizons, is_calm};
 use crate::analysis::leased::{self, LeasedGrant, UsedLease, says_alive};
@@ -28,7 +28,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("lease", "leases"),
     applies: |run| run.abilities.leases,
     guaranteed: |guarantees| guarantees.lease_lives,
-    judge,
+    check,
 };
 
 /// An observation of whether a lease, or one of its entries, exists.
@@ -44,13 +44,13 @@ struct Look<'t> {
     end: Option<String>,
 }
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let horizons = Horizons::of(timeline);
     let mut by_key: HashMap<ObjectKey, Vec<usize>> = HashMap::new();
     for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()) {
         by_key.entry(op.key()).or_default().push(call);
     }
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     for lease in leased::all(timeline).values() {
         let mut looks: Vec<Look> = responses(lease).chain(events(lease)).collect();
         for leased in &lease.grants {
@@ -73,10 +73,10 @@ fn judge(timeline: &Timeline) -> Judgement {
                     .or_insert_with(|| violation(timeline, lease, look, end, proof));
             }
         }
-        judgement.cases += usize::from(is_case);
-        judgement.violations.extend(found.into_values());
+        result.cases += usize::from(is_case);
+        result.violations.extend(found.into_values());
     }
-    judgement
+    result
 }
 
 fn violation(

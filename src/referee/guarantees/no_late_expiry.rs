@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms, ns};
 use crate::analysis::horizons::{DatedView, Horizons, fresh_grants};
 use crate::analysis::leased::{self, EXPIRY_DELAY_NS, UsedLease, says_alive};
@@ -29,7 +29,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("expired lease", "expired leases"),
     applies: |run| run.abilities.leases,
     guaranteed: |guarantees| guarantees.lease_ends,
-    judge,
+    check,
 };
 
 /// Length of a gap between completed writes in which a leader could be re-elected, or lose its
@@ -46,7 +46,7 @@ struct DueLease<'t> {
     found: BTreeMap<&'t str, Violation>,
 }
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let leases = leased::all(timeline);
     let elections = elections(timeline);
     let horizons = Horizons::of(timeline);
@@ -66,20 +66,20 @@ fn judge(timeline: &Timeline) -> Judgement {
         check_responses(timeline, &mut due);
         check_watchers(timeline, &mut due);
     }
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let mut unseen = 0;
     for DueLease { lease, is_seen, found, .. } in due.into_values() {
         let had_entries = lease.grants.iter().any(|leased| leased.given_up == u64::MAX);
         let ran_out = had_entries && !lease.may_be_revoked(u64::MAX, None);
-        judgement.cases += usize::from((ran_out && is_seen) || !found.is_empty());
+        result.cases += usize::from((ran_out && is_seen) || !found.is_empty());
         unseen += usize::from(ran_out && !is_seen);
-        judgement.violations.extend(found.into_values());
+        result.violations.extend(found.into_values());
     }
-    judgement.note = (unseen > 0).then(|| {
+    result.note = (unseen > 0).then(|| {
         format!("not checked: {} not observed after the expiry deadline", plural(unseen, "lease"))
     });
-    judgement.untested_reason = Some("no lease had time to expire between the faults".to_owned());
-    judgement
+    result.untested_reason = Some("no lease had time to expire between the faults".to_owned());
+    result
 }
 
 /// Returns the periods in which a new leader may have taken over, or no leader could commit.

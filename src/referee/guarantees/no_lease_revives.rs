@@ -1,7 +1,7 @@
 //! An expired or revoked lease never comes back: nothing keeps it alive, and nothing is granted
 //! under it.
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::horizons::{Horizons, was_killed};
 use crate::analysis::leased::{self, UsedLease, says_alive};
@@ -23,13 +23,13 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("request on a dead lease", "requests on dead leases"),
     applies: |run| run.abilities.leases,
     guaranteed: |guarantees| guarantees.lease_ends,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let horizons = Horizons::of(timeline);
     let propagation = Propagation::of(timeline);
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let mut excused = 0;
     for lease in leased::all(timeline).values() {
         let timers =
@@ -68,7 +68,7 @@ fn judge(timeline: &Timeline) -> Judgement {
                 excused += usize::from(op.invoked > ended);
                 continue;
             };
-            judgement.add(is_alive.then(|| {
+            result.add(is_alive.then(|| {
                 let server = op.server();
                 let response = op.describe();
                 let at = seconds(op.span().to);
@@ -85,7 +85,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             }));
         }
     }
-    judgement.untested_reason = Some(
+    result.untested_reason = Some(
         "no request reached a server that must have known of an expiry or a revocation".to_owned(),
     );
     let left_out = || {
@@ -94,8 +94,8 @@ fn judge(timeline: &Timeline) -> Judgement {
             plural(excused, "request")
         )
     };
-    judgement.note = (excused > 0).then(left_out);
-    judgement
+    result.note = (excused > 0).then(left_out);
+    result
 }
 
 fn says_ended(op: &ClientOp) -> bool {

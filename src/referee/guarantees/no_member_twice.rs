@@ -1,6 +1,6 @@
 //! A list of members is a set.
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::Operation;
@@ -12,23 +12,23 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("list", "lists"),
     applies: |run| run.abilities.groups,
     guaranteed: |_| true,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
-    let mut judgement = Judgement::default();
+fn check(timeline: &Timeline) -> GuaranteeResult {
+    let mut result = GuaranteeResult::default();
     for (call, op) in timeline.ops.iter().enumerate().filter(|(_, op)| op.acked().is_some()) {
         let Operation::Members { result: Some(list), .. } = op.operation else { continue };
         // An empty list cannot violate the guarantee.
         if !list.members.is_empty() {
-            judgement.add(list.twice.first().map(|member| {
+            result.add(list.twice.first().map(|member| {
                 let text =
                     format!("the list at {} has {member} more than once", seconds(op.invoked));
                 Violation::of_call(timeline, call, text, [])
             }));
         }
     }
-    judgement
+    result
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::sightings::{EntryHistory, Shown, Sighting, Sightings};
 use crate::analysis::timeline::Timeline;
@@ -17,12 +17,12 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("observed entry", "observed entries"),
     applies: |run| run.abilities.has_entries(),
     guaranteed: |_| true,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let sightings = Sightings::of(timeline);
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let mut tokens: HashMap<&str, usize> = HashMap::new();
     for entry in sightings.entries() {
         // If a request explains the first sighting of a grant, it also explains the later ones.
@@ -41,7 +41,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         for (holder, seen) in first {
             let violation = unexplained(timeline, entry, seen);
             if violation.is_some() || holder.is_some() {
-                judgement.add(violation);
+                result.add(violation);
             }
         }
         for grant in entry.grants.iter().filter(|_| timeline.run.abilities.tokens) {
@@ -51,11 +51,11 @@ fn judge(timeline: &Timeline) -> Judgement {
                 let later = other.max(grant.call);
                 let [one, two] = [earlier, later].map(|call| timeline.ops[call].describe());
                 let text = format!("fencing token {token} was issued twice: “{one}” and “{two}”");
-                judgement.violations.push(Violation::of_call(timeline, later, text, [earlier]));
+                result.violations.push(Violation::of_call(timeline, later, text, [earlier]));
             }
         }
     }
-    judgement
+    result
 }
 
 fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Sighting) -> Option<Violation> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Knowledge, KnownSince};
@@ -24,10 +24,10 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("write", "writes"),
     applies: |run| run.abilities.has_entries(),
     guaranteed: |guarantees| guarantees.one_order || guarantees.converges,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let sightings = Sightings::of(timeline);
     let propagation = Propagation::of(timeline);
     let records = timeline.reports.iter().flat_map(|report| report.records);
@@ -36,26 +36,26 @@ fn judge(timeline: &Timeline) -> Judgement {
     let has_records = timeline.run.guarantees.records
         && timeline.core().iter().all(|node| reporters.contains(node));
     let losses = LossFinder { timeline, propagation: &propagation, losers, has_records };
-    let mut judgement = Judgement::default();
-    let mut unjudged = 0;
+    let mut result = GuaranteeResult::default();
+    let mut unchecked = 0;
     for entry in sightings.entries() {
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
         for grant in 0..entry.grants.len() {
             match losses.find(&knowledge, grant) {
                 None if !losses.was_there_at_its_end(&knowledge, grant) => {
-                    unjudged += usize::from(entry.grants[grant].is_acked);
+                    unchecked += usize::from(entry.grants[grant].is_acked);
                 }
-                found => judgement.add(found.flatten()),
+                found => result.add(found.flatten()),
             }
         }
     }
-    judgement.note = (unjudged > 0).then(|| {
+    result.note = (unchecked > 0).then(|| {
         format!(
             "not checked: {} that may have been deleted before any server had to show them again",
-            plural(unjudged, "write")
+            plural(unchecked, "write")
         )
     });
-    judgement
+    result
 }
 
 struct LossFinder<'t> {
@@ -71,7 +71,7 @@ impl LossFinder<'_> {
     /// Finds the first evidence that the grant was lost. The outer `None` means that no server had
     /// to show the grant.
     fn find(&self, knowledge: &Knowledge, grant: usize) -> Option<Option<Violation>> {
-        let mut is_judged = false;
+        let mut is_checked = false;
         let mut first = None::<(Span, usize, KnownSince, usize)>;
         let mut excused: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (viewpoint, known) in knowledge.known(grant) {
@@ -85,13 +85,13 @@ impl LossFinder<'_> {
                         .entry(seen.node)
                         .or_insert_with(|| knowledge.excused_from(grant, seen.node, None)),
                 };
-                if look.to >= excused || (is_judged && !lacks) {
+                if look.to >= excused || (is_checked && !lacks) {
                     continue;
                 }
                 if self.may_have_lost(knowledge, grant, seen.node, look.to, seen.is_own) {
                     continue;
                 }
-                is_judged = true;
+                is_checked = true;
                 if lacks
                     && !knowledge.may_be_shadowed(grant, at, look)
                     && first.is_none_or(|first| look < first.0)
@@ -100,7 +100,7 @@ impl LossFinder<'_> {
                 }
             }
         }
-        is_judged.then(|| {
+        is_checked.then(|| {
             let (look, viewpoint, known, at) = first?;
             let entry = knowledge.entry;
             let (reason, from) = knowledge.reason(viewpoint, known);

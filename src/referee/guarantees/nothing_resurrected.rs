@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Basis, Knowledge, KnownSince};
@@ -20,7 +20,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("deleted entry", "deleted entries"),
     applies: |run| run.abilities.names || run.abilities.leaves,
     guaranteed: |guarantees| guarantees.one_order || guarantees.converges,
-    judge,
+    check,
 };
 
 /// A sighting that can only be explained by grants that its viewpoint has already deleted.
@@ -31,11 +31,11 @@ struct Reappearance {
     gone: KnownSince,
 }
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let sightings = Sightings::of(timeline);
     let propagation = Propagation::of(timeline);
-    let mut judgement = Judgement::default();
-    let mut unjudged = 0;
+    let mut result = GuaranteeResult::default();
+    let mut unchecked = 0;
     for entry in sightings.entries() {
         let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
         let reappearances = reappearances(&knowledge);
@@ -44,19 +44,19 @@ fn judge(timeline: &Timeline) -> Judgement {
                 .get(&grant)
                 .map(|reappearance| violation(timeline, &knowledge, grant, reappearance));
             match reappearance.or_else(|| ended_again(timeline, &knowledge, grant)) {
-                found @ Some(_) => judgement.add(found),
-                None if would_be_seen(&knowledge, grant) => judgement.add(None),
-                None => unjudged += usize::from(!knowledge.gone(grant).is_empty()),
+                found @ Some(_) => result.add(found),
+                None if would_be_seen(&knowledge, grant) => result.add(None),
+                None => unchecked += usize::from(!knowledge.gone(grant).is_empty()),
             }
         }
     }
-    judgement.note = (unjudged > 0).then(|| {
+    result.note = (unchecked > 0).then(|| {
         format!(
             "not checked: {} after which the entry was never read, or may have been created again",
-            plural(unjudged, "deletion")
+            plural(unchecked, "deletion")
         )
     });
-    judgement
+    result
 }
 
 /// Returns the first reappearance of each grant. Member lists have no fencing tokens, so a member's

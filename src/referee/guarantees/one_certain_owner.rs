@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::leased;
@@ -22,10 +22,10 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("challenged owner", "challenged owners"),
     applies: |run| run.abilities.names,
     guaranteed: |guarantees| guarantees.one_order,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let leases = leased::all(timeline);
     let mut responses: HashMap<&str, Vec<(&str, u64)>> = HashMap::new();
     for op in &timeline.ops {
@@ -33,7 +33,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             responses.entry(name).or_default().push((owner, acked));
         }
     }
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     for name in timeline.names.keys() {
         let grants = timeline.names.of(name).iter();
         let sure: Vec<_> =
@@ -57,7 +57,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             {
                 continue;
             }
-            judgement.add(overlap.map(|(competitor, both)| {
+            result.add(overlap.map(|(competitor, both)| {
                 let proof = |grant: &AckedGrant| leases.get(grant.lease?)?.last_proof(both.from);
                 let calls = [grant.op, competitor.op]
                     .into_iter()
@@ -73,7 +73,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             }));
         }
     }
-    judgement
+    result
 }
 
 #[cfg(test)]

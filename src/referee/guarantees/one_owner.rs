@@ -1,6 +1,6 @@
 //! A name never has two owners at the same time.
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ms};
 use crate::analysis::owners::{self, Duplicate};
 use crate::analysis::timeline::Timeline;
@@ -14,13 +14,13 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("name", "names"),
     applies: |run| run.abilities.names,
     guaranteed: |guarantees| guarantees.one_order,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let found = owners::find_duplicates(timeline);
-    Judgement::new(
-        found.judged,
+    GuaranteeResult::new(
+        found.checked,
         found.list.iter().map(|duplicate| violation(timeline, duplicate)).collect(),
     )
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
 use crate::analysis::knowledge::{Basis, Knowledge, last_views};
 use crate::analysis::propagation::Propagation;
@@ -24,14 +24,14 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("losing grant", "losing grants"),
     applies: |run| run.guarantees.records,
     guaranteed: |guarantees| guarantees.records,
-    judge,
+    check,
 };
 
 /// The records of one name, keyed by the loser's fencing token, with the core nodes that hold each
 /// record at the end.
 type NameRecords<'t> = BTreeMap<&'t str, BTreeMap<&'t Conflict, Vec<NodeId>>>;
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let sightings = Sightings::of(timeline);
     let propagation = Propagation::of(timeline);
     let mut by_node = latest_records(&timeline.reports);
@@ -62,7 +62,7 @@ fn judge(timeline: &Timeline) -> Judgement {
         .map(|op| op.ended.unwrap_or(op.invoked))
         .max();
     let has_waited = propagation.settled(last_change.unwrap_or(0)) < reported_at;
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let mut spreading = 0;
     let mut ids = BTreeMap::new();
     let no_records = NameRecords::new();
@@ -94,7 +94,7 @@ fn judge(timeline: &Timeline) -> Judgement {
                 .find_map(|record| contest.find_error(record))
                 .or(shares_id)
                 .or(unequal.filter(|_| has_waited));
-            judgement.add(why.map(|why| {
+            result.add(why.map(|why| {
                 let calls = [&record.winner, &record.loser]
                     .map(|party| contest.grant(party).map(|at| entry.grants[at].call));
                 let from = calls
@@ -116,25 +116,25 @@ fn judge(timeline: &Timeline) -> Judgement {
         let notices = notices.get(name).map_or(&[][..], Vec::as_slice);
         for grant in (0..entry.grants.len()).filter(|_| is_complete) {
             if let Some(violation) = contest.loss_without_record(grant, notices) {
-                judgement.add(Some(violation));
+                result.add(Some(violation));
             }
         }
     }
-    judgement.doubt = match (is_complete, spreading) {
+    result.doubt = match (is_complete, spreading) {
         (false, _) => Some("not every server reported its conflict records".to_owned()),
-        (true, 0) => (judgement.cases == 0)
+        (true, 0) => (result.cases == 0)
             .then(|| "no name was granted on both sides of a partition".to_owned()),
         (true, _) => Some(format!(
             "the run ended before the convergence deadline, while {} still differed",
             plural(spreading, "record")
         )),
     };
-    judgement.untested_reason = untested_reason(timeline);
-    judgement.note = (judgement.cases > 0).then(|| {
+    result.untested_reason = untested_reason(timeline);
+    result.note = (result.cases > 0).then(|| {
         "a grant that was deleted before the conflict was detected does not count as a loser"
             .to_owned()
     });
-    judgement
+    result
 }
 
 /// A response or event in which a node says that a grant has lost a conflict.

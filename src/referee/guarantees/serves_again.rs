@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::ops::OpOutcome;
 use crate::analysis::timeline::Timeline;
@@ -22,7 +22,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     guaranteed: |guarantees| {
         (guarantees.majority && !guarantees.leader_only) || guarantees.available
     },
-    judge,
+    check,
 };
 
 /// Minimum number of failed requests that counts as an outage. Fewer may be bad luck.
@@ -34,7 +34,7 @@ struct Outage {
     calls: Vec<usize>,
 }
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let bounds = timeline.run.bounds;
     let lasts = |outage: &Outage, bound| {
         let last = outage.calls.last().map_or(0, |call| timeline.ops[*call].invoked);
@@ -78,11 +78,11 @@ fn judge(timeline: &Timeline) -> Judgement {
         open.insert(id, outage);
     }
     let violations = failed_starts(timeline).chain(found.into_values());
-    let mut judgement = Judgement::new(called.len(), violations.collect());
+    let mut result = GuaranteeResult::new(called.len(), violations.collect());
     let at_end = open.iter().find(|(_, outage)| lasts(outage, bounds.election));
-    judgement.doubt =
+    result.doubt =
         at_end.map(|(id, outage)| format!("the last {} failed", describe(timeline, *id, outage)));
-    judgement
+    result
 }
 
 /// Returns a violation for each fault after which a server exited instead of starting.

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::leased;
@@ -20,12 +20,12 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("late write", "late writes"),
     applies: |run| run.abilities.tokens && run.abilities.leases,
     guaranteed: |guarantees| guarantees.one_order,
-    judge,
+    check,
 };
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let leases = leased::all(timeline);
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let mut others = 0;
     // For each name, the latest grant under which a write was accepted.
     let mut latest: HashMap<&str, &AckedGrant> = HashMap::new();
@@ -54,14 +54,9 @@ fn judge(timeline: &Timeline) -> Judgement {
                  was rejected because the resource had seen {greatest}"
             );
             let proof = grant.lease.and_then(|lease| leases.get(lease)?.last_proof(event.time));
-            judgement.add(Some(Violation::new(
-                name,
-                text,
-                span,
-                proof.into_iter().chain([grant.op]),
-            )));
+            result.add(Some(Violation::new(name, text, span, proof.into_iter().chain([grant.op]))));
         } else if let Some(later) = later {
-            judgement.add(accepted.then(|| {
+            result.add(accepted.then(|| {
                 let text = format!(
                     "{owner} wrote with fencing token {token} at {at}, after the later owner {} \
                      had written",
@@ -77,11 +72,11 @@ fn judge(timeline: &Timeline) -> Judgement {
             latest.insert(name, grant);
         }
     }
-    judgement.untested_reason = Some("no former owner wrote after a later one".to_owned());
-    judgement.note = (others > 0).then(|| {
+    result.untested_reason = Some("no former owner wrote after a later one".to_owned());
+    result.note = (others > 0).then(|| {
         format!("{} did not follow a write by a later owner", plural(others, "other write"))
     });
-    judgement
+    result
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::{Operation, RegisterResult};
@@ -18,7 +18,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("later grant", "later grants"),
     applies: |run| run.abilities.tokens,
     guaranteed: |guarantees| guarantees.one_order,
-    judge,
+    check,
 };
 
 struct NewGrant<'a> {
@@ -28,7 +28,7 @@ struct NewGrant<'a> {
     order: TokenOrder,
 }
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     // Use the raw operations, because the timeline merges grants with the same owner and fencing
     // token.
     let mut by_name: BTreeMap<&str, Vec<NewGrant>> = BTreeMap::new();
@@ -48,7 +48,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             }));
         }
     }
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     for grants in by_name.values() {
         for (at, grant) in grants.iter().enumerate() {
             let asked = timeline.ops[grant.call].invoked;
@@ -59,7 +59,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             else {
                 continue;
             };
-            judgement.add((other.order >= grant.order).then(|| {
+            result.add((other.order >= grant.order).then(|| {
                 let NewGrant { owner, token, .. } = grant;
                 let asked = seconds(asked);
                 let text = format!(
@@ -71,7 +71,7 @@ fn judge(timeline: &Timeline) -> Judgement {
             }));
         }
     }
-    judgement
+    result
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::{AckedGrant, GrantEnd};
 use crate::analysis::horizons::{Horizons, was_killed};
@@ -28,7 +28,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("change", "changes"),
     applies: |run| run.abilities.watch && run.guarantees.one_order,
     guaranteed: |guarantees| guarantees.one_order,
-    judge,
+    check,
 };
 
 /// A watcher's events from one full state until the next, across any number of streams.
@@ -74,33 +74,29 @@ struct Truth<'t> {
     ended: HashMap<(&'t str, &'t str), u64>,
 }
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let watchers = watchers(timeline);
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let segments: Vec<Segment> =
-        watchers.iter().flat_map(|log| segments(timeline, log, &mut judgement)).collect();
+        watchers.iter().flat_map(|log| segments(timeline, log, &mut result)).collect();
     let truth = Truth::of(timeline, &segments);
     for segment in &segments {
-        let mut check = SegmentCheck {
-            truth: &truth,
-            segment,
-            judgement: &mut judgement,
-            detected: HashSet::new(),
-        };
+        let mut check =
+            SegmentCheck { truth: &truth, segment, result: &mut result, detected: HashSet::new() };
         check.state();
         let standing = check.replay();
         check.owed(&standing);
     }
     let (continued, resyncs) = resumptions(timeline, &watchers);
     if continued <= resyncs {
-        judgement.doubt =
+        result.doubt =
             Some("too few streams resumed from the position of the previous stream".to_owned());
     }
     let streams = plural(continued, "stream");
-    judgement.note = Some(format!(
+    result.note = Some(format!(
         "{streams} resumed, and {resyncs} needed a resync although the server had not restarted"
     ));
-    judgement
+    result
 }
 
 /// Counts the streams that resumed, and those that demanded a `resync` although their node had
@@ -129,7 +125,7 @@ fn resumptions(timeline: &Timeline, watchers: &[WatcherLog]) -> (usize, usize) {
 fn segments<'t>(
     timeline: &Timeline,
     watcher: &'t WatcherLog<'t>,
-    judgement: &mut Judgement,
+    result: &mut GuaranteeResult,
 ) -> Vec<Segment<'t>> {
     let mut all: Vec<Segment> = Vec::new();
     for received in &watcher.events {
@@ -172,7 +168,7 @@ fn segments<'t>(
                          {position}"
                     );
                     let calls = WatchedSlot::of(change).calls(timeline, &change.token);
-                    judgement.add(Some(Violation::new(
+                    result.add(Some(Violation::new(
                         key_of(change),
                         text,
                         Span { from: segment.until, to: at },
@@ -324,7 +320,7 @@ impl<'t> Truth<'t> {
 struct SegmentCheck<'t, 'j> {
     truth: &'t Truth<'t>,
     segment: &'t Segment<'t>,
-    judgement: &'j mut Judgement,
+    result: &'j mut GuaranteeResult,
     /// The keys and fencing tokens already reported. One wrong event can fail several checks, but
     /// is reported only once.
     detected: HashSet<(&'t str, &'t str)>,
@@ -342,13 +338,13 @@ impl<'t> SegmentCheck<'t, '_> {
         if self.detected.insert((slot.key, token)) {
             let text = format!("{} {text}", self.segment.watcher);
             let calls = slot.calls(self.truth.timeline, token);
-            self.judgement.violations.push(Violation::new(slot.key, text, span, calls));
+            self.result.violations.push(Violation::new(slot.key, text, span, calls));
         }
     }
 
     /// Records a violation for a change that had happened by `since`, but was never delivered.
     fn missed(&mut self, slot: WatchedSlot<'t>, token: &'t str, since: u64, what: String) {
-        self.judgement.cases += usize::from(!self.detected.contains(&(slot.key, token)));
+        self.result.cases += usize::from(!self.detected.contains(&(slot.key, token)));
         let span = Span { from: since, to: self.segment.until.max(since) };
         self.report_violation(slot, token, span, format!("never got {what}"));
     }
@@ -367,7 +363,7 @@ impl<'t> SegmentCheck<'t, '_> {
         let timeline = truth.timeline;
         let span = Span::at(segment.began);
         let got = format!("got a state of revision {} at {}", segment.from, seconds(segment.began));
-        self.judgement.cases += segment.state.len();
+        self.result.cases += segment.state.len();
         for entry in segment.state {
             let slot = WatchedSlot::of(entry);
             let grants = slot.grants(timeline);
@@ -429,7 +425,7 @@ impl<'t> SegmentCheck<'t, '_> {
         let mut standing: BTreeMap<_, _> =
             segment.state.iter().map(|entry| (WatchedSlot::of(entry), entry)).collect();
         for &(at, revision, changes) in &segment.events {
-            self.judgement.cases += changes.len();
+            self.result.cases += changes.len();
             let got = |change| {
                 format!("got {} as revision {revision} at {}", describe(change), seconds(at))
             };

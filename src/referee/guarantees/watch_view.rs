@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::{Guarantee, Judgement, Violation};
+use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::horizons::fresh_grants;
@@ -29,7 +29,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     case: ("view", "views"),
     applies: |run| run.abilities.watch,
     guaranteed: |_| true,
-    judge,
+    check,
 };
 
 /// Owner and fencing token of a name. A member has no fencing token, because views have none.
@@ -46,10 +46,10 @@ struct WatcherCheck<'t> {
     detected: HashSet<(WatchedSlot<'t>, Option<Holding<'t>>, Option<Holding<'t>>)>,
 }
 
-fn judge(timeline: &Timeline) -> Judgement {
+fn check(timeline: &Timeline) -> GuaranteeResult {
     let grants = fresh_grants(timeline);
     let watchers = watchers(timeline);
-    let mut judgement = Judgement::default();
+    let mut result = GuaranteeResult::default();
     let mut open = 0;
     let mut resumed = 0;
     for watcher in &watchers {
@@ -63,18 +63,18 @@ fn judge(timeline: &Timeline) -> Judgement {
         for stream in
             watcher.events.chunk_by(|_, next| !matches!(next.event, WatcherEvent::Begun { .. }))
         {
-            let cases = judgement.cases;
-            open += check.stream(stream, &mut judgement);
+            let cases = result.cases;
+            open += check.stream(stream, &mut result);
             if matches!(stream[0].event, WatcherEvent::Begun { after: Some(_), .. }) {
-                resumed += judgement.cases - cases;
+                resumed += result.cases - cases;
             }
         }
     }
     let left_out = plural(open, "view");
-    judgement.note = Some(format!(
+    result.note = Some(format!(
         "{resumed} after a stream was resumed; not checked: {left_out} just before a stream ended"
     ));
-    judgement
+    result
 }
 
 /// Returns the state of the name or member after a change, or `None` if the change affects neither.
@@ -102,7 +102,7 @@ fn changes_of<'a>(received: &ReceivedEvent<'a>) -> &'a [WatchedChange] {
 impl<'t> WatcherCheck<'t> {
     /// Applies one stream, and compares the result with its node's views. Returns the number of
     /// views that were too close to the end of the stream to be checked.
-    fn stream(&mut self, stream: &[ReceivedEvent<'t>], judgement: &mut Judgement) -> usize {
+    fn stream(&mut self, stream: &[ReceivedEvent<'t>], result: &mut GuaranteeResult) -> usize {
         let node = stream[0].node;
         let begin = stream[0].at;
         let end = stream[stream.len() - 1].at;
@@ -138,18 +138,18 @@ impl<'t> WatcherCheck<'t> {
         for seen in views {
             let (earlier, later) =
                 rest.split_at(rest.partition_point(|received| received.at <= seen.from));
-            earlier.iter().for_each(|received| self.apply(received, judgement));
+            earlier.iter().for_each(|received| self.apply(received, result));
             rest = later;
             match self.delivered(seen, later) {
-                Some(last) => self.compare(seen, &later[..=last], judgement),
+                Some(last) => self.compare(seen, &later[..=last], result),
                 None => open += 1,
             }
         }
-        rest.iter().for_each(|received| self.apply(received, judgement));
+        rest.iter().for_each(|received| self.apply(received, result));
         open
     }
 
-    fn apply(&mut self, received: &ReceivedEvent<'t>, judgement: &mut Judgement) {
+    fn apply(&mut self, received: &ReceivedEvent<'t>, result: &mut GuaranteeResult) {
         match received.event {
             WatcherEvent::State { .. } => self.entries = Some(Entries::new()),
             WatcherEvent::Resync => self.entries = None,
@@ -168,7 +168,7 @@ impl<'t> WatcherCheck<'t> {
                     seconds(received.at)
                 );
                 let calls = slot.calls(self.timeline, &change.token);
-                judgement.add(Some(Violation::new(slot.key, text, Span::at(received.at), calls)));
+                result.add(Some(Violation::new(slot.key, text, Span::at(received.at), calls)));
             }
             match (&mut self.entries, holding) {
                 (Some(entries), Some(holding)) => drop(entries.insert(slot, holding)),
@@ -233,7 +233,7 @@ impl<'t> WatcherCheck<'t> {
         &mut self,
         seen: &Observation<'t>,
         next: &[ReceivedEvent<'t>],
-        judgement: &mut Judgement,
+        result: &mut GuaranteeResult,
     ) {
         let Some(entries) = &self.entries else { return };
         let View { names, groups, .. } = seen.view;
@@ -253,7 +253,7 @@ impl<'t> WatcherCheck<'t> {
         let both = entries.iter().map(|(slot, had)| (*slot, Some(*had))).chain(lacking);
         let watcher = self.watcher;
         let coming: HashSet<_> = next.iter().flat_map(changes_of).filter_map(effect).collect();
-        judgement.cases += 1;
+        result.cases += 1;
         for (slot, had) in both.filter(|(slot, _)| watcher.wants(slot.key)) {
             let shown = show(&slot);
             if shown != had
@@ -261,7 +261,7 @@ impl<'t> WatcherCheck<'t> {
                 && self.detected.insert((slot, shown, had))
             {
                 let span = Span { from: seen.from, to: next[next.len() - 1].at };
-                judgement.violations.push(self.violation(seen, slot, [shown, had], span));
+                result.violations.push(self.violation(seen, slot, [shown, had], span));
             }
         }
     }

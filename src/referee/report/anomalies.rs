@@ -11,7 +11,7 @@ use super::rows::TwoOwners;
 use crate::analysis::faults::ms;
 use crate::analysis::ops::ClientOutcome;
 use crate::analysis::timeline::Timeline;
-use crate::guarantees::{JudgedGuarantee, Violation};
+use crate::guarantees::{CheckedGuarantee, Violation};
 use crate::run::finished::FinishedRun;
 use crate::run::history::{EventKind, HistoryEvent, Process};
 use crate::saved::HISTORY_FILE;
@@ -120,7 +120,7 @@ struct Lister<'r> {
 }
 
 impl Lister<'_> {
-    fn add(&mut self, guarantee: &JudgedGuarantee, violation: &Violation, number: Option<usize>) {
+    fn add(&mut self, guarantee: &CheckedGuarantee, violation: &Violation, number: Option<usize>) {
         let mut wanted = violation.calls.clone();
         wanted.sort_unstable();
         wanted.dedup();

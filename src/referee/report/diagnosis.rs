@@ -16,7 +16,7 @@ use crate::analysis::interrupted::{self, InterruptedRegistration, InterruptionOu
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, servers};
-use crate::guarantees::{JudgedGuarantee, Verdict, Violation};
+use crate::guarantees::{CheckedGuarantee, Verdict, Violation};
 use crate::run::history::{ObjectKey, Operation};
 use crate::run::registers::ReadResult;
 use crate::run::system::interruption_fact;
@@ -48,7 +48,7 @@ enum Wording {
     /// Words after the system's name that are true of every violation.
     Always(&'static str),
     /// A function that returns `None` if no violation supports this interpretation.
-    Checked(fn(&Timeline, &JudgedGuarantee) -> Option<Evidence>),
+    Checked(fn(&Timeline, &CheckedGuarantee) -> Option<Evidence>),
 }
 
 /// Words after the system's name, and the counterexample that supports them.
@@ -204,11 +204,11 @@ const SYMPTOMS: &[Symptom] = &[
 ];
 
 /// Returns the problems of a run, the most fundamental one first.
-pub(super) fn problems(timeline: &Timeline, guarantees: &[JudgedGuarantee]) -> Vec<Problem> {
+pub(super) fn problems(timeline: &Timeline, guarantees: &[CheckedGuarantee]) -> Vec<Problem> {
     let violated = guarantees
         .iter()
         .filter(|guarantee| guarantee.counts() && guarantee.verdict == Verdict::Violated);
-    let mut unexplained: Vec<&JudgedGuarantee> = violated.collect();
+    let mut unexplained: Vec<&CheckedGuarantee> = violated.collect();
     let mut problems = Vec::new();
     for symptom in SYMPTOMS {
         let Some(at) = unexplained.iter().position(|guarantee| guarantee.id == symptom.guarantee)
@@ -239,7 +239,7 @@ pub(super) fn problems(timeline: &Timeline, guarantees: &[JudgedGuarantee]) -> V
 }
 
 /// Returns whether two guarantees were ever violated on the same key, or at the same time.
-fn are_related(one: &JudgedGuarantee, other: &JudgedGuarantee) -> bool {
+fn are_related(one: &CheckedGuarantee, other: &CheckedGuarantee) -> bool {
     let overlaps = |violation: &Violation| {
         other.violations.iter().any(|other| other.span.touches(violation.span))
     };
@@ -247,7 +247,7 @@ fn are_related(one: &JudgedGuarantee, other: &JudgedGuarantee) -> bool {
 }
 
 /// Finds a transaction of a teaching model that some servers committed and the others aborted.
-fn split_commit(timeline: &Timeline, losses: &JudgedGuarantee) -> Option<Evidence> {
+fn split_commit(timeline: &Timeline, losses: &CheckedGuarantee) -> Option<Evidence> {
     let registrations = interrupted::find(timeline);
     let splits =
         registrations.iter().filter_map(|InterruptedRegistration { name, owner, outcome }| {
@@ -270,7 +270,7 @@ fn split_commit(timeline: &Timeline, losses: &JudgedGuarantee) -> Option<Evidenc
 
 /// Finds acknowledged writes that no request deleted, and that no server has at the end of the run.
 /// A write that only some reads missed is not among them.
-fn permanent_loss(timeline: &Timeline, losses: &JudgedGuarantee) -> Option<Evidence> {
+fn permanent_loss(timeline: &Timeline, losses: &CheckedGuarantee) -> Option<Evidence> {
     let is_permanent = |violation: &&Violation| {
         let is_cited = |grant: &&AckedGrant| violation.calls.first() == Some(&grant.op);
         let name = timeline.names.of(&violation.key).iter().find(is_cited);
@@ -312,7 +312,7 @@ fn is_member_lost(timeline: &Timeline, grant: &AckedGrant) -> bool {
         && timeline.groups.may_end_at(grant).is_none()
 }
 
-fn stale_reads(timeline: &Timeline, reads: &JudgedGuarantee) -> Option<Evidence> {
+fn stale_reads(timeline: &Timeline, reads: &CheckedGuarantee) -> Option<Evidence> {
     let words =
         format!("is not linearizable: it served {}", plural(reads.violations.len(), "stale read"));
     let mut counterexample = ShortestCounterexample::among(timeline, &reads.violations)?;
@@ -323,7 +323,7 @@ fn stale_reads(timeline: &Timeline, reads: &JudgedGuarantee) -> Option<Evidence>
 }
 
 /// Finds registers that still lacked an acknowledged write at their final read.
-fn lost_values(timeline: &Timeline, guarantee: &JudgedGuarantee) -> Option<Evidence> {
+fn lost_values(timeline: &Timeline, guarantee: &CheckedGuarantee) -> Option<Evidence> {
     let healed = timeline.faults.last_heal()?;
     let lost = guarantee.violations.iter().filter_map(|violation| {
         let is_response =
@@ -351,7 +351,7 @@ fn lost_values(timeline: &Timeline, guarantee: &JudgedGuarantee) -> Option<Evide
     Some((words, counterexample))
 }
 
-fn stale_values(timeline: &Timeline, guarantee: &JudgedGuarantee) -> Option<Evidence> {
+fn stale_values(timeline: &Timeline, guarantee: &CheckedGuarantee) -> Option<Evidence> {
     let stale = guarantee
         .violations
         .iter()
@@ -394,7 +394,7 @@ fn missed_write(timeline: &Timeline, read: usize) -> Option<Violation> {
     ))
 }
 
-fn no_valid_order(timeline: &Timeline, guarantee: &JudgedGuarantee) -> Option<Evidence> {
+fn no_valid_order(timeline: &Timeline, guarantee: &CheckedGuarantee) -> Option<Evidence> {
     let counterexample = ShortestCounterexample::among(timeline, &guarantee.violations)?;
     let key = &counterexample.key;
     let words =

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use super::JudgedRuns;
+use super::CheckedRuns;
 use super::findings::Findings;
 use crate::analysis::availability::{OutcomeCount, Period, PeriodCounts};
 use crate::analysis::latency::Quantiles;
@@ -44,11 +44,11 @@ pub(super) struct FigureRow {
 }
 
 /// Measures all systems, and leaves out the figures that none of them has.
-pub(super) fn rows(judged: &JudgedRuns, figures: &[Figure]) -> Vec<FigureRow> {
+pub(super) fn rows(checked: &CheckedRuns, figures: &[Figure]) -> Vec<FigureRow> {
     let row = |Figure { title, rule, measure }: &Figure| FigureRow {
         title,
         rule,
-        values: judged.findings.iter().map(measure).collect(),
+        values: checked.findings.iter().map(measure).collect(),
     };
     figures.iter().map(row).filter(|row| row.values.iter().any(Option::is_some)).collect()
 }

@@ -18,7 +18,7 @@ use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::owners::{self, Duplicates};
 use crate::analysis::stale::{self, StaleReads};
 use crate::analysis::timeline::Timeline;
-use crate::guarantees::{self, JudgedGuarantee, Verdict};
+use crate::guarantees::{self, CheckedGuarantee, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::history::FaultState;
 use crate::run::system::ADAPTER_TIME;
@@ -34,7 +34,7 @@ pub struct Findings {
     /// Causes of the violated guarantees, the most fundamental one first.
     pub problems: Vec<Problem>,
     #[serde(rename = "promises")]
-    pub guarantees: Vec<JudgedGuarantee>,
+    pub guarantees: Vec<CheckedGuarantee>,
     /// Reasons why the run is inconclusive, such as a fault that never took effect.
     pub doubts: Vec<String>,
     /// Number of client operations.
@@ -91,7 +91,7 @@ pub struct RecordCount {
 
 impl Findings {
     /// Returns the guarantee with this id, or `None` if it does not apply to the system.
-    pub fn guarantee(&self, id: &str) -> Option<&JudgedGuarantee> {
+    pub fn guarantee(&self, id: &str) -> Option<&CheckedGuarantee> {
         self.guarantees.iter().find(|guarantee| guarantee.id == id)
     }
 
@@ -133,7 +133,7 @@ fn count_records(timeline: &Timeline) -> Option<RecordCount> {
 /// Checks every guarantee of a run, and computes its figures.
 pub fn analyse(run: &FinishedRun) -> Findings {
     let timeline = Timeline::of(run);
-    let guarantees = guarantees::judge_all(&timeline);
+    let guarantees = guarantees::check_all(&timeline);
     let doubts = coverage::doubts(&timeline);
     let worst = guarantees
         .iter()

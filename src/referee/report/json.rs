@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::findings::Findings;
 use super::opening::Opening;
-use super::{JudgedRuns, prose};
+use super::{CheckedRuns, prose};
 use crate::guarantees::Verdict;
 use crate::run::finished::{Bounds, Fact, SkippedSystem};
 
@@ -40,9 +40,9 @@ struct System<'a> {
     findings: &'a Findings,
 }
 
-pub(super) fn text(judged: &JudgedRuns) -> io::Result<String> {
-    let set = &judged.set;
-    let systems = set.runs.iter().zip(&judged.findings).map(|(run, findings)| System {
+pub(super) fn text(checked: &CheckedRuns) -> io::Result<String> {
+    let set = &checked.set;
+    let systems = set.runs.iter().zip(&checked.findings).map(|(run, findings)| System {
         summary: prose::summary(run, findings),
         nodes: &run.header.nodes,
         schedule_hash: &run.header.schedule,
@@ -50,16 +50,16 @@ pub(super) fn text(judged: &JudgedRuns) -> io::Result<String> {
         facts: &run.facts,
         findings,
     });
-    let problems = judged.findings.iter().filter_map(|found| found.problems.first());
+    let problems = checked.findings.iter().filter_map(|found| found.problems.first());
     let mut summary: Vec<String> = problems.map(|problem| problem.sentence.clone()).collect();
-    summary.push(Opening::of(judged).sentence());
+    summary.push(Opening::of(checked).sentence());
     let report = Report {
         format: 1,
         version: &set.version,
         seed: set.seed,
         command: &set.command,
         started_at: &set.started_at,
-        verdict: judged.verdict(),
+        verdict: checked.verdict(),
         summary: summary.join(" "),
         facts: &set.facts,
         systems: systems.collect(),

@@ -1,6 +1,6 @@
 //! Reports a comparison as a terminal table, as `report.json`, and as a self-contained HTML page.
 //!
-//! - [`judge`] analyses all runs once, and `findings` holds the results of one run
+//! - [`check_runs`] analyses all runs once, and `findings` holds the results of one run
 //! - `diagnosis`, `counterexample`: what went wrong, and the few requests that show it
 //! - `opening`, `prose`, `figures`: the summary, each system's verdict as text, and every figure
 //!   with its definition
@@ -32,19 +32,19 @@ use crate::guarantees::Verdict;
 use crate::run::finished::RunSet;
 
 /// The runs of a comparison, with their verdicts.
-pub struct JudgedRuns {
+pub struct CheckedRuns {
     pub set: RunSet,
     /// Findings of each run, in the same order.
     pub findings: Vec<Findings>,
 }
 
 /// Analyses all runs, on all threads of the current rayon pool.
-pub fn judge(set: RunSet) -> JudgedRuns {
+pub fn check_runs(set: RunSet) -> CheckedRuns {
     let findings = set.runs.par_iter().map(analyse).collect();
-    JudgedRuns { set, findings }
+    CheckedRuns { set, findings }
 }
 
-impl JudgedRuns {
+impl CheckedRuns {
     /// Returns the worst verdict among the systems that affect the exit code, or `None` if none of
     /// them ran.
     pub fn verdict(&self) -> Option<Verdict> {
@@ -53,15 +53,15 @@ impl JudgedRuns {
 }
 
 /// Writes `index.html` and `report.json` into a directory, and returns the path of the page.
-pub fn write_report(judged: &JudgedRuns, out_dir: &Path) -> io::Result<PathBuf> {
-    std::fs::write(out_dir.join("report.json"), json::text(judged)?)?;
+pub fn write_report(checked: &CheckedRuns, out_dir: &Path) -> io::Result<PathBuf> {
+    std::fs::write(out_dir.join("report.json"), json::text(checked)?)?;
     let index = out_dir.join("index.html");
-    std::fs::write(&index, page::html(judged)?)?;
+    std::fs::write(&index, page::html(checked)?)?;
     Ok(index)
 }
 
 /// Returns the report for a terminal of `width` columns: what went wrong, a summary, and the key
 /// figures.
-pub fn terminal_table(judged: &JudgedRuns, width: u16) -> String {
-    table::text(judged, width)
+pub fn terminal_table(checked: &CheckedRuns, width: u16) -> String {
+    table::text(checked, width)
 }

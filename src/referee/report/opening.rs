@@ -3,7 +3,7 @@
 
 use serde::Serialize;
 
-use super::JudgedRuns;
+use super::CheckedRuns;
 use super::figures::{duration, some_cuts_without_ack, time_of_disagreement, time_with_two_owners};
 use super::findings::{FaultFound, Findings};
 use crate::analysis::availability::Period;
@@ -28,15 +28,15 @@ pub(super) struct Opening {
 impl Opening {
     /// Describes the faults of the system that experienced the most, and points out each system
     /// that experienced fewer.
-    pub fn of(judged: &JudgedRuns) -> Self {
-        let runs = judged.set.runs.iter().zip(&judged.findings);
+    pub fn of(checked: &CheckedRuns) -> Self {
+        let runs = checked.set.runs.iter().zip(&checked.findings);
         let Some((run, most)) =
             runs.max_by_key(|(_, found)| (installed(found).count(), is_touched(found)))
         else {
             return Self { faults: "Nothing was run.".to_owned(), systems: Vec::new() };
         };
         let mut alike: Vec<(Vec<&str>, String)> = Vec::new();
-        for (run, found) in judged.set.runs.iter().zip(&judged.findings) {
+        for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
             let mut words = format!("{}{}", fewer_faults(found, most), behaviour(found));
             if let Some(servers) = run.fact(SERVERS) {
                 let rest = words.replace(TO_SERVERS_UP, " at nodes that were up");
@@ -54,7 +54,7 @@ impl Opening {
             faults: format!(
                 "{}, {}.",
                 servers(run.header.nodes.len()),
-                faults(most, &judged.findings)
+                faults(most, &checked.findings)
             ),
             systems: alike.into_iter().map(|(names, words)| (enumerate(&names), words)).collect(),
         }
@@ -67,8 +67,8 @@ impl Opening {
 }
 
 /// Says which of Quorate's two modes suits which job, if both were run.
-pub(super) fn advice(judged: &JudgedRuns) -> Option<&'static str> {
-    let was_run = |system: &str| judged.findings.iter().any(|found| found.system == system);
+pub(super) fn advice(checked: &CheckedRuns) -> Option<&'static str> {
+    let was_run = |system: &str| checked.findings.iter().any(|found| found.system == system);
     (was_run("cp") && was_run("ap")).then_some(
         "Use cp for what must exist only once: leaders, schedulers, locks. \
          Use ap where stale data is better than none: service discovery, presence.",

@@ -12,14 +12,14 @@ use super::figures::FigureRow;
 use super::findings::{FaultFound, Findings};
 use super::opening::{Opening, advice};
 use super::rows::{self, GroupRows, NameRows};
-use super::{JudgedRuns, figures, prose};
+use super::{CheckedRuns, figures, prose};
 use crate::analysis::availability::{self, OutcomeCount, Second};
 use crate::analysis::convergence::Point;
 use crate::analysis::faults::ms;
 use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
-use crate::guarantees::{JudgedGuarantee, Verdict};
+use crate::guarantees::{CheckedGuarantee, Verdict};
 use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
 use crate::run::system::ABOUT;
 
@@ -41,9 +41,9 @@ const MODULES: &[&str] = &[
     include_str!("assets/main.js"),
 ];
 
-pub(super) fn html(judged: &JudgedRuns) -> io::Result<String> {
+pub(super) fn html(checked: &CheckedRuns) -> io::Result<String> {
     // Users choose the names, and `</script` or `<!--` would end the data early.
-    let data = serde_json::to_string(&page_data(judged))?.replace('<', "\\u003c");
+    let data = serde_json::to_string(&page_data(checked))?.replace('<', "\\u003c");
     // The data comes last, so that nothing is replaced inside it.
     let frame = PAGE.replacen("/*STYLE*/", &[quorate_web::STYLE, STYLE].concat(), 1).replacen(
         "/*SCRIPT*/",
@@ -105,7 +105,7 @@ struct System<'a> {
     /// Names of `nodes`, in the same order.
     server_names: Vec<String>,
     #[serde(rename = "promises")]
-    guarantees: &'a [JudgedGuarantee],
+    guarantees: &'a [CheckedGuarantee],
     faults: &'a [FaultFound],
     stalls: &'a [(f64, f64)],
     /// Periods in which a node reported itself as the leader: node, start, end.
@@ -143,14 +143,14 @@ struct Silence {
     calls: String,
 }
 
-fn page_data(judged: &JudgedRuns) -> Page<'_> {
-    let set = &judged.set;
+fn page_data(checked: &CheckedRuns) -> Page<'_> {
+    let set = &checked.set;
     let timelines: Vec<(Timeline, &Findings)> =
-        set.runs.iter().map(Timeline::of).zip(&judged.findings).collect();
+        set.runs.iter().map(Timeline::of).zip(&checked.findings).collect();
     let wanted = rows::choose_names(&timelines);
     let groups = rows::choose_groups(timelines.iter().map(|(timeline, _)| timeline));
     let contested = |name: &str| {
-        judged.findings.iter().any(|found| {
+        checked.findings.iter().any(|found| {
             found.conflicts.list.iter().any(|record| record.name == name)
                 || found.duplicates.list.iter().any(|dup| dup.name == name)
         })
@@ -160,15 +160,15 @@ fn page_data(judged: &JudgedRuns) -> Page<'_> {
         seed: set.seed,
         command: &set.command,
         started_at: &set.started_at,
-        opening: Opening::of(judged),
-        advice: advice(judged),
-        first_figures: figures::rows(judged, figures::FIRST),
+        opening: Opening::of(checked),
+        advice: advice(checked),
+        first_figures: figures::rows(checked, figures::FIRST),
         caveat: set.caveat(),
         end: timelines.iter().map(|(timeline, _)| ms(timeline.run_end())).fold(1.0, f64::max),
         facts: &set.facts,
         skipped: &set.skipped,
-        rows: titles(judged),
-        figures: figures::rows(judged, figures::MORE),
+        rows: titles(checked),
+        figures: figures::rows(checked, figures::MORE),
         names: wanted.iter().map(|name| (*name, contested(name))).collect(),
         systems: set
             .runs
@@ -246,9 +246,9 @@ fn system<'a>(
 }
 
 /// Returns the id and title of every guarantee that any system was checked for.
-fn titles(judged: &JudgedRuns) -> Vec<(&'static str, &'static str)> {
+fn titles(checked: &CheckedRuns) -> Vec<(&'static str, &'static str)> {
     let mut titles: Vec<(&'static str, &'static str)> = Vec::new();
-    for found in &judged.findings {
+    for found in &checked.findings {
         let mut after = 0;
         for guarantee in &found.guarantees {
             match titles.iter().position(|(id, _)| *id == guarantee.id) {

@@ -7,7 +7,7 @@ use super::findings::Findings;
 use super::opening::behaviour;
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::words::{plural, servers};
-use crate::guarantees::{JudgedGuarantee, Verdict};
+use crate::guarantees::{CheckedGuarantee, Verdict};
 use crate::run::finished::FinishedRun;
 use crate::run::system::{MODEL, interruption_fact};
 
@@ -15,7 +15,7 @@ use crate::run::system::{MODEL, interruption_fact};
 pub(super) fn with_verdict(
     found: &Findings,
     verdict: Verdict,
-) -> impl Iterator<Item = &JudgedGuarantee> {
+) -> impl Iterator<Item = &CheckedGuarantee> {
     found
         .guarantees
         .iter()

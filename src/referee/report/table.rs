@@ -9,7 +9,7 @@ use super::counterexample::CitedRequest;
 use super::diagnosis::Problem;
 use super::figures::{self, FigureRow, Measured};
 use super::opening::{Opening, advice};
-use super::{JudgedRuns, prose};
+use super::{CheckedRuns, prose};
 use crate::analysis::words::plural;
 use crate::guarantees::Verdict;
 
@@ -19,26 +19,26 @@ const TEXT_MAX: u16 = 100;
 const COLUMN_MIN: u16 = 20;
 const INDENT: &str = "  ";
 
-pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
+pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
     let text_width = usize::from(width.min(TEXT_MAX));
     let mut lines = Vec::new();
-    for found in judged.findings.iter().filter(|found| !found.problems.is_empty()) {
+    for found in checked.findings.iter().filter(|found| !found.problems.is_empty()) {
         lines.extend(problem_lines(&found.problems, text_width));
         lines.push(String::new());
     }
-    lines.extend([wrap(&Opening::of(judged).sentence(), text_width), String::new()]);
-    if let Some(advice) = advice(judged) {
+    lines.extend([wrap(&Opening::of(checked).sentence(), text_width), String::new()]);
+    if let Some(advice) = advice(checked) {
         lines.extend([wrap(advice, text_width), String::new()]);
     }
-    let rows = figures::rows(judged, figures::FIRST);
-    let systems = judged.findings.len();
+    let rows = figures::rows(checked, figures::FIRST);
+    let systems = checked.findings.len();
     let tables = systems.div_ceil(usize::from((width / COLUMN_MIN).max(2) - 1));
     for nth in 0..tables {
         let columns = (nth * systems).div_ceil(tables)..((nth + 1) * systems).div_ceil(tables);
-        lines.extend([table(judged, &rows, columns, width), String::new()]);
+        lines.extend([table(checked, &rows, columns, width), String::new()]);
     }
-    lines.extend(judged.set.caveat().map(|caveat| wrap(caveat, text_width)));
-    for (run, found) in judged.set.runs.iter().zip(&judged.findings) {
+    lines.extend(checked.set.caveat().map(|caveat| wrap(caveat, text_width)));
+    for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
         if found.verdict == Verdict::Unknown {
             lines.push(wrap(&format!("{}: {}", found.system, prose::headline(found)), text_width));
         }
@@ -52,7 +52,7 @@ pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
             notes.iter().map(|note| wrap(&format!("{}: {note}", found.system), text_width)),
         );
     }
-    let skipped = judged
+    let skipped = checked
         .set
         .skipped
         .iter()
@@ -62,18 +62,18 @@ pub(super) fn text(judged: &JudgedRuns, width: u16) -> String {
 }
 
 /// Returns a table with a column for each of these systems.
-fn table(judged: &JudgedRuns, rows: &[FigureRow], systems: Range<usize>, width: u16) -> String {
+fn table(checked: &CheckedRuns, rows: &[FigureRow], systems: Range<usize>, width: u16) -> String {
     let mut table = Table::new();
     table
         .load_preset(UTF8_FULL)
         .set_content_arrangement(ContentArrangement::Dynamic)
         .set_width(width);
-    let names = judged.set.runs[systems.clone()].iter().map(|run| {
+    let names = checked.set.runs[systems.clone()].iter().map(|run| {
         let note = if prose::is_teaching_model(run) { "\nteaching model" } else { "" };
         Cell::new(format!("{}{note}", run.header.system)).add_attribute(Attribute::Bold)
     });
     table.set_header([Cell::new("")].into_iter().chain(names));
-    let guarantees = judged.findings[systems.clone()].iter().map(|found| {
+    let guarantees = checked.findings[systems.clone()].iter().map(|found| {
         Cell::new(prose::guarantee_counts(found)).fg(match found.verdict {
             Verdict::Holds => Color::Green,
             Verdict::Violated => Color::Red,
@@ -84,7 +84,7 @@ fn table(judged: &JudgedRuns, rows: &[FigureRow], systems: Range<usize>, width: 
     table.add_row(
         ["This run was"]
             .into_iter()
-            .chain(judged.findings[systems.clone()].iter().map(prose::linearizability)),
+            .chain(checked.findings[systems.clone()].iter().map(prose::linearizability)),
     );
     for row in rows {
         let values = row.values[systems.clone()].iter().map(|measured| match measured {

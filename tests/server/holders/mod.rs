@@ -2,13 +2,13 @@
 //!
 //! - [`candidates`]: the programs, which append their fencing tokens to a shared file
 //! - this file: the faults, and the progress that is required during and after each
-//! - [`judge`]: checks the order of the fencing tokens in that file
+//! - [`check`]: checks the order of the fencing tokens in that file
 //! - [`recipes`]: the same for a semaphore and for a pool of shards
 //!
 //! `QUORATE_HOLDERS_SECONDS` sets the duration, and `QUORATE_HOLDERS_SEED` the order of the faults.
 
 mod candidates;
-mod judge;
+mod check;
 mod recipes;
 
 use std::fs;
@@ -23,7 +23,7 @@ use test_support::nodes::{Nodes, free_port, http};
 use test_support::until;
 
 use self::candidates::{Candidate, Program, TTL};
-use self::judge::{Allowance, judge, parse};
+use self::check::{Allowance, check, parse};
 use super::bad_day::LogPipe;
 use super::doc_examples::lacks;
 
@@ -278,7 +278,7 @@ impl Run {
     }
 
     fn verdict(&self) -> Result<usize, String> {
-        judge(&fs::read_to_string(&self.file).unwrap(), self.allowances.clone())
+        check(&fs::read_to_string(&self.file).unwrap(), self.allowances.clone())
     }
 }
 

@@ -53,7 +53,7 @@ pub(super) struct Guarantee {
     pub applies: fn(&FinishedRun) -> bool,
     /// Returns whether the system claims the guarantee. If not, the result is only informational.
     pub guaranteed: fn(Guarantees) -> bool,
-    pub judge: fn(&Timeline) -> Judgement,
+    pub check: fn(&Timeline) -> GuaranteeResult,
 }
 
 /// Something in a history that a guarantee rules out.
@@ -113,7 +113,7 @@ impl fmt::Display for Violation {
 
 /// Findings of one guarantee in one run.
 #[derive(Debug, Default)]
-pub(super) struct Judgement {
+pub(super) struct GuaranteeResult {
     /// Number of cases that were checked, including those with a violation.
     pub cases: usize,
     /// All violations, not a sample.
@@ -128,7 +128,7 @@ pub(super) struct Judgement {
     pub note: Option<String>,
 }
 
-impl Judgement {
+impl GuaranteeResult {
     pub fn new(cases: usize, violations: Vec<Violation>) -> Self {
         Self { cases, violations, ..Self::default() }
     }
@@ -142,7 +142,7 @@ impl Judgement {
 
 /// A guarantee with its verdict in one run.
 #[derive(Clone, Debug)]
-pub struct JudgedGuarantee {
+pub struct CheckedGuarantee {
     /// Stable identifier for scripts.
     pub id: &'static str,
     pub title: &'static str,
@@ -164,13 +164,13 @@ pub struct JudgedGuarantee {
 }
 
 impl Guarantee {
-    pub fn on(&self, timeline: &Timeline) -> JudgedGuarantee {
-        let Judgement { cases, mut violations, doubt, untested_reason, note } =
-            (self.judge)(timeline);
+    pub fn on(&self, timeline: &Timeline) -> CheckedGuarantee {
+        let GuaranteeResult { cases, mut violations, doubt, untested_reason, note } =
+            (self.check)(timeline);
         violations.sort_by(|a, b| (a.span.to, &a.key, &a.text).cmp(&(b.span.to, &b.key, &b.text)));
         violations.dedup();
         let (one, many) = self.case;
-        let judged = format!("{cases} {}", if cases == 1 { one } else { many });
+        let checked = format!("{cases} {}", if cases == 1 { one } else { many });
         let tested = cases > 0 || untested_reason.is_none() || !violations.is_empty();
         let (verdict, detail) = match (violations.len(), cases, doubt) {
             (0, 0, doubt) => {
@@ -179,21 +179,21 @@ impl Guarantee {
                 (Verdict::Unknown, format!("no {one} could be checked{why}"))
             }
             (0, _, Some(doubt)) => {
-                (Verdict::Unknown, format!("no violation in {judged}, but {doubt}"))
+                (Verdict::Unknown, format!("no violation in {checked}, but {doubt}"))
             }
-            (0, _, None) => (Verdict::Holds, format!("no violation in {judged}")),
+            (0, _, None) => (Verdict::Holds, format!("no violation in {checked}")),
             (found, _, _) => {
-                (Verdict::Violated, format!("{} in {judged}", plural(found, "violation")))
+                (Verdict::Violated, format!("{} in {checked}", plural(found, "violation")))
             }
         };
         let detail = detail + &note.map(|note| format!("; {note}")).unwrap_or_default();
         let Self { id, title, rule, .. } = *self;
         let guaranteed = (self.guaranteed)(timeline.run.guarantees);
-        JudgedGuarantee { id, title, rule, guaranteed, tested, verdict, cases, detail, violations }
+        CheckedGuarantee { id, title, rule, guaranteed, tested, verdict, cases, detail, violations }
     }
 }
 
-impl JudgedGuarantee {
+impl CheckedGuarantee {
     /// Returns whether the run's verdict depends on this guarantee.
     pub fn counts(&self) -> bool {
         self.guaranteed && self.tested
@@ -214,9 +214,9 @@ impl JudgedGuarantee {
     }
 }
 
-impl Serialize for JudgedGuarantee {
+impl Serialize for CheckedGuarantee {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut json = serializer.serialize_struct("JudgedGuarantee", 11)?;
+        let mut json = serializer.serialize_struct("CheckedGuarantee", 11)?;
         json.serialize_field("id", self.id)?;
         json.serialize_field("title", self.title)?;
         json.serialize_field("rule", self.rule)?;

@@ -20,7 +20,7 @@ pub fn parse(line: &str) -> (u64, &str) {
 }
 
 /// Returns the number of permitted stale fencing tokens, or describes the first violation.
-pub fn judge(file: &str, mut allowances: Vec<Allowance>) -> Result<usize, String> {
+pub fn check(file: &str, mut allowances: Vec<Allowance>) -> Result<usize, String> {
     let mut offset = 0;
     let mut newest = (0, "");
     let mut allowed = 0;
