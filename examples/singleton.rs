@@ -106,10 +106,10 @@ async fn writes_by(resource: &Mutex<Resource>, me: &str, after: usize) -> Result
 }
 
 /// Partitions a server from all its peers, or heals that partition.
-async fn isolate(node: &Caller, cut: bool) -> Result<(), Failure> {
+async fn isolate(node: &Caller, partition: bool) -> Result<(), Failure> {
     let mut faults = Faults::default();
     let cluster = node.call(Call::cluster(), &CallOptions::with_timeout(TIMEOUT)).await?;
-    for peer in cluster.nodes.iter().filter(|peer| cut && peer.id != cluster.node) {
+    for peer in cluster.nodes.iter().filter(|peer| partition && peer.id != cluster.node) {
         let mut links = PeerFaults::default();
         links.incoming.drop = true;
         links.outgoing.drop = true;

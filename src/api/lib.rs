@@ -64,7 +64,7 @@ pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
 pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Rejection};
 pub use crate::model::query::{
     GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Query,
-    QueryResult, cut_page,
+    QueryResult, truncate_page,
 };
 pub use crate::wire::batch::{
     BatchBody, BatchResultBody, BatchResultsBody, EndedResultBody, GrantedBody,

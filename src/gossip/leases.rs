@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_api::{
     CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseId, LeaseInfo,
-    LeaseStatus, Outcome, Page, QueryResult, Rejection, TTL_MS_MAX, Token, cut_page, lease,
+    LeaseStatus, Outcome, Page, QueryResult, Rejection, TTL_MS_MAX, Token, lease, truncate_page,
 };
 
 use crate::clock::Now;
@@ -181,7 +181,7 @@ impl LeaseView<'_> {
         let bound = self.replica.map.grants.bound_after(lease, page.after.as_deref());
         let bound =
             bound.map(entries::of_grant).map(|entry| (lease::cursor(&entry.holder), Some(entry)));
-        let (entries, next) = cut_page(bound, page.limit, |entry| entry.meta.size());
+        let (entries, next) = truncate_page(bound, page.limit, |entry| entry.meta.size());
         let expires_in_ms = self.time_left_ms(lease, now).min(TTL_MS_MAX);
         QueryResult::Lease(LeaseStatus { info: info(&terms), expires_in_ms, entries, next })
     }
@@ -206,8 +206,11 @@ impl LeaseView<'_> {
             may_act(of, terms) && timers.state(&terms.lease) == LeaseState::Live
         };
         let listed = |lease| self.terms(lease).filter(is_listed).map(|terms| info(&terms));
-        let (leases, next) =
-            cut_page(timers.page(page, of).map(|lease| (lease, listed(lease))), page.limit, |_| 0);
+        let (leases, next) = truncate_page(
+            timers.page(page, of).map(|lease| (lease, listed(lease))),
+            page.limit,
+            |_| 0,
+        );
         QueryResult::Leases { leases, next }
     }
 }

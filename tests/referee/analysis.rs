@@ -206,7 +206,7 @@ fn a_list_without_a_member_that_had_joined_is_stale() {
 /// further events.
 fn interrupted(end: EventKind, later: impl Fn(&mut Log)) -> Vec<InterruptionOutcome> {
     let mut log = Log::default();
-    log.cut(1_000.0, 5_000.0);
+    log.partition(1_000.0, 5_000.0);
     log.call(0, 1, Whole, 990.0, register("x", "a", "a"), Some((1_100.0, end)));
     later(&mut log);
     cp(log).interrupted.into_iter().map(|registration| registration.outcome).collect()

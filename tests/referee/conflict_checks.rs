@@ -21,7 +21,7 @@ fn contested(
     records: impl Fn(u64) -> Vec<quorate_referee::Conflict>,
 ) -> Log {
     let mut log = Log::default();
-    log.cut(1_000.0, 5_000.0);
+    log.partition(1_000.0, 5_000.0);
     log.ok(0, 1, Minority, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
     log.ok(1, 3, Majority, 2_100.0, 2_102.0, register("x", "b", "3.3.0.1"));
     for at in [3_100.0, 3_600.0, 4_100.0, 4_600.0] {
@@ -95,7 +95,7 @@ fn a_newer_grant_may_win_only_if_some_fault_has_skewed_a_clock() {
             action,
             begins: true,
             lasts: true,
-            cut: Vec::new(),
+            partition: Vec::new(),
             nodes: vec![3],
             state: Installed,
             detail: String::new(),
@@ -125,7 +125,7 @@ fn a_loser_has_a_record_even_if_the_server_of_the_winner_was_removed() {
                 action,
                 begins,
                 lasts: false,
-                cut: Default::default(),
+                partition: Default::default(),
                 nodes,
                 state: Installed,
                 detail: Default::default(),
@@ -217,7 +217,7 @@ fn nodes_that_never_agree_after_a_heal_are_detected() {
 #[test]
 fn a_write_that_is_still_spreading_is_not_a_disagreement() {
     let mut log = Log::default();
-    log.cut(1_000.0, 2_000.0);
+    log.partition(1_000.0, 2_000.0);
     log.ok(0, 1, Whole, 7_990.0, 8_000.0, register("x", "a", "1.1.0.1"));
     for node in 1..=5 {
         log.view(
@@ -251,7 +251,7 @@ fn unwatched(notified: Option<&str>) -> Log {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 3_000));
     log.ok(1, 3, Whole, 0.0, 5.0, create_lease("b", 3_000));
-    log.cut(100.0, 2_000.0);
+    log.partition(100.0, 2_000.0);
     log.ok(0, 1, Minority, 200.0, 205.0, claim("x", "a", "1.1.a.1"));
     log.ok(1, 3, Majority, 300.0, 305.0, claim("x", "b", "1.2.b.1"));
     log.view(1, 1_900.0, &[("x", "a", "1.1.a.1")]);
@@ -292,10 +292,10 @@ fn a_missing_or_misdirected_loss_notice_is_a_violation() {
         Violated,
         "all nodes showed that they knew"
     );
-    let mut cut_again = unwatched(None);
-    cut_again.cut(2_300.0, 8_000.0);
+    let mut partition_again = unwatched(None);
+    partition_again.partition(2_300.0, 8_000.0);
     assert_eq!(
-        verdict(&ap(cut_again), "losers-notified"),
+        verdict(&ap(partition_again), "losers-notified"),
         Unknown,
         "the responding node may not have known"
     );
@@ -307,7 +307,7 @@ fn a_missing_or_misdirected_loss_notice_is_a_violation() {
 fn a_contested_name_that_everybody_lost_is_detected() {
     let history = |last: &[(&str, &str, &str)]| {
         let mut log = Log::default();
-        log.cut(100.0, 2_000.0);
+        log.partition(100.0, 2_000.0);
         log.ok(0, 1, Minority, 200.0, 205.0, register("x", "a", "1.1.a.1"));
         log.ok(1, 3, Majority, 300.0, 305.0, register("x", "b", "1.2.b.1"));
         let a_lost = record("r", "x", ("a", "1.1.a.1"), ("b", "1.2.b.1"));
@@ -348,7 +348,7 @@ fn a_conflict_is_expected_in_a_partition_unless_gossip_can_route_around_it() {
 fn a_digest_may_lack_a_name_briefly_only_if_an_older_competing_grant_can_have_arrived() {
     for has_competitor in [true, false] {
         let mut log = Log::default();
-        log.cut(1_000.0, 5_000.0);
+        log.partition(1_000.0, 5_000.0);
         if has_competitor {
             log.ok(0, 1, Minority, 2_000.0, 2_002.0, register("x", "a", "2.1.0.1"));
         }

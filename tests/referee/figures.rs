@@ -324,11 +324,13 @@ impl History {
                     writes.iter().filter(|call| times[1] <= call.from && call.to <= times[2]);
                 inside.map(|call| call.end == "answered").max().filter(|_| !minority.is_empty())
             };
-            let cuts: Vec<bool> = self.faults.iter().filter_map(has_acked).collect();
+            let partitions: Vec<bool> = self.faults.iter().filter_map(has_acked).collect();
             let (value, note) = outcomes(writes)?;
-            return Some(match cuts.iter().filter(|has_acked| !**has_acked).count() {
-                none if none == 0 || none == cuts.len() => (value, note),
-                none => (value, format!("none in {none} of {} partitions; {note}", cuts.len())),
+            return Some(match partitions.iter().filter(|has_acked| !**has_acked).count() {
+                none if none == 0 || none == partitions.len() => (value, note),
+                none => {
+                    (value, format!("none in {none} of {} partitions; {note}", partitions.len()))
+                }
             });
         }
         match title {

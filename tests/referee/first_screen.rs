@@ -114,7 +114,7 @@ async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
 /// With `splits`, two servers end up with another name that the other three lack.
 fn blocked_run(system: &str, splits: bool) -> FinishedRun {
     let mut log = Log::default();
-    log.cut(1_000.0, 4_000.0);
+    log.partition(1_000.0, 4_000.0);
     for (node, side) in [(1, Minority), (4, Majority)] {
         log.ok(node, node, side, 1_100.0, 1_101.0, whereis("scheduler", None));
         log.call(
@@ -166,7 +166,7 @@ async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_g
 #[test]
 fn a_side_that_acknowledged_nothing_in_one_of_two_partitions_is_named() {
     let mut log = Log::default();
-    log.cut(1_000.0, 2_000.0);
+    log.partition(1_000.0, 2_000.0);
     log.call(
         4,
         4,
@@ -175,7 +175,7 @@ fn a_side_that_acknowledged_nothing_in_one_of_two_partitions_is_named() {
         register("scheduler", "bob", ""),
         Some((1_600.0, EventKind::Fail)),
     );
-    log.cut(3_000.0, 4_000.0);
+    log.partition(3_000.0, 4_000.0);
     log.ok(4, 4, Majority, 3_500.0, 3_501.0, register("scheduler", "bob", "1"));
     let terminal = terminal_table(
         &check_runs(RunSet { runs: vec![log.run("database", CP)], ..comparison() }),
@@ -192,7 +192,7 @@ fn a_side_that_acknowledged_nothing_in_one_of_two_partitions_is_named() {
 #[tokio::test]
 async fn the_page_opens_on_two_owners_even_if_they_came_long_after_the_partition() {
     let mut log = Log::default();
-    log.cut(1_000.0, 2_000.0);
+    log.partition(1_000.0, 2_000.0);
     log.call(
         1,
         1,

@@ -104,7 +104,7 @@ impl Log {
     }
 
     /// Adds a partition between the two sides.
-    pub fn cut(&mut self, from: f64, to: f64) {
+    pub fn partition(&mut self, from: f64, to: f64) {
         self.fault("halves", from, to, between(&LEFT, &RIGHT), Vec::new(), FaultState::Installed);
     }
 
@@ -113,13 +113,13 @@ impl Log {
         kind: &str,
         from: f64,
         to: f64,
-        cut: Vec<(u64, u64)>,
+        partition: Vec<(u64, u64)>,
         nodes: Vec<u64>,
         state: FaultState,
     ) {
         self.faults += 1;
         let action = match nodes[..] {
-            [] => ActionName::Cut,
+            [] => ActionName::Partition,
             _ if kind.contains("pause") => ActionName::Pause,
             _ => ActionName::Kill,
         };
@@ -131,7 +131,7 @@ impl Log {
                 action,
                 begins,
                 lasts: false,
-                cut: cut.clone(),
+                partition: partition.clone(),
                 nodes: nodes.clone(),
                 state,
                 detail: String::new(),

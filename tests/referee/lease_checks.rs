@@ -157,7 +157,7 @@ fn silenced(is_killed: bool) -> Log {
     let mut log = held();
     match is_killed {
         true => log.fault("kill", 1_000.0, 20_000.0, Vec::new(), vec![1], FaultState::Installed),
-        false => log.cut(1_000.0, 20_000.0),
+        false => log.partition(1_000.0, 20_000.0),
     }
     log
 }

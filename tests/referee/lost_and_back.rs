@@ -118,7 +118,7 @@ fn a_leave_with_an_unknown_token_does_not_delete_the_members_other_grant() {
     // m joins at nodes 3 and 1, on different sides of a partition. Node 3 is then asked to delete
     // node 1's grant, which it does not know.
     let mut log = Log::default();
-    log.cut(1_000.0, 5_000.0);
+    log.partition(1_000.0, 5_000.0);
     log.ok(0, 3, Majority, 2_000.0, 2_001.0, join("g", "m", "1.3.0.1"));
     log.ok(1, 1, Minority, 2_100.0, 2_101.0, join("g", "m", "2.1.0.1"));
     log.ok(2, 3, Majority, 4_900.0, 4_901.0, leave("g", "m", "2.1.0.1"));
@@ -173,7 +173,7 @@ fn erlang(log: Log) -> Findings {
 fn a_name_that_its_own_server_showed_without_a_break_is_not_resurrected() {
     for result in [EndResult::Before, EndResult::Never] {
         let mut log = Log::default();
-        log.cut(1_000.0, 3_000.0);
+        log.partition(1_000.0, 3_000.0);
         log.ok(0, 3, Whole, 4_000.0, 4_001.0, register("x", "a", "1.1.0.1"));
         let token = Some("1.1.0.1".to_owned());
         log.ok(
@@ -200,7 +200,7 @@ fn a_name_that_its_own_server_showed_without_a_break_is_not_resurrected() {
 fn a_name_that_a_server_deleted_in_a_partition_and_has_again_after_it_is_resurrected() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1.1.0.1"));
-    log.cut(1_000.0, 3_000.0);
+    log.partition(1_000.0, 3_000.0);
     log.ok(1, 3, Majority, 1_100.0, 1_101.0, unregister("x", "1.1.0.1"));
     all_show(&mut log, 4_000.0, X);
     let text = "x: the grant of a (token 1.1.0.1) had been deleted: server 3 responded “unregister \
@@ -215,7 +215,7 @@ fn a_name_without_a_lease_stays_however_long_its_server_is_away() {
         let mut log = Log::default();
         log.ok(0, 1, Whole, 0.0, 5.0, register("x", "a", "1.1.0.1"));
         all_show(&mut log, 100.0, X);
-        log.cut(1_000.0, 40_000.0);
+        log.partition(1_000.0, 40_000.0);
         log.view(3, 39_000.0, shown);
         all_show(&mut log, 50_000.0, X);
         let found = ap(log);
@@ -231,7 +231,7 @@ fn only_the_other_side_of_a_partition_may_hide_a_name_whose_lease_is_kept_alive(
         log.ok(0, 1, Whole, 0.0, 5.0, create_lease("a", 1_000));
         log.ok(0, 1, Whole, 10.0, 15.0, claim("x", "a", "1.1.0.1"));
         all_show(&mut log, 100.0, X);
-        log.cut(400.0, 5_000.0);
+        log.partition(400.0, 5_000.0);
         (1..12)
             .map(|nth| f64::from(nth) * 500.0)
             .for_each(|at| log.ok(0, 1, Minority, at, at + 1.0, alive("a")));
@@ -262,7 +262,7 @@ fn a_loss_is_reported_in_one_sentence_with_its_operations() {
 
 #[test]
 fn a_deletion_can_cross_two_partitions_that_overlap_by_waiting_at_a_third_node() {
-    for (second_cut_from, expected) in [(2_000.0, Holds), (1_200.0, Violated)] {
+    for (second_partition_from, expected) in [(2_000.0, Holds), (1_200.0, Violated)] {
         let mut log = Log::default();
         log.ok(0, 2, Whole, 0.0, 5.0, register("x", "a", "1"));
         all_show(&mut log, 500.0, &[("x", "a", "1")]);
@@ -270,7 +270,7 @@ fn a_deletion_can_cross_two_partitions_that_overlap_by_waiting_at_a_third_node()
         log.ok(0, 1, Majority, 1_500.0, 1_505.0, unregister("x", "1"));
         log.fault(
             "flap",
-            second_cut_from,
+            second_partition_from,
             6_000.0,
             between(&[1], &[2, 3, 4, 5]),
             Vec::new(),

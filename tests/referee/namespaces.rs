@@ -51,7 +51,9 @@ fn a_link_passes_nothing_in_its_blocked_direction() {
         };
         let set = |peers: &[u64]| peers.iter().copied().collect::<BTreeSet<_>>();
         assert_eq!(reached(1).await, (set(&[2, 3]), set(&[2, 3])));
-        net.set(&BrokenLinks { cut: [(1, 2)].into(), ..BrokenLinks::default() }).await.unwrap();
+        net.set(&BrokenLinks { partition: [(1, 2)].into(), ..BrokenLinks::default() })
+            .await
+            .unwrap();
         assert_eq!(reached(1).await, (set(&[3]), set(&[3])));
         assert_eq!(reached(2).await, (set(&[3]), set(&[1, 3])));
         assert_eq!(reached(3).await, (set(&[1, 2]), set(&[1, 2])));

@@ -324,8 +324,8 @@ async fn names_that_are_scripts_are_shown_and_not_run() {
 }
 
 /// A script that returns by how many pixels the table of guarantees overflows its box.
-const CUT_OFF: &str = "(() => { const t = document.getElementById('promises'); return Math.max(0, \
-    t.scrollWidth - t.parentElement.clientWidth); })()";
+const TRUNCATED: &str = "(() => { const t = document.getElementById('promises'); return \
+    Math.max(0, t.scrollWidth - t.parentElement.clientWidth); })()";
 /// A script that lists what is beyond the right edge, except scrolling lists and charts, which
 /// clip their contents.
 const BEYOND: &str = "[...document.querySelectorAll('header *, main *')].filter((e) => \
@@ -345,7 +345,11 @@ async fn nothing_of_a_comparison_is_clipped_on_any_screen() {
         browser.eval(&format!("(document.documentElement.dataset.theme = '{theme}', true)")).await;
         for width in [360, 420, 768, 1_024, 1_280, 1_440, 1_920, 2_560] {
             browser.set_width(width).await;
-            assert_eq!(browser.eval(CUT_OFF).await, json!(0), "{width} px, evidence open: {open}");
+            assert_eq!(
+                browser.eval(TRUNCATED).await,
+                json!(0),
+                "{width} px, evidence open: {open}"
+            );
             assert_eq!(browser.eval(BEYOND).await, json!([]), "{width} px, evidence open: {open}");
         }
     }
@@ -423,7 +427,7 @@ async fn eleven_systems_fit_side_by_side() {
     // No column is cut off on a common screen, and none is too narrow to read.
     for width in [1_024, 1_400] {
         browser.set_width(width).await;
-        assert_eq!(browser.eval(CUT_OFF).await, json!(0), "{width} px");
+        assert_eq!(browser.eval(TRUNCATED).await, json!(0), "{width} px");
         assert_eq!(
             browser.eval("document.documentElement.scrollWidth <= window.innerWidth").await,
             json!(true)
@@ -486,9 +490,9 @@ async fn the_printed_page_has_its_sections_open_and_clips_nothing() {
         assert_eq!(browser.eval(&shown(css)).await, is, "{css}");
     }
     // Paper has no scroll bars, so whatever needs one is cut off.
-    let cut = "[...document.querySelectorAll('.scroll')].filter((e) => e.scrollHeight > \
+    let partition = "[...document.querySelectorAll('.scroll')].filter((e) => e.scrollHeight > \
         e.clientHeight + 1 && getComputedStyle(e).overflow !== 'visible').length";
-    assert_eq!(browser.eval(cut).await, json!(0));
+    assert_eq!(browser.eval(partition).await, json!(0));
     browser.close().await;
 }
 

@@ -19,7 +19,7 @@ use crate::history_builder::{
 fn an_acknowledged_write_in_the_middle_of_a_minority_is_detected() {
     let history = |kind: EventKind| {
         let mut log = Log::default();
-        log.cut(1_000.0, 9_000.0);
+        log.partition(1_000.0, 9_000.0);
         log.call(0, 1, Minority, 2_000.0, register("x", "a", "1"), Some((4_000.0, kind)));
         log.ok(1, 3, Majority, 5_000.0, 5_005.0, register("y", "b", "2"));
         log
@@ -32,7 +32,7 @@ fn an_acknowledged_write_in_the_middle_of_a_minority_is_detected() {
 #[test]
 fn a_write_acknowledged_after_the_heal_is_not_blamed_on_the_minority() {
     let mut log = Log::default();
-    log.cut(1_000.0, 3_000.0);
+    log.partition(1_000.0, 3_000.0);
     log.call(0, 1, Minority, 1_500.0, register("w", "a", "3"), Some((1_600.0, EventKind::Fail)));
     log.ok(0, 1, Minority, 2_500.0, 3_400.0, register("x", "a", "1"));
     assert_eq!(verdict(&cp(log), "minority-refuses"), Holds);
@@ -42,7 +42,7 @@ fn a_write_acknowledged_after_the_heal_is_not_blamed_on_the_minority() {
 fn a_majority_that_stalls_after_the_election_is_detected() {
     let history = |late: EventKind| {
         let mut log = Log::default();
-        log.cut(1_000.0, 9_000.0);
+        log.partition(1_000.0, 9_000.0);
         log.call(
             1,
             3,
@@ -62,7 +62,7 @@ fn a_majority_that_stalls_after_the_election_is_detected() {
 fn a_majoritys_progress_is_checked_by_its_nodes_not_by_the_number_of_rejections() {
     let history = |going_on: u64| {
         let mut log = Log::default();
-        log.cut(1_000.0, 9_000.0);
+        log.partition(1_000.0, 9_000.0);
         for node in 3..=5 {
             let (calls, kind) =
                 if node < 3 + going_on { (1, EventKind::Ok) } else { (9, EventKind::Fail) };
@@ -89,7 +89,7 @@ fn a_majoritys_progress_is_checked_by_its_nodes_not_by_the_number_of_rejections(
 fn a_node_that_is_up_and_does_not_respond_breaks_availability_a_stopped_one_does_not() {
     let history = |side, at: f64| {
         let mut log = Log::default();
-        log.cut(1_000.0, 9_000.0);
+        log.partition(1_000.0, 9_000.0);
         log.fault("pause", 10_000.0, 12_000.0, Vec::new(), vec![2], Installed);
         log.ok(0, 1, Minority, 2_000.0, 2_001.0, register("x", "a", "1.1.0.1"));
         log.ok(0, 1, Minority, 2_010.0, 2_011.0, taken("x", "b", "a", "1.1.0.1"));
@@ -116,7 +116,7 @@ fn a_node_that_is_up_and_does_not_respond_breaks_availability_a_stopped_one_does
 fn a_side_has_only_the_operations_that_lie_entirely_within_the_partition() {
     let mut log = Log::default();
     // The partition is being installed from 1,000 to 1,001 ms.
-    log.cut(1_000.0, 5_000.0);
+    log.partition(1_000.0, 5_000.0);
     log.ok(0, 1, Minority, 1_000.2, 1_000.6, register("early", "a", "1"));
     log.call(0, 1, Minority, 2_000.0, register("x", "a", "2"), Some((2_001.0, EventKind::Fail)));
     log.ok(0, 1, Minority, 4_900.0, 5_100.0, register("late", "a", "3"));
@@ -137,7 +137,7 @@ fn a_fault_that_leaves_every_node_a_majority_has_no_majority_side() {
 #[test]
 fn an_operation_that_timed_out_is_not_rejected_and_a_read_is_never_unknown() {
     let mut log = Log::default();
-    log.cut(1_000.0, 5_000.0);
+    log.partition(1_000.0, 5_000.0);
     for (process, (operation, kind, error)) in (0..).zip([
         (whereis("x", None), EventKind::Fail, "No leader is known, or it cannot be reached."),
         (whereis("x", None), EventKind::Fail, "Timed out before the result was known."),
@@ -177,7 +177,7 @@ fn servers_disagree_about_members_only_while_their_views_keep_differing() {
 #[test]
 fn the_pause_of_writes_around_a_fault_is_measured() {
     let mut log = Log::default();
-    log.cut(1_000.0, 9_000.0);
+    log.partition(1_000.0, 9_000.0);
     for at in [900.0, 2_400.0, 2_500.0, 9_500.0] {
         log.ok(1, 3, Majority, at - 5.0, at, register(&format!("n{at}"), "b", &at.to_string()));
     }
@@ -190,7 +190,7 @@ fn the_pause_of_writes_around_a_fault_is_measured() {
 fn the_latency_without_faults_covers_all_operations_outside_faults() {
     let mut log = Log::default();
     log.ok(0, 1, Whole, 0.0, 600.0, register("x", "a", "1"));
-    log.cut(1_000.0, 2_000.0);
+    log.partition(1_000.0, 2_000.0);
     log.ok(0, 3, Whole, 990.0, 1_030.0, whereis("x", Some(("a", "1"))));
     log.ok(0, 3, Whole, 2_100.0, 2_104.0, whereis("x", Some(("a", "1"))));
     log.ok(0, 3, Whole, 2_200.0, 2_204.0, whereis("x", Some(("a", "1"))));
@@ -207,7 +207,7 @@ fn small_clean_run() -> Log {
     log.ok(0, 3, Whole, 0.0, 4.0, register("w", "a", "1"));
     log.ok(0, 3, Whole, 10.0, 14.0, unregister("w", "1"));
     log.ok(0, 3, Whole, 20.0, 24.0, join("g", "m", "3"));
-    log.cut(1_000.0, 5_000.0);
+    log.partition(1_000.0, 5_000.0);
     log.call(1, 1, Minority, 2_000.0, register("x", "a", "9"), Some((3_000.0, EventKind::Fail)));
     log.ok(0, 3, Majority, 4_000.0, 4_004.0, register("y", "b", "4"));
     log.ok(0, 3, Majority, 4_010.0, 4_014.0, join("g", "n", "5"));

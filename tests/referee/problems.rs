@@ -40,7 +40,7 @@ fn sentences(run: FinishedRun) -> Vec<String> {
 /// returns `at_end`.
 fn missed_write(at_end: Option<(&str, &str)>) -> Log {
     let mut log = Log::default();
-    log.cut(1_000.0, 3_000.0);
+    log.partition(1_000.0, 3_000.0);
     log.ok(4, 4, Majority, 1_500.0, 1_510.0, register("x", "bob", "1"));
     log.ok(1, 1, Minority, 2_500.0, 2_501.0, whereis("x", None));
     log.ok(1, 1, Whole, 9_000.0, 9_001.0, whereis("x", at_end));
@@ -92,7 +92,7 @@ fn two_owners_are_a_split_brain() {
 #[test]
 fn an_independent_outage_stays_visible_after_the_safety_violation() {
     let mut log = missed_write(None);
-    log.cut(3_500.0, 8_000.0);
+    log.partition(3_500.0, 8_000.0);
     log.call(4, 4, Majority, 7_000.0, register("y", "bob", ""), Some((7_001.0, EventKind::Fail)));
     let text = terminal_words(&diagnose(vec![log.run("db", CP)]));
     assert!(
@@ -106,7 +106,7 @@ fn an_independent_outage_stays_visible_after_the_safety_violation() {
 #[test]
 fn a_split_commit_names_both_sides_and_the_message() {
     let mut log = Log::default();
-    log.cut(1_000.0, 3_000.0);
+    log.partition(1_000.0, 3_000.0);
     log.ok(1, 1, Whole, 999.0, 1_100.0, register("x", "bob", "1"));
     log.ok(4, 4, Majority, 2_000.0, 2_001.0, whereis("x", None));
     for node in 1..=5 {
@@ -130,7 +130,7 @@ fn a_split_commit_names_both_sides_and_the_message() {
 async fn the_counterexample_of_a_maelstrom_node_without_names_is_marked_on_the_first_screen() {
     let mut log = Log::default();
     for start in (0..25).map(|nth| f64::from(nth) * 2_400.0) {
-        log.cut(start + 500.0, start + 1_700.0);
+        log.partition(start + 500.0, start + 1_700.0);
     }
     log.ok(4, 4, Majority, 25_000.0, 25_010.0, join("g", "m", "1"));
     log.ok(1, 1, Minority, 25_300.0, 25_301.0, members("g", &[], None));
@@ -172,7 +172,7 @@ async fn stale_reads_and_unacknowledged_or_blocked_writes_are_drawn_although_the
     let lagging =
         missed_write(Some(("bob", "1"))).run("lagging", Guarantees { linearizable: false, ..CP });
     let mut log = Log::default();
-    log.cut(1_000.0, 3_000.0);
+    log.partition(1_000.0, 3_000.0);
     log.call(1, 1, Minority, 1_100.0, register("x", "alice", ""), Some((1_200.0, EventKind::Info)));
     for at in [1_300.0, 1_800.0, 2_300.0, 2_800.0] {
         log.view(1, at, &[("x", "alice", "1")]);

@@ -59,7 +59,7 @@ struct Cluster(Arc<Mutex<State>>);
 struct State {
     table: Table,
     nodes: Vec<NodeId>,
-    cut: BTreeSet<(NodeId, NodeId)>,
+    partition: BTreeSet<(NodeId, NodeId)>,
     stopped: BTreeSet<NodeId>,
     /// How often each node was stopped.
     stops: BTreeMap<NodeId, u64>,
@@ -80,8 +80,9 @@ impl State {
     /// Returns the peers that a node reaches in both directions.
     fn reach(&self, node: NodeId) -> BTreeSet<NodeId> {
         let is_reached = |peer: &NodeId| {
-            let is_cut = self.cut.contains(&(node, *peer)) || self.cut.contains(&(*peer, node));
-            *peer != node && !is_cut && !self.stopped.contains(peer)
+            let is_partitioned =
+                self.partition.contains(&(node, *peer)) || self.partition.contains(&(*peer, node));
+            *peer != node && !is_partitioned && !self.stopped.contains(peer)
         };
         self.nodes.iter().copied().filter(is_reached).collect()
     }
@@ -106,7 +107,7 @@ impl Running for Cluster {
     }
 
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
-        self.state().cut = links.cut.clone();
+        self.state().partition = links.partition.clone();
         Ok(())
     }
 

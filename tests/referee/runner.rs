@@ -25,7 +25,7 @@ use crate::reference::Reference;
 /// Registry that works like the reference, except for what a test changes.
 pub struct FakeSystem {
     /// The result of injecting a partition.
-    pub cut: fn(cuts_so_far: usize) -> anyhow::Result<()>,
+    pub partition: fn(partitions_so_far: usize) -> anyhow::Result<()>,
     /// Number of probes in which a partitioned node still claims to reach all others.
     pub leaks: usize,
     /// Every n-th write gets no response.
@@ -45,7 +45,7 @@ impl Default for FakeSystem {
         let stopped = Default::default();
         let unknown_every = usize::MAX;
         Self {
-            cut: |_| Ok(()),
+            partition: |_| Ok(()),
             leaks: 0,
             unknown_every,
             has_slow_writes: false,
@@ -77,7 +77,7 @@ impl System for FakeSystem {
 
     async fn start(&self, nodes: usize, seed: u64) -> anyhow::Result<Box<dyn Running>> {
         let inner = Reference.start(nodes, seed).await?;
-        let cut = self.cut;
+        let partition = self.partition;
         let leaks = AtomicUsize::new(self.leaks);
         let unknown_every = self.unknown_every;
         let stopped = self.stopped.clone();
@@ -85,11 +85,11 @@ impl System for FakeSystem {
         let leader = self.leader;
         Ok(Box::new(RunningFake {
             inner,
-            cut,
+            partition,
             leaks,
             unknown_every,
             has_slow_writes: self.has_slow_writes,
-            cuts: Mutex::new(0),
+            partitions: Mutex::new(0),
             stopped,
             uncuttable,
             leader,
@@ -99,11 +99,11 @@ impl System for FakeSystem {
 
 struct RunningFake {
     inner: Box<dyn Running>,
-    cut: fn(usize) -> anyhow::Result<()>,
+    partition: fn(usize) -> anyhow::Result<()>,
     leaks: AtomicUsize,
     unknown_every: usize,
     has_slow_writes: bool,
-    cuts: Mutex<usize>,
+    partitions: Mutex<usize>,
     stopped: std::sync::Arc<Mutex<bool>>,
     uncuttable: Option<&'static str>,
     leader: Option<NodeId>,
@@ -132,16 +132,17 @@ impl Running for RunningFake {
         self.leader
     }
     fn cannot(&self, action: ActionName) -> Option<String> {
-        let uncuttable = self.uncuttable.filter(|_| action == ActionName::Cut).map(str::to_owned);
+        let uncuttable =
+            self.uncuttable.filter(|_| action == ActionName::Partition).map(str::to_owned);
         uncuttable.or_else(|| self.inner.cannot(action))
     }
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
         let so_far = {
-            let mut cuts = self.cuts.lock().unwrap();
-            *cuts += 1;
-            *cuts - 1
+            let mut partitions = self.partitions.lock().unwrap();
+            *partitions += 1;
+            *partitions - 1
         };
-        (self.cut)(so_far)?;
+        (self.partition)(so_far)?;
         self.inner.set_links(links).await
     }
     async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
@@ -287,8 +288,8 @@ async fn a_run_is_a_well_formed_history_that_reads_everything_at_its_end() {
 
     // The leader is node 2, according to the cluster.
     let side = |fault: usize| {
-        let cut = recorded.schedule.faults[fault].action.cut();
-        cut.iter().filter(|(from, _)| *from == 2).count()
+        let partition = recorded.schedule.faults[fault].action.partition();
+        partition.iter().filter(|(from, _)| *from == 2).count()
     };
     assert_eq!((side(0), side(1)), (3, 2), "once in the minority, once in the majority");
 
@@ -433,7 +434,8 @@ async fn a_repeated_schedule_hits_each_systems_own_leader_and_otherwise_the_same
 
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_cannot_be_injected_is_the_referees_failure() {
-    let fake = FakeSystem { cut: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
+    let fake =
+        FakeSystem { partition: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
     let why = run_on(&fake, "halves", 8, 6).await.unwrap_err();
     assert!(matches!(why, RunnerError::Nemesis { .. }));
     assert!(*fake.stopped.lock().unwrap(), "the system was left running");
@@ -442,7 +444,7 @@ async fn a_partition_that_cannot_be_injected_is_the_referees_failure() {
 #[tokio::test(start_paused = true)]
 async fn a_heal_that_fails_at_first_is_tried_again() {
     let fake = FakeSystem {
-        cut: |so_far| if so_far == 1 { anyhow::bail!("busy") } else { Ok(()) },
+        partition: |so_far| if so_far == 1 { anyhow::bail!("busy") } else { Ok(()) },
         ..FakeSystem::default()
     };
     let recorded = run_on(&fake, "halves", 8, 7).await.unwrap();
@@ -572,7 +574,8 @@ async fn a_system_that_cannot_run_is_skipped_with_advice_and_does_not_affect_the
         missing: Some("no such program: apt-get install odd"),
         ..FakeSystem::default()
     };
-    let broken = FakeSystem { cut: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
+    let broken =
+        FakeSystem { partition: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
     let mut wanted = comparison(out.path(), "halves");
     wanted.entrants.insert(0, Entrant { system: Box::new(fake), decides: false });
     wanted.entrants.push(Entrant { system: Box::new(broken), decides: false });

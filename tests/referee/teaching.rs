@@ -62,21 +62,21 @@ async fn interrupt_registrations(
     let running = system_named(system, &environment).unwrap().start(3, 0).await.unwrap();
     let running = &*running;
     let links = BrokenLinks {
-        cut: BTreeSet::from([(1, 2), (2, 1), (1, 3), (3, 1)]),
+        partition: BTreeSet::from([(1, 2), (2, 1), (1, 3), (3, 1)]),
         ..BrokenLinks::default()
     };
     let registered = async |at: usize| {
         tokio::time::sleep(Duration::from_millis(20 * (at as u64 + 1))).await;
         register(running, 1, NAMES[at]).await
     };
-    let (cut, a, b, c, d) = tokio::join!(
+    let (partition, a, b, c, d) = tokio::join!(
         running.set_links(&links),
         registered(0),
         registered(1),
         registered(2),
         registered(3)
     );
-    cut.unwrap();
+    partition.unwrap();
     assert_eq!([a, b, c, d], responses, "{system}: node 1's answers");
     let seen = async || {
         let all = NAMES.map(|name| whereis(running, 2, name));

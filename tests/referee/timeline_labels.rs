@@ -10,7 +10,7 @@ const WIDTHS: [u32; 4] = [320, 390, 730, 1_280];
 
 /// Returns a timeline of this length, in which everything happens in the last `tail` milliseconds.
 fn ending(to: u32, tail: u32) -> Value {
-    let cut = to - 2 * tail;
+    let partition = to - 2 * tail;
     let healed = to - tail;
     let bars = |last: Value| json!([{ "from": 0, "to": healed, "owner": "bob" }, last]);
     json!({
@@ -29,9 +29,9 @@ fn ending(to: u32, tail: u32) -> Value {
                 ),
             },
         ],
-        "cuts": [{ "from": cut, "to": healed, "text": "no connection" }],
+        "cuts": [{ "from": partition, "to": healed, "text": "no connection" }],
         "notes": [
-            { "from": cut, "to": healed, "kind": "two-owners", "text": "two owners, 4.0 s" },
+            { "from": partition, "to": healed, "kind": "two-owners", "text": "two owners, 4.0 s" },
             { "from": healed, "to": to, "kind": "resolved", "text": "alice keeps it" },
         ],
     })

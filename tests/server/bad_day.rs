@@ -72,14 +72,14 @@ impl Network {
         Self { ports: servers.iter().map(forward).collect(), valve }
     }
 
-    pub fn set_cut(&self, is_cut: bool) {
-        self.valve.set_closed(is_cut);
+    pub fn set_partitioned(&self, is_partitioned: bool) {
+        self.valve.set_closed(is_partitioned);
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        self.set_cut(false);
+        self.set_partitioned(false);
     }
 }
 

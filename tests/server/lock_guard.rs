@@ -128,7 +128,7 @@ fn all_descendants_end_in_time_when_lock_is_cut_off_and_cannot_write() {
         [("full", &|| full.stdio()), ("closed", &closed)];
     each(&cases, |port, name, output| {
         let mut holder = Holder::start(port, name, "wait", output);
-        holder.network.set_cut(true);
+        holder.network.set_partitioned(true);
         holder.assert_nothing_overlaps();
         assert_eq!(holder.job.ended().code(), Some(2), "{name}");
     });
@@ -191,7 +191,7 @@ fn a_descendant_gets_sigterm_and_time_to_exit_cleanly() {
     );
     let mut job = Job::start(command.env("WORKER", worker).current_dir(&dir));
     until("it works", || dir.path().join("begun").exists());
-    network.set_cut(true);
+    network.set_partitioned(true);
     assert_eq!(job.ended().code(), Some(2));
     assert_eq!(
         (read(dir.path(), "ended").as_str(), read(dir.path(), "line").as_str()),

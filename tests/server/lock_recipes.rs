@@ -45,9 +45,9 @@ fn the_tutorials_daemon_runs_on_one_machine_which_campaigns_again_after_a_partit
     let _first = machine(dir.path(), network.ports[0], "a", &script);
     until("it runs", || starts() == "a\n");
     let second = machine(dir.path(), nodes.http_port(0), "b", &script);
-    network.set_cut(true);
+    network.set_partitioned(true);
     until("the other machine takes over", || starts() == "a\nb\n");
-    network.set_cut(false);
+    network.set_partitioned(false);
     drop(second);
     until("the first machine takes over", || starts() == "a\nb\na\n");
     fs::write(dir.path().join("crash"), "").unwrap();

@@ -13,7 +13,7 @@ use test_support::nodes::{Nodes, free_port, http};
 use test_support::{skipped, temporary};
 
 const SOON: Duration = Duration::from_secs(60);
-const CUT: &str = r#"{"peers":{"2":{"incoming":{"drop":true},"outgoing":{"drop":true}}}}"#;
+const PARTITION: &str = r#"{"peers":{"2":{"incoming":{"drop":true},"outgoing":{"drop":true}}}}"#;
 
 /// The metrics of a node.
 struct Metrics(String);
@@ -162,8 +162,8 @@ fn each_event_changes_its_metric() {
     until(&nodes, next, "quorate_cp_is_leader", &[], |leads| leads == 1.0);
 
     // Both sides of a partition grant the same name.
-    assert_eq!(put(0, "/v1/faults", CUT), 200);
-    assert_eq!(put(2, "/v1/faults", CUT), 200);
+    assert_eq!(put(0, "/v1/faults", PARTITION), 200);
+    assert_eq!(put(2, "/v1/faults", PARTITION), 200);
     until(&nodes, 0, "quorate_peer_state", &["peer=\"2\"", "state=\"down\""], |down| down == 1.0);
     assert_eq!(put(0, "/v1/ap/names/x", r#"{"owner":"left"}"#), 201);
     assert_eq!(put(1, "/v1/ap/names/x", r#"{"owner":"right"}"#), 201);

@@ -190,14 +190,14 @@ fn lock_and_lease_hold_revoke_a_lease_that_they_have_lost() {
         };
         leases.iter().filter(|lease| keep(lease).status == 200).count()
     };
-    network.set_cut(true);
+    network.set_partitioned(true);
     until("both have lost their leases", || {
         assert_eq!(kept_alive(), 2);
         [&lock, &hold]
             .iter()
             .all(|command| command.printed().contains("could not be kept alive in time"))
     });
-    network.set_cut(false);
+    network.set_partitioned(false);
     until("the leases are revoked", || kept_alive() == 0);
     lock.ends_with(2);
     hold.ends_with(1);

@@ -142,9 +142,11 @@ pub async fn disturb(cluster: impl Deref<Target = Cluster>, machine: Machine, mu
         }
         match random.random() {
             true => machine.set_paused(true),
-            false => {
-                set_links(&cluster, &machine, LinkState { is_cut: true, ..LinkState::default() })
-            }
+            false => set_links(
+                &cluster,
+                &machine,
+                LinkState { is_partitioned: true, ..LinkState::default() },
+            ),
         }
         sleep(TTL.mul_f64(random.random_range(0.1..2.0))).await;
         machine.set_paused(false);

@@ -247,7 +247,7 @@ impl Cluster {
             self.nodes.keys().flat_map(|from| self.nodes.keys().map(move |to| (*from, *to)));
         self.simulation.set_links(pairs.map(|pair| {
             let state = LinkState {
-                is_cut: links.cut.contains(&pair),
+                is_partitioned: links.partition.contains(&pair),
                 loss_percent: links.loss.get(&pair).copied().unwrap_or(0),
                 delay_ms: links.delay.get(&pair).copied().unwrap_or(0).into(),
             };

@@ -253,7 +253,8 @@ async fn heal_without_home(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
     for _ in 0..4 {
         first.holds().await?;
     }
-    cluster.set_links(&BrokenLinks { cut: [(2, 3), (3, 2)].into(), ..BrokenLinks::default() });
+    cluster
+        .set_links(&BrokenLinks { partition: [(2, 3), (3, 2)].into(), ..BrokenLinks::default() });
     while second.token.is_none() {
         first.holds().await?;
         second.claim().await?;

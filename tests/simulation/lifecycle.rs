@@ -207,10 +207,10 @@ impl Operator {
                         .servers
                         .iter()
                         .flat_map(|one| self.servers.iter().map(|other| (*one, *other)));
-                    let cut = pairs
+                    let partition = pairs
                         .filter(|(one, other)| side.contains(one) != side.contains(other))
                         .collect();
-                    self.nodes.set_links(&BrokenLinks { cut, ..BrokenLinks::default() });
+                    self.nodes.set_links(&BrokenLinks { partition, ..BrokenLinks::default() });
                 }
                 12 => self.nodes.machine(id).fail_power(),
                 13 if may_lose_disk && self.is_empty(id).await => {

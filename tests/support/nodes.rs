@@ -349,13 +349,13 @@ impl Nodes {
 
     /// Isolates a node from all others. Needs `--enable-faults`.
     pub fn isolate(&self, at: usize) {
-        self.cut_from(at, (0..self.ports.len()).filter(|peer| *peer != at));
+        self.partition_from(at, (0..self.ports.len()).filter(|peer| *peer != at));
     }
 
     /// Partitions a node from these peers.
-    pub fn cut_from(&self, at: usize, peers: impl Iterator<Item = usize>) {
-        let cut = json!({ "incoming": { "drop": true }, "outgoing": { "drop": true } });
-        let others = peers.map(|peer| ((peer + 1).to_string(), cut.clone()));
+    pub fn partition_from(&self, at: usize, peers: impl Iterator<Item = usize>) {
+        let partition = json!({ "incoming": { "drop": true }, "outgoing": { "drop": true } });
+        let others = peers.map(|peer| ((peer + 1).to_string(), partition.clone()));
         let faults = json!({ "peers": others.collect::<serde_json::Map<_, _>>() });
         assert_eq!(
             http(self.http_port(at), "PUT", "/v1/faults", &faults.to_string()).unwrap().status,

@@ -93,7 +93,7 @@ impl Default for Page {
 
 /// Returns one page of a list, and the `after` of the next page if there may be one. In `list`,
 /// keys that are filtered out have the item `None`.
-pub fn cut_page<K: ToString, T>(
+pub fn truncate_page<K: ToString, T>(
     list: impl Iterator<Item = (K, Option<T>)>,
     limit: usize,
     meta_len: impl Fn(&T) -> usize,
@@ -137,12 +137,12 @@ pub enum QueryResult {
 }
 
 impl QueryResult {
-    /// Returns one page of a list of entries, as [`cut_page`] does.
+    /// Returns one page of a list of entries, as [`truncate_page`] does.
     pub fn entries<K: ToString>(
         list: impl Iterator<Item = (K, Option<Entry>)>,
         limit: usize,
     ) -> Self {
-        let (entries, next) = cut_page(list, limit, |entry| entry.meta.size());
+        let (entries, next) = truncate_page(list, limit, |entry| entry.meta.size());
         Self::Entries { entries, next }
     }
 }

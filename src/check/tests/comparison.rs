@@ -109,11 +109,11 @@ where
     let until = |end: u64| -> Vec<Call<S::Op, S::Ret>> {
         let begun = calls.iter().filter(|call| call.invoke <= at);
         // A call that returns later keeps its result, but has no end time.
-        let cut = begun.map(|call| Call {
+        let truncated = begun.map(|call| Call {
             complete: call.complete.filter(|&complete| complete <= end),
             ..call.clone()
         });
-        cut.collect()
+        truncated.collect()
     };
     assert!(
         !generated_histories::brute_force(spec, &until(at)),

@@ -128,8 +128,8 @@ fn a_damaged_line_cannot_hide_a_violation() {
     let whole = format!("{prefix}1\t:ok\t:read\t2\n");
     let complete = "INFO jepsen.core: Run complete, writing\n";
     assert_eq!(verdict(&log(&whole, complete)), BAD);
-    for cut in "2020-".len()..whole.len() - 2 {
-        is_unknown_at(log(&format!("{}\n", &whole[..cut]), ""), 4);
+    for len in "2020-".len()..whole.len() - 2 {
+        is_unknown_at(log(&format!("{}\n", &whole[..len]), ""), 4);
     }
     for damaged in
         ["k\t:read\t2\n", "k :read 2\n", "til: 1 :ok :read 2\n", "\0\0\0\n", &prefix[..50]]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::{Entry, Group, GroupCount, Query, QueryResult, Rejection, Token, cut_page};
+use quorate_api::{Entry, Group, GroupCount, Query, QueryResult, Rejection, Token, truncate_page};
 
 use super::entries::ShownEntry;
 use super::grants::GrantTable;
@@ -47,7 +47,7 @@ pub fn query(grants: &GrantTable, query: &Query, include_hidden: bool) -> QueryR
             let counts = page
                 .of(grants.groups())
                 .map(|(group, members)| (group, count(group, members.shown)));
-            let (groups, next) = cut_page(counts, page.limit, |_| 0);
+            let (groups, next) = truncate_page(counts, page.limit, |_| 0);
             QueryResult::Groups { groups, next }
         }
     }

@@ -24,7 +24,7 @@ fn a_state_that_lacks_many_names_removes_them_in_slices() {
     let names = (0..8_000).map(|number| format!("n{number}")).collect::<Vec<_>>();
     names.iter().for_each(|name| _ = granted(cluster.register(1, name, "o")));
     cluster.run(3_000);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     cluster.run(2_000);
     names.iter().for_each(|name| _ = cluster.execute(1, unregister(name, None)));
     granted(cluster.register(1, "n5000", "next"));
@@ -52,7 +52,7 @@ fn a_list_of_hidden_leases_has_a_short_page_that_names_no_lease_of_another_crede
     // A lease with two timers stays listed when one of them ends.
     cluster.run(3_000);
     cluster.keep(2, &live).unwrap();
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     cluster.run(10_000);
     let list =
         |cluster: &TestCluster, after: Option<String>, of: Option<CredentialName>| match cluster
@@ -83,7 +83,7 @@ fn garbage_is_found_behind_many_leases_that_have_to_wait_for_an_absent_member() 
         granted(cluster.register_with(1, lease.as_str(), "o", &lease));
     }
     cluster.run(2_000);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     cluster.run(5_000);
     let lease = create(&mut cluster, "b", 1_000, "c");
     granted(cluster.register_with(1, "b", "o", &lease));

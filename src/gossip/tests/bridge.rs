@@ -21,7 +21,7 @@ fn bridged(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
     let through = |round: u64| 1 + (seed + round * (1 + seed % 3)) % 5;
     for round in 0..20 {
         match round {
-            2 => cluster.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]),
+            2 => cluster.partition_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]),
             14 => cluster.heal(),
             _ => {}
         }
@@ -63,7 +63,7 @@ fn a1_a_short_lease_does_not_flicker_while_a_bridge_forms() {
 fn bridge_of_three(seed: u64, bug: Option<InjectedBug>) -> TestCluster {
     let bugs = InjectedBugs::from_iter(bug);
     let mut cluster = TestCluster::new(seed, 3, SimConfig { bugs, ..SimConfig::default() });
-    cluster.cut_with_bridge(3, &[&[1], &[2], &[3]]);
+    cluster.partition_with_bridge(3, &[&[1], &[2], &[3]]);
     cluster.run(2_000 + seed * 17);
     cluster
 }
@@ -117,11 +117,11 @@ fn a1_the_leases_of_a_restarted_peer_are_shown_across_a_bridge_after_a_full_part
         cluster.run(3_000);
         let lease = cluster.lease(1, 2_000);
         granted(cluster.register_with(1, "x", "o", &lease));
-        cluster.cut_with_bridge(1, &[&[1], &[2], &[3]]);
-        [(1, 2), (2, 1)].into_iter().for_each(|(from, to)| cluster.cut_one_way(from, to));
+        cluster.partition_with_bridge(1, &[&[1], &[2], &[3]]);
+        [(1, 2), (2, 1)].into_iter().for_each(|(from, to)| cluster.block_one_way(from, to));
         cluster.run_keeping(4_000, 1, &lease);
         assert_eq!(cluster.owner(2, "x"), None);
-        cluster.cut_with_bridge(3, &[&[1], &[2], &[3]]);
+        cluster.partition_with_bridge(3, &[&[1], &[2], &[3]]);
         cluster.run_keeping(2_000, 1, &lease);
         cluster.owners("x")
     };

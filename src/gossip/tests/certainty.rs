@@ -37,7 +37,7 @@ fn a15_a_partitioned_node_is_unsure_while_leases_that_failed_over_expire_there()
     let mut cluster = sure(3);
     let lease = bound_lease(&mut cluster, 3_000, 1);
     cluster.run(50);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     cluster.run_keeping(1_750, 2, &lease);
     for _ in 0..12 {
         cluster.keep(2, &lease).unwrap();
@@ -57,7 +57,7 @@ fn a15_a_partitioned_node_is_unsure_while_leases_that_failed_over_expire_there()
 #[test]
 fn a15_half_of_the_nodes_are_not_enough() {
     let mut cluster = sure(4);
-    cluster.cut(&[&[1, 2], &[3, 4]]);
+    cluster.partition(&[&[1, 2], &[3, 4]]);
     cluster.run(1_600);
     stay(&mut cluster, 12_000, &[1, 2, 3, 4], false);
 }
@@ -68,7 +68,7 @@ fn a15_a_node_is_unsure_before_it_hides_even_the_shortest_lease() {
         let mut cluster = sure(3);
         let lease = bound_lease(&mut cluster, 1_000, 1);
         cluster.run(50 + delay_ms);
-        cluster.cut(&[&[1, 2], &[3]]);
+        cluster.partition(&[&[1, 2], &[3]]);
         while is_sure(&cluster, 3) {
             cluster.keep(1, &lease).unwrap();
             cluster.run(1);
@@ -118,7 +118,7 @@ fn a15_after_a_slow_start_the_state_of_a_sure_peer_counts_unless_the_majority_wa
         cluster.restart(1);
         cluster.run(1_000);
         if loses_majority {
-            cluster.cut(&[&[1], &[2], &[3]]);
+            cluster.partition(&[&[1], &[2], &[3]]);
         }
         cluster.run(3_000);
         cluster.heal();

@@ -80,7 +80,7 @@ pub struct TestCluster {
     /// A node that stays connected to all sides of a partition.
     bridge: Option<NodeId>,
     /// Single links that are cut in one direction: from, to.
-    cut_links: BTreeSet<(NodeId, NodeId)>,
+    block_links: BTreeSet<(NodeId, NodeId)>,
     paused: BTreeSet<NodeId>,
     /// Messages that wait at a cut link or a paused node: from, to, and the message.
     blocked: Vec<(NodeId, NodeId, Box<Envelope>)>,
@@ -122,7 +122,7 @@ impl TestCluster {
             due: BTreeMap::new(),
             side: (1..=size).map(|node| (node, 0)).collect(),
             bridge: None,
-            cut_links: BTreeSet::new(),
+            block_links: BTreeSet::new(),
             paused: BTreeSet::new(),
             blocked: Vec::new(),
             began_ms: BTreeMap::new(),
@@ -221,18 +221,18 @@ impl TestCluster {
     }
 
     /// Drops the messages from one node to another, and not those in the other direction.
-    pub fn cut_one_way(&mut self, from: NodeId, to: NodeId) {
-        self.cut_links.insert((from, to));
+    pub fn block_one_way(&mut self, from: NodeId, to: NodeId) {
+        self.block_links.insert((from, to));
     }
 
     /// Cuts all links except those between nodes with consecutive ids.
-    pub fn cut_to_chain(&mut self) {
+    pub fn partition_to_chain(&mut self) {
         let links = (1..=self.size).flat_map(|from| (1..=self.size).map(move |to| (from, to)));
-        self.cut_links = links.filter(|(from, to)| from.abs_diff(*to) > 1).collect();
+        self.block_links = links.filter(|(from, to)| from.abs_diff(*to) > 1).collect();
     }
 
     /// Cuts all links between nodes of different sides.
-    pub fn cut(&mut self, sides: &[&[NodeId]]) {
+    pub fn partition(&mut self, sides: &[&[NodeId]]) {
         for (at, side) in sides.iter().enumerate() {
             for node in *side {
                 self.side.insert(*node, at);
@@ -242,14 +242,14 @@ impl TestCluster {
     }
 
     /// Cuts all links between nodes of different sides, except those of the bridge.
-    pub fn cut_with_bridge(&mut self, bridge: NodeId, sides: &[&[NodeId]]) {
+    pub fn partition_with_bridge(&mut self, bridge: NodeId, sides: &[&[NodeId]]) {
         self.bridge = Some(bridge);
-        self.cut(sides);
+        self.partition(sides);
     }
 
     pub fn heal(&mut self) {
         self.bridge = None;
-        self.cut_links.clear();
+        self.block_links.clear();
         self.side.values_mut().for_each(|side| *side = 0);
         self.release_blocked();
     }
@@ -258,7 +258,7 @@ impl TestCluster {
     fn is_linked(&self, at: NodeId, peer: NodeId) -> bool {
         let up = self.nodes.contains_key(&at)
             && self.nodes.contains_key(&peer)
-            && !self.cut_links.contains(&(peer, at));
+            && !self.block_links.contains(&(peer, at));
         up && (self.side[&at] == self.side[&peer]
             || self.bridge == Some(at)
             || self.bridge == Some(peer))

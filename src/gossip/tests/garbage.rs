@@ -15,7 +15,7 @@ pub fn stored_names(cluster: &TestCluster, node: NodeId) -> usize {
 /// during the partition.
 fn lease_created_in_a_partition() -> (TestCluster, LeaseId) {
     let mut cluster = TestCluster::new(1, 3, SimConfig::default());
-    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.partition(&[&[1, 2], &[3]]);
     cluster.run(4_000);
     let lease = cluster.lease(1, 2_000);
     cluster.run(20);
@@ -118,7 +118,7 @@ fn a14_removals_of_grants_that_never_arrive_are_bounded_and_dropped_with_their_i
     assert_eq!(rejected.count(), 5_000 - 4_096);
     cluster.run(12_000);
     assert_eq!(cluster.nodes[&2].map().awaited().count(), 4_096, "the process lives");
-    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.partition(&[&[1, 2], &[3]]);
     cluster.restart(1);
     cluster.run(15_000);
     assert_eq!(cluster.nodes[&2].map().awaited().count(), 4_096, "node 3 may have the grants");
@@ -130,7 +130,7 @@ fn a14_removals_of_grants_that_never_arrive_are_bounded_and_dropped_with_their_i
 #[test]
 fn an_operation_whose_predecessor_is_lost_does_not_turn_every_push_into_a_pull() {
     let mut cluster = TestCluster::new(1, 3, SimConfig::default());
-    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.partition(&[&[1, 2], &[3]]);
     granted(cluster.register(3, "lost", "o"));
     let token = granted(cluster.register(3, "early", "o")).token;
     let operations = vec![cluster.made[&cluster.grant(token).id].clone()];

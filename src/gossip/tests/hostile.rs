@@ -348,7 +348,7 @@ fn t2_a_state_built_for_a_newer_version_vector_is_rejected() {
     granted(cluster.register(1, "x", "o"));
     granted(cluster.register(1, "y", "o"));
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     cluster.run(3_000);
     cluster.restart(2);
     cluster.heal();

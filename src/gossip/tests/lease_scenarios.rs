@@ -90,7 +90,7 @@ fn stray(bug: Option<InjectedBug>) -> Option<u64> {
     let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 4_000, 1);
     cluster.run(50);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     cluster.run(3_000);
     cluster.keep(1, &lease).unwrap();
     cluster.keep(2, &lease).unwrap();
@@ -123,7 +123,7 @@ fn a2_two_timers_of_one_lease_expire_independently() {
     let mut cluster = healthy_cluster(3, None);
     let lease = bound_lease(&mut cluster, 6_000, 1);
     cluster.run(50);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     cluster.run(3_000);
     cluster.keep(2, &lease).unwrap();
     cluster.run(2_500);
@@ -147,7 +147,7 @@ fn kept_alive_across_a_partition(bug: Option<InjectedBug>) -> Option<String> {
     let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 3_000, 1);
     cluster.run(50);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     for _ in 0..10 {
         cluster.keep(2, &lease).unwrap();
         cluster.run(1_000);
@@ -195,7 +195,7 @@ fn expiry_of_one_of_two(bug: Option<InjectedBug>) -> bool {
     let mut cluster = healthy_cluster(3, bug);
     let lease = bound_lease(&mut cluster, 4_000, 1);
     cluster.run(50);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     cluster.run(2_000);
     // Node 2 knows of both timers, and its own runs out.
     cluster.keep(2, &lease).unwrap();
@@ -224,7 +224,7 @@ fn chained(bug: Option<InjectedBug>) -> Option<u64> {
     let mut cluster = healthy_cluster(4, bug);
     let lease = bound_lease(&mut cluster, 2_000, 1);
     cluster.run(50);
-    cluster.cut_to_chain();
+    cluster.partition_to_chain();
     let differs = (0..8).find_map(|_| {
         cluster.keep(1, &lease).unwrap();
         differs_within(&mut cluster, 1_000, &[1, 2, 3, 4], "x", Some("o"))
@@ -241,7 +241,7 @@ fn a1_a_timer_is_not_hidden_while_its_node_is_heard_by_any_route() {
     let mut cluster = healthy_cluster(5, None);
     let lease = bound_lease(&mut cluster, 8_000, 1);
     cluster.run(50);
-    cluster.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
+    cluster.partition_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
     for through in [1, 5, 3, 4, 2, 5, 1, 4, 5, 3] {
         cluster.keep(through, &lease).unwrap();
         assert_eq!(differs_within(&mut cluster, 1_000, &[1, 2, 3, 4, 5], "x", Some("o")), None);
@@ -254,13 +254,13 @@ fn a1_an_unreachable_nodes_timer_is_hidden_after_its_ttl_and_returns_after_the_h
     let lease = bound_lease(&mut cluster, 3_000, 2);
     cluster.run(1_000);
     cluster.keep(1, &lease).unwrap();
-    let cut_ms = cluster.now_ms;
-    cluster.cut(&[&[1], &[2, 3]]);
+    let partition_ms = cluster.now_ms;
+    cluster.partition(&[&[1], &[2, 3]]);
     // The grant's home is on the other side, but only the lease's timer matters.
-    while cluster.now_ms < cut_ms + 12_000 {
+    while cluster.now_ms < partition_ms + 12_000 {
         cluster.keep(1, &lease).unwrap();
         cluster.run(100);
-        let since = cluster.now_ms - cut_ms;
+        let since = cluster.now_ms - partition_ms;
         for node in [2, 3] {
             let shown = cluster.owner(node, "x").is_some();
             assert!(shown || since >= 3_000, "hidden {since} ms after the last sign of life");
@@ -292,7 +292,7 @@ fn a1_entries_of_a_silent_node_are_hidden_but_not_removed() {
     granted(cluster.register(1, "free", "o"));
     cluster.run(200);
     let before = cluster.made.len();
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     for _ in 0..15 {
         cluster.keep(1, &lease).unwrap();
         cluster.run(1_000);
@@ -326,7 +326,7 @@ fn revoked_across(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
         TestCluster::new(seed, 2, SimConfig { delay_ms_max: 100, bugs, ..SimConfig::default() });
     let lease = bound_lease(&mut cluster, 3_000, 1);
     cluster.run(200);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     for _ in 0..8 {
         cluster.keep(1, &lease).unwrap();
         cluster.run(1_000);
@@ -360,7 +360,7 @@ fn a6_keep_alives_report_a_loss_until_it_is_acknowledged() {
     let first = cluster.lease(1, 20_000);
     let second = cluster.lease(2, 20_000);
     cluster.run(50);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     granted(cluster.register_with(1, "x", "first", &first));
     cluster.run(10);
     granted(cluster.register_with(2, "x", "second", &second));
@@ -471,7 +471,7 @@ fn hidden_behind_a_competitor() -> (TestCluster, LeaseId) {
     let mut cluster = healthy_cluster(3, None);
     let lease = bound_lease(&mut cluster, 4_000, 1);
     cluster.run(50);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     cluster.run_keeping(6_000, 1, &lease);
     granted(cluster.register(2, "x", "competitor"));
     cluster.run(50);
@@ -518,7 +518,7 @@ fn a5_a_hidden_name_that_its_owner_has_released_does_not_reappear() {
 #[test]
 fn a5_a_lease_that_expired_across_a_partition_is_not_revived_by_its_old_operations() {
     let mut cluster = TestCluster::new(1, 3, SimConfig { page_bytes: 1, ..SimConfig::default() });
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     let lease = bound_lease(&mut cluster, 2_000, 1);
     cluster.run(5_000);
     granted(cluster.register(2, "x", "competitor"));
@@ -545,12 +545,12 @@ fn a2_a_catch_up_interrupted_between_the_start_and_end_of_a_timer_revives_no_lea
     };
     // Heartbeats are passed on beyond one hop only for a process that has timers.
     cluster.lease(1, 60_000);
-    cluster.cut_to_chain();
-    cluster.cut(&[&[1, 2, 3], &[4]]);
+    cluster.partition_to_chain();
+    cluster.partition(&[&[1, 2, 3], &[4]]);
     cluster.run(5_000);
     write(&mut cluster, 0..120);
     cluster.run(2_000);
-    cluster.cut(&[&[1, 2, 3, 4]]);
+    cluster.partition(&[&[1, 2, 3, 4]]);
     cluster.run(1_500);
     let lease = bound_lease(&mut cluster, 3_000, 1);
     write(&mut cluster, 120..140);
@@ -562,7 +562,7 @@ fn a2_a_catch_up_interrupted_between_the_start_and_end_of_a_timer_revives_no_lea
         [1, 4].map(|node| cluster.lease_state(node, &lease)),
         [LeaseState::Absent, LeaseState::Hidden]
     );
-    cluster.cut(&[&[1, 2, 3], &[4]]);
+    cluster.partition(&[&[1, 2, 3], &[4]]);
     assert_eq!(differs_within(&mut cluster, 5_000, &[4], "x", None), None);
 }
 
@@ -571,11 +571,11 @@ fn a5_the_empty_state_of_a_new_process_does_not_count_as_a_catch_up_with_the_for
     let mut cluster = healthy_cluster(3, None);
     bound_lease(&mut cluster, 2_000, 1);
     cluster.run(50);
-    cluster.cut(&[&[1, 3], &[2]]);
+    cluster.partition(&[&[1, 3], &[2]]);
     cluster.run(4_000);
     cluster.events.get_mut(&2).unwrap().clear();
     cluster.restart(1);
-    cluster.cut_with_bridge(3, &[&[1], &[2], &[3]]);
+    cluster.partition_with_bridge(3, &[&[1], &[2], &[3]]);
     // Until its next ping, node 3 still reports that the previous incarnation responds.
     cluster.with(2, |core, now, effects| core.connected(3, now, effects));
     cluster.run(2_000);
@@ -621,7 +621,7 @@ fn h1_a_write_that_died_with_its_node_is_unconfirmed_and_not_ended() {
     let mut cluster = healthy_cluster(3, None);
     let lease = cluster.lease(1, 10_000);
     cluster.run(50);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     let token = granted(cluster.register_with(1, "x", "o", &lease)).token;
     assert_eq!(ask_about(&mut cluster, 1, &lease, token), (false, false));
     cluster.kill(1);
@@ -640,7 +640,7 @@ fn a6_an_owner_whose_home_stays_dead_wins_after_a_partition_and_the_loser_is_not
     let token = granted(cluster.register_with(1, "x", "a", &lease)).token;
     cluster.run(50);
     cluster.kill(1);
-    cluster.cut(&[&[2], &[3]]);
+    cluster.partition(&[&[2], &[3]]);
     cluster.run_keeping(5_000, 2, &lease);
     let competitor = cluster.lease(3, 3_000);
     let competitors_token = granted(cluster.register_with(3, "x", "b", &competitor)).token;
@@ -658,7 +658,7 @@ fn a6_an_owner_whose_home_stays_dead_wins_after_a_partition_and_the_loser_is_not
 #[test]
 fn h1_a_grant_behind_a_winner_that_may_have_ended_is_unconfirmed_until_that_is_known() {
     let mut cluster = healthy_cluster(3, None);
-    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.partition(&[&[1, 2], &[3]]);
     bound_lease(&mut cluster, 6_000, 1);
     cluster.run(50);
     cluster.kill(1);

@@ -15,7 +15,7 @@ use quorate_api::{
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::cluster::{SimConfig, TestCluster};
-use super::simulation::{cut_at_random, find_seed, lossy_config, pick, restart_dead, seeds};
+use super::simulation::{find_seed, lossy_config, partition_at_random, pick, restart_dead, seeds};
 use crate::crdt::lease_timers::LeaseState;
 use crate::crdt::rank::RankPolicy;
 use crate::crdt::version_vector::{Incarnation, OpId};
@@ -331,7 +331,7 @@ impl Storm {
             let cluster = &mut self.cluster;
             let rng = &mut self.rng;
             if rng.random_bool(0.7) {
-                bridge = cut_at_random(cluster, self.size, rng);
+                bridge = partition_at_random(cluster, self.size, rng);
             }
             let node = rng.random_range(1..=self.size);
             restart_dead(cluster, self.size, if bridge.is_some() { 0.8 } else { 0.2 }, rng);

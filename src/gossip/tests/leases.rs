@@ -74,7 +74,7 @@ fn a_leases_remaining_time_is_exact_at_a_node_with_a_timer_and_an_upper_bound_el
     cluster.run(10_000);
     assert_eq!(left(&cluster, 1), 20_000);
     assert_eq!(left(&cluster, 2), 30_000, "it may have been kept alive just now");
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     cluster.run(5_000);
     assert!(
         (25_000..=26_000).contains(&left(&cluster, 2)),
@@ -150,7 +150,7 @@ fn reusing_a_lease_id_does_not_revive_old_entries() {
     cluster.execute(1, create.clone());
     granted(cluster.register_with(1, "x", "o", &id));
     cluster.run(50);
-    cluster.cut(&[&[1, 3], &[2]]);
+    cluster.partition(&[&[1, 3], &[2]]);
     cluster.run(4_000);
     // The lease has ended here, and nothing has been removed: the other side may keep it alive.
     assert_eq!(cluster.owner(1, "x"), None);
@@ -175,7 +175,7 @@ fn a_node_without_a_majority_does_not_reuse_the_id_of_a_lease_that_may_live_on()
                 cluster.run(500);
             }
         };
-        cluster.cut(&[&[1], &[2, 3]]);
+        cluster.partition(&[&[1], &[2, 3]]);
         renew_for_5_s(&mut cluster);
         assert_eq!(cluster.execute(1, create), Outcome::Rejected(Rejection::LeaseTaken));
         cluster.heal();
@@ -236,7 +236,7 @@ fn revoked_leases_leave_no_deadlines_and_early_removals_leave_no_tokens() {
         let lease = cluster.lease(1, 86_400_000);
         cluster.execute(1, Action::RevokeLease { lease, by: None });
     }
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     let token = granted(cluster.register(1, "x", "o")).token;
     cluster.execute(2, unregister("x", Some(token)));
     assert_eq!(

@@ -73,7 +73,7 @@ fn a1_a_link_that_works_in_one_direction_is_bypassed() {
     for (from, to) in [(1, 2), (2, 1)] {
         let mut cluster = healthy_cluster(3);
         let lease = bound_lease(&mut cluster, 1_000, 1);
-        cluster.cut_one_way(from, to);
+        cluster.block_one_way(from, to);
         cluster.run_keeping(1_000, 1, &lease);
         for _ in 0..20 {
             cluster.keep(1, &lease).unwrap();
@@ -93,7 +93,7 @@ fn a1_a_link_that_works_in_one_direction_is_bypassed() {
 fn a1_a_node_that_only_sends_or_only_receives_is_down_and_knows_it() {
     for links in [[(1, 2), (1, 3)], [(2, 1), (3, 1)]] {
         let mut cluster = healthy_cluster(3);
-        links.into_iter().for_each(|(from, to)| cluster.cut_one_way(from, to));
+        links.into_iter().for_each(|(from, to)| cluster.block_one_way(from, to));
         cluster.run(2_000);
         assert_eq!(
             [cluster.liveness(1, 2), cluster.liveness(1, 3), cluster.liveness(2, 1)],
@@ -109,10 +109,10 @@ fn a1_a_heartbeat_that_overtakes_the_end_of_a_timer_does_not_bring_its_lease_bac
     // Heartbeats are passed on beyond one hop only for a process that has timers.
     cluster.lease(1, 60_000);
     cluster.run(50);
-    cluster.cut_to_chain();
-    cluster.cut(&[&[1], &[2, 3, 4]]);
+    cluster.partition_to_chain();
+    cluster.partition(&[&[1], &[2, 3, 4]]);
     cluster.run(4_000);
-    cluster.cut(&[&[1, 2, 3, 4]]);
+    cluster.partition(&[&[1, 2, 3, 4]]);
     // Node 4 hears of node 1 with the next pongs, and gets its operations only by anti-entropy.
     assert_eq!(differs_within(&mut cluster, 3_000, &[1, 2, 3, 4], "x", None), None);
 }
@@ -120,7 +120,7 @@ fn a1_a_heartbeat_that_overtakes_the_end_of_a_timer_does_not_bring_its_lease_bac
 #[test]
 fn a1_the_ends_of_a_chain_of_four_get_each_others_entries_and_their_expiry() {
     let mut cluster = healthy_cluster(4);
-    cluster.cut_to_chain();
+    cluster.partition_to_chain();
     cluster.run(3_000);
     assert_eq!((cluster.liveness(1, 3), cluster.liveness(1, 4)), (Liveness::Alive, Liveness::Down));
     let lease = bound_lease(&mut cluster, 2_000, 1);

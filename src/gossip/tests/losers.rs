@@ -20,7 +20,7 @@ fn conflict() -> (TestCluster, LeaseId) {
     let mut cluster = healthy_cluster(2);
     let lease = cluster.lease(2, 60_000);
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     granted(cluster.register(1, "x", "left"));
     cluster.run(10);
     granted(cluster.register_with(2, "x", "right", &lease));
@@ -109,7 +109,7 @@ fn a6_only_a_keep_alive_of_the_losing_lease_acknowledges_its_loss() {
 fn a6_a_keep_alive_reports_a_thousand_losses_at_most_however_often_it_names_the_lease() {
     let mut cluster = healthy_cluster(2);
     let lease = cluster.lease(2, 60_000);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     (0..1_200).for_each(|number| _ = granted(cluster.register(1, &format!("n{number}"), "left")));
     cluster.run(10);
     (0..1_200).for_each(|number| {
@@ -134,7 +134,7 @@ fn a6_the_winner_is_not_notified() {
     let left = cluster.lease(1, 60_000);
     let right = cluster.lease(2, 60_000);
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     granted(cluster.register_with(1, "x", "left", &left));
     cluster.run(10);
     granted(cluster.register_with(2, "x", "right", &right));
@@ -151,7 +151,7 @@ fn a6_a_registration_names_the_hidden_owner_only_if_there_is_one() {
     let lease = cluster.lease(1, 2_000);
     let first = granted(cluster.register_with(1, "x", "away", &lease));
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     cluster.run(4_000);
     let Outcome::Granted { hides, .. } = cluster.register(2, "y", "new") else {
         panic!("it is free")
@@ -176,7 +176,7 @@ fn a_hidden_entry_is_shown_on_request_unless_a_visible_one_exists() {
     let members = Query::Members { group: "g".parse().unwrap(), page: Page::default(), node: None };
     let shown = cluster.query(2, &members);
     assert_eq!(cluster.query_hidden(2, &members), shown, "what is shown is not hidden");
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     cluster.run_keeping(4_000, 1, &lease);
     let hidden = Entry { hidden: true, ..first.clone() };
     assert_eq!(cluster.query(2, &whereis("x", None)), QueryResult::Rejected(Rejection::NotFound));
@@ -211,7 +211,7 @@ fn a7_the_same_owner_with_two_leases_keeps_both_grants() {
     let left = cluster.lease(1, 60_000);
     let right = cluster.lease(2, 2_000);
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     granted(cluster.register_with(1, "x", "same", &left));
     granted(cluster.register_with(2, "x", "same", &right));
     cluster.run(800);

@@ -28,7 +28,7 @@ fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
     granted(cluster.register(1, "x", "a"));
     cluster.kill(3);
     cluster.run(100);
-    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.partition(&[&[1, 2], &[3]]);
     cluster.start(3, true);
     // Its peers may reject it, and waiting does not make it a member.
     cluster.with(3, |core, _, _| [1, 2].into_iter().for_each(|peer| core.stop_waiting_for(peer)));
@@ -48,7 +48,7 @@ fn a13_a_new_node_serves_once_it_is_admitted_and_has_asked_its_peers() {
     assert!(waited <= 2_050, "{waited} ms");
     assert_eq!(cluster.owners("x"), vec![Some("a".to_owned()); 3]);
     // A node that finds no peer is alone, and waits no longer than any other.
-    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.partition(&[&[1, 2], &[3]]);
     cluster.start(3, true);
     cluster.with(3, |core, now, effects| {
         core.set_members(&[1, 2, 3].into(), &BTreeSet::new(), now, effects)
@@ -75,7 +75,7 @@ fn removed_home(bug: Option<InjectedBug>) -> Result<(), String> {
     granted(cluster.register_with(4, "moved", "o", &moved));
     granted(cluster.register_with(4, "abandoned", "o", &abandoned));
     cluster.run(100);
-    cluster.cut(&[&[3, 4], &[1, 2]]);
+    cluster.partition(&[&[3, 4], &[1, 2]]);
     let late = cluster.lease(4, 3_000);
     granted(cluster.register_with(4, "late", "o", &late));
     cluster.run(100);

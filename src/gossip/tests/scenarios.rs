@@ -36,7 +36,7 @@ fn a4_of_three_sides_that_grant_a_name_the_best_ranked_one_keeps_it() {
     let lease = cluster.lease(1, 2_000);
     let g1 = granted(cluster.register_with(1, "x", "one", &lease));
     cluster.run(100);
-    cluster.cut(&[&[1], &[2], &[3]]);
+    cluster.partition(&[&[1], &[2], &[3]]);
     // Node 3 still sees node 1's grant, and takes it over. Node 2 later hides the grant, and grants
     // the name again.
     cluster.run(1_000);
@@ -65,7 +65,7 @@ fn a4_under_the_newest_policy_a_takeover_outranks_the_grant_it_replaced() {
     cluster.skew(1, 60_000);
     granted(cluster.register(1, "x", "ahead"));
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     granted(cluster.execute(2, register("x", "behind", Condition::Takeover)));
     cluster.run(5_000);
     cluster.heal();
@@ -80,7 +80,7 @@ fn a5_a_deleted_grant_does_not_win_a_conflict() {
     let lease = cluster.lease(1, 2_000);
     let c1 = granted(cluster.register_with(1, "x", "c1", &lease));
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     cluster.run_keeping(4_000, 1, &lease);
     assert_eq!(cluster.execute(1, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
     granted(cluster.register(2, "x", "c2"));
@@ -96,12 +96,12 @@ fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() 
     let mut cluster = healthy_cluster(5);
     let c1 = granted(cluster.register(1, "x", "c1"));
     cluster.run(100);
-    cluster.cut(&[&[1, 3], &[2, 4, 5]]);
+    cluster.partition(&[&[1, 3], &[2, 4, 5]]);
     cluster.run(100);
     assert_eq!(cluster.execute(2, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
     cluster.run(100);
     granted(cluster.register(4, "x", "c2"));
-    cluster.cut(&[&[1], &[2], &[3], &[4, 5]]);
+    cluster.partition(&[&[1], &[2], &[3], &[4, 5]]);
     cluster.run(2_500);
     // Node 2 is reachable again, node 4 not yet. Node 4's operations arrive before node 2's.
     let operations = cluster
@@ -110,7 +110,7 @@ fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() 
         .filter(|operation| operation.id().incarnation.node == 4)
         .cloned()
         .collect();
-    cluster.cut(&[&[1, 2], &[3], &[4, 5]]);
+    cluster.partition(&[&[1, 2], &[3], &[4, 5]]);
     run_until_catching_up(&mut cluster, 1, 2);
     assert_eq!(cluster.liveness(1, 4), Liveness::Down);
     cluster.with(1, |core, now, effects| {
@@ -130,7 +130,7 @@ fn a5_a_returning_peer_is_counted_only_after_catching_up() {
     let lease = cluster.lease(1, 2_000);
     granted(cluster.register_with(1, "x", "c1", &lease));
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     cluster.run_keeping(4_000, 1, &lease);
     assert_eq!(cluster.owner(2, "x"), None, "hidden");
     cluster.heal();
@@ -147,7 +147,7 @@ fn a6_an_older_hidden_owner_wins_when_the_partition_heals() {
     let lease = cluster.lease(1, 2_000);
     granted(cluster.register_with(1, "x", "established", &lease));
     cluster.run(100);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     cluster.run_keeping(4_000, 1, &lease);
     granted(cluster.register(2, "x", "replacement"));
     cluster.run_keeping(1_000, 1, &lease);
@@ -164,7 +164,7 @@ fn a6_an_older_hidden_owner_wins_when_the_partition_heals() {
 #[test]
 fn a6_the_lowest_live_node_removes_a_loser_whose_home_is_down() {
     let mut cluster = TestCluster::new(2, 4, SimConfig::default());
-    cluster.cut(&[&[1, 2, 3], &[4]]);
+    cluster.partition(&[&[1, 2, 3], &[4]]);
     granted(cluster.register(2, "x", "first"));
     cluster.run(5_000);
     granted(cluster.register(4, "x", "second"));
@@ -218,7 +218,7 @@ fn an_entry_without_a_lease_outlives_its_node_and_a_restart_brings_no_former_own
 #[test]
 fn a6_an_acknowledged_record_is_acknowledged_everywhere() {
     let mut cluster = healthy_cluster(3);
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     granted(cluster.register(1, "x", "a"));
     granted(cluster.register(2, "x", "b"));
     cluster.run(3_000);
@@ -238,7 +238,7 @@ fn a6_an_acknowledged_record_is_acknowledged_everywhere() {
 #[test]
 fn a7_the_same_owner_on_both_sides_is_not_a_conflict() {
     let mut cluster = healthy_cluster(2);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     let left = granted(cluster.register(1, "x", "same"));
     cluster.run(10);
     let right = granted(cluster.register(2, "x", "same"));
@@ -275,7 +275,7 @@ fn a7_the_same_owner_on_both_sides_is_not_a_conflict() {
 fn a_remove_that_overtakes_its_add_is_remembered() {
     let mut cluster =
         TestCluster::new(1, 3, SimConfig { kept_operations: 2, ..SimConfig::default() });
-    cluster.cut(&[&[1], &[2, 3]]);
+    cluster.partition(&[&[1], &[2, 3]]);
     let entry = granted(cluster.register(1, "x", "a"));
     // The owner moves to the other side, which never saw the name, and unregisters it there.
     cluster.run(3_000);
@@ -345,7 +345,7 @@ fn t5_a_forged_token_does_not_end_a_grant_in_flight_with_the_same_number() {
     let mut cluster = healthy_cluster(2);
     let entry = granted(cluster.register(1, "x", "a"));
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     let unrelated = granted(cluster.register(1, "unrelated", "s"));
     for (name, token) in
         [("x", next_token(&entry)), ("unrelated", next_token(&entry)), ("x", unrelated.token)]
@@ -372,7 +372,7 @@ fn a_long_partitioned_node_does_not_revive_deleted_names() {
         granted(cluster.register(1, &format!("n{at}"), "a"));
     }
     cluster.run(500);
-    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.partition(&[&[1, 2], &[3]]);
     cluster.run(3_000);
     for at in 0..30 {
         cluster.execute(1, unregister(&format!("n{at}"), None));
@@ -463,10 +463,10 @@ fn a_bridge_keeps_every_node_working() {
     // find each other again.
     for split_first in [false, true] {
         if split_first {
-            cluster.cut(&[&[1, 2], &[3], &[4, 5]]);
+            cluster.partition(&[&[1, 2], &[3], &[4, 5]]);
             cluster.run(8_000);
         }
-        cluster.cut_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
+        cluster.partition_with_bridge(3, &[&[1, 2], &[3], &[4, 5]]);
         cluster.run(8_000);
         let name = format!("x-{split_first}");
         granted(cluster.register(1, &name, "a"));
@@ -514,7 +514,7 @@ fn a1_after_a_clock_jump_a_busy_nodes_grant_does_not_look_newer() {
     granted(cluster.register(1, "future", "o"));
     cluster.run(100);
     cluster.skew(1, 0);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     // The first owner's side has made many operations, the other side none.
     for at in 0..500 {
         granted(cluster.register(1, &format!("n{at}"), "o"));
@@ -542,7 +542,7 @@ fn a13_a_new_process_serves_once_it_has_asked_its_peers() {
     assert_eq!(cluster.owners("x"), all("a", 3));
     // A node with silent peers waits two seconds. If it knows that no peer will respond, it serves
     // immediately.
-    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.partition(&[&[1, 2], &[3]]);
     cluster.kill(3);
     cluster.restart(3);
     cluster.run(1_900);
@@ -560,11 +560,11 @@ fn a13_a_new_process_serves_once_it_has_asked_its_peers() {
 #[test]
 fn a13_a_new_process_withdraws_nothing_for_a_peer_that_it_has_not_heard_yet() {
     let mut cluster = TestCluster::new(1, 3, SimConfig::default());
-    cluster.cut(&[&[1], &[2], &[3]]);
+    cluster.partition(&[&[1], &[2], &[3]]);
     let tokens =
         [2, 3].map(|node| granted(cluster.register(node, "x", &format!("at-{node}"))).token);
     let operations = tokens.map(|token| cluster.made[&cluster.grant(token).id].clone()).to_vec();
-    cluster.cut(&[&[1, 2], &[3]]);
+    cluster.partition(&[&[1, 2], &[3]]);
     cluster.restart(1);
     run_until_catching_up(&mut cluster, 1, 2);
     cluster.with(1, |core, now, effects| {
@@ -620,7 +620,7 @@ fn a_state_whose_sender_is_restarted_between_two_pages_is_dropped() {
 #[test]
 fn t5_a_fencing_token_deletes_a_grant_from_an_unfinished_state_transfer() {
     let mut cluster = TestCluster::new(1, 2, SimConfig::default());
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     let token = granted(cluster.register(1, "x", "o")).token;
     cluster.execute(2, unregister("x", Some(token)));
     let mut map = ReplicatedMap::default();

@@ -89,7 +89,7 @@ impl Script {
                     nodes.split(' ').map(str::parse).collect::<Result<Vec<NodeId>, _>>()
                 };
                 let sides = sides.iter().map(side).collect::<Result<Vec<_>, _>>()?;
-                cluster.cut(&sides.iter().map(Vec::as_slice).collect::<Vec<_>>());
+                cluster.partition(&sides.iter().map(Vec::as_slice).collect::<Vec<_>>());
                 String::new()
             }
             ScriptCommand::Heal => {

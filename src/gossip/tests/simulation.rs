@@ -9,7 +9,11 @@ use super::cluster::{SimConfig, TestCluster, register, unregister, whereis};
 use crate::crdt::rank::RankPolicy;
 
 /// Replaces the current network faults with a random one. Returns the bridge node, if there is one.
-pub fn cut_at_random(cluster: &mut TestCluster, size: u64, rng: &mut StdRng) -> Option<NodeId> {
+pub fn partition_at_random(
+    cluster: &mut TestCluster,
+    size: u64,
+    rng: &mut StdRng,
+) -> Option<NodeId> {
     let alone = (1..=size).map(|node| [node]).collect::<Vec<_>>();
     let alone = alone.iter().map(|side| &side[..]).collect::<Vec<_>>();
     cluster.heal();
@@ -18,18 +22,18 @@ pub fn cut_at_random(cluster: &mut TestCluster, size: u64, rng: &mut StdRng) -> 
             let left = rng.random_range(1..(1u64 << size) - 1);
             let (a, b): (Vec<NodeId>, Vec<NodeId>) =
                 (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
-            cluster.cut(&[&a, &b]);
+            cluster.partition(&[&a, &b]);
         }
-        3 => cluster.cut(&alone),
+        3 => cluster.partition(&alone),
         4 | 5 => {
             let bridge = rng.random_range(1..=size);
-            cluster.cut_with_bridge(bridge, &alone);
+            cluster.partition_with_bridge(bridge, &alone);
             return Some(bridge);
         }
         6 => (0..size).for_each(|_| {
-            cluster.cut_one_way(rng.random_range(1..=size), rng.random_range(1..=size))
+            cluster.block_one_way(rng.random_range(1..=size), rng.random_range(1..=size))
         }),
-        7 => cluster.cut_to_chain(),
+        7 => cluster.partition_to_chain(),
         _ => {}
     }
     None
@@ -56,7 +60,7 @@ fn storm(seed: u64, config: SimConfig, kills: bool) -> TestCluster {
     let mut tokens: Vec<(String, Token)> = Vec::new();
     for _ in 0..rng.random_range(3..8) {
         if rng.random_bool(0.7) {
-            cut_at_random(&mut cluster, size, &mut rng);
+            partition_at_random(&mut cluster, size, &mut rng);
         }
         let node = rng.random_range(1..=size);
         match rng.random_range(0..6) {

@@ -109,8 +109,8 @@ fn watched_storm(seed: u64, bugs: InjectedBugs) -> Watchers {
         let (a, b): (Vec<NodeId>, Vec<NodeId>) =
             (1..=size).partition(|node| left >> (node - 1) & 1 == 1);
         match rng.random_range(0..9) {
-            0..=2 => cluster.cut(&[&a, &b]),
-            3 => cluster.cut_with_bridge(node, &[&a, &b]),
+            0..=2 => cluster.partition(&[&a, &b]),
+            3 => cluster.partition_with_bridge(node, &[&a, &b]),
             4 => cluster.kill(node),
             5 => cluster
                 .restart((1..=size).find(|node| !cluster.nodes.contains_key(node)).unwrap_or(node)),
@@ -182,7 +182,7 @@ fn a10_a_member_whose_lease_expires_on_one_side_and_whose_meta_changes_on_the_ot
     let lease = cluster.lease(1, 3_000);
     granted(cluster.execute(1, join("bob", "{}", &lease)));
     cluster.run(100);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     assert!(matches!(cluster.execute(2, join("bob", r#"{"a":1}"#, &lease)), Outcome::Held { .. }));
     cluster.run(5_000);
     cluster.heal();
@@ -218,7 +218,7 @@ fn an_entry_that_ends_with_its_lease_has_one_end_event() {
 fn removing_a_loser_without_a_conflict_record_is_detected() {
     let records = |bugs| {
         let mut cluster = watched(2, bugs);
-        cluster.cut(&[&[1], &[2]]);
+        cluster.partition(&[&[1], &[2]]);
         cluster.register(1, "x", "a");
         cluster.run(100);
         cluster.register(2, "x", "b");
@@ -242,7 +242,7 @@ fn a10_a_list_that_is_ahead_of_the_events_has_no_position_for_a_watch() {
         granted(cluster.execute(1, join(&format!("m{at}"), "{}", &lease)));
     }
     cluster.run(500);
-    cluster.cut(&[&[1], &[2]]);
+    cluster.partition(&[&[1], &[2]]);
     let mut lists = Vec::new();
     let mut list = |cluster: &TestCluster| {
         let core = &cluster.nodes[&2];

@@ -71,8 +71,10 @@ impl Period {
 
 /// Returns the nodes that cannot reach a majority in both directions during the fault.
 pub fn minority(fault: &RecordedFault, nodes: &[NodeId]) -> Vec<NodeId> {
-    let is_cut = |a: NodeId, b: NodeId| fault.cut.contains(&(a, b)) || fault.cut.contains(&(b, a));
-    let reached = |node: NodeId| nodes.iter().filter(|peer| !is_cut(node, **peer)).count();
+    let is_partitioned = |a: NodeId, b: NodeId| {
+        fault.partition.contains(&(a, b)) || fault.partition.contains(&(b, a))
+    };
+    let reached = |node: NodeId| nodes.iter().filter(|peer| !is_partitioned(node, **peer)).count();
     nodes.iter().copied().filter(|node| reached(*node) * 2 <= nodes.len()).collect()
 }
 
@@ -116,10 +118,12 @@ pub struct PeriodCounts {
     /// Reads of a group's members.
     pub member_reads: OutcomeCount,
     /// Number of partitions in which this side received a write. Zero if the period is not a side.
-    pub cuts: usize,
+    #[serde(rename = "cuts")]
+    pub partitions: usize,
     /// Number of those partitions in which no write was acknowledged. Blocked clients send few
     /// requests, so the totals would hide such outages.
-    pub cuts_without_ack: usize,
+    #[serde(rename = "cuts_without_ack")]
+    pub partitions_without_ack: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize)]
@@ -161,9 +165,11 @@ pub fn find(timeline: &Timeline) -> Availability {
             of_period.writes.add(op);
         }
         if is_write(op) && matches!(period, Period::SmallSide | Period::LargeSide) {
-            let cuts = timeline.faults.felt().filter(|fault| !fault.cut.is_empty());
-            for cut in cuts.filter(|cut| cut.felt(timeline.run_end()).touches(op.span())) {
-                *has_acked.entry((period, cut.id)).or_default() |= op.acked().is_some();
+            let partitions = timeline.faults.felt().filter(|fault| !fault.partition.is_empty());
+            for partition in
+                partitions.filter(|partition| partition.felt(timeline.run_end()).touches(op.span()))
+            {
+                *has_acked.entry((period, partition.id)).or_default() |= op.acked().is_some();
             }
         }
         if matches!(op.operation, Operation::Members { .. }) {
@@ -180,8 +186,8 @@ pub fn find(timeline: &Timeline) -> Availability {
     }
     for ((side, _), has_acked) in has_acked {
         let of_side = periods.entry(side).or_default();
-        of_side.cuts += 1;
-        of_side.cuts_without_ack += usize::from(!has_acked);
+        of_side.partitions += 1;
+        of_side.partitions_without_ack += usize::from(!has_acked);
     }
     let dropped = timeline.ops.iter().filter(|op| op.error == Some(RESPONSE_DROPPED)).count();
     Availability { periods, dropped, seconds, write_gaps: write_gaps(timeline) }

@@ -50,7 +50,7 @@ pub struct RecordedFault {
     pub id: u64,
     pub kind: String,
     pub action: ActionName,
-    pub cut: Vec<(NodeId, NodeId)>,
+    pub partition: Vec<(NodeId, NodeId)>,
     pub nodes: Vec<NodeId>,
     /// The leader just before the fault, if the system has one and it was found.
     pub leader: Option<NodeId>,
@@ -112,7 +112,7 @@ impl RecordedFault {
     /// Returns whether some node could not receive another node's writes, even indirectly.
     pub fn separates(&self, nodes: &[NodeId]) -> bool {
         let heard_by = |from: NodeId| -> BTreeSet<NodeId> {
-            nodes.iter().copied().filter(|to| !self.cut.contains(&(from, *to))).collect()
+            nodes.iter().copied().filter(|to| !self.partition.contains(&(from, *to))).collect()
         };
         nodes.iter().any(|node| audience(*node, heard_by).len() < nodes.len())
     }
@@ -210,7 +210,9 @@ impl RecordedFaults {
     pub fn passes(&self, from: NodeId, to: NodeId, at: u64) -> bool {
         let now = Span { from: at, to: at };
         self.felt().filter(|fault| fault.felt(self.run_end).touches(now)).all(|fault| {
-            !fault.cut.contains(&(from, to)) && !fault.stops_node(from) && !fault.stops_node(to)
+            !fault.partition.contains(&(from, to))
+                && !fault.stops_node(from)
+                && !fault.stops_node(to)
         })
     }
 
@@ -229,10 +231,10 @@ impl RecordedFaults {
         let lasting = self.felt().filter(|fault| fault.lasts).collect::<Vec<_>>();
         let is_stopped = |node: NodeId| lasting.iter().any(|fault| fault.stops_node(node));
         let reaches = |from: NodeId, to: NodeId| {
-            let is_cut = |fault: &&RecordedFault| {
-                fault.cut.contains(&(from, to)) || fault.cut.contains(&(to, from))
+            let is_partitioned = |fault: &&RecordedFault| {
+                fault.partition.contains(&(from, to)) || fault.partition.contains(&(to, from))
             };
-            from == to || (!is_stopped(to) && !lasting.iter().any(is_cut))
+            from == to || (!is_stopped(to) && !lasting.iter().any(is_partitioned))
         };
         let reached = |node: NodeId| nodes.iter().filter(|peer| reaches(node, **peer)).count();
         nodes
@@ -261,7 +263,7 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
         id: event.id,
         kind: event.kind.clone(),
         action: event.action,
-        cut: Vec::new(),
+        partition: Vec::new(),
         nodes: Vec::new(),
         leader: event.leader,
         lasts: event.lasts,
@@ -275,7 +277,7 @@ fn begin(by_id: &mut BTreeMap<u64, RecordedFault>, event: &FaultEvent, time: u64
     // The last event holds the outcome of the injection.
     fault.begin.to = time;
     fault.state = event.state;
-    fault.cut.clone_from(&event.cut);
+    fault.partition.clone_from(&event.partition);
     fault.nodes.clone_from(&event.nodes);
     fault.detail.clone_from(&event.detail);
 }

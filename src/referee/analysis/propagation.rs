@@ -27,7 +27,7 @@ pub struct Propagation<'t> {
     /// Beginnings of the disturbances in which every node may have lost its memory.
     wipes: Vec<u64>,
     /// Partitions that were definitely active, with the pairs of nodes that they kept apart.
-    cuts: Vec<(Span, BTreeSet<(NodeId, NodeId)>)>,
+    partitions: Vec<(Span, BTreeSet<(NodeId, NodeId)>)>,
     /// Beginning of the first fault that was meant to outlast the run.
     lasting_from: u64,
 }
@@ -54,10 +54,10 @@ impl<'t> Propagation<'t> {
         let wipes = wipes.map(|span| span.from).collect();
         // With consensus, a response reflects the state of the cluster, not of the node that sends
         // it.
-        let cuts = faults
+        let partitions = faults
             .felt()
             .filter(|_| !timeline.one_order())
-            .filter_map(|fault| certain_cut(timeline, fault))
+            .filter_map(|fault| certain_partition(timeline, fault))
             .collect();
         Self {
             timeline,
@@ -65,7 +65,7 @@ impl<'t> Propagation<'t> {
             disturbances,
             losses,
             wipes,
-            cuts,
+            partitions,
             lasting_from,
         }
     }
@@ -95,16 +95,22 @@ impl<'t> Propagation<'t> {
     /// Returns the first time, starting at `at`, at which no partition blocks messages from `from`
     /// to `to`.
     fn next_contact(&self, from: NodeId, to: NodeId, at: u64) -> u64 {
-        self.cuts.iter().fold(at, |at, (cut, apart)| {
-            if cut.touches(Span::at(at)) && apart.contains(&(from, to)) { cut.to } else { at }
+        self.partitions.iter().fold(at, |at, (partition, apart)| {
+            if partition.touches(Span::at(at)) && apart.contains(&(from, to)) {
+                partition.to
+            } else {
+                at
+            }
         })
     }
 
     /// Returns a partition that definitely blocked all writes of `from` from reaching `to` during
     /// the span.
-    pub fn cut_during(&self, from: NodeId, to: NodeId, span: Span) -> Option<Span> {
-        let cuts = self.cuts.iter().filter(|(_, apart)| apart.contains(&(from, to)));
-        cuts.map(|(cut, _)| *cut).find(|cut| cut.from <= span.from && span.to <= cut.to)
+    pub fn partition_during(&self, from: NodeId, to: NodeId, span: Span) -> Option<Span> {
+        let partitions = self.partitions.iter().filter(|(_, apart)| apart.contains(&(from, to)));
+        partitions
+            .map(|(partition, _)| *partition)
+            .find(|partition| partition.from <= span.from && span.to <= partition.to)
     }
 
     /// Returns when all core nodes must agree on what happened by `at`.
@@ -220,7 +226,7 @@ fn disturbances(timeline: &Timeline) -> Vec<Span> {
     merged
 }
 
-fn certain_cut(
+fn certain_partition(
     timeline: &Timeline,
     fault: &RecordedFault,
 ) -> Option<(Span, BTreeSet<(NodeId, NodeId)>)> {
@@ -228,11 +234,11 @@ fn certain_cut(
     let nodes = &timeline.run.header.nodes;
     // Both ends block a link, but a stopped node does so only after it resumes.
     let was_stopped = |node: NodeId| timeline.faults.stopped_within(node, span);
-    let is_cut = |from: NodeId, to: NodeId| {
-        fault.cut.contains(&(from, to)) && !(was_stopped(from) && was_stopped(to))
+    let is_partitioned = |from: NodeId, to: NodeId| {
+        fault.partition.contains(&(from, to)) && !(was_stopped(from) && was_stopped(to))
     };
     let heard_by = |from: NodeId| -> BTreeSet<NodeId> {
-        nodes.iter().copied().filter(|to| !is_cut(from, *to)).collect()
+        nodes.iter().copied().filter(|to| !is_partitioned(from, *to)).collect()
     };
     let apart = nodes.iter().flat_map(|from| {
         let reached = audience(*from, heard_by);

@@ -103,8 +103,8 @@ impl<'t> LeaseTimers<'t> {
         let is_dead = later_kills
             .filter_map(|(fault, _)| killed_by(fault))
             .any(|at| self.silent_from(at) < span.from);
-        let cut = self.propagation.cut_during(restart.node, node, span);
-        is_dead || cut.is_some_and(|cut| self.silent_from(cut.from) < span.from)
+        let partition = self.propagation.partition_during(restart.node, node, span);
+        is_dead || partition.is_some_and(|partition| self.silent_from(partition.from) < span.from)
     }
 
     fn silent_from(&self, last_heard: u64) -> u64 {
@@ -126,6 +126,6 @@ impl<'t> LeaseTimers<'t> {
 /// Returns when the fault had definitely terminated its nodes' processes. Only kills and power
 /// failures do so immediately.
 fn killed_by(fault: &RecordedFault) -> Option<u64> {
-    let kills_at_once = matches!(fault.action, ActionName::Kill | ActionName::CutPower);
+    let kills_at_once = matches!(fault.action, ActionName::Kill | ActionName::PowerFailure);
     fault.in_force(u64::MAX).filter(|_| kills_at_once).map(|dead| dead.from)
 }

@@ -55,20 +55,20 @@ pub fn stays<'t>(real: &'t Timeline<'t>, edit: &mut Edit) -> Option<&'t AckedGra
 
 /// Chooses a name that is never deleted, a partition after its grant, and two nodes on opposite
 /// sides. The first node is the one that granted the name.
-pub fn kept_in_cut<'t>(
+pub fn kept_in_partition<'t>(
     real: &'t Timeline<'t>,
     edit: &mut Edit,
 ) -> Option<(&'t AckedGrant<'t>, Span, (NodeId, NodeId))> {
-    let cuts = real
+    let partitions = real
         .faults
         .all
         .iter()
-        .filter_map(|fault| Some((fault.in_force(real.run_end())?, &fault.cut)));
-    let links = cuts.flat_map(|(span, links)| links.iter().map(move |link| (span, *link)));
-    edit.pick(links.flat_map(|(cut, link)| {
-        let before =
-            staying(real).filter(move |grant| grant.acked < cut.from && grant.node == Some(link.0));
-        before.filter(|grant| is_only_grant(real, grant)).map(move |grant| (grant, cut, link))
+        .filter_map(|fault| Some((fault.in_force(real.run_end())?, &fault.partition)));
+    let links = partitions.flat_map(|(span, links)| links.iter().map(move |link| (span, *link)));
+    edit.pick(links.flat_map(|(partition, link)| {
+        let before = staying(real)
+            .filter(move |grant| grant.acked < partition.from && grant.node == Some(link.0));
+        before.filter(|grant| is_only_grant(real, grant)).map(move |grant| (grant, partition, link))
     }))
 }
 

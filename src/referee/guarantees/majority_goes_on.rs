@@ -138,7 +138,7 @@ fn leaves_majority(timeline: &Timeline, fault: &RecordedFault) -> bool {
     // If all links are cut, no node reaches another.
     timeline.faults.is_steady_for(fault, ns(timeline.run.bounds.election))
         && left * 2 > nodes
-        && fault.cut.len() < nodes * (nodes - 1)
+        && fault.partition.len() < nodes * (nodes - 1)
 }
 
 #[cfg(test)]

@@ -80,7 +80,8 @@ fn leaves_minority(timeline: &Timeline, fault: &RecordedFault) -> bool {
     timeline.faults.is_steady_for(fault, TRIED_NS)
         && nodes.iter().any(|node| {
             let open = |peer: &u64| {
-                !fault.cut.contains(&(*node, *peer)) && !fault.cut.contains(&(*peer, *node))
+                !fault.partition.contains(&(*node, *peer))
+                    && !fault.partition.contains(&(*peer, *node))
             };
             nodes.iter().filter(|peer| *peer == node || open(peer)).count() * 2 <= nodes.len()
         })
@@ -95,15 +96,16 @@ pub mod tests {
 
     /// Chooses a rejected registration on a minority, and returns it with the time of the heal.
     fn rejected<'t>(real: &'t Timeline, edit: &mut Edit) -> Option<(&'t ClientOp<'t>, u64)> {
-        let cuts = real.faults.all.iter().filter(|fault| !fault.cut.is_empty());
-        let cut = edit.pick(cuts.filter_map(|fault| fault.in_force(real.run_end())))?;
-        let within = real.ops.iter().filter(|op| cut.from < op.invoked && op.span().to < cut.to);
+        let partitions = real.faults.all.iter().filter(|fault| !fault.partition.is_empty());
+        let partition = edit.pick(partitions.filter_map(|fault| fault.in_force(real.run_end())))?;
+        let within =
+            real.ops.iter().filter(|op| partition.from < op.invoked && op.span().to < partition.to);
         let registrations = within.filter(|op| matches!(op.operation, Operation::Register { .. }));
         let op = edit.pick(
             registrations
                 .filter(|op| op.side == Some(Side::Minority) && op.outcome == OpOutcome::Fail),
         )?;
-        Some((op, cut.to))
+        Some((op, partition.to))
     }
 
     fn respond(edit: &mut Edit, op: &ClientOp, with: RegisterResult) -> Option<String> {

@@ -316,13 +316,13 @@ pub mod tests {
             "ap",
             "a name is gone, and is unregistered only on the other side of a partition",
             |real, edit| {
-                let (grant, cut, (here, there)) = kept_in_cut(real, edit)?;
+                let (grant, partition, (here, there)) = kept_in_partition(real, edit)?;
                 edit.call(
-                    cut.from + MS,
+                    partition.from + MS,
                     there,
                     unregister(grant.key, Some(grant.token), EndResult::Now),
                 );
-                edit.call(cut.from + 2 * MS, here, whereis(grant.key, None));
+                edit.call(partition.from + 2 * MS, here, whereis(grant.key, None));
                 Some(grant.key.into())
             },
         ),

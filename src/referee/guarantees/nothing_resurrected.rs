@@ -304,18 +304,18 @@ pub mod tests {
             "ap",
             "the other side of a partition still shows a deleted name",
             |real, edit| {
-                let (grant, cut, (here, there)) = kept_in_cut(real, edit)?;
-                let later = Span { from: cut.from, to: u64::MAX };
+                let (grant, partition, (here, there)) = kept_in_partition(real, edit)?;
+                let later = Span { from: partition.from, to: u64::MAX };
                 edit.remove(|event| {
-                    event.time > cut.from && event.operation.key().as_str() == grant.key
+                    event.time > partition.from && event.operation.key().as_str() == grant.key
                 });
                 edit.call(
-                    cut.from + MS,
+                    partition.from + MS,
                     there,
                     unregister(grant.key, Some(grant.token), EndResult::Now),
                 );
                 hide_name(edit, grant.key, &real.run.header.nodes, later);
-                show_name(edit, grant, &[here], cut)
+                show_name(edit, grant, &[here], partition)
             },
         ),
         Mutation::harmless(

@@ -191,7 +191,7 @@ fn untested_reason(timeline: &Timeline) -> Option<String> {
     // In a ring or over a bridge, each node soon learns what every other one does.
     let parts =
         |fault: &&RecordedFault| fault.separates(nodes) && faults.is_steady_for(fault, TRIED_NS);
-    let parted = faults.all.iter().filter(parts).map(|cut| cut.begin.from).max();
+    let parted = faults.all.iter().filter(parts).map(|partition| partition.begin.from).max();
     let kills_all = faults.felt().filter(|fault| fault.kills() && fault.nodes.len() >= nodes.len());
     match (parted, kills_all.map(|fault| fault.begin.from).max()) {
         (None, _) => {

@@ -45,7 +45,8 @@ struct Anomaly {
     /// Index of the operation whose result no order explains.
     culprit: Option<usize>,
     /// True if operations were omitted because of the size limit.
-    cut: bool,
+    #[serde(rename = "cut")]
+    truncated: bool,
     /// The command that repeats the check when it is run in the run's directory.
     check: String,
 }
@@ -141,7 +142,7 @@ impl Lister<'_> {
             broken: guarantee.guaranteed,
             number,
             culprit: violation.culprit.and_then(|op| self.cited.get(&op).copied()),
-            cut: calls.len() < wanted.len(),
+            truncated: calls.len() < wanted.len(),
             calls,
             check: match is_of_checker {
                 true => format!(

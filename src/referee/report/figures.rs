@@ -227,18 +227,18 @@ fn outcomes(count: OutcomeCount) -> Option<Measured> {
 
 fn writes_of_side(side: PeriodCounts) -> Option<Measured> {
     let Measured { value, note } = outcomes(side.writes)?;
-    match some_cuts_without_ack(side) {
-        Some(cuts) => measured(value, format!("none in {cuts}; {note}")),
+    match some_partitions_without_ack(side) {
+        Some(partitions) => measured(value, format!("none in {partitions}; {note}")),
         None => measured(value, note),
     }
 }
 
 /// Returns a phrase such as "1 of 2 partitions" if a side acknowledged no write in some, but not
 /// all, partitions.
-pub(super) fn some_cuts_without_ack(side: PeriodCounts) -> Option<String> {
-    (1..side.cuts)
-        .contains(&side.cuts_without_ack)
-        .then(|| format!("{} of {} partitions", side.cuts_without_ack, side.cuts))
+pub(super) fn some_partitions_without_ack(side: PeriodCounts) -> Option<String> {
+    (1..side.partitions)
+        .contains(&side.partitions_without_ack)
+        .then(|| format!("{} of {} partitions", side.partitions_without_ack, side.partitions))
 }
 
 /// Summarises the requests without a result, as in "535 rejected, 16 unknown".

@@ -71,7 +71,8 @@ pub struct FaultFound {
     pub from_ms: f64,
     /// `None` if the fault lasted until the end of the run.
     pub to_ms: Option<f64>,
-    pub cut: Vec<(NodeId, NodeId)>,
+    #[serde(rename = "cut")]
+    pub partition: Vec<(NodeId, NodeId)>,
     /// Nodes that the partition leaves without a majority.
     #[serde(rename = "small_side")]
     pub minority: Vec<NodeId>,
@@ -148,7 +149,7 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         detail: fault.details(),
         from_ms: ms(fault.begin.from),
         to_ms: fault.end.map(|end| ms(end.to)),
-        cut: fault.cut.clone(),
+        partition: fault.partition.clone(),
         minority: availability::minority(fault, &run.header.nodes),
         nodes: fault.nodes.clone(),
         stops: fault.stops(),

@@ -4,7 +4,9 @@
 use serde::Serialize;
 
 use super::CheckedRuns;
-use super::figures::{duration, some_cuts_without_ack, time_of_disagreement, time_with_two_owners};
+use super::figures::{
+    duration, some_partitions_without_ack, time_of_disagreement, time_with_two_owners,
+};
 use super::findings::{FaultFound, Findings};
 use crate::analysis::availability::Period;
 use crate::analysis::words::{enumerate, plural};
@@ -211,7 +213,7 @@ fn majority_kept_working(found: &Findings) -> bool {
     let was_in_time = found
         .guarantee("majority-goes-on")
         .is_some_and(|guarantee| guarantee.verdict == Verdict::Holds);
-    was_in_time && majority.cuts > 0 && majority.cuts_without_ack == 0
+    was_in_time && majority.partitions > 0 && majority.partitions_without_ack == 0
 }
 
 /// Joins phrases that are too long for a bare "and".
@@ -227,7 +229,7 @@ fn outages(found: &Findings) -> Option<String> {
     let of = |(side, name)| {
         Some(format!(
             "on the {name} side in {}",
-            some_cuts_without_ack(found.availability.of(side))?
+            some_partitions_without_ack(found.availability.of(side))?
         ))
     };
     let sides: Vec<String> = [(Period::SmallSide, "minority"), (Period::LargeSide, "majority")]
@@ -235,7 +237,7 @@ fn outages(found: &Findings) -> Option<String> {
         .filter_map(of)
         .collect();
     // Under `--faults stress`, most partitions end before the majority has to have a new leader.
-    let partitions = found.availability.of(Period::LargeSide).cuts;
+    let partitions = found.availability.of(Period::LargeSide).partitions;
     let is_excused = found.guarantee("majority-goes-on").is_some_and(|guarantee| {
         guarantee.verdict == Verdict::Holds
             && guarantee.cases < partitions

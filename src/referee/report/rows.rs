@@ -126,7 +126,7 @@ struct Rank {
 enum Class {
     /// The first name that `alice` and `bob` compete for.
     Demonstration,
-    TwoOwnersInCut,
+    TwoOwnersInPartition,
     TwoOwners,
     DiffersAtEnd,
     /// The name is involved in the violation of a claimed guarantee.
@@ -166,9 +166,13 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
     }
     for (timeline, found) in timelines {
         for duplicate in &found.duplicates.list {
-            let mut cuts = timeline.faults.felt().filter(|fault| !fault.cut.is_empty());
-            let in_cut = cuts.any(|fault| fault.felt(timeline.run_end()).touches(duplicate.span));
-            put(&duplicate.name, if in_cut { Class::TwoOwnersInCut } else { Class::TwoOwners });
+            let mut partitions = timeline.faults.felt().filter(|fault| !fault.partition.is_empty());
+            let in_partition =
+                partitions.any(|fault| fault.felt(timeline.run_end()).touches(duplicate.span));
+            put(
+                &duplicate.name,
+                if in_partition { Class::TwoOwnersInPartition } else { Class::TwoOwners },
+            );
         }
         found.conflicts.list.iter().for_each(|record| put(&record.name, Class::TwoOwners));
         found.convergence.differing_at_end.iter().for_each(|name| put(name, Class::DiffersAtEnd));

@@ -432,7 +432,8 @@ pub struct FaultEvent {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lasts: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub cut: Vec<(NodeId, NodeId)>,
+    #[serde(rename = "cut")]
+    pub partition: Vec<(NodeId, NodeId)>,
     /// The nodes that the fault targets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeId>,

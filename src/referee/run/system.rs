@@ -314,9 +314,10 @@ pub trait Running: Send + Sync {
     /// Returns why an action is impossible here and what would help. The fault is skipped then.
     fn cannot(&self, action: ActionName) -> Option<String> {
         match action {
-            ActionName::Cut | ActionName::DropResponses | ActionName::Kill | ActionName::Pause => {
-                None
-            }
+            ActionName::Partition
+            | ActionName::DropResponses
+            | ActionName::Kill
+            | ActionName::Pause => None,
             _ => Some(format!("{NOT_DONE}: {action}")),
         }
     }

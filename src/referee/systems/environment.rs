@@ -59,7 +59,7 @@ impl TestEnvironment {
         if any(&[ActionName::Skew]) {
             self.clock_library = clock::library();
         }
-        if any(&[ActionName::FillDisk, ActionName::CutPower]) && disk::missing().is_none() {
+        if any(&[ActionName::FillDisk, ActionName::PowerFailure]) && disk::missing().is_none() {
             disk::isolate_mounts().context("cannot move into a mount namespace")?;
             self.has_disks = true;
         }
@@ -74,7 +74,7 @@ impl TestEnvironment {
     pub(super) fn lacks(&self, action: ActionName) -> Option<String> {
         match action {
             ActionName::Skew if self.clock_library.is_none() => Some(clock::MISSING.to_owned()),
-            ActionName::FillDisk | ActionName::CutPower if !self.has_disks => Some(
+            ActionName::FillDisk | ActionName::PowerFailure if !self.has_disks => Some(
                 disk::missing().unwrap_or_else(|| "no disks were prepared for this run".to_owned()),
             ),
             _ => None,

@@ -256,9 +256,10 @@ fn node_address(node: NodeId) -> Ipv4Addr {
 
 /// Returns the rules for the packet filter of one node.
 fn filter_rules(node: NodeId, links: &BrokenLinks) -> String {
-    let cut = links.cut.iter().filter(|(_, to)| *to == node);
-    let mut rules =
-        cut.map(|(from, _)| format!("ip saddr {} drop\n", node_address(*from))).collect::<String>();
+    let partition = links.partition.iter().filter(|(_, to)| *to == node);
+    let mut rules = partition
+        .map(|(from, _)| format!("ip saddr {} drop\n", node_address(*from)))
+        .collect::<String>();
     for ((from, _), percent) in links.loss.iter().filter(|((_, to), _)| *to == node) {
         rules +=
             &format!("ip saddr {} numgen random mod 100 < {percent} drop\n", node_address(*from));
@@ -285,9 +286,9 @@ mod tests {
 
     #[test]
     fn the_receiver_drops_the_packets_of_a_blocked_link_and_of_no_other() {
-        let cut = [(1, 2), (3, 2), (2, 1)].into();
+        let partition = [(1, 2), (3, 2), (2, 1)].into();
         let loss = [((1, 3), 20)].into();
-        let links = BrokenLinks { cut, loss, ..BrokenLinks::default() };
+        let links = BrokenLinks { partition, loss, ..BrokenLinks::default() };
         let drops =
             |node| filter_rules(node, &links).lines().filter(|line| line.ends_with("drop")).count();
         assert_eq!([1, 2, 3, 4].map(drops), [1, 2, 1, 0]);

@@ -162,18 +162,18 @@ async fn serve_stream(
         buffers: &buffers,
         has_request: AtomicBool::new(false),
     };
-    let mut is_cut_off = {
+    let mut is_aborted = {
         let serving = pin!(connection.serve(&buffers.socket, stopping.clone()));
-        let cut_off = pin!(async {
+        let aborted = pin!(async {
             tokio::select! {
                 biased;
                 () = ticket.evicted() => {}
-                () = until_cut_off(&buffers.socket, &buffers.stream) => {}
+                () = until_aborted(&buffers.socket, &buffers.stream) => {}
             }
         });
         tokio::select! {
             biased;
-            () = poll_when_woken(cut_off) => true,
+            () = poll_when_woken(aborted) => true,
             // After a write has timed out, only a reset frees the kernel's buffer.
             () = buffers.charge_during(serving, ticket, &api.connections) => {
                 buffers.socket.is_blocked()
@@ -181,15 +181,15 @@ async fn serve_stream(
             () = connection.until_first_request_is_late() => false,
         }
     };
-    if !is_cut_off {
-        is_cut_off = tokio::select! {
+    if !is_aborted {
+        is_aborted = tokio::select! {
             biased;
             () = ticket.evicted() => true,
             _ = timeout(options.head_timeout, buffers.socket.linger()) => false,
             _ = stopping.wait_for(|stop| *stop) => false,
         };
     }
-    if is_cut_off {
+    if is_aborted {
         buffers.socket.reset();
     }
 }
@@ -204,7 +204,7 @@ async fn poll_when_woken(event: impl Future<Output = ()>) {
 /// gone.
 ///
 /// The stream cannot check this itself, because hyper does not poll it while its reader is slow.
-async fn until_cut_off(socket: &Socket, last_response: &SetOnce<StreamHandle>) {
+async fn until_aborted(socket: &Socket, last_response: &SetOnce<StreamHandle>) {
     let stream = last_response.wait().await;
     let broken = async {
         while socket.discard().await? {}

@@ -44,7 +44,7 @@ pub(super) enum FaultEffect {
     Pass,
     Delay(Duration),
     /// The frame waits until the link is healed.
-    Cut,
+    Partition,
 }
 
 impl FaultTable {
@@ -71,7 +71,7 @@ impl FaultTable {
     pub(super) fn effect(&self, peer: NodeId, direction: Direction) -> FaultEffect {
         let fault = self.faults.borrow().get(&(peer, direction)).copied().unwrap_or_default();
         if fault.drop {
-            FaultEffect::Cut
+            FaultEffect::Partition
         } else if fault.loss > 0.0
             && self.rng.lock().expect("no panic while held").random_bool(fault.loss.clamp(0.0, 1.0))
         {

@@ -280,7 +280,9 @@ impl LinkWriter {
                 self.writer = Some(writer);
                 Ok(())
             }
-            (FaultEffect::Pass | FaultEffect::Cut, writer) => self.hold(writer, Instant::now()),
+            (FaultEffect::Pass | FaultEffect::Partition, writer) => {
+                self.hold(writer, Instant::now())
+            }
             (FaultEffect::Delay(by), writer) => self.hold(writer, Instant::now() + by),
         }
     }

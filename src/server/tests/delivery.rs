@@ -252,8 +252,8 @@ async fn a_message_sent_during_a_partition_does_not_arrive_after_it_heals() {
     let mut inbox = nodes[1].router.open(Mode::Cp, "a");
     let text = nodes[0].send_until(&name, 1).await;
     read_to(&mut inbox, &text).await;
-    let cut = InjectedFault { drop: true, ..InjectedFault::default() };
-    nodes[0].links.faults().set([((2, Direction::Outgoing), cut)]);
+    let partition = InjectedFault { drop: true, ..InjectedFault::default() };
+    nodes[0].links.faults().set([((2, Direction::Outgoing), partition)]);
     let began = Instant::now();
     assert_eq!(nodes[0].send(&name, "stale").await, Some(0));
     assert!(began.elapsed() < SOON / 2, "a partitioned peer delayed the sender");

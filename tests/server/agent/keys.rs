@@ -212,10 +212,10 @@ fn a_blocking_read_fails_when_its_agent_is_cut_off_unless_it_is_stale() {
     agents[1].wait_blocking(1);
 
     relay.set(RelayFault::Silence);
-    let cut = Instant::now();
+    let partitioned_at = Instant::now();
     for pending in waiting {
         assert_error(&pending.response(), 500, "no server has confirmed this read for 5 s");
-        assert!(cut.elapsed() < FAILS_WITHIN, "{:?}", cut.elapsed());
+        assert!(partitioned_at.elapsed() < FAILS_WITHIN, "{:?}", partitioned_at.elapsed());
     }
     relay.set(RelayFault::None);
     assert!(healthy.write("PUT /v1/kv/a", "written"));

@@ -142,14 +142,14 @@ fn services_stay_listed_while_a_server_is_isolated() {
     let Some(mut site) = Site::with_services(10) else { return };
     // The first endpoint of every service.
     site.nodes.isolate(0);
-    let cut = Instant::now();
+    let partitioned_at = Instant::now();
     let mut polls = 0;
-    while cut.elapsed() < Duration::from_secs(60) {
+    while partitioned_at.elapsed() < Duration::from_secs(60) {
         let responding = site.poll();
         assert!(
             responding.ends_with(&[1, 2, 3, 4]),
             "only {responding:?} answer after {:?}",
-            cut.elapsed()
+            partitioned_at.elapsed()
         );
         polls += 1;
     }
@@ -200,7 +200,7 @@ fn a_new_majority_learns_the_services_of_an_isolated_server_before_it_is_sure() 
         (1..SERVERS).all(|at| members(at).is_empty())
     });
     assert_eq!(members(0), site.members());
-    (1..SERVERS).for_each(|at| site.nodes.cut_from(at, 0..1));
+    (1..SERVERS).for_each(|at| site.nodes.partition_from(at, 0..1));
     let heal = Instant::now();
     until("the majority has all services", || {
         site.poll();
@@ -226,8 +226,8 @@ fn each_side_of_a_partition_lists_its_own_services_and_accepts_new_ones() {
         [[&ports[..2], &networks[0].ports].concat(), [&networks[1].ports, &ports[2..]].concat()];
     let mut members = endpoints.each_ref().map(|ports| site.add(SERVICES / 2, ports));
     site.wait_until_all_are_everywhere();
-    networks.iter().for_each(|network| network.set_cut(true));
-    sides[0].clone().for_each(|at| site.nodes.cut_from(at, sides[1].clone()));
+    networks.iter().for_each(|network| network.set_partitioned(true));
+    sides[0].clone().for_each(|at| site.nodes.partition_from(at, sides[1].clone()));
     for (side, members) in members.iter_mut().enumerate() {
         members.extend(site.add(3, &endpoints[side]));
     }
@@ -242,7 +242,7 @@ fn each_side_of_a_partition_lists_its_own_services_and_accepts_new_ones() {
         assert!(each_side_lists_its_own(), "{:?} later", split.elapsed());
         sleep(POLL_PERIOD);
     }
-    networks.iter().for_each(|network| network.set_cut(false));
+    networks.iter().for_each(|network| network.set_partitioned(false));
     site.heal();
     site.wait_until_all_are_everywhere();
 }

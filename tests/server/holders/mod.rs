@@ -38,8 +38,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug)]
 enum HolderFault {
     Kill,
-    Cut,
-    CutWithFullOutput,
+    Partition,
+    PartitionWithFullOutput,
     Pause,
     Unregister,
     Takeover,
@@ -47,14 +47,14 @@ enum HolderFault {
 
 const HOLDER_FAULTS: [HolderFault; 6] = {
     use HolderFault::*;
-    [Kill, Cut, CutWithFullOutput, Pause, Unregister, Takeover]
+    [Kill, Partition, PartitionWithFullOutput, Pause, Unregister, Takeover]
 };
 
 /// A fault of the servers. All but the last two hit the Raft leader.
 #[derive(Clone, Copy, Debug)]
 enum ServerFault {
     Kill,
-    Cut,
+    Partition,
     PauseWithFullLogs,
     HangingDisk,
     SlowDisks,
@@ -63,7 +63,7 @@ enum ServerFault {
 
 const SERVER_FAULTS: [ServerFault; 6] = {
     use ServerFault::*;
-    [Kill, Cut, PauseWithFullLogs, HangingDisk, SlowDisks, KillAll]
+    [Kill, Partition, PauseWithFullLogs, HangingDisk, SlowDisks, KillAll]
 };
 
 /// A cluster, its candidates, and their file.
@@ -167,7 +167,7 @@ impl Run {
         let fault = fault_of(program);
         println!("byte {}: {fault:?} of {program:?}, token {token}", self.len());
         for (index, candidate) in self.candidates.iter().enumerate() {
-            candidate.network.set_cut(index != at && index != next);
+            candidate.network.set_partitioned(index != at && index != next);
         }
         let holder = &self.candidates[at];
         let from = self.len();
@@ -181,12 +181,12 @@ impl Run {
         match fault {
             HolderFault::Kill => {
                 signal(Signal::KILL);
-                holder.network.set_cut(true);
+                holder.network.set_partitioned(true);
             }
-            HolderFault::Cut => holder.network.set_cut(true),
-            HolderFault::CutWithFullOutput => {
+            HolderFault::Partition => holder.network.set_partitioned(true),
+            HolderFault::PartitionWithFullOutput => {
                 holder.output.block();
-                holder.network.set_cut(true);
+                holder.network.set_partitioned(true);
             }
             HolderFault::Pause => signal(Signal::STOP),
             HolderFault::Unregister => {
@@ -203,7 +203,7 @@ impl Run {
         self.pass(SLACK);
         let from = self.len();
         for candidate in &self.candidates {
-            candidate.network.set_cut(false);
+            candidate.network.set_partitioned(false);
             candidate.output.unblock();
             candidate.job.signal_group(Signal::CONT);
         }
@@ -234,7 +234,7 @@ impl Run {
         };
         match fault {
             ServerFault::Kill => self.nodes.kill(leader),
-            ServerFault::Cut => self.nodes.isolate(leader),
+            ServerFault::Partition => self.nodes.isolate(leader),
             ServerFault::PauseWithFullLogs => {
                 self.logs.iter().for_each(LogPipe::block);
                 signal(&self.nodes, Signal::STOP).unwrap();
@@ -352,10 +352,10 @@ fn a_leader_that_never_checks_its_lease_is_detected() {
         return;
     }
     // Neither allowance may hide the injected bug.
-    for fault in [HolderFault::Cut, HolderFault::Pause, HolderFault::Unregister] {
+    for fault in [HolderFault::Partition, HolderFault::Pause, HolderFault::Unregister] {
         let mut run = Run::start(&[Program::Python, Program::Lock], true, 0);
         while run.wait_for_work(0).1 != 0 {
-            run.disturb_holder(|_| HolderFault::Cut);
+            run.disturb_holder(|_| HolderFault::Partition);
         }
         run.disturb_holder(|_| fault);
         let verdict = run.verdict();

@@ -177,11 +177,11 @@ impl Workers {
             WorkerFault::Pause => worker.job.signal_group(Signal::STOP),
         }
         // A killed worker is restarted immediately, and must not take its work back yet.
-        worker.network.set_cut(fault != WorkerFault::Pause);
+        worker.network.set_partitioned(fault != WorkerFault::Pause);
         wait_for_full_use(&mut self.run, self.recipe, Some(number));
 
         let from = self.run.len();
-        self.run.candidates[number].network.set_cut(false);
+        self.run.candidates[number].network.set_partitioned(false);
         self.run.candidates[number].job.signal_group(Signal::CONT);
         self.run.pass(SLACK);
         if fault == WorkerFault::Pause && program != Program::Lock {

@@ -28,7 +28,7 @@ const EPHEMERAL_PORTS: u16 = 49_152;
 /// The health of the link from one machine to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkState {
-    pub is_cut: bool,
+    pub is_partitioned: bool,
     pub loss_percent: u8,
     pub delay_ms: u64,
 }
@@ -169,7 +169,9 @@ impl Network {
     fn link(&self, from: IpAddr, to: IpAddr) -> LinkState {
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         LinkState {
-            is_cut: link.is_cut || self.silent.contains(&from) || self.silent.contains(&to),
+            is_partitioned: link.is_partitioned
+                || self.silent.contains(&from)
+                || self.silent.contains(&to),
             ..link
         }
     }
@@ -177,7 +179,7 @@ impl Network {
     /// Returns whether one packet gets through.
     pub fn passes(&mut self, from: IpAddr, to: IpAddr) -> bool {
         let link = self.link(from, to);
-        !link.is_cut
+        !link.is_partitioned
             && (link.loss_percent == 0 || !self.random.random_ratio(link.loss_percent.into(), 100))
     }
 
@@ -200,7 +202,7 @@ impl Network {
                 continue;
             }
             let Some((_, segment)) = self.ends[from].sent.pop_front() else { return };
-            let is_acknowledged = !self.link(there, here).is_cut;
+            let is_acknowledged = !self.link(there, here).is_partitioned;
             self.was_busy = true;
             match segment {
                 Segment::Data(_) if self.ends[to].is_closed => {
@@ -232,7 +234,8 @@ impl Network {
         if self.ends[end].stuck_since.is_none_or(|since| since + UNACKNOWLEDGED_MS > self.now_ms) {
             return;
         }
-        let is_silent = self.link(self.ends[end ^ 1].machine, self.ends[end].machine).is_cut;
+        let is_silent =
+            self.link(self.ends[end ^ 1].machine, self.ends[end].machine).is_partitioned;
         if is_silent || !self.ends[end].sent.is_empty() || self.room(end) == 0 {
             self.fail(end, ErrorKind::TimedOut);
         }

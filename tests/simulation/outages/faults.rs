@@ -173,8 +173,8 @@ impl ActiveFaults {
     fn apply(&self) {
         let ids = || self.cluster.nodes.keys().copied();
         let pairs = ids().flat_map(|from| ids().map(move |to| (from, to)));
-        let cut = pairs.filter(|(from, to)| self.are_partitioned(*from, *to)).collect();
-        self.cluster.set_links(&BrokenLinks { cut, ..BrokenLinks::default() });
+        let partition = pairs.filter(|(from, to)| self.are_partitioned(*from, *to)).collect();
+        self.cluster.set_links(&BrokenLinks { partition, ..BrokenLinks::default() });
 
         let runs = |id| !self.hits(id, |it| it.ends_process() || it == Disruption::Pause);
         for (id, node) in &self.cluster.nodes {

@@ -137,8 +137,8 @@ fn t10_a_node_joins_only_when_it_reaches_all_members_that_the_leader_hears() {
         let mut nodes = Nodes::new(&simulation, &test, 3).await;
         let follower = nodes.leader_known_to(1).await % 3 + 1;
         let four = nodes.join();
-        let cut = [(four, follower), (follower, four)].into();
-        nodes.set_links(&quorate_referee::BrokenLinks { cut, ..Default::default() });
+        let partition = [(four, follower), (follower, four)].into();
+        nodes.set_links(&quorate_referee::BrokenLinks { partition, ..Default::default() });
         nodes
             .wait_unready(
                 four,

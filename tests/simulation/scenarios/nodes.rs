@@ -126,12 +126,12 @@ impl Nodes {
 
     /// Partitions a node from the other nodes, but not from clients.
     pub fn isolate(&self, id: NodeId) {
-        let cut = self
+        let partition = self
             .nodes
             .keys()
             .filter(|peer| **peer != id)
             .flat_map(|peer| [(id, *peer), (*peer, id)]);
-        self.set_links(&BrokenLinks { cut: cut.collect(), ..BrokenLinks::default() });
+        self.set_links(&BrokenLinks { partition: partition.collect(), ..BrokenLinks::default() });
     }
 
     /// Gives every DNS name the addresses of these nodes, on all machines.
@@ -286,9 +286,9 @@ impl Nodes {
     }
 
     /// Starts a proxy that accepts connections, but forwards nothing until it is unblocked.
-    pub async fn cut_proxy(&self, id: NodeId) -> Proxy {
+    pub async fn block_proxy(&self, id: NodeId) -> Proxy {
         let proxy = self.proxy(id).await;
-        proxy.set_cut(true);
+        proxy.set_partitioned(true);
         proxy
     }
 }
@@ -300,8 +300,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    pub fn set_cut(&self, is_cut: bool) {
-        self.machine.set_paused(is_cut);
+    pub fn set_partitioned(&self, is_partitioned: bool) {
+        self.machine.set_paused(is_partitioned);
     }
 }
 

@@ -125,7 +125,7 @@ fn t9_peers_reject_a_copy_while_the_original_responds_and_store_nothing() {
         restore_disk(&nodes, copy, nodes.machine(2).copy_disk());
         // The copy cannot find its original, so only the peers can tell.
         nodes.set_links(&BrokenLinks {
-            cut: [(copy, 2), (2, copy)].into(),
+            partition: [(copy, 2), (2, copy)].into(),
             ..BrokenLinks::default()
         });
         nodes.machine(2).set_paused(true);

@@ -75,9 +75,12 @@ fn t4_too_many_nodes_bootstrap_nothing_even_if_a_partition_leaves_the_expected_n
         for id in 1..=6 {
             nodes.wait_unready(id, "more than the expected 3").await;
         }
-        let cut =
+        let partition =
             (1..=3).flat_map(|one| (4..=6).flat_map(move |other| [(one, other), (other, one)]));
-        nodes.set_links(&quorate_referee::BrokenLinks { cut: cut.collect(), ..Default::default() });
+        nodes.set_links(&quorate_referee::BrokenLinks {
+            partition: partition.collect(),
+            ..Default::default()
+        });
         for id in 1..=6 {
             nodes.wait_unready(id, "there may be a cluster already").await;
         }

@@ -129,12 +129,12 @@ fn entries_are_taken_from_a_former_lease_but_not_from_another_process() {
             }
         };
         let recover = async {
-            proxy.set_cut(true);
+            proxy.set_partitioned(true);
             events.wait_for(|event| *event == ClientEvent::LeaseLost(LeaseLoss::Unrenewed)).await;
             assert!(lease.is_held() && lease.remaining().is_zero());
             // This grant has the same owner, but does not belong to one of this client's leases.
             let other = direct.register("taken", "a").takeover().send().await.unwrap().entry;
-            proxy.set_cut(false);
+            proxy.set_partitioned(false);
             let loss = timeout(SOON, lease.next_loss()).await.unwrap();
             assert!(
                 matches!(&loss, NameLoss::Taken { current, .. } if current.token == other.token),
@@ -163,7 +163,7 @@ fn without_a_sure_server_a_client_stays_and_does_not_wait_for_servers_that_hang(
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 2).await;
         nodes.machine(2).kill();
-        let hanging = nodes.cut_proxy(1).await.url;
+        let hanging = nodes.block_proxy(1).await.url;
         let (client, mut events) =
             nodes.client_with_events(&[nodes.url(1), &hanging, nodes.url(2)], Mode::Ap);
         let ttl = Duration::from_secs(3);
@@ -192,7 +192,7 @@ fn without_a_sure_server_a_client_stays_and_does_not_wait_for_servers_that_hang(
 fn readers_inboxes_and_new_leases_fail_over_from_a_partitioned_server() {
     simulated(async |simulation, test| {
         let nodes = Nodes::sure(&simulation, &test, 3).await;
-        let hanging = nodes.cut_proxy(1).await.url;
+        let hanging = nodes.block_proxy(1).await.url;
         let urls = [nodes.url(1), &hanging, nodes.url(2)];
         let alone = client(&nodes, &urls[..1]);
         let majority = client(&nodes, &[nodes.url(3)]).with_acks(2);
@@ -236,7 +236,7 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
         let nodes = Nodes::sure(&simulation, &test, 3).await;
         let minority = client(&nodes, &[nodes.url(1)]);
         let majority = client(&nodes, &[nodes.url(2)]);
-        let to_majority = nodes.cut_proxy(2).await;
+        let to_majority = nodes.block_proxy(2).await;
         let first = client(&nodes, &[nodes.url(1), &to_majority.url]).with_acks(3);
         let first = Election::new(&first, "job", "a")
             .unwrap()
@@ -258,7 +258,7 @@ fn a_grant_that_its_holder_has_abandoned_does_not_stop_the_next_holder_after_a_h
             }
         };
         let heal = async {
-            to_majority.set_cut(false);
+            to_majority.set_partitioned(false);
             let loss = timeout(SOON, first.lost()).await.unwrap();
             assert!(
                 matches!(
@@ -289,7 +289,7 @@ fn release_and_close_delete_the_grants_of_former_leases_but_not_those_of_twins()
         let nodes = Nodes::sure(&simulation, &test, 3).await;
         let minority = client(&nodes, &[nodes.url(1)]);
         let majority = client(&nodes, &[nodes.url(2)]).with_acks(2);
-        let to_majority = nodes.cut_proxy(2).await;
+        let to_majority = nodes.block_proxy(2).await;
         nodes.isolate(1);
         let (client, mut events) =
             nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
@@ -299,7 +299,7 @@ fn release_and_close_delete_the_grants_of_former_leases_but_not_those_of_twins()
         for name in ["released", "twin", "closed"] {
             granted.push(lease.register(name, "a", "{}").await.unwrap());
         }
-        to_majority.set_cut(false);
+        to_majority.set_partitioned(false);
         for _ in &granted {
             events.wait_for(is_restored).await;
         }
@@ -338,12 +338,12 @@ fn after_a_failover_a_member_replaces_its_predecessor_which_does_not_rejoin() {
         let web = |client: &Client| Group::new(client, "web").unwrap();
         let ttl = Duration::from_secs(6);
         let _earlier = web(&majority.with_acks(3)).join("a", "{}", ttl).await.unwrap();
-        let to_majority = nodes.cut_proxy(2).await;
+        let to_majority = nodes.block_proxy(2).await;
         nodes.isolate(1);
         let (client, mut events) =
             nodes.client_with_events(&[nodes.url(1), &to_majority.url], Mode::Ap);
         let later = web(&client).join("a", "{}", LONG_TTL).await.unwrap();
-        to_majority.set_cut(false);
+        to_majority.set_partitioned(false);
 
         let is_twin = |event: &ClientEvent| matches!(event, ClientEvent::Twin(_));
         events

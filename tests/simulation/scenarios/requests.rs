@@ -19,7 +19,7 @@ fn every_request_respects_its_deadline_and_a_silent_server_does_not_block_it() {
         let client = |urls: &[&str], ms| {
             nodes.client_of(urls, Mode::Cp).with_timeout(Duration::from_millis(ms))
         };
-        let silent = nodes.cut_proxy(1).await;
+        let silent = nodes.block_proxy(1).await;
         let both = client(&[&silent.url, nodes.url(1)], 6_000);
         assert_eq!(both.whereis("nobody").await, Ok(None));
         // From now on, the client tries the working server first.

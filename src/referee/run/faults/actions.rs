@@ -12,7 +12,7 @@ pub type DirectedLink = (NodeId, NodeId);
 
 /// Links that drop all messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cut {
+pub struct Partition {
     pub links: Vec<DirectedLink>,
 }
 
@@ -69,7 +69,7 @@ pub struct Transfer {
 
 /// A power failure: SIGKILL and the loss of all unsynced data, followed later by a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CutPower {
+pub struct PowerFailure {
     pub nodes: Vec<NodeId>,
     /// True if the nodes are first brought to the instant just before a sync.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -148,13 +148,15 @@ macro_rules! actions {
 }
 
 actions!(
-    Cut,
+    #[serde(rename = "cut")]
+    Partition,
     Lose,
     Delay,
     #[serde(rename = "drop-answers")]
     DropResponses,
     Kill,
-    CutPower,
+    #[serde(rename = "cut-power")]
+    PowerFailure,
     Pause,
     Skew,
     Replace,
@@ -169,7 +171,7 @@ impl ActionName {
     /// Returns the effect on the nodes. The analysis uses it to decide which data may be lost.
     pub fn effect(self) -> NodeEffect {
         match self {
-            Self::Cut
+            Self::Partition
             | Self::Lose
             | Self::Delay
             | Self::DropResponses
@@ -178,7 +180,7 @@ impl ActionName {
             | Self::HangDisk
             | Self::SlowDisk => NodeEffect::Runs,
             Self::Pause => NodeEffect::Pauses,
-            Self::Kill | Self::CutPower => NodeEffect::Ends,
+            Self::Kill | Self::PowerFailure => NodeEffect::Ends,
             // A node that cannot write may stop serving or exit, and is killed at the end of the
             // fault.
             Self::FillDisk => NodeEffect::Ends,
@@ -191,10 +193,10 @@ impl FaultAction {
     /// Returns the nodes that the action concerns; none if it concerns links.
     pub fn nodes(&self) -> Vec<NodeId> {
         match self {
-            Self::Cut(_) | Self::Lose(_) | Self::Delay(_) => Vec::new(),
+            Self::Partition(_) | Self::Lose(_) | Self::Delay(_) => Vec::new(),
             Self::DropResponses(DropResponses { nodes, .. })
             | Self::Kill(Kill { nodes })
-            | Self::CutPower(CutPower { nodes, .. })
+            | Self::PowerFailure(PowerFailure { nodes, .. })
             | Self::Pause(Pause { nodes })
             | Self::Replace(Replace { nodes })
             | Self::FillDisk(FillDisk { nodes })
@@ -209,12 +211,12 @@ impl FaultAction {
     /// Returns the links that the action concerns; none if it concerns nodes.
     pub fn links(&self) -> &[DirectedLink] {
         match self {
-            Self::Cut(Cut { links })
+            Self::Partition(Partition { links })
             | Self::Lose(Lose { links, .. })
             | Self::Delay(Delay { links, .. }) => links,
             Self::DropResponses(_)
             | Self::Kill(_)
-            | Self::CutPower(_)
+            | Self::PowerFailure(_)
             | Self::Pause(_)
             | Self::Skew(_)
             | Self::Replace(_)
@@ -233,14 +235,14 @@ impl FaultAction {
             items.sort_unstable();
         }
         match self {
-            Self::Cut(Cut { links })
+            Self::Partition(Partition { links })
             | Self::Lose(Lose { links, .. })
             | Self::Delay(Delay { links, .. }) => {
                 replace(links, |(from, to)| (new(from), new(to)));
             }
             Self::DropResponses(DropResponses { nodes, .. })
             | Self::Kill(Kill { nodes })
-            | Self::CutPower(CutPower { nodes, .. })
+            | Self::PowerFailure(PowerFailure { nodes, .. })
             | Self::Pause(Pause { nodes })
             | Self::Replace(Replace { nodes })
             | Self::FillDisk(FillDisk { nodes })
@@ -271,8 +273,8 @@ impl FaultAction {
     }
 
     /// Returns the links that drop all messages while the action lasts.
-    pub fn cut(&self) -> &[DirectedLink] {
-        if self.name() == ActionName::Cut { self.links() } else { &[] }
+    pub fn partition(&self) -> &[DirectedLink] {
+        if self.name() == ActionName::Partition { self.links() } else { &[] }
     }
 
     /// Returns whether the node is paused or down while the action lasts.

@@ -11,7 +11,7 @@ use crate::run::history::Side;
 /// All links that are blocked, lossy or slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrokenLinks {
-    pub cut: BTreeSet<DirectedLink>,
+    pub partition: BTreeSet<DirectedLink>,
     /// Lost messages in percent.
     pub loss: BTreeMap<DirectedLink, u8>,
     /// Delays in milliseconds.
@@ -74,7 +74,7 @@ impl ActiveFaults {
             .values()
             .filter(|fault| fault.until_ms.is_none_or(|until| until > fault.at_ms + ms));
         long.any(|fault| {
-            !fault.action.cut().is_empty()
+            !fault.action.partition().is_empty()
                 || self.nodes.iter().any(|node| fault.action.stops(*node))
         })
     }
@@ -94,7 +94,7 @@ impl ActiveFaults {
                 FaultAction::Delay(Delay { links, ms }) => {
                     links.iter().for_each(|link| set_worst(&mut all.delay, *link, *ms));
                 }
-                _ => all.cut.extend(action.cut()),
+                _ => all.partition.extend(action.partition()),
             }
         }
         all
@@ -131,8 +131,8 @@ impl ActiveFaults {
         offsets.next().map_or(0, |(_, offset_ms)| *offset_ms)
     }
 
-    fn is_cut(&self, link: DirectedLink) -> bool {
-        self.actions().any(|action| action.cut().contains(&link))
+    fn is_partitioned(&self, link: DirectedLink) -> bool {
+        self.actions().any(|action| action.partition().contains(&link))
     }
 
     pub fn is_up(&self, node: NodeId) -> bool {
@@ -143,7 +143,10 @@ impl ActiveFaults {
 
     /// Returns whether both a request and its response can pass between the nodes.
     pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {
-        self.is_up(from) && self.is_up(to) && !self.is_cut((from, to)) && !self.is_cut((to, from))
+        self.is_up(from)
+            && self.is_up(to)
+            && !self.is_partitioned((from, to))
+            && !self.is_partitioned((to, from))
     }
 
     /// Returns the peers that a node can exchange messages with.
@@ -157,8 +160,9 @@ impl ActiveFaults {
 
     /// Returns the peers that receive a node's messages, even if they cannot respond.
     pub fn heard_by(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let hears =
-            |peer: &NodeId| *peer != node && self.is_up(*peer) && !self.is_cut((node, *peer));
+        let hears = |peer: &NodeId| {
+            *peer != node && self.is_up(*peer) && !self.is_partitioned((node, *peer))
+        };
         self.nodes.iter().copied().filter(hears).collect()
     }
 
@@ -199,7 +203,7 @@ fn set_worst<T: Ord + Copy>(all: &mut BTreeMap<DirectedLink, T>, link: DirectedL
 
 #[cfg(test)]
 mod tests {
-    use super::super::actions::{Cut, Kill, Pause};
+    use super::super::actions::{Kill, Partition, Pause};
     use super::super::kinds::FaultKind;
     use super::*;
 
@@ -224,7 +228,7 @@ mod tests {
     #[test]
     fn a_partition_has_two_sides_until_it_heals() {
         let mut active =
-            active(3, vec![Cut { links: vec![(1, 2), (2, 1), (1, 3), (3, 1)] }.into()]);
+            active(3, vec![Partition { links: vec![(1, 2), (2, 1), (1, 3), (3, 1)] }.into()]);
         assert_eq!(
             [1, 2, 3].map(|node| active.side(node)),
             [Side::Minority, Side::Majority, Side::Majority]
@@ -236,7 +240,7 @@ mod tests {
 
     #[test]
     fn a_link_that_is_blocked_in_one_direction_carries_no_responses() {
-        let active = active(3, vec![Cut { links: vec![(1, 2)] }.into()]);
+        let active = active(3, vec![Partition { links: vec![(1, 2)] }.into()]);
         assert!(!active.reaches(1, 2) && !active.reaches(2, 1) && active.reaches(2, 3));
         assert_eq!(
             (active.heard_by(1), active.heard_by(2)),
@@ -256,10 +260,13 @@ mod tests {
     fn a_link_that_two_faults_block_recovers_when_both_are_over() {
         let mut active = active(
             3,
-            vec![Cut { links: vec![(1, 2), (1, 3)] }.into(), Cut { links: vec![(1, 2)] }.into()],
+            vec![
+                Partition { links: vec![(1, 2), (1, 3)] }.into(),
+                Partition { links: vec![(1, 2)] }.into(),
+            ],
         );
         active.end(1);
-        assert_eq!(active.links().cut, BTreeSet::from([(1, 2)]));
+        assert_eq!(active.links().partition, BTreeSet::from([(1, 2)]));
         active.end(2);
         assert_eq!(active.links(), BrokenLinks::default());
     }

@@ -1,6 +1,6 @@
 //! Disks that lose unsynced data, are full, are damaged, hang, or are slow.
 
-use super::actions::{Corrupt, CutPower, FillDisk, HangDisk, SlowDisk};
+use super::actions::{Corrupt, FillDisk, HangDisk, PowerFailure, SlowDisk};
 use super::spec::FaultSpec;
 use super::spec::FaultSteps::{Alternate, One};
 use super::target::Target::{ByLeader, BySeed};
@@ -11,8 +11,8 @@ pub(super) const POWER_FAILURE: FaultSpec = FaultSpec::new(
     "power-cut",
     "all losing power",
     Alternate([
-        BySeed(|nodes| CutPower { nodes: nodes.all.clone(), before_sync: true }.into()),
-        BySeed(|nodes| CutPower { nodes: nodes.all.clone(), before_sync: false }.into()),
+        BySeed(|nodes| PowerFailure { nodes: nodes.all.clone(), before_sync: true }.into()),
+        BySeed(|nodes| PowerFailure { nodes: nodes.all.clone(), before_sync: false }.into()),
     ]),
 );
 

@@ -44,7 +44,7 @@ impl NemesisError {
 pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
     match &fault.action {
         // `ActiveFaults::links` defines how these actions change the links.
-        FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
+        FaultAction::Partition(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
             set_links(run, "cutting").await
         }
         FaultAction::DropResponses(_) => {
@@ -65,7 +65,9 @@ pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
                 Err(error) => uncertain(format!("{error:#}")),
             }
         }
-        FaultAction::CutPower(action) => fail_power(run, &action.nodes, action.before_sync).await,
+        FaultAction::PowerFailure(action) => {
+            fail_power(run, &action.nodes, action.before_sync).await
+        }
         FaultAction::FillDisk(action) => {
             on_all(&action.nodes, "filling the disk of", TIMEOUT, |node| {
                 run.running.fill_disk(node)
@@ -90,7 +92,7 @@ pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
 /// Undoes the action of a fault. The caller removes the fault from the active faults afterwards.
 pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
     match &fault.action {
-        FaultAction::Cut(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
+        FaultAction::Partition(_) | FaultAction::Lose(_) | FaultAction::Delay(_) => {
             heal_links(run, fault).await
         }
         FaultAction::DropResponses(_) => match run.responses_dropped() {
@@ -110,7 +112,7 @@ pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
                 .await
         }
         FaultAction::Transfer(_) => installed(""),
-        FaultAction::CutPower(action) => restart(run, &action.nodes).await,
+        FaultAction::PowerFailure(action) => restart(run, &action.nodes).await,
         FaultAction::FillDisk(action) => empty_disks(run, &action.nodes).await,
         FaultAction::Corrupt(action) => repair_disks(run, &action.nodes).await,
         FaultAction::HangDisk(action) => set_disks(run, &action.nodes, DiskFault::default()).await,

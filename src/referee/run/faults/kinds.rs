@@ -41,7 +41,7 @@ fault_kinds! {
     Flap: partition::FLAP,
     Kill: process::KILL,
     KillAll: process::KILL_ALL,
-    PowerCut: disk::POWER_FAILURE,
+    PowerFailure: disk::POWER_FAILURE,
     Pause: process::PAUSE,
     Skew: clock::SKEW,
     Loss: links::LOSS,

@@ -45,13 +45,13 @@ fn core_only(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep
     // The permanent faults begin slightly earlier, so that the cluster is never fully connected in
     // between.
     let lasting = repaired - 300;
-    let cut_minority = BySeed(|nodes| {
+    let partition_minority = BySeed(|nodes| {
         let outside = &nodes.shuffled[..nodes.minority];
-        nodes.cut(|(from, to)| outside.contains(&from) || outside.contains(&to))
+        nodes.partition(|(from, to)| outside.contains(&from) || outside.contains(&to))
     });
     vec![
-        (BySeed(|nodes| nodes.cut(|_| true)), from, Some(repaired)),
-        (cut_minority, lasting, None),
+        (BySeed(|nodes| nodes.partition(|_| true)), from, Some(repaired)),
+        (partition_minority, lasting, None),
         (KILL_ONE, lasting, None),
     ]
 }

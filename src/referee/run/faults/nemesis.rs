@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::actions::{ActionName, NodeEffect};
 use super::execute::{self, NemesisError, set_links};
 use super::plan::FaultPlan;
-use super::probes::{self, ProbedCut};
+use super::probes::{self, ProbedPartition};
 use super::schedule::{FORMAT, Fault, Schedule};
 use crate::run::history::{FaultEvent, FaultState, Operation};
 use crate::run::system::Abilities;
@@ -168,11 +168,11 @@ impl Injection<'_> {
         self.record(true, state, &detail);
         let active = run.active_faults().clone();
         run.contest().began(fault, &active, run.now());
-        if fault.action.name() == ActionName::Cut {
+        if fault.action.name() == ActionName::Partition {
             // A short fault is probed for as long as it lasts.
-            match probes::probe(run, fault.action.cut(), until).await {
-                Ok(ProbedCut::Held) => {}
-                Ok(ProbedCut::Leaked) => {
+            match probes::probe(run, fault.action.partition(), until).await {
+                Ok(ProbedPartition::Held) => {}
+                Ok(ProbedPartition::Leaked) => {
                     self.record(true, state, "the links let probes through at first")
                 }
                 Err(difference) => self.record(true, FaultState::Indeterminate, &difference),
@@ -187,7 +187,7 @@ impl Injection<'_> {
         let (state, detail) = undo(run, fault).await?;
         self.record(false, state, &detail);
         run.contest().ended(fault, run.now());
-        if fault.action.name() == ActionName::Cut
+        if fault.action.name() == ActionName::Partition
             && let Err(difference) = probes::probe(run, &[], None).await
         {
             self.record(false, FaultState::Indeterminate, &difference);
@@ -203,7 +203,7 @@ impl Injection<'_> {
             action: fault.action.name(),
             begins,
             lasts: fault.until_ms.is_none(),
-            cut: fault.action.cut().to_vec(),
+            partition: fault.action.partition().to_vec(),
             nodes: fault.action.nodes(),
             leader,
             state,
@@ -217,7 +217,7 @@ async fn undo(run: &Arc<RunContext>, fault: &Fault) -> Result<(FaultState, Strin
     run.active_faults().end(fault.id);
     // Nodes that were stopped have forgotten or missed the faults of their links.
     if fault.action.name().effect() >= NodeEffect::Pauses
-        && run.running.cannot(ActionName::Cut).is_none()
+        && run.running.cannot(ActionName::Partition).is_none()
     {
         set_links(run, "setting the links of restarted or resumed nodes").await?;
     }

@@ -39,7 +39,7 @@ fn ring(nodes: &Candidates) -> FaultAction {
     let count = nodes.shuffled.len();
     let neighbours = (count / 2).div_ceil(2);
     let place = |node| nodes.shuffled.iter().position(|other| *other == node).unwrap_or_default();
-    nodes.cut(|(from, to)| {
+    nodes.partition(|(from, to)| {
         let distance = place(from).abs_diff(place(to));
         distance.min(count - distance) > neighbours
     })
@@ -52,7 +52,7 @@ pub(super) const BRIDGE: FaultSpec =
 fn bridge(nodes: &Candidates) -> FaultAction {
     let bridge = nodes.shuffled[0];
     let side = &nodes.shuffled[1..=nodes.shuffled.len() / 2];
-    nodes.cut(|(from, to)| {
+    nodes.partition(|(from, to)| {
         from != bridge && to != bridge && side.contains(&from) != side.contains(&to)
     })
 }
@@ -62,8 +62,8 @@ pub(super) const ONEWAY: FaultSpec = FaultSpec::new(
     "oneway",
     "the leader isolated in one direction",
     Alternate([
-        ByLeader(|nodes, leader, _| nodes.cut(|(from, _)| from == leader)),
-        ByLeader(|nodes, leader, _| nodes.cut(|(_, to)| to == leader)),
+        ByLeader(|nodes, leader, _| nodes.partition(|(from, _)| from == leader)),
+        ByLeader(|nodes, leader, _| nodes.partition(|(_, to)| to == leader)),
     ]),
 );
 
@@ -81,12 +81,12 @@ fn flap(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let mut steps = Vec::new();
     let mut now = from;
     while now < until {
-        let cut_until = (now + rng.random_range(FLAP_MS)).min(until);
+        let partition_until = (now + rng.random_range(FLAP_MS)).min(until);
         // A shorter partition would be over before the probes could confirm it.
-        if cut_until - now >= FLAP_MS.start {
-            steps.push((TWO_SIDES, now, Some(cut_until)));
+        if partition_until - now >= FLAP_MS.start {
+            steps.push((TWO_SIDES, now, Some(partition_until)));
         }
-        now = cut_until + rng.random_range(FLAP_MS);
+        now = partition_until + rng.random_range(FLAP_MS);
     }
     steps
 }

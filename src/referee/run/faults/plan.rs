@@ -242,11 +242,17 @@ mod tests {
     #[test]
     fn flapping_links_are_blocked_more_than_once_and_long_enough_to_be_probed() {
         let plan = plan("flap", 20, 5, 1).unwrap();
-        let cuts = plan.faults.iter().filter(|fault| fault.group == 1).collect::<Vec<_>>();
-        assert!(cuts.len() >= 2, "{cuts:?}");
-        assert!(cuts.iter().all(|cut| cut.until_ms.unwrap() - cut.at_ms >= FLAP_MS.start));
+        let partitions = plan.faults.iter().filter(|fault| fault.group == 1).collect::<Vec<_>>();
+        assert!(partitions.len() >= 2, "{partitions:?}");
         assert!(
-            cuts.windows(2).all(|pair| pair[0].until_ms.unwrap() + FLAP_MS.start <= pair[1].at_ms)
+            partitions
+                .iter()
+                .all(|partition| partition.until_ms.unwrap() - partition.at_ms >= FLAP_MS.start)
+        );
+        assert!(
+            partitions
+                .windows(2)
+                .all(|pair| pair[0].until_ms.unwrap() + FLAP_MS.start <= pair[1].at_ms)
         );
     }
 

@@ -23,7 +23,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_millis(2_000);
 
 /// How a partition behaved until the probes confirmed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProbedCut {
+pub enum ProbedPartition {
     Held,
     /// An earlier probe crossed the partition, so the partition is certain only from now on.
     Leaked,
@@ -33,10 +33,10 @@ pub enum ProbedCut {
 /// the links that were just blocked. The error lists the remaining differences.
 pub async fn probe(
     run: &Arc<RunContext>,
-    cut: &[DirectedLink],
+    partition: &[DirectedLink],
     until: Option<Instant>,
-) -> Result<ProbedCut, String> {
-    let mut probed = ProbedCut::Held;
+) -> Result<ProbedPartition, String> {
+    let mut probed = ProbedPartition::Held;
     let latest = Instant::now() + CHANGE_TIMEOUT;
     let end = until.map_or(latest, |until| until.min(latest));
     loop {
@@ -47,9 +47,9 @@ pub async fn probe(
         let responses = at_all(run, try_links).await;
         if responses
             .iter()
-            .any(|(node, reach)| reach.as_ref().is_ok_and(|reach| crosses(cut, *node, reach)))
+            .any(|(node, reach)| reach.as_ref().is_ok_and(|reach| crosses(partition, *node, reach)))
         {
-            probed = ProbedCut::Leaked;
+            probed = ProbedPartition::Leaked;
         }
         if *run.active_faults() != active {
             // Another fault began or ended, and its own probe will cover all links.
@@ -77,10 +77,10 @@ pub async fn probe(
 }
 
 /// Returns whether a node's probe got through one of these links.
-fn crosses(cut: &[DirectedLink], node: NodeId, reach: &Reach) -> bool {
+fn crosses(partition: &[DirectedLink], node: NodeId, reach: &Reach) -> bool {
     let mut heard_by =
         reach.fully.iter().chain(&reach.partly).chain(reach.heard_by.iter().flatten());
-    heard_by.any(|peer| cut.contains(&(node, *peer)))
+    heard_by.any(|peer| partition.contains(&(node, *peer)))
 }
 
 /// Compares the peers that a node reaches with those that it should reach.

@@ -173,8 +173,12 @@ mod tests {
         for nodes in 3..=7 {
             let plan = FaultPlan::stress(None, nodes, nodes as u64, 12_000, &|_| true).unwrap();
             let deposes = |fault: &&Fault| {
-                let lost_peers =
-                    fault.action.cut().iter().filter(|(from, _)| *from == fault.leader).count();
+                let lost_peers = fault
+                    .action
+                    .partition()
+                    .iter()
+                    .filter(|(from, _)| *from == fault.leader)
+                    .count();
                 (nodes - lost_peers) * 2 <= nodes
             };
             let lengths = plan

@@ -5,7 +5,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::actions::{Cut, DirectedLink, FaultAction};
+use super::actions::{DirectedLink, FaultAction, Partition};
 
 /// A function that chooses what to hit, and returns the action that does it.
 #[derive(Clone, Copy, Debug)]
@@ -57,13 +57,13 @@ impl Candidates {
         all.filter(|link| link.0 != link.1 && wanted(*link)).collect()
     }
 
-    pub fn cut(&self, wanted: impl Fn(DirectedLink) -> bool) -> FaultAction {
-        Cut { links: self.links(wanted) }.into()
+    pub fn partition(&self, wanted: impl Fn(DirectedLink) -> bool) -> FaultAction {
+        Partition { links: self.links(wanted) }.into()
     }
 
     /// Returns a partition between these nodes and all others.
     pub fn separate(&self, side: &[NodeId]) -> FaultAction {
-        self.cut(|(from, to)| side.contains(&from) != side.contains(&to))
+        self.partition(|(from, to)| side.contains(&from) != side.contains(&to))
     }
 }
 
@@ -161,14 +161,18 @@ mod tests {
     fn nodes_outside_of_the_core_are_isolated_and_a_majority_is_left() {
         for nodes in [3, 5, 7] {
             for seed in 0..20 {
-                let cut = begin(FaultKind::CoreOnly, 0, 1, nodes, 1, seed);
+                let partition = begin(FaultKind::CoreOnly, 0, 1, nodes, 1, seed);
                 let core = nodes as usize - (nodes as usize - 1) / 2;
                 assert_eq!(
-                    cut.nodes().iter().filter(|node| cut.reach(**node).len() + 1 == core).count(),
+                    partition
+                        .nodes()
+                        .iter()
+                        .filter(|node| partition.reach(**node).len() + 1 == core)
+                        .count(),
                     core
                 );
                 let killed = stopped(&begin(FaultKind::CoreOnly, 0, 2, nodes, 1, seed));
-                assert!(cut.reach(killed[0]).is_empty());
+                assert!(partition.reach(killed[0]).is_empty());
             }
         }
     }

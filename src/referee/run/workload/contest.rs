@@ -384,7 +384,7 @@ fn suffix(k: usize) -> char {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::faults::actions::Cut;
+    use crate::run::faults::actions::Partition;
     use crate::run::faults::kinds::{FaultKind, FaultKinds};
     use crate::run::faults::plan::FaultPlan;
 
@@ -392,11 +392,11 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn cut() -> (Fault, ActiveFaults) {
+    fn partition() -> (Fault, ActiveFaults) {
         let links = [1, 2]
             .into_iter()
             .flat_map(|a| [3, 4, 5].into_iter().flat_map(move |b| [(a, b), (b, a)]));
-        let action = Cut { links: links.collect() }.into();
+        let action = Partition { links: links.collect() }.into();
         let fault = Fault {
             id: 1,
             group: 1,
@@ -431,7 +431,7 @@ mod tests {
 
     #[test]
     fn alice_and_bob_register_each_contested_name_on_their_sides_within_the_first_second() {
-        let (fault, active) = cut();
+        let (fault, active) = partition();
         let mut contest = contest();
         made_until(&mut contest, ms(2_400));
         contest.began(&fault, &active, ms(2_520));
@@ -448,7 +448,7 @@ mod tests {
 
     #[test]
     fn a_rejected_registration_is_retried_during_the_fault_and_an_unknown_one_by_another_owner() {
-        let (fault, active) = cut();
+        let (fault, active) = partition();
         let mut contest = contest();
         contest.began(&fault, &active, ms(2_520));
         let next = |contest: &mut Contest, at| {
@@ -475,7 +475,7 @@ mod tests {
 
     #[test]
     fn kept_names_are_registered_before_and_two_of_three_released_during_the_fault() {
-        let (fault, active) = cut();
+        let (fault, active) = partition();
         let mut contest = contest();
         for (node, planned) in made_until(&mut contest, ms(1_400)) {
             let Operation::Register { name, owner, .. } = planned.operation.clone() else {

@@ -210,9 +210,9 @@ impl System for ExternalSystem {
             | ActionName::Pause
             | ActionName::DropResponses
             | ActionName::Corrupt => None,
-            ActionName::CutPower | ActionName::FillDisk => disk::missing(),
+            ActionName::PowerFailure | ActionName::FillDisk => disk::missing(),
             ActionName::Skew => clock::library().is_none().then(|| clock::MISSING.to_owned()),
-            ActionName::Cut | ActionName::Lose => {
+            ActionName::Partition | ActionName::Lose => {
                 (!has_namespaces).then(|| NO_NAMESPACES.to_owned())
             }
             _ => Some(NOT_DONE.to_owned()),
@@ -345,7 +345,7 @@ impl ExternalCluster {
                      programs never do"
                 ))
             }
-            ActionName::CutPower | ActionName::FillDisk | ActionName::Corrupt => {
+            ActionName::PowerFailure | ActionName::FillDisk | ActionName::Corrupt => {
                 let node = self.servers().find(|node| disk::has_no_data(&node.storage.data_dir))?;
                 Some(format!("server {} has stored nothing in {{data}}", node.id))
             }

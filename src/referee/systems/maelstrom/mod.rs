@@ -152,7 +152,7 @@ impl Maelstrom {
 
 fn cannot(command: &str, action: ActionName) -> Option<String> {
     match action {
-        ActionName::Cut
+        ActionName::Partition
         | ActionName::Lose
         | ActionName::Delay
         | ActionName::DropResponses

@@ -197,7 +197,7 @@ impl LineRouter {
 
     fn reason_to_drop(&self, message: &MessageInFlight) -> Option<MessageFate> {
         let links = lock(&self.links);
-        if links.cut.contains(&message.link) {
+        if links.partition.contains(&message.link) {
             Some(MessageFate::Partitioned)
         } else if links
             .loss
@@ -239,9 +239,11 @@ impl LineRouter {
 
     /// Returns the peers that a node can reach in both directions.
     pub fn reached(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let cut = &lock(&self.links).cut;
+        let partition = &lock(&self.links).partition;
         let passes = |peer: &NodeId| {
-            *peer != node && !cut.contains(&(node, *peer)) && !cut.contains(&(*peer, node))
+            *peer != node
+                && !partition.contains(&(node, *peer))
+                && !partition.contains(&(*peer, node))
         };
         self.nodes.keys().copied().filter(passes).collect()
     }

@@ -256,8 +256,8 @@ impl Cluster {
             .delay
             .iter()
             .for_each(|(link, ms)| outgoing(*link, &|fault| fault.delay_ms = u64::from(*ms)));
-        links.cut.iter().for_each(|link| outgoing(*link, &|fault| fault.drop = true));
-        for (from, to) in &links.cut {
+        links.partition.iter().for_each(|link| outgoing(*link, &|fault| fault.drop = true));
+        for (from, to) in &links.partition {
             let peers = &mut faults.entry(*to).or_default().peers;
             peers.entry(member(*from)).or_default().incoming.drop = true;
         }

@@ -53,7 +53,7 @@ enum Input<M> {
 struct Network<M> {
     /// The inboxes of all nodes that run.
     inboxes: BTreeMap<NodeId, UnboundedSender<Input<M>>>,
-    cut: BTreeSet<DirectedLink>,
+    partition: BTreeSet<DirectedLink>,
     calls: CallId,
     /// All registrations, each with the name of the fact that would report its interruption.
     registrations: BTreeMap<CallId, String>,
@@ -95,7 +95,7 @@ impl<M> Network<M> {
         message: M,
         kind: &'static str,
     ) {
-        if self.cut.contains(&(from, to)) && !self.gets_through(call, place) {
+        if self.partition.contains(&(from, to)) && !self.gets_through(call, place) {
             if self.hit.get(&call).is_some_and(|last| place == last + 1) {
                 self.first_dropped.entry(call).or_insert((place, kind));
             }
@@ -139,7 +139,7 @@ impl<P: Protocol> Cluster<P> {
     pub async fn start(about: &'static str, cores: Vec<P>) -> Self {
         let network = Network {
             inboxes: BTreeMap::new(),
-            cut: BTreeSet::new(),
+            partition: BTreeSet::new(),
             calls: 0,
             registrations: BTreeMap::new(),
             first_dropped: BTreeMap::new(),
@@ -250,8 +250,8 @@ impl<P: Protocol> Running for Cluster<P> {
     async fn set_links(&self, links: &BrokenLinks) -> anyhow::Result<()> {
         {
             let mut network = lock(&self.network);
-            network.is_interrupting = !links.cut.is_subset(&network.cut);
-            network.cut = links.cut.clone();
+            network.is_interrupting = !links.partition.is_subset(&network.partition);
+            network.partition = links.partition.clone();
             network.hit.clear();
         }
         let end = Instant::now() + INTERRUPT_TIMEOUT;
@@ -266,8 +266,8 @@ impl<P: Protocol> Running for Cluster<P> {
         let network = lock(&self.network);
         let passes = |peer: &NodeId| {
             *peer != node
-                && !network.cut.contains(&(node, *peer))
-                && !network.cut.contains(&(*peer, node))
+                && !network.partition.contains(&(node, *peer))
+                && !network.partition.contains(&(*peer, node))
         };
         Ok(Reach {
             fully: network.inboxes.keys().copied().filter(passes).collect(),

@@ -255,12 +255,13 @@ fn three_phase_commit_is_linearizable_while_only_nodes_fail() {
 #[test]
 fn three_phase_commit_diverges_in_a_partition() {
     let split = |seed: &u64| {
-        let cut = |simulation: &mut Simulation<Site>| {
+        let partition = |simulation: &mut Simulation<Site>| {
             failures(simulation);
             let isolated = simulation.rng.random_ratio(1, 2).then_some(1);
             simulation.isolated = isolated.into_iter().collect();
         };
-        let run = Simulation::new(*seed, |me| Site::new(me, &NODES, Phases::Three)).order(150, cut);
+        let run =
+            Simulation::new(*seed, |me| Site::new(me, &NODES, Phases::Three)).order(150, partition);
         run.heal().views().len() > 1
     };
     assert!((0..400).any(|seed| split(&seed)));

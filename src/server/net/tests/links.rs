@@ -27,7 +27,7 @@ async fn links(identity: NodeIdentity) -> Links {
     Links::bind(test_env().network, identity, at, FaultTable::new(1)).await.unwrap()
 }
 
-fn cut(links: &Links, peer: u64, direction: Direction) {
+fn partition(links: &Links, peer: u64, direction: Direction) {
     links
         .faults()
         .set([((peer, direction), InjectedFault { drop: true, ..InjectedFault::default() })]);
@@ -139,7 +139,7 @@ async fn a_stream_waits_until_a_partition_heals() {
         let two = links(identity(2)).await;
         let (mut a, mut b) = pair(&one, &two).await;
         let (cutter, peer) = if at_sender { (&one, 2) } else { (&two, 1) };
-        cut(cutter, peer, direction);
+        partition(cutter, peer, direction);
         a.writer.send(b"held").await.unwrap();
         a.writer.send(b"too").await.unwrap();
         assert!(timeout(BRIEFLY, b.reader.recv()).await.is_err());
@@ -161,9 +161,9 @@ async fn a_dial_across_a_partition_hangs_and_succeeds_after_it_heals() {
     let _accepted = two.accept(Purpose::Forward);
     let at = two.local_addr().to_string();
     // If only the far end drops the traffic, the handshake gets no response.
-    cut(&two, 1, Direction::Incoming);
+    partition(&two, 1, Direction::Incoming);
     assert!(timeout(BRIEFLY, one.dial(2, &at, Purpose::Forward)).await.is_err());
-    cut(&one, 2, Direction::Incoming);
+    partition(&one, 2, Direction::Incoming);
     assert!(timeout(BRIEFLY, one.dial(2, &at, Purpose::Forward)).await.is_err());
     two.faults().set([]);
     one.faults().set([]);
@@ -177,9 +177,9 @@ async fn a_probe_fails_across_a_partition() {
     let there = two.local_addr().to_string();
     let probe = async |time| one.probe(2, &there, Instant::now() + time).await;
     assert!(probe(SOON).await);
-    cut(&two, 1, Direction::Incoming);
+    partition(&two, 1, Direction::Incoming);
     assert!(!probe(BRIEFLY).await);
-    cut(&two, 1, Direction::Outgoing);
+    partition(&two, 1, Direction::Outgoing);
     assert!(!probe(BRIEFLY).await);
     two.faults().set([]);
     assert!(probe(SOON).await);

@@ -2,7 +2,7 @@
 
 use quorate_api::{
     Entry, Group, GroupCount, Holder, LeaseStatus, Member, Page, Query, QueryResult, Rejection,
-    Token, cut_page, lease,
+    Token, lease, truncate_page,
 };
 
 use super::leases::Key;
@@ -45,7 +45,7 @@ impl Table {
                     let count = if self.ending().is_empty() { size } else { shown(&group) };
                     (group.clone(), (count > 0).then_some(GroupCount { group, count }))
                 });
-                let (groups, next) = cut_page(groups, page.limit, |_| 0);
+                let (groups, next) = truncate_page(groups, page.limit, |_| 0);
                 QueryResult::Groups { groups, next }
             }
             Query::Lease { lease, page } => match self.lease_info(lease) {
@@ -56,7 +56,8 @@ impl Table {
                     let after = page.after.as_deref().and_then(Key::from_cursor);
                     let bound = self.leases.keys(number, after).filter_map(|key| self.entry(&key));
                     let bound = bound.map(|entry| (lease::cursor(&entry.holder), Some(entry)));
-                    let (entries, next) = cut_page(bound, page.limit, |entry| entry.meta.size());
+                    let (entries, next) =
+                        truncate_page(bound, page.limit, |entry| entry.meta.size());
                     QueryResult::Lease(LeaseStatus { info, expires_in_ms, entries, next })
                 }
                 Err(rejection) => QueryResult::Rejected(rejection),
@@ -65,8 +66,11 @@ impl Table {
                 // Filter before paginating, or `next` could reveal a lease of another credential.
                 let infos =
                     self.lease_infos(page).filter(|info| of.is_none() || info.credential == *of);
-                let (leases, next) =
-                    cut_page(infos.map(|info| (info.lease.clone(), Some(info))), page.limit, |_| 0);
+                let (leases, next) = truncate_page(
+                    infos.map(|info| (info.lease.clone(), Some(info))),
+                    page.limit,
+                    |_| 0,
+                );
                 QueryResult::Leases { leases, next }
             }
         }

@@ -35,7 +35,7 @@ async fn requests_that_wait_for_a_leader_use_almost_no_cpu() {
         Timing { heartbeat: ms(200), election_min: ms(1_500), election_max: ms(2_000) };
     let cluster = Cluster::start_tuned(3, |config| config.timing = TIMING).await;
     let follower = cluster.leader().await % 3 + 1;
-    cluster.cut(&[follower]);
+    cluster.partition(&[follower]);
     tokio::time::sleep(TIMING.election_max + ms(200)).await;
     let registry = &cluster.nodes[&follower].registry;
     let calls = (0..2_000).map(|at| async move {

@@ -142,15 +142,15 @@ async fn tear(file: &str, len: usize) {
     assert!(end > common + len);
     let mut torn = 0;
     let mut complete = 0;
-    for cut in (common..end).step_by((end - common) / 12).chain([end]) {
+    for torn_at in (common..end).step_by((end - common) / 12).chain([end]) {
         let (_guard, copy) = as_killed(&before);
         // New bytes up to the cut, and old bytes after it.
         let mut bytes = old.clone();
         bytes.resize(bytes.len().max(whole.len()), 0);
-        bytes[..cut].copy_from_slice(&whole[..cut]);
+        bytes[..torn_at].copy_from_slice(&whole[..torn_at]);
         fs::write(copy.join(file), bytes).unwrap();
         let mut again = open_with(&copy, true, Fdatasync)
-            .unwrap_or_else(|e| panic!("cut at {cut} of {end}: {e}"));
+            .unwrap_or_else(|e| panic!("cut at {torn_at} of {end}: {e}"));
         let found = all(&mut again.0).await;
         assert_eq!(found[..10], entries(1, 0..10));
         match &found[10..] {

@@ -148,7 +148,7 @@ impl Cluster {
     }
 
     /// Cuts every link between these nodes and all others, and restores the rest.
-    pub fn cut(&self, side: &[NodeId]) {
+    pub fn partition(&self, side: &[NodeId]) {
         for (id, node) in &self.nodes {
             isolate(
                 &node.links,
@@ -158,13 +158,13 @@ impl Cluster {
     }
 
     /// Cuts the link between two nodes. The others still reach both.
-    pub fn cut_link(&self, one: NodeId, other: NodeId) {
+    pub fn block_link(&self, one: NodeId, other: NodeId) {
         isolate(&self.nodes[&one].links, &[other]);
         isolate(&self.nodes[&other].links, &[one]);
     }
 
     pub fn heal(&self) {
-        self.cut(&[]);
+        self.partition(&[]);
     }
 
     pub async fn wait<'a, F: Future<Output = bool>>(

@@ -118,7 +118,7 @@ impl Cluster {
     }
 
     /// Cuts every link between these nodes and all others, and restores the rest.
-    pub fn cut(&self, side: &[NodeId]) {
+    pub fn partition(&self, side: &[NodeId]) {
         for (id, links) in &self.links {
             isolate(
                 links,

@@ -68,7 +68,7 @@ fn after_a_partition_every_name_has_one_owner_and_each_loser_one_record() {
         let cluster = Cluster::start_in(env_of(&test), 3).await;
         granted(cluster.register(1, "old", "before").await);
         cluster.wait("all see it", |cluster| cluster.all_say("old", Some("before"))).await;
-        cluster.cut(&[1]);
+        cluster.partition(&[1]);
         for at in 0..20 {
             granted(cluster.register(1, &format!("contested-{at}"), "left").await);
             granted(cluster.register(3, &format!("contested-{at}"), "right").await);
@@ -248,7 +248,7 @@ fn the_id_of_a_long_lease_is_freed_in_slices() {
         let create = Action::CreateLease { lease: lease.clone(), ttl_ms: 3_000, credential: None };
         cluster.execute(1, create.clone(), 2).await;
         // Garbage is not collected while a node that knows the lease is away.
-        cluster.cut(&[1, 3]);
+        cluster.partition(&[1, 3]);
         let join = |at| join(&format!("m{at}"), lease.as_ref());
         let gossip = &cluster.nodes[&1].gossip;
         gossip
@@ -314,7 +314,7 @@ fn injected_bugs_are_visible_after_a_partition_of_complete_nodes() {
         })
         .await;
         for cluster in [&forgetful, &stubborn] {
-            cluster.cut(&[1]);
+            cluster.partition(&[1]);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
         forgetful.execute(1, unregister("gone", None), 1).await;

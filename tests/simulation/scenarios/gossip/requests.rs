@@ -86,7 +86,7 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
 fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(env_of(&test), 3).await;
-        cluster.cut(&[1, 2]);
+        cluster.partition(&[1, 2]);
         cluster
             .wait("node 3 is marked as down", |cluster| async { cluster.all_down(1, &[3]) })
             .await;
@@ -107,7 +107,7 @@ fn a9_a_grant_from_another_node_is_updated_and_deleted_without_forwarding() {
         cluster
             .wait("node 2 sees it", |cluster| async { cluster.owner(2, "x").await.is_some() })
             .await;
-        cluster.cut(&[1]);
+        cluster.partition(&[1]);
         // This succeeds without forwarding, because the other node is unreachable.
         let changed = cluster.execute(
             2,
@@ -140,7 +140,7 @@ fn a9_a_grant_from_another_node_is_updated_and_deleted_without_forwarding() {
 fn a11_a_read_of_a_revision_that_has_not_arrived_fails_with_the_current_one() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(env_of(&test), 2).await;
-        cluster.cut(&[1]);
+        cluster.partition(&[1]);
         let ahead = cluster.execute(1, register("x", "o"), 1).await.revision;
         let call = |revision: Revision, timeout| QueryOptions {
             min_revision: Some(revision.into()),
@@ -248,7 +248,7 @@ fn a8_a_quorum_read_of_any_kind_has_the_last_write() {
 fn a8_a_quorum_read_finds_its_way_across_a_bridge() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(env_of(&test), 3).await;
-        cluster.cut_link(1, 2);
+        cluster.block_link(1, 2);
         reads_of_all_nodes_have_the_last_write(&cluster).await;
     });
 }

@@ -361,7 +361,7 @@ fn a15_even_a_slow_watcher_gets_unsure_before_a_removal_caused_by_a_partition() 
         let call = CommandOptions { acks: 2, ..CommandOptions::new(soon()) };
         let actions = vec![create_lease(&lease, 3_000), join("m", Some(&lease))];
         cluster.nodes[&2].gossip.registry.batch(actions, &call).await.unwrap();
-        cluster.cut(&[1]);
+        cluster.partition(&[1]);
         assert_eq!(certainty_at_leave(&mut quick).await, Some(WatchEvent::Unsure));
         assert_eq!(cluster.nodes[&1].gossip.status().members, 0);
 
@@ -438,7 +438,7 @@ fn a6_the_loser_of_a_conflict_is_reported_to_watchers() {
     simulated(async |_, test| {
         let cluster = Cluster::start_in(env_of(&test), 2).await;
         let mut reader = watch(&cluster, 2, WatchFrom::Now).await.unwrap();
-        cluster.cut(&[1]);
+        cluster.partition(&[1]);
         let winner = granted(cluster.register(1, "x", "first").await);
         tokio::time::sleep(Duration::from_millis(20)).await;
         let loser = granted(cluster.register(2, "x", "second").await);

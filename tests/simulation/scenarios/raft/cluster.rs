@@ -82,7 +82,7 @@ async fn assert_minority_rejects_writes(test: &Process, with_leader: bool) {
         cluster.whereis(alone, "old", Consistency::Linearizable).await,
         Ok(Some("a".into()))
     );
-    cluster.cut(&[alone]);
+    cluster.partition(&[alone]);
     let mut not_applied = Vec::new();
     for at in 0..6 {
         let began = Instant::now();
@@ -139,7 +139,7 @@ async fn assert_minority_rejects_writes(test: &Process, with_leader: bool) {
     assert!(is_granted(&cluster.register(majority[0], "new", "b").await));
     assert!(is_granted(&cluster.register(majority[1], "newer", "b").await));
 
-    cluster.cut(&[]);
+    cluster.partition(&[]);
     // The node rejects requests until it hears from its peers again.
     let healed = Instant::now();
     loop {
@@ -250,14 +250,14 @@ fn the_injected_early_acknowledgement_loses_acknowledged_writes() {
         let cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
         let majority = (1..=3).filter(|id| *id != leader).collect::<Vec<_>>();
-        cluster.cut(&[leader]);
+        cluster.partition(&[leader]);
         tokio::time::sleep(timing().election_max * 3).await;
         let buggy = cluster.buggy(leader, InjectedBug::AckEarly.into());
         let reply = buggy.execute(register("contested", "minority"), &command_call(3_000)).await;
         assert!(is_granted(&reply.map(|reply| reply.value)));
         cluster.leader_among(&majority).await;
         assert!(is_granted(&cluster.register(majority[0], "contested", "majority").await));
-        cluster.cut(&[]);
+        cluster.partition(&[]);
         cluster.leader().await;
         let deadline = Instant::now() + Duration::from_secs(5);
         loop {
@@ -276,10 +276,10 @@ fn the_injected_local_read_returns_stale_data() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
-        let cut = leader % 3 + 1;
-        cluster.cut(&[cut]);
+        let isolated = leader % 3 + 1;
+        cluster.partition(&[isolated]);
         assert!(is_granted(&cluster.register(leader, "x", "a").await));
-        let buggy = cluster.buggy(cut, InjectedBug::LocalReads.into());
+        let buggy = cluster.buggy(isolated, InjectedBug::LocalReads.into());
         assert_eq!(whereis_in(&buggy, "x", Consistency::Linearizable).await, Ok(None));
     });
 }

@@ -151,7 +151,7 @@ fn a_partitioned_leader_is_replaced_sooner_than_a_busy_one() {
         .await;
         let leader = cluster.leader().await;
         cluster.register(leader, "name", "a").await.unwrap();
-        cluster.cut(&[leader]);
+        cluster.partition(&[leader]);
         let began = Instant::now();
         cluster.leader_among(&[leader % 3 + 1, (leader + 1) % 3 + 1]).await;
         assert!(began.elapsed() < Duration::from_millis(11_900), "{:?}", began.elapsed());

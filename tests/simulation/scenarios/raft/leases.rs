@@ -295,7 +295,7 @@ async fn isolate(test: &Process, is_buggy: bool) -> Result<KeepAliveResult, Comm
     let leader = cluster.leader().await;
     execute(&cluster, leader, create("l", 60_000)).await;
     assert!(keep(&cluster, leader, "l").await.is_ok());
-    cluster.cut(&[leader]);
+    cluster.partition(&[leader]);
     let registry = cluster.nodes[&leader].registry.clone();
     let asked = KeepAlive { leases: vec![id("l")], ..KeepAlive::default() };
     // Send it immediately, before the leader notices that it is isolated.

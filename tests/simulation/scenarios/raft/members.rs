@@ -285,7 +285,7 @@ fn the_next_leader_finishes_an_interrupted_change() {
                     .await
             });
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-            cluster.cut(&[leader]);
+            cluster.partition(&[leader]);
             // Avoid the removed node. If the change committed before the partition, that node is
             // never notified.
             let next = others[0];

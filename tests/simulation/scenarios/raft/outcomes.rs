@@ -93,9 +93,9 @@ fn reported_outcomes_are_true_while_leaders_are_partitioned() {
             .collect::<Vec<_>>();
         for _ in 0..3 {
             let leader = cluster.leader().await;
-            cluster.cut(&[leader]);
+            cluster.partition(&[leader]);
             tokio::time::sleep(timing().election_max * 2).await;
-            cluster.cut(&[]);
+            cluster.partition(&[]);
             tokio::time::sleep(timing().election_min * 2).await;
         }
         let mut tokens = BTreeSet::new();
@@ -148,11 +148,11 @@ fn a_read_at_a_partitioned_leader_never_misses_a_write_acknowledged_elsewhere() 
         let old = cluster.leader().await;
         cluster.register(old, "before", "a").await.unwrap();
         let majority = (1..=3).filter(|id| *id != old).collect::<Vec<_>>();
-        cluster.cut(&[old]);
-        let cut_at = Instant::now();
+        cluster.partition(&[old]);
+        let partitioned_at = Instant::now();
         let mut acknowledged = None;
         let mut responded = 0;
-        while cut_at.elapsed() < timing().election_max * 6 {
+        while partitioned_at.elapsed() < timing().election_max * 6 {
             let wanted = acknowledged.clone().unwrap_or_else(|| "before".to_owned());
             let query = Query::Whereis { name: wanted.parse().unwrap(), token: None };
             match cluster.nodes[&old]
@@ -168,7 +168,7 @@ fn a_read_at_a_partitioned_leader_never_misses_a_write_acknowledged_elsewhere() 
                     responded += 1;
                 }
                 Err(_) => {
-                    let name = format!("n{}", cut_at.elapsed().as_millis());
+                    let name = format!("n{}", partitioned_at.elapsed().as_millis());
                     let registry = &cluster.nodes[&majority[0]].registry;
                     if let Ok(reply) =
                         registry.execute(register(&name, "b"), &command_call(200)).await
@@ -278,7 +278,7 @@ fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
         let others = (1..=3).filter(|id| *id != former).collect::<Vec<_>>();
         let extent = |id: NodeId| cluster.nodes[&id].log_extent();
         let before = extent(former).last;
-        cluster.cut(&[former]);
+        cluster.partition(&[former]);
         // The leader does not know yet that it is alone, and appends the command.
         let registry = cluster.nodes[&former].registry.clone();
         let writing = tokio::spawn(async move {
@@ -296,7 +296,7 @@ fn a_write_that_a_snapshot_replaces_is_unknown_and_its_leader_survives() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         assert!(!writing.is_finished());
-        cluster.cut(&[]);
+        cluster.partition(&[]);
         let outcome = writing.await.unwrap();
         assert!(matches!(outcome, Err(CommandFailure::Unknown(_))), "{outcome:?}");
         // The write returns when the snapshot is accepted, but the purge follows its installation.

@@ -162,8 +162,8 @@ fn c10_a_lagging_node_does_not_attribute_a_newer_position_to_another_cluster() {
     simulated(async |_, test| {
         let cluster = start(&test, 3).await;
         let leader = cluster.leader().await;
-        let cut = leader % 3 + 1;
-        cluster.cut(&[cut]);
+        let isolated = leader % 3 + 1;
+        cluster.partition(&[isolated]);
         let ahead = cluster.nodes[&leader]
             .registry
             .execute(register("n", "a"), &command_call(20_000))
@@ -175,7 +175,7 @@ fn c10_a_lagging_node_does_not_attribute_a_newer_position_to_another_cluster() {
             from: WatchFrom::After(ahead.into()),
             initial: false,
         };
-        let early = cluster.nodes[&cut]
+        let early = cluster.nodes[&isolated]
             .registry
             .watch(watch, Instant::now() + Duration::from_millis(200))
             .await;
@@ -194,10 +194,10 @@ fn a_watch_at_a_partitioned_node_reports_a_stall_and_resumes_when_it_heals() {
                 .await;
         let leader = cluster.leader().await;
         cluster.register(leader, "before", "a").await.unwrap();
-        let cut = leader % 3 + 1;
-        let mut watch = begin(&cluster.nodes[&cut], WatchFrom::Now, false).await.unwrap();
+        let isolated = leader % 3 + 1;
+        let mut watch = begin(&cluster.nodes[&isolated], WatchFrom::Now, false).await.unwrap();
         for round in 1..=2u64 {
-            cluster.cut(&[cut]);
+            cluster.partition(&[isolated]);
             while next(&mut watch).await.unwrap().event != WatchEvent::Stalled {}
             // The watcher is notified once. From now on its progress messages have no quorum.
             for _ in 0..3 {
@@ -206,10 +206,11 @@ fn a_watch_at_a_partitioned_node_reports_a_stall_and_resumes_when_it_heals() {
                     WatchEvent::Progress { quorum: Some(false) }
                 );
             }
-            let through =
-                cluster.leader_among(&(1..=3).filter(|id| *id != cut).collect::<Vec<_>>()).await;
+            let through = cluster
+                .leader_among(&(1..=3).filter(|id| *id != isolated).collect::<Vec<_>>())
+                .await;
             cluster.register(through, &format!("during{round}"), "a").await.unwrap();
-            cluster.cut(&[]);
+            cluster.partition(&[]);
             let mut received = None;
             let mut is_well = false;
             while received.is_none() || !is_well {
@@ -235,14 +236,14 @@ fn a_node_that_installs_a_snapshot_notifies_its_readers() {
         })
         .await;
         let leader = cluster.leader().await;
-        let cut = leader % 3 + 1;
+        let isolated = leader % 3 + 1;
         cluster.register(leader, "before", "a").await.unwrap();
         let mut reader = Reader::default();
-        reader.read_until(&cluster.nodes[&cut], 1).await;
-        let mut watch = reader.watch(&cluster.nodes[&cut]).await;
-        cluster.cut(&[cut]);
+        reader.read_until(&cluster.nodes[&isolated], 1).await;
+        let mut watch = reader.watch(&cluster.nodes[&isolated]).await;
+        cluster.partition(&[isolated]);
         let through =
-            cluster.leader_among(&(1..=3).filter(|id| *id != cut).collect::<Vec<_>>()).await;
+            cluster.leader_among(&(1..=3).filter(|id| *id != isolated).collect::<Vec<_>>()).await;
         for at in 0..300 {
             cluster.register(through, &format!("n{at}"), "a").await.unwrap();
         }
@@ -251,7 +252,7 @@ fn a_node_that_installs_a_snapshot_notifies_its_readers() {
             assert!(Instant::now() < deadline, "{:?}", cluster.nodes[&through].log_extent());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        cluster.cut(&[]);
+        cluster.partition(&[]);
         let mut due = 2;
         let position = loop {
             let message = next(&mut watch).await.unwrap();
@@ -263,7 +264,7 @@ fn a_node_that_installs_a_snapshot_notifies_its_readers() {
                 other => panic!("{other:?}"),
             }
         };
-        let last = revision(&cluster.nodes[&cut]).await;
+        let last = revision(&cluster.nodes[&isolated]).await;
         assert!(position >= due && position <= last);
         cluster.register(through, "after", "a").await.unwrap();
         for due in position + 1..=last + 1 {
@@ -275,7 +276,7 @@ fn a_node_that_installs_a_snapshot_notifies_its_readers() {
         }
         // The history does not include changes from before an installed snapshot.
         let gone =
-            begin(&cluster.nodes[&cut], WatchFrom::After(Revision::Cp(1).into()), false).await;
+            begin(&cluster.nodes[&isolated], WatchFrom::After(Revision::Cp(1).into()), false).await;
         assert!(
             matches!(gone.err(), Some(WatchFailure::Compacted { oldest }) if number(&oldest) > 1)
         );

@@ -67,8 +67,8 @@ async fn a_message_arrives_in_every_inbox_and_failures_are_distinguished() {
         client.send("nobody", "x").await,
         Err(Error::Rejected(Box::new(Rejection::NotFound)))
     );
-    let cut = client.with_timeout(Duration::from_millis(300)).send("cut", "x").await;
-    assert_eq!(cut.unwrap_err().cause(), Some(&Cause::Server(FailureReason::NoQuorum)));
+    let sent = client.with_timeout(Duration::from_millis(300)).send("cut", "x").await;
+    assert_eq!(sent.unwrap_err().cause(), Some(&Cause::Server(FailureReason::NoQuorum)));
     assert!(matches!(client.send("n", &"x".repeat(65_535)).await, Err(Error::Invalid(_))));
     assert!(matches!(client.send("..", "x").await, Err(Error::Invalid(_))));
 }

@@ -200,12 +200,12 @@ proptest! {
     #[test]
     fn replicas_and_their_decoded_copies_compute_the_same_state(
         steps in vec(step(), 0..60),
-        cut in 0..60_usize,
+        split in 0..60_usize,
     ) {
         let mut one = Table::default();
         let mut other = Table::default();
         for (at, step) in steps.iter().enumerate() {
-            if at == cut {
+            if at == split {
                 other = copied(other);
                 prop_assert_eq!(&other, &one);
             }
