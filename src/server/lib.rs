@@ -43,9 +43,9 @@ mod metrics;
 mod net;
 mod node;
 mod panics;
+mod quota;
 mod raft;
 mod registry;
-mod room;
 mod service;
 
 #[cfg(any(test, feature = "injected-bugs"))]

@@ -25,6 +25,8 @@ const FORMER_NAMES: &[(&str, &str)] = &[
     ("Outcome::Rejected", "Outcome::Refused"),
     ("RaftResponse::Rejected", "RaftResponse::Refused"),
     ("SeedResponse", "SeedAnswer"),
+    ("DiskCapacity", "DiskRoom"),
+    ("RaftResponse::WithCapacity", "RaftResponse::WithRoom"),
 ];
 
 /// Compares the golden bytes of one format with this build's encoding of the same cases.

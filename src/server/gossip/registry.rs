@@ -15,11 +15,11 @@ use tokio::time::Instant;
 use super::runtime::GossipRuntime;
 use super::watch;
 use crate::budget::Budget;
+use crate::quota::{Growth, TableAdmission, TableLimits, TableUsage};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
     WatchFailure, WatchStream,
 };
-use crate::room::{Growth, TableAdmission, TableLimits, TableUsage};
 
 /// The time reserved for sending the response before the deadline.
 const MARGIN: Duration = Duration::from_millis(20);
@@ -174,7 +174,7 @@ impl Registry for GossipRegistry {
 
 impl GossipRegistry {
     /// Returns the usage of the map, and its limits.
-    pub(crate) fn room(&self) -> (TableUsage, TableLimits) {
+    pub(crate) fn table_usage(&self) -> (TableUsage, TableLimits) {
         (self.runtime.view().map().usage(), TableLimits::of_memory(self.budget.table()))
     }
 
@@ -182,7 +182,7 @@ impl GossipRegistry {
     /// starting.
     pub(crate) fn observe_usage(&self, tenants: usize) {
         if self.runtime.view().is_serving() {
-            let (usage, limits) = self.room();
+            let (usage, limits) = self.table_usage();
             self.admission.observe(&usage, limits, tenants);
         }
     }

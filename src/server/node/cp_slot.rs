@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::env::disk::is_disk_full;
 use crate::net::links::Links;
-use crate::raft::disk_budget::{BudgetState, DiskBudget, DiskRoom, FREE_MIN};
+use crate::raft::disk_budget::{BudgetState, DiskBudget, DiskCapacity, FREE_MIN};
 use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
@@ -52,7 +52,7 @@ impl CpSlot {
         let usage = self.disk_before_start.measure().await;
         self.disk_before_start.set(BudgetState {
             usage,
-            room: DiskRoom::Full,
+            capacity: DiskCapacity::Full,
             awaits_purge: false,
         });
         if usage.free() < FREE_MIN {

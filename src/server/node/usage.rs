@@ -13,9 +13,9 @@ use tokio::time::Instant;
 
 use super::cp_slot::CpSlot;
 use crate::gossip::GossipNode;
+use crate::quota::SizedTable;
 use crate::raft::table::Table;
 use crate::registry::{QueryOptions, Registry};
-use crate::room::SizedTable;
 
 const PREFIXES_SHOWN: usize = 20;
 /// Maximum number of prefixes that a scan keeps. Each name may have a prefix of its own.
@@ -30,10 +30,12 @@ pub async fn registry_usage(
     deadline: Instant,
 ) -> Result<RegistryUsage, FailureReason> {
     let (registry, consistency, (usage, limits)): (&dyn Registry, _, _) = match mode {
-        Mode::Cp => {
-            (cp, Consistency::Stale, cp.get().ok_or(FailureReason::Starting)?.registry.room())
-        }
-        Mode::Ap => (&*ap.registry, Consistency::Local, ap.registry.room()),
+        Mode::Cp => (
+            cp,
+            Consistency::Stale,
+            cp.get().ok_or(FailureReason::Starting)?.registry.table_usage(),
+        ),
+        Mode::Ap => (&*ap.registry, Consistency::Local, ap.registry.table_usage()),
     };
     let credentials = usage.leases.iter().map(|(credential, used)| CredentialUsage {
         credential: credential.clone().map(String::from),

@@ -6,14 +6,14 @@ use quorate_api::{Action, FailureReason};
 use tokio::time::{Instant, sleep};
 
 use super::backlog::{BACKLOG_BYTES_MAX, ProposalPermit};
-use super::disk_budget::DiskRoom;
+use super::disk_budget::DiskCapacity;
 use super::forward::NOT_LEADER;
 use super::leadership::KnownLeader;
 use super::registry::RaftRegistry;
 use super::table::GROWTH_FACTOR_MAX;
 use super::types::{Proposal, version_of};
+use crate::quota::{Growth, Reservation, TableLimits, TableUsage};
 use crate::registry::CommandFailure;
-use crate::room::{Growth, Reservation, TableLimits, TableUsage};
 
 impl RaftRegistry {
     /// Admits a proposal to the log, or rejects it as not applied.
@@ -22,10 +22,10 @@ impl RaftRegistry {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<ProposalPermit, CommandFailure> {
-        let room = self.reserve_room(proposal)?;
+        let reserved = self.reserve_room(proposal)?;
         match self.backlog.try_reserve(proposal) {
-            Some(permit) if self.disk.may_append() => return Ok((permit, room)),
-            Some(_) | None => drop(room),
+            Some(permit) if self.disk.may_append() => return Ok((permit, reserved)),
+            Some(_) | None => drop(reserved),
         }
         let term = self.leadership.current().1;
         let time_limit = deadline.saturating_duration_since(Instant::now()) / 2;
@@ -46,33 +46,33 @@ impl RaftRegistry {
         });
         let permit = waiting.await;
         // The table may have grown meanwhile, or a disk may have filled up.
-        let room = self.reserve_room(proposal)?;
-        Ok((permit?, room))
+        let reserved = self.reserve_room(proposal)?;
+        Ok((permit?, reserved))
     }
 
     /// Caches the disk capacity of a quorum, so that it is not computed for each command.
-    pub(super) fn refresh_quorum_room(&self) {
-        let room = self.leadership.quorum_room(Some(self.disk.state().room));
-        *self.quorum_room.lock().expect("no panic while held") = room;
+    pub(super) fn refresh_quorum_capacity(&self) {
+        let capacity = self.leadership.quorum_capacity(Some(self.disk.state().capacity));
+        *self.quorum_capacity.lock().expect("no panic while held") = capacity;
         if self.leadership.leader() != KnownLeader::ThisNode {
             // The followers' reports would be out of date when this node leads again.
-            self.contacts.forget_rooms();
+            self.contacts.forget_capacities();
         }
     }
 
-    fn disk_room(&self) -> DiskRoom {
+    fn disk_capacity(&self) -> DiskCapacity {
         // A quorum's capacity is unknown during an outage, and for one heartbeat afterwards.
-        self.quorum_room
+        self.quorum_capacity
             .lock()
             .expect("no panic while held")
-            .unwrap_or_else(|| self.disk.state().room)
+            .unwrap_or_else(|| self.disk.state().capacity)
     }
 
     /// Returns the usage of the table, and its limits as far as this node knows them.
-    pub(crate) fn room(&self) -> (TableUsage, TableLimits) {
+    pub(crate) fn table_usage(&self) -> (TableUsage, TableLimits) {
         // Only a leader knows the disks of the others.
         let leads = self.leadership.leader() == KnownLeader::ThisNode;
-        let disk = if leads { self.disk_room() } else { self.disk.state().room };
+        let disk = if leads { self.disk_capacity() } else { self.disk.state().capacity };
         (self.view.now().table.usage(), disk.restrict(TableLimits::of_memory(self.budget.table())))
     }
 
@@ -80,7 +80,7 @@ impl RaftRegistry {
     /// a restart.
     pub(crate) fn observe_usage(&self, tenants: usize) {
         if self.is_recovered(&self.view.now()) && self.leadership.staleness().is_some() {
-            let (usage, limits) = self.room();
+            let (usage, limits) = self.table_usage();
             self.admission.observe(&usage, limits, tenants);
         }
     }
@@ -89,8 +89,8 @@ impl RaftRegistry {
     /// checks this, before it proposes the step, so replicas never diverge (protocol M2 and S4).
     fn reserve_room(&self, proposal: &Proposal) -> Result<Option<Reservation>, CommandFailure> {
         let table = &self.view.now().table;
-        let room = self.disk_room();
-        let limits = room.restrict(TableLimits::of_memory(self.budget.table()));
+        let capacity = self.disk_capacity();
+        let limits = capacity.restrict(TableLimits::of_memory(self.budget.table()));
         // The step need not be decoded if not even a whole backlog could reach the reserve.
         if table.bytes() + GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX < limits.unreserved() {
             return Ok(None);
@@ -99,10 +99,10 @@ impl RaftRegistry {
             .decode()
             .map_err(|why| CommandFailure::NotApplied(FailureReason::Internal(why)))?;
         let actions = step.commands().iter().map(|command| &command.action);
-        let reserved = match room {
-            DiskRoom::Deletes if actions.clone().all(is_delete) => Ok(None),
-            DiskRoom::Full | DiskRoom::Deletes => Err(FailureReason::Full),
-            DiskRoom::Table(_) => {
+        let reserved = match capacity {
+            DiskCapacity::Deletes if actions.clone().all(is_delete) => Ok(None),
+            DiskCapacity::Full | DiskCapacity::Deletes => Err(FailureReason::Full),
+            DiskCapacity::Table(_) => {
                 let growth = Growth::of(actions, step.credential(), table);
                 self.admission.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
             }

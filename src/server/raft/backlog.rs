@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::log::cache::ENTRY_OVERHEAD_BYTES;
 use super::types::{Proposal, STEP_LEN_MAX};
-use crate::room::Reservation;
+use crate::quota::Reservation;
 
 /// The size of the backlog. It fits the largest step, or two group commits: one that is being
 /// collected while the other is written.

@@ -17,7 +17,7 @@ use super::log::cache::MARK_BYTES;
 use super::log::durable::SLACK_LEN;
 use crate::env::Env;
 use crate::env::disk::{Disk, DiskSpace};
-use crate::room::TableLimits;
+use crate::quota::TableLimits;
 
 const MIB: u64 = 1 << 20;
 /// With less free space than this, a disk counts as full.
@@ -40,7 +40,7 @@ const OVERSHOOT: u64 = BACKLOG_BYTES_MAX as u64;
 
 /// A disk's capacity, expressed as the commands that it allows. Later variants allow more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum DiskRoom {
+pub enum DiskCapacity {
     /// No commands: the node accepts no log entries.
     Full,
     /// Only deletes. A snapshot does not fit, so the log cannot be purged until the table shrinks.
@@ -50,7 +50,7 @@ pub enum DiskRoom {
     Table(u64),
 }
 
-impl DiskRoom {
+impl DiskCapacity {
     /// The capacity that is assumed for a disk that has not been measured.
     pub const UNLIMITED: Self = Self::Table(u64::MAX);
 
@@ -137,7 +137,7 @@ impl DiskUsage {
     }
 
     /// Returns the commands for which this disk has room.
-    pub fn room(&self, data: DataSizes) -> DiskRoom {
+    pub fn capacity(&self, data: DataSizes) -> DiskCapacity {
         let fits_snapshot = self.fits_snapshot(data.snapshot, data.table);
         // A log that cannot be purged must leave the reserve free. If it has exceeded its share, it
         // must also leave space for sled's slack. The node needs both to install a smaller snapshot
@@ -150,18 +150,18 @@ impl DiskUsage {
         let needs_free =
             if !fits_snapshot && data.has_long_log { FREE_FOR_DELETES + slack } else { FREE_MIN };
         if self.free() < needs_free {
-            return DiskRoom::Full;
+            return DiskCapacity::Full;
         }
         if !fits_snapshot {
-            return DiskRoom::Deletes;
+            return DiskCapacity::Deletes;
         }
         if self.free() < FREE_FOR_DELETES {
-            return DiskRoom::Table(0);
+            return DiskCapacity::Table(0);
         }
         let kept_free = FREE_FOR_DELETES + self.log_share().saturating_sub(self.log_file);
         let for_snapshots =
             (self.snapshot_file + self.free()).saturating_sub(kept_free + SNAPSHOT_SLACK);
-        DiskRoom::Table((for_snapshots / (2 * SNAPSHOT_FACTOR)).saturating_sub(OVERSHOOT))
+        DiskCapacity::Table((for_snapshots / (2 * SNAPSHOT_FACTOR)).saturating_sub(OVERSHOOT))
     }
 }
 
@@ -169,7 +169,7 @@ impl DiskUsage {
 #[derive(Clone, Copy, Debug)]
 pub struct BudgetState {
     pub usage: DiskUsage,
-    pub room: DiskRoom,
+    pub capacity: DiskCapacity,
     /// True while the log is above its limit, and a purge is in progress.
     pub awaits_purge: bool,
 }
@@ -187,7 +187,7 @@ impl DiskBudget {
     pub fn new(env: &Env, data_dir: &Path) -> Self {
         let state = BudgetState {
             usage: DiskUsage::default(),
-            room: DiskRoom::UNLIMITED,
+            capacity: DiskCapacity::UNLIMITED,
             awaits_purge: false,
         };
         Self {
@@ -210,12 +210,12 @@ impl DiskBudget {
 
     /// Returns the last measurement as `/v1/cluster` shows it, without the sync latencies.
     pub fn status(&self) -> DiskStatus {
-        let BudgetState { usage, room, .. } = self.state();
+        let BudgetState { usage, capacity, .. } = self.state();
         DiskStatus {
             free_bytes: usage.space.free,
             total_bytes: usage.space.total,
-            table_limit_bytes: (usage.space.total > 0).then(|| room.table_limit()),
-            full: room == DiskRoom::Full,
+            table_limit_bytes: (usage.space.total > 0).then(|| capacity.table_limit()),
+            full: capacity == DiskCapacity::Full,
             ..DiskStatus::default()
         }
     }
@@ -237,7 +237,7 @@ impl DiskBudget {
 
 impl BudgetState {
     fn may_append(&self) -> bool {
-        !self.awaits_purge && self.room != DiskRoom::Full
+        !self.awaits_purge && self.capacity != DiskCapacity::Full
     }
 }
 
@@ -257,7 +257,7 @@ mod tests {
     fn a_table_and_a_log_at_their_limits_leave_room_for_a_snapshot() {
         for total in [64 * MIB, 100 * MIB, 300 * MIB, 1 << 30, 1 << 40] {
             let empty = usage(total, 0, 0);
-            let limit = empty.room(DataSizes::default()).table_limit();
+            let limit = empty.capacity(DataSizes::default()).table_limit();
             let data = DataSizes {
                 table: limit + OVERSHOOT,
                 snapshot: limit + OVERSHOOT,
@@ -268,8 +268,8 @@ mod tests {
                 [data.snapshot, 2 * SNAPSHOT_FACTOR * data.snapshot + SNAPSHOT_SLACK]
             {
                 assert_eq!(
-                    usage(total, log_file, snapshot_file).room(data),
-                    DiskRoom::Table(limit),
+                    usage(total, log_file, snapshot_file).capacity(data),
+                    DiskCapacity::Table(limit),
                     "{total}"
                 );
             }
@@ -282,20 +282,24 @@ mod tests {
         let data = DataSizes { table: 40 * MIB, snapshot: 4 * MIB, has_long_log: true };
         for snapshot_file in [4 * MIB, 12 * MIB, 28 * MIB] {
             let mut growing = (0..).map(|log| usage(100 * MIB, log * MIB, snapshot_file));
-            let stopped = growing.find(|usage| usage.room(data) == DiskRoom::Full).unwrap();
+            let stopped = growing.find(|usage| usage.capacity(data) == DiskCapacity::Full).unwrap();
             assert!(stopped.fits_snapshot(data.snapshot, MIB), "{stopped:?}");
         }
     }
 
     #[test]
-    fn the_room_shrinks_step_by_step_as_another_program_fills_the_disk() {
+    fn the_capacity_shrinks_step_by_step_as_another_program_fills_the_disk() {
         let data = DataSizes { table: 10 * MIB, snapshot: 8 * MIB, has_long_log: false };
-        let rooms =
-            (0..=150).rev().map(|free| usage((free + 20) * MIB, 4 * MIB, 16 * MIB).room(data));
-        let rooms = rooms.collect::<Vec<_>>();
-        assert!(rooms.is_sorted_by(|earlier, later| earlier >= later), "{rooms:?}");
-        assert!(rooms[0].table_limit() > data.table);
-        assert!(rooms.iter().any(|room| room.fits_snapshot() && room.table_limit() < data.table));
-        assert_eq!(rooms[149..], [DiskRoom::Deletes, DiskRoom::Full]);
+        let capacities =
+            (0..=150).rev().map(|free| usage((free + 20) * MIB, 4 * MIB, 16 * MIB).capacity(data));
+        let capacities = capacities.collect::<Vec<_>>();
+        assert!(capacities.is_sorted_by(|earlier, later| earlier >= later), "{capacities:?}");
+        assert!(capacities[0].table_limit() > data.table);
+        assert!(
+            capacities
+                .iter()
+                .any(|capacity| capacity.fits_snapshot() && capacity.table_limit() < data.table)
+        );
+        assert_eq!(capacities[149..], [DiskCapacity::Deletes, DiskCapacity::Full]);
     }
 }

@@ -14,7 +14,7 @@ use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
-use super::disk_budget::DiskRoom;
+use super::disk_budget::DiskCapacity;
 use super::message::LeaderReport;
 use super::staleness::Freshness;
 use super::state_machine::{Raft, StateView};
@@ -72,7 +72,8 @@ pub enum KnownLeader {
 }
 
 /// Returns a channel that reports changes of openraft's server metrics, except for the time of the
-/// last contact with the leader. That time would wake every receiver at each of a leader's requests.
+/// last contact with the leader. That time would wake every receiver at each of a leader's
+/// requests.
 pub fn watch_role(raft: &Raft) -> watch::Receiver<()> {
     let role = |metrics: &mut ServerMetrics| RaftServerMetrics {
         last_leader_contact: None,
@@ -245,17 +246,19 @@ impl Leadership {
 
     /// Returns the capacity of a follower's disk. Returns `None` if the follower is silent, or if
     /// its disk hangs although it is not full.
-    pub fn follower_room(&self, peer: NodeId) -> Option<DiskRoom> {
-        let room = self.contacts.state().rooms.get(&peer).copied().unwrap_or(DiskRoom::UNLIMITED);
+    pub fn follower_capacity(&self, peer: NodeId) -> Option<DiskCapacity> {
+        let capacity =
+            self.contacts.state().capacities.get(&peer).copied().unwrap_or(DiskCapacity::UNLIMITED);
         let responds = self.contacts.follower_silence(peer) < self.timing.election_max;
-        (responds && (room == DiskRoom::Full || !self.contacts.has_hanging_disk(peer)))
-            .then_some(room)
+        (responds && (capacity == DiskCapacity::Full || !self.contacts.has_hanging_disk(peer)))
+            .then_some(capacity)
     }
 
     /// Returns the disk capacity that a quorum of voters has, given this node's capacity `own`.
     /// Returns `None` if too few voters have a working disk.
-    pub fn quorum_room(&self, own: Option<DiskRoom>) -> Option<DiskRoom> {
-        self.quorum_value(|id| if id == self.node { own } else { self.follower_room(id) }).flatten()
+    pub fn quorum_capacity(&self, own: Option<DiskCapacity>) -> Option<DiskCapacity> {
+        self.quorum_value(|id| if id == self.node { own } else { self.follower_capacity(id) })
+            .flatten()
     }
 
     /// Returns the greatest value that a quorum of the voters reaches, or none without voters.
@@ -357,7 +360,7 @@ struct ContactState {
     /// How long each follower's disk had been busy when it last responded to a heartbeat.
     stalls: BTreeMap<NodeId, Duration>,
     /// The disk capacity that each follower has reported.
-    rooms: BTreeMap<NodeId, DiskRoom>,
+    capacities: BTreeMap<NodeId, DiskCapacity>,
     /// The report that this node sends as the leader, or else the last one that it has received.
     report: LeaderReport,
     freshness: Freshness,
@@ -455,12 +458,12 @@ impl Contacts {
     }
 
     /// Records the capacity of a follower's disk.
-    pub fn heard_room(&self, peer: NodeId, room: DiskRoom) {
-        self.state().rooms.insert(peer, room);
+    pub fn heard_capacity(&self, peer: NodeId, capacity: DiskCapacity) {
+        self.state().capacities.insert(peer, capacity);
     }
 
-    pub fn forget_rooms(&self) {
-        self.state().rooms.clear();
+    pub fn forget_capacities(&self) {
+        self.state().capacities.clear();
     }
 
     fn has_hanging_disk(&self, follower: NodeId) -> bool {
@@ -475,7 +478,7 @@ impl Contacts {
     /// Returns the disk stalls of the followers that have responded within this time.
     fn follower_stalls(&self, within: Duration) -> Vec<(NodeId, Duration)> {
         // A node that is restarted on a full disk runs without `cp`, and would look healthy.
-        let was_full = |peer| self.state().rooms.get(peer) == Some(&DiskRoom::Full);
+        let was_full = |peer| self.state().capacities.get(peer) == Some(&DiskCapacity::Full);
         let stalls = self.state().stalls.clone();
         let current = stalls
             .iter()

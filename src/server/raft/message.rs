@@ -14,7 +14,7 @@ use openraft::raft::{
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::disk_budget::DiskRoom;
+use super::disk_budget::DiskCapacity;
 use super::encoding::{Damage, as_record};
 use super::log::layout;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
@@ -109,11 +109,11 @@ pub enum RaftResponse {
         stall_ms: u64,
     },
     /// The response to a heartbeat, together with the follower's disk capacity. Since version 2.
-    WithRoom(DiskRoom, Box<RaftResponse>),
+    WithCapacity(DiskCapacity, Box<RaftResponse>),
 }
 
-/// The first protocol version that has [`RaftResponse::WithRoom`].
-pub const ROOM_SINCE_VERSION: u16 = 2;
+/// The first protocol version that has [`RaftResponse::WithCapacity`].
+pub const CAPACITY_SINCE_VERSION: u16 = 2;
 
 /// The header of an encoded request.
 #[derive(Serialize, Deserialize)]
@@ -191,7 +191,7 @@ enum ResponseRecord {
         stall_ms: u64,
     },
     /// One of the other records follows.
-    Room(DiskRoom),
+    Capacity(DiskCapacity),
 }
 
 pub fn encode_heartbeat(
@@ -286,8 +286,9 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
         }
         RaftResponse::Rejected(ref why) => ResponseRecord::Rejected(why.clone()),
         RaftResponse::Alive { stall_ms } => ResponseRecord::Alive { stall_ms },
-        RaftResponse::WithRoom(room, ref response) => {
-            return [encode(&ResponseRecord::Room(room)), encode_response(response)].concat();
+        RaftResponse::WithCapacity(capacity, ref response) => {
+            return [encode(&ResponseRecord::Capacity(capacity)), encode_response(response)]
+                .concat();
         }
     })
 }
@@ -295,9 +296,9 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
 pub fn decode_response(bytes: &[u8]) -> Result<RaftResponse, Damage> {
     let unreadable = |e| Damage(format!("a Raft response cannot be read: {e}"));
     match postcard::take_from_bytes(bytes).map_err(unreadable)? {
-        (ResponseRecord::Room(room), rest) => {
+        (ResponseRecord::Capacity(capacity), rest) => {
             let response = to_response(postcard::from_bytes(rest).map_err(unreadable)?)?;
-            Ok(RaftResponse::WithRoom(room, Box::new(response)))
+            Ok(RaftResponse::WithCapacity(capacity, Box::new(response)))
         }
         (record, _) => to_response(record),
     }
@@ -323,7 +324,7 @@ fn to_response(record: ResponseRecord) -> Result<RaftResponse, Damage> {
         }
         ResponseRecord::Rejected(why) => RaftResponse::Rejected(why),
         ResponseRecord::Alive { stall_ms } => RaftResponse::Alive { stall_ms },
-        ResponseRecord::Room(_) => {
+        ResponseRecord::Capacity(_) => {
             return Err(Damage("a Raft response reports the disk capacity twice".to_owned()));
         }
     })

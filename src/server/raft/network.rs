@@ -21,9 +21,9 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::disk_budget::DiskRoom;
+use super::disk_budget::DiskCapacity;
 use super::leadership::{Contacts, DISK_TIMEOUT};
-use super::message::{self, AppendResponse, ROOM_SINCE_VERSION, RaftResponse, SmallRequest};
+use super::message::{self, AppendResponse, CAPACITY_SINCE_VERSION, RaftResponse, SmallRequest};
 use super::rpc;
 use super::snapshot::{Snapshot, SnapshotData};
 use super::trim::SlowFollowers;
@@ -166,8 +166,8 @@ impl PeerConnection {
             self.outstanding = outstanding;
             if outstanding == 0 {
                 return match message::decode_response(&bytes).map_err(failed)? {
-                    RaftResponse::WithRoom(room, response) => {
-                        self.contacts.heard_room(self.peer, room);
+                    RaftResponse::WithCapacity(capacity, response) => {
+                        self.contacts.heard_capacity(self.peer, capacity);
                         Ok(*response)
                     }
                     response => Ok(response),
@@ -197,8 +197,8 @@ impl PeerConnection {
     fn use_link(&mut self, link: Link) {
         self.contacts.note_incarnation(self.peer, link.peer_incarnation);
         // The peer may have been downgraded to a release that would never update its last report.
-        if link.version < ROOM_SINCE_VERSION {
-            self.contacts.heard_room(self.peer, DiskRoom::UNLIMITED);
+        if link.version < CAPACITY_SINCE_VERSION {
+            self.contacts.heard_capacity(self.peer, DiskCapacity::UNLIMITED);
         }
         self.link = Some(std::sync::Mutex::new(link));
         self.outstanding = 0;

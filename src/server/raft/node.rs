@@ -358,7 +358,7 @@ impl RaftNode {
         let Some(applied) = self.registry.view.now().applied else {
             return Err(FailureReason::Starting);
         };
-        if !self.registry.disk.state().room.fits_snapshot() {
+        if !self.registry.disk.state().capacity.fits_snapshot() {
             return Err(internal(
                 &"this node's disk has no room for a snapshot: free up disk space",
             ));

@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::backlog::Backlog;
-use super::disk_budget::{DiskBudget, DiskRoom};
+use super::disk_budget::{DiskBudget, DiskCapacity};
 use super::forward::{
     ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply,
 };
@@ -36,12 +36,12 @@ use crate::env::Env;
 use crate::net::identity::NextVersion;
 use crate::net::links::Links;
 use crate::net::rpc::RpcError;
+use crate::quota::TableAdmission;
 use crate::raft::step::{CommandResult, Step};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
     WatchFailure, WatchStream,
 };
-use crate::room::TableAdmission;
 
 /// Maximum number of commands in flight at this node. A large command counts once for each
 /// [`COMMAND_UNIT`] bytes. Further commands are rejected as overloaded, without being applied.
@@ -81,7 +81,7 @@ pub struct RaftRegistry {
     pub(super) disk: DiskBudget,
     /// The commands that a quorum has disk space for, as of the last heartbeat (protocol S4).
     /// `None` if no quorum has working disks.
-    pub(super) quorum_room: std::sync::Mutex<Option<DiskRoom>>,
+    pub(super) quorum_capacity: std::sync::Mutex<Option<DiskCapacity>>,
     pub(super) bugs: InjectedBugs,
     pub(super) watches: WatchSource,
     pub(super) contacts: Arc<Contacts>,

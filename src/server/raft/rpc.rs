@@ -20,7 +20,7 @@ use super::election::machine::PeerProcess;
 use super::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
 use super::log::store::LogStore;
 use super::message::{
-    AppendResponse, LeaderReport, ROOM_SINCE_VERSION, RaftRequest, RaftResponse, SmallRequest,
+    AppendResponse, CAPACITY_SINCE_VERSION, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
     decode_request, encode_response,
 };
 use super::snapshot::{DraftPermit, Snapshot, SnapshotDraft, SnapshotStore};
@@ -85,8 +85,8 @@ impl RpcServer {
                 Err(e) => return tracing::warn!(peer = link.peer, "{e}"),
             };
             let own = self.progress();
-            let reports_room =
-                matches!(request, RaftRequest::Heartbeat(..)) && link.version >= ROOM_SINCE_VERSION;
+            let reports_capacity = matches!(request, RaftRequest::Heartbeat(..))
+                && link.version >= CAPACITY_SINCE_VERSION;
             let response = match check_request(&request, link.peer, own) {
                 Ok(()) if self.lacks_committed(&request, own) => {
                     return self
@@ -103,8 +103,9 @@ impl RpcServer {
                 }
             };
             let Some(mut response) = response else { continue };
-            if reports_room {
-                response = RaftResponse::WithRoom(self.disk.state().room, Box::new(response));
+            if reports_capacity {
+                response =
+                    RaftResponse::WithCapacity(self.disk.state().capacity, Box::new(response));
             }
             if link.writer.send(&encode_response(&response)).await.is_err() {
                 return;
@@ -374,7 +375,7 @@ pub fn check_response(
         RaftResponse::Append(AppendResponse::HigherVote(vote)) => vote,
         RaftResponse::Vote(reply) => &mut reply.vote,
         RaftResponse::Snapshot(reply) => &mut reply.vote,
-        RaftResponse::WithRoom(_, response) => return check_response(response, peer, sent),
+        RaftResponse::WithCapacity(_, response) => return check_response(response, peer, sent),
         RaftResponse::Append(AppendResponse::Success | AppendResponse::Conflict)
         | RaftResponse::Transfer(_)
         | RaftResponse::Alive { .. }

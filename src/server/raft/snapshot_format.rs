@@ -80,8 +80,8 @@ impl ser_flavors::Flavor for PieceWriter<'_> {
 
     fn try_extend(&mut self, mut bytes: &[u8]) -> postcard::Result<()> {
         while !bytes.is_empty() {
-            let room = PIECE_LEN_MAX - self.current.len();
-            let (now, later) = bytes.split_at(room.min(bytes.len()));
+            let capacity = PIECE_LEN_MAX - self.current.len();
+            let (now, later) = bytes.split_at(capacity.min(bytes.len()));
             self.current.extend_from_slice(now);
             if self.current.len() == PIECE_LEN_MAX {
                 self.finish_piece()?;

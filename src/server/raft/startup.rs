@@ -237,7 +237,7 @@ fn build_registry(
         commands: RaftRegistry::commands(),
         budget: config.budget.clone(),
         disk: DiskBudget::new(&config.env, &config.data_dir),
-        quorum_room: std::sync::Mutex::default(),
+        quorum_capacity: std::sync::Mutex::default(),
         bugs: config.bugs,
         watches,
         contacts,

@@ -12,7 +12,7 @@ use quorate_api::injected_bugs::InjectedBugs;
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
 
-use super::disk_budget::{BudgetState, DataSizes, DiskBudget, DiskRoom, LOG_LIMIT_MIN};
+use super::disk_budget::{BudgetState, DataSizes, DiskBudget, DiskCapacity, LOG_LIMIT_MIN};
 use super::log::store::LogStore;
 use super::snapshot::SnapshotStore;
 use super::snapshot_format::PIECE_LEN_MAX;
@@ -181,14 +181,14 @@ impl Trimmer {
             snapshot: self.snapshots.size(),
             has_long_log: self.log.purge_point(LOG_LIMIT_MIN).is_some(),
         };
-        let room = usage.room(data);
+        let capacity = usage.capacity(data);
         let log_limit = usage.log_limit(data);
         // Block writes only if the entries to purge are already applied. Otherwise this could
         // deadlock, because committing them may require appending further entries.
-        let can_purge = |upto| room.fits_snapshot() && upto < state.next_index();
+        let can_purge = |upto| capacity.fits_snapshot() && upto < state.next_index();
         let awaits_purge = self.log.purge_point(log_limit).is_some_and(can_purge);
-        self.log.set_full(room == DiskRoom::Full);
-        self.disk.set(BudgetState { usage, room, awaits_purge });
+        self.log.set_full(capacity == DiskCapacity::Full);
+        self.disk.set(BudgetState { usage, capacity, awaits_purge });
         log_limit
     }
 

@@ -336,7 +336,7 @@ impl StatePages {
         match span {
             Span::Name(name) => found.take(self.table.name(&name)),
             Span::Names(mut page) => {
-                page.limit = found.room();
+                page.limit = found.capacity();
                 let (more, next) = self.look_up(&Query::Names { page: page.clone() });
                 page.after = found.take_some(more, next);
                 if page.after.is_some() {
@@ -344,7 +344,7 @@ impl StatePages {
                 }
             }
             Span::Members(group, mut page) => {
-                page.limit = found.room();
+                page.limit = found.capacity();
                 let query = Query::Members { group: group.clone(), page: page.clone(), node: None };
                 let (more, next) = self.look_up(&query);
                 page.after = found.take_some(more, next);
@@ -387,10 +387,10 @@ struct PageBuilder {
 
 impl PageBuilder {
     fn is_full(&self) -> bool {
-        self.room() == 0 || self.meta_bytes >= PAGE_BYTES_MAX
+        self.capacity() == 0 || self.meta_bytes >= PAGE_BYTES_MAX
     }
 
-    fn room(&self) -> usize {
+    fn capacity(&self) -> usize {
         PAGE_LEN_MAX - self.entries.len()
     }
 

@@ -97,7 +97,7 @@ impl Elector {
         let mut probes = FuturesUnordered::new();
         let mut input = ElectionInput::Tick;
         loop {
-            self.registry.refresh_quorum_room();
+            self.registry.refresh_quorum_capacity();
             let view = observe(&self.registry);
             let effects = self.machine().step(input, &view, || env.jitter());
             let next_tick = self.machine().next_tick(&view);
@@ -201,7 +201,7 @@ fn observe_leader(registry: &RaftRegistry) -> LeaderView {
     let durable_end = *log.durable().borrow();
 
     let others = roster.voters().into_iter().filter(|id| id != node);
-    let mut followers = others.map(|id| (id, leadership.follower_room(id))).collect::<Vec<_>>();
+    let mut followers = others.map(|id| (id, leadership.follower_capacity(id))).collect::<Vec<_>>();
     // The key is cached because a lag can change during the sort.
     followers.sort_by_cached_key(|(id, _)| registry.lag(*id));
 
@@ -213,8 +213,8 @@ fn observe_leader(registry: &RaftRegistry) -> LeaderView {
             _ if injected!(bugs, ResignOnlyAfterCommit) => Duration::ZERO,
             stall => stall,
         },
-        own_room: registry.disk.state().room,
-        others_room: leadership.quorum_room(None),
+        own_capacity: registry.disk.state().capacity,
+        others_capacity: leadership.quorum_capacity(None),
         followers,
         best_successor: registry.best_successor(&roster),
     }

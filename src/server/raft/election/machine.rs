@@ -39,7 +39,7 @@ use quorate_api::NodeId;
 use tokio::time::Instant;
 
 use super::disk_lag::DiskLag;
-use crate::raft::disk_budget::DiskRoom;
+use crate::raft::disk_budget::DiskCapacity;
 use crate::raft::leadership::{DISK_TIMEOUT, ElectedLeader, Timing};
 use crate::raft::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
@@ -74,12 +74,14 @@ pub struct LeaderView {
     pub durable_end: u64,
     /// The time for which this node's disk has been busy with one write.
     pub sync_stall: Duration,
-    /// The *room* of a disk says which commands its free space allows. More is better.
-    pub own_room: DiskRoom,
-    /// The greatest room that enough followers have to form a quorum. None if too few disks work.
-    pub others_room: Option<DiskRoom>,
-    /// The other voters, longest log first, with their room if they respond and their disk works.
-    pub followers: Vec<(NodeId, Option<DiskRoom>)>,
+    /// The *capacity* of a disk says which commands its free space allows. More is better.
+    pub own_capacity: DiskCapacity,
+    /// The greatest capacity that enough followers have to form a quorum. None if too few disks
+    /// work.
+    pub others_capacity: Option<DiskCapacity>,
+    /// The other voters, longest log first, with their capacity if they respond and their disk
+    /// works.
+    pub followers: Vec<(NodeId, Option<DiskCapacity>)>,
     /// The best voter among those that are reachable and nearly up to date.
     pub best_successor: Option<NodeId>,
 }
@@ -522,14 +524,16 @@ impl ElectionMachine {
 /// The lag does not always show a hanging disk, because it counts only committed entries. Nothing
 /// is committed if a follower needs entries that only this node's disk has.
 fn successor_with_better_disk(leading: &LeaderView) -> Option<NodeId> {
-    // A full disk also blocks writes, but is ranked by its room. Any other hanging disk gets
-    // `None`, which is less than every room.
-    let hangs = leading.sync_stall >= DISK_TIMEOUT && leading.own_room != DiskRoom::Full;
-    let own_room = if hangs { None } else { Some(leading.own_room) };
-    if own_room.is_some_and(DiskRoom::fits_snapshot) || leading.others_room <= own_room {
+    // A full disk also blocks writes, but is ranked by its capacity. Any other hanging disk gets
+    // `None`, which is less than every capacity.
+    let hangs = leading.sync_stall >= DISK_TIMEOUT && leading.own_capacity != DiskCapacity::Full;
+    let own_capacity = if hangs { None } else { Some(leading.own_capacity) };
+    if own_capacity.is_some_and(DiskCapacity::fits_snapshot)
+        || leading.others_capacity <= own_capacity
+    {
         return None;
     }
     // The successor need not be up to date. If it cannot win, the followers hold an election,
     // because openraft sends no more heartbeats once a transfer has begun.
-    leading.followers.iter().find(|(_, room)| *room > own_room).map(|(id, _)| *id)
+    leading.followers.iter().find(|(_, capacity)| *capacity > own_capacity).map(|(id, _)| *id)
 }

@@ -29,7 +29,7 @@ use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
 use crate::raft::backup::{self, BackupDraft};
-use crate::raft::disk_budget::DiskRoom;
+use crate::raft::disk_budget::DiskCapacity;
 use crate::raft::forward::{self, ForwardReply, ForwardRequest};
 use crate::raft::log::durable::{DataOwner, Fdatasync, SledDatabase};
 use crate::raft::log::gap_check::{GapCheck, LogEnd};
@@ -271,15 +271,15 @@ fn add_raft_responses(golden: &mut Golden) {
         Snapshot => RaftResponse::Snapshot(SnapshotResponse::new(vote)),
         Rejected => RaftResponse::Rejected("why".to_owned()),
         Alive => RaftResponse::Alive { stall_ms: 900 },
-        WithRoom => RaftResponse::WithRoom(
-            DiskRoom::Table(300),
+        WithCapacity => RaftResponse::WithCapacity(
+            DiskCapacity::Table(300),
             Box::new(RaftResponse::Alive { stall_ms: 900 }),
         ),
     });
-    golden.parts(variants!(DiskRoom {
-        Full => DiskRoom::Full,
-        Deletes => DiskRoom::Deletes,
-        Table => DiskRoom::Table(300),
+    golden.parts(variants!(DiskCapacity {
+        Full => DiskCapacity::Full,
+        Deletes => DiskCapacity::Deletes,
+        Table => DiskCapacity::Table(300),
     }));
     let behind =
         TransferLeaderError::LogNotFlushed { expected: Some(id(7, 300)), actual: Some(id(6, 200)) };

@@ -9,7 +9,7 @@ use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::NodeId;
 use tokio::time::Instant;
 
-use crate::raft::disk_budget::DiskRoom;
+use crate::raft::disk_budget::DiskCapacity;
 use crate::raft::election::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     ProbeResult,
@@ -180,7 +180,7 @@ impl Script {
             }
             ScriptCommand::Isolate => {
                 self.leading().has_quorum = false;
-                self.leading().others_room = None;
+                self.leading().others_capacity = None;
             }
             ScriptCommand::Disk(state) => self.set_disk(&state),
         }
@@ -195,7 +195,7 @@ impl Script {
         match state {
             "ok" => self.view.disk_stall = Duration::ZERO,
             "hanging" => self.view.disk_stall = Duration::from_secs(5),
-            "full" => self.leading().own_room = DiskRoom::Full,
+            "full" => self.leading().own_capacity = DiskCapacity::Full,
             "lagging" => self.leading().durable_end = LAST_INDEX,
             other => panic!("unknown state of a disk: {other}"),
         }
@@ -243,9 +243,9 @@ fn healthy_leader() -> LeaderView {
         committed_index: Some(LAST_INDEX),
         durable_end: LAST_INDEX + 1,
         sync_stall: Duration::ZERO,
-        own_room: DiskRoom::UNLIMITED,
-        others_room: Some(DiskRoom::UNLIMITED),
-        followers: [2, 1, 4].map(|id| (id, Some(DiskRoom::UNLIMITED))).to_vec(),
+        own_capacity: DiskCapacity::UNLIMITED,
+        others_capacity: Some(DiskCapacity::UNLIMITED),
+        followers: [2, 1, 4].map(|id| (id, Some(DiskCapacity::UNLIMITED))).to_vec(),
         best_successor: Some(2),
     }
 }

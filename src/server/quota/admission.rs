@@ -166,7 +166,7 @@ impl Drop for Reservation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::room::LeaseUsage;
+    use crate::quota::LeaseUsage;
 
     const LIMITS: TableLimits = TableLimits { shared: 1_000, ceiling: 2_000 };
     const UNLEASED: &str = "";
