@@ -148,7 +148,7 @@ fn a_damaged_log_stops_the_node_with_an_error_and_nothing_is_wiped() {
 }
 
 #[test]
-fn a_node_whose_journal_and_log_end_are_overwritten_does_not_start_without_its_writes() {
+fn a_node_whose_wal_and_log_end_are_overwritten_does_not_start_without_its_writes() {
     let (mut nodes, _) = used();
     for file in ["raft/journal", "raft/log-end"].map(|file| nodes.data(0).join(file)) {
         fs::write(&file, vec![0; fs::read(&file).unwrap().len()]).unwrap();

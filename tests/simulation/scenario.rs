@@ -65,7 +65,7 @@ impl Scenario {
             log_kept: pick(random, &[1, 10, 100]),
             log_bytes: pick(random, &[2_000, 20_000, 1 << 20]),
             cache_bytes: pick(random, &[200, 5_000, 1 << 20]),
-            journal_bytes: pick(random, &[512, 4_096, 65_536]),
+            wal_bytes: pick(random, &[512, 4_096, 65_536]),
             // Keep more operations than occur in one round trip. Otherwise a peer would need a full
             // state transfer even in a healthy network, which exceeds the referee's time limit for
             // replicating a write.

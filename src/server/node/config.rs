@@ -287,7 +287,7 @@ pub struct Thresholds {
     /// `cp`: the size limits of the whole log, of its cache, and of its write-ahead log.
     pub log_bytes: u64,
     pub cache_bytes: usize,
-    pub journal_bytes: usize,
+    pub wal_bytes: usize,
     /// `ap`: operations that are kept for peers that lag, and bytes of a page.
     pub kept_operations: usize,
     pub page_bytes: usize,

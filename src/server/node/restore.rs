@@ -153,8 +153,7 @@ async fn make_directory(
         }
         Source::Survivor(data) => {
             let (cluster, name, Survivor { table, term }) = read_survivor(data, dir).await?;
-            let written_at =
-                fs::metadata(data.join("raft/journal")).and_then(|journal| journal.modified());
+            let written_at = fs::metadata(data.join("raft/journal")).and_then(|wal| wal.modified());
             (cluster, Some(name), term, written_at.ok(), table)
         }
     };

@@ -589,8 +589,7 @@ fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> RaftC
         raft.snapshot_every = tiny.snapshot_every;
         raft.log_kept = tiny.log_kept;
         raft.log_bytes_max = tiny.log_bytes;
-        raft.log_limits =
-            LogLimits { cache_bytes: tiny.cache_bytes, journal_bytes: tiny.journal_bytes };
+        raft.log_limits = LogLimits { cache_bytes: tiny.cache_bytes, wal_bytes: tiny.wal_bytes };
     }
     raft
 }

@@ -295,7 +295,7 @@ fn a_follower_that_loses_power_while_it_installs_a_snapshot_soon_gets_another() 
                 log_kept: 0,
                 log_bytes: 2_000,
                 cache_bytes: 1 << 20,
-                journal_bytes: 4_096,
+                wal_bytes: 4_096,
                 kept_operations: 100,
                 page_bytes: 10_000,
             });

@@ -266,7 +266,7 @@ fn a_log_that_is_too_long_does_not_wait_for_the_next_usual_snapshot() {
                 log_kept: 20_000,
                 log_bytes: 100_000,
                 cache_bytes: 1 << 20,
-                journal_bytes: 1 << 20,
+                wal_bytes: 1 << 20,
                 kept_operations: 100,
                 page_bytes: 10_000,
             });

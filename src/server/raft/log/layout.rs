@@ -38,7 +38,7 @@ pub const COMMITTED: &[u8] = b"M:committed";
 /// Key of the [`DATA_FORMAT`].
 pub const META: &[u8] = b"M:meta";
 /// The key of the valid [WAL](super::journal) generation.
-pub const JOURNAL: &[u8] = b"M:journal";
+pub const WAL_FILE: &[u8] = b"M:journal";
 
 const KIND_BLANK: u8 = 0;
 const KIND_COMMAND: u8 = 1;

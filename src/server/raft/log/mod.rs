@@ -3,7 +3,7 @@
 //! - [`store`]: openraft's log storage
 //! - [`cache`]: the log in memory, which serves nearly every read
 //! - [`writer`]: the thread that makes every write durable
-//! - [`journal`]: the write-ahead log (WAL), in which entries become durable before sled has them
+//! - [`wal`]: the write-ahead log (WAL), in which entries become durable before sled has them
 //! - [`layout`]: keys and values in sled
 //! - [`durable`]: a sled database whose commits survive a power failure
 //! - [`gap_check`]: detects at startup that the tail of the log is missing
@@ -13,7 +13,7 @@ pub mod cache;
 pub mod durable;
 pub mod fault;
 pub mod gap_check;
-pub mod journal;
 pub mod layout;
 pub mod store;
+pub mod wal;
 pub mod writer;

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use super::cache::{LogCache, MARK_BYTES};
 use super::durable::{Barrier, RaftStartError, SledDatabase, SyncTimes};
 use super::gap_check::{DatabaseCopy, GapCheck, LogEnd};
-use super::journal::{self, Journal};
 use super::layout::{self, ChunkReader, ChunkWriter};
+use super::wal::{self, Wal};
 use super::writer::{LogOp, LogWriter};
 use crate::budget::Budget;
 use crate::env::Env;
@@ -34,12 +34,12 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 pub struct LogLimits {
     /// Bytes of the log that are kept in memory. A follower that lags more is served from disk.
     pub cache_bytes: usize,
-    pub journal_bytes: usize,
+    pub wal_bytes: usize,
 }
 
 impl Default for LogLimits {
     fn default() -> Self {
-        Self { cache_bytes: Budget::default().log_cache(), journal_bytes: journal::LEN }
+        Self { cache_bytes: Budget::default().log_cache(), wal_bytes: wal::LEN }
     }
 }
 
@@ -128,8 +128,7 @@ impl LogStore {
                 return Err(other);
             }
         };
-        let journal =
-            Journal::open(files, &journal_of(path), limits.journal_bytes).map_err(unusable)?;
+        let wal = Wal::open(files, &wal_of(path), limits.wal_bytes).map_err(unusable)?;
         let recovery =
             cache.last().map(|last| last.index()).filter(|_| cache.last() > cache.committed);
         let next = cache.next_index();
@@ -144,8 +143,8 @@ impl LogStore {
         let mut io = LogWriter {
             env: env.clone(),
             disk,
-            journal,
-            journal_began: Instant::now(),
+            wal,
+            wal_began: Instant::now(),
             sync_times: sync_times.clone(),
             gap_check,
             _lock: lock,
@@ -308,7 +307,7 @@ fn log_closed() -> io::Error {
     io::Error::other("the Raft log is closed")
 }
 
-fn journal_of(path: &Path) -> PathBuf {
+fn wal_of(path: &Path) -> PathBuf {
     path.join("journal")
 }
 
@@ -322,7 +321,7 @@ fn check(
     cache_bytes_max: usize,
 ) -> Result<(LogCache, Vec<LogEntry>), String> {
     let get = |key| disk.get(key).map_err(|e| e.to_string());
-    let generation = get(layout::JOURNAL)?;
+    let generation = get(layout::WAL_FILE)?;
     match get(layout::META)?.as_deref() {
         Some([layout::DATA_FORMAT]) if generation.is_some() => {}
         // A new log, or one whose first start was interrupted.
@@ -334,11 +333,12 @@ fn check(
     }
     let mut cache = load(disk, cache_bytes_max)?;
     let unfinished = match generation {
-        Some(generation) => journal::read(files, &journal_of(disk.path()), &generation)
-            .map_err(|e| e.to_string())?,
+        Some(generation) => {
+            wal::read(files, &wal_of(disk.path()), &generation).map_err(|e| e.to_string())?
+        }
         None => Vec::new(),
     };
-    let unfinished = append_journal(&mut cache, unfinished)?;
+    let unfinished = append_wal(&mut cache, unfinished)?;
     let found = LogEnd { last: cache.last(), vote: cache.vote };
     match note.and_then(|note| note.missing(&found)) {
         Some(missing) => Err(missing),
@@ -350,13 +350,10 @@ fn check(
 }
 
 /// Adds the WAL's entries to the cache, and returns those that sled does not have.
-fn append_journal(
-    cache: &mut LogCache,
-    mut journal: Vec<LogEntry>,
-) -> Result<Vec<LogEntry>, String> {
+fn append_wal(cache: &mut LogCache, mut wal: Vec<LogEntry>) -> Result<Vec<LogEntry>, String> {
     let next = cache.next_index();
-    let lacking = journal.split_off(journal.partition_point(|entry| entry.log_id.index() < next));
-    let before = journal.last().map(|entry| entry.log_id);
+    let lacking = wal.split_off(wal.partition_point(|entry| entry.log_id.index() < next));
+    let before = wal.last().map(|entry| entry.log_id);
     if !lacking.is_empty() && before.is_some() && before != cache.last() {
         return Err(format!("the write-ahead log (journal) does not follow entry {}", next - 1));
     }

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use super::cache::{self, LogCache};
 use super::durable::{SledDatabase, SyncTimes};
 use super::gap_check::{GapCheck, LogEnd};
-use super::journal::Journal;
 use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
+use super::wal::Wal;
 use crate::env::Env;
 use crate::env::disk::DiskFile;
 use crate::raft::backlog::BACKLOG_BYTES_MAX;
@@ -37,7 +37,7 @@ const PURGE_KEYS_MAX: usize = 1024;
 const _: () = assert!(STEP_LEN_MAX / layout::CHUNK_LEN_MAX + 2 < PURGE_KEYS_MAX);
 /// The maximum time between two checkpoints under load. It ensures that a full disk is noticed
 /// soon, although the WAL never grows, and that a restarted node has a recent commit index.
-const JOURNAL_TIME_MAX: Duration = Duration::from_secs(2);
+const WAL_TIME_MAX: Duration = Duration::from_secs(2);
 /// The time after which an idle log writes the commit index to disk. Under load, checkpoints do
 /// that.
 const COMMITTED_IDLE: Duration = Duration::from_millis(50);
@@ -92,9 +92,9 @@ enum Waiter {
 pub struct LogWriter {
     pub env: Env,
     pub disk: SledDatabase,
-    pub journal: Journal,
+    pub wal: Wal,
     /// The time of the first record in the WAL's current generation.
-    pub journal_began: Instant,
+    pub wal_began: Instant,
     pub sync_times: Arc<SyncTimes>,
     pub gap_check: GapCheck,
     pub _lock: Box<dyn DiskFile>,
@@ -128,7 +128,7 @@ impl LogWriter {
         let next = self.last.map_or(0, |last| last.index() + 1);
         self.remove_chunks_from(next - unfinished.len() as u64)?;
         self.add_to_chunk(unfinished);
-        self.end_journal()?;
+        self.end_wal()?;
         // Write the format last, because startup rejects a log that has a format but no generation.
         self.disk.insert(layout::META, vec![layout::DATA_FORMAT])?;
         self.checkpoint()?;
@@ -177,7 +177,7 @@ impl LogWriter {
         );
         assert!(self.full_chunks.is_empty(), "sled has all full chunks");
         assert!(
-            self.vote == self.durable_vote || !self.journal.has_room(),
+            self.vote == self.durable_vote || !self.wal.has_room(),
             "a new vote needs a checkpoint"
         );
     }
@@ -195,7 +195,7 @@ impl LogWriter {
     /// Writes the whole log and its commit index to sled, so that a restarted node can immediately
     /// serve the state that it served before.
     fn write_all_to_sled(&mut self) -> io::Result<()> {
-        let is_done = !self.note_committed()? && !self.purged && self.journal.is_empty();
+        let is_done = !self.note_committed()? && !self.purged && self.wal.is_empty();
         if is_done { Ok(()) } else { self.checkpoint() }
     }
 
@@ -243,12 +243,12 @@ impl LogWriter {
 
     /// Makes everything written so far durable.
     fn commit(&mut self) -> io::Result<()> {
-        if self.journal.is_empty() {
-            self.journal_began = Instant::now();
+        if self.wal.is_empty() {
+            self.wal_began = Instant::now();
         }
-        if self.journal.has_room() && self.journal_began.elapsed() < JOURNAL_TIME_MAX {
-            let Self { journal, disk, sync_times, .. } = self;
-            sync_times.time(|| disk.sync(journal.write()?))?;
+        if self.wal.has_room() && self.wal_began.elapsed() < WAL_TIME_MAX {
+            let Self { wal, disk, sync_times, .. } = self;
+            sync_times.time(|| disk.sync(wal.write()?))?;
         } else {
             self.checkpoint()?;
         }
@@ -258,10 +258,10 @@ impl LogWriter {
 
     /// Makes everything written so far durable in sled, and begins a new WAL generation.
     fn checkpoint(&mut self) -> io::Result<()> {
-        self.end_journal()?;
+        self.end_wal()?;
         self.note_committed()?;
         self.sync_times.time(|| self.disk.commit())?;
-        self.journal.begin_generation();
+        self.wal.begin_generation();
         self.durable_vote = self.vote;
         self.purged = false;
         Ok(())
@@ -269,10 +269,10 @@ impl LogWriter {
 
     /// Forces the next commit to be a checkpoint. Call this before writing anything to sled that
     /// the WAL cannot hold.
-    fn end_journal(&mut self) -> io::Result<()> {
+    fn end_wal(&mut self) -> io::Result<()> {
         self.end_chunk()?;
-        match self.journal.end_generation(&self.env) {
-            Some(next) => self.disk.insert(layout::JOURNAL, next.to_le_bytes().to_vec()),
+        match self.wal.end_generation(&self.env) {
+            Some(next) => self.disk.insert(layout::WAL_FILE, next.to_le_bytes().to_vec()),
             None => Ok(()),
         }
     }
@@ -300,24 +300,24 @@ impl LogWriter {
                     }
                     _ => waiters.push(Waiter::Flushed(flushed)),
                 }
-                entries.iter().for_each(|entry| self.journal.push(entry));
+                entries.iter().for_each(|entry| self.wal.push(entry));
                 self.add_to_chunk(&entries);
             }
             LogOp::SaveVote { vote, done } => {
                 waiters.extend(done.map(Waiter::Done));
-                self.end_journal()?;
+                self.end_wal()?;
                 self.disk.insert(layout::VOTE, vote.encode())?;
                 self.vote = Some(vote);
             }
             LogOp::Truncate { after, done } => {
                 waiters.push(Waiter::Done(done));
-                self.end_journal()?;
+                self.end_wal()?;
                 self.truncate(after)?;
             }
             LogOp::Purge { upto } => {
                 // After a purge beyond the end of the log, the next entry does not follow the last
                 // one in the WAL.
-                if Some(upto) > self.last { self.end_journal() } else { self.end_chunk() }?;
+                if Some(upto) > self.last { self.end_wal() } else { self.end_chunk() }?;
                 self.disk.insert(layout::PURGED, upto.encode())?;
                 self.last = self.last.max(Some(upto));
                 self.purge_below = Some(upto.index() + 1);

@@ -33,8 +33,8 @@ use crate::raft::disk_budget::DiskCapacity;
 use crate::raft::forward::{self, ForwardReply, ForwardRequest};
 use crate::raft::log::durable::{DataOwner, Fdatasync, SledDatabase};
 use crate::raft::log::gap_check::{GapCheck, LogEnd};
-use crate::raft::log::journal::Journal;
-use crate::raft::log::layout::{DATA_FORMAT, JOURNAL};
+use crate::raft::log::layout::{DATA_FORMAT, WAL_FILE};
+use crate::raft::log::wal::Wal;
 use crate::raft::message::{
     self, AppendResponse, Candidacy, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };
@@ -483,7 +483,7 @@ async fn a_data_directory_has_its_golden_bytes() {
         id(7, 3),
         EntryPayload::Normal(Proposal::from_bytes(vec![7; 70_000].into())),
     ));
-    let in_journal = LogEntry::new(id(8, 4), EntryPayload::Normal(proposal()));
+    let in_wal = LogEntry::new(id(8, 4), EntryPayload::Normal(proposal()));
 
     owner.claim(&SystemDisk, written).unwrap();
     let (mut log, closed) = open(&written.join("raft")).unwrap();
@@ -492,7 +492,7 @@ async fn a_data_directory_has_its_golden_bytes() {
     log.save_committed(Some(id(7, 2))).await.unwrap();
     log.purge(id(7, 0)).await.unwrap();
     close((log, closed));
-    replace_journal(&written.join("raft"), &in_journal);
+    replace_wal(&written.join("raft"), &in_wal);
     let snapshots =
         SnapshotStore::open(&test_env(), &written.join("snap"), false, Box::new(Fdatasync))
             .unwrap();
@@ -520,7 +520,7 @@ async fn a_data_directory_has_its_golden_bytes() {
     let (_, note) = GapCheck::open(&SystemDisk, &copy.join("raft/log-end")).unwrap();
     assert_eq!(note, Some(LogEnd { last: Some(id(7, 3)), vote: Some(vote) }));
     let (mut log, closed) = open_with(&copy.join("raft"), true, Fdatasync).unwrap();
-    assert_eq!(all(&mut log).await, [&entries[1..], &[in_journal]].concat());
+    assert_eq!(all(&mut log).await, [&entries[1..], &[in_wal]].concat());
     assert_eq!(
         (log.read_vote().await.unwrap(), log.read_committed().await.unwrap()),
         (Some(vote), Some(id(7, 2)))
@@ -535,15 +535,15 @@ async fn a_data_directory_has_its_golden_bytes() {
 }
 
 /// Gives a closed log a WAL with this entry. The generation id is 0 instead of random.
-fn replace_journal(log: &Path, entry: &LogEntry) {
+fn replace_wal(log: &Path, entry: &LogEntry) {
     fs::remove_file(log.join("journal")).unwrap();
     // Keep the file short, because further zeros would look like more records of generation 0.
-    let mut journal = Journal::open(&SystemDisk, &log.join("journal"), 128).unwrap();
-    journal.push(entry);
-    journal.write().unwrap();
+    let mut wal = Wal::open(&SystemDisk, &log.join("journal"), 128).unwrap();
+    wal.push(entry);
+    wal.write().unwrap();
     let mut disk = SledDatabase::open(&SystemDisk, log, Box::new(Fdatasync)).unwrap();
-    let generation = disk.get(JOURNAL).unwrap().unwrap();
-    disk.insert(JOURNAL, vec![0; generation.len()]).and_then(|()| disk.commit()).unwrap();
+    let generation = disk.get(WAL_FILE).unwrap().unwrap();
+    disk.insert(WAL_FILE, vec![0; generation.len()]).and_then(|()| disk.commit()).unwrap();
 }
 
 /// Returns a key of sled as a label: its letters, and then its numbers in hexadecimal.

@@ -14,9 +14,9 @@ use super::storage::{
 use crate::env::system_disk::SystemDisk;
 use crate::raft::encoding::Encodable;
 use crate::raft::log::durable::{Fdatasync, SledDatabase};
-use crate::raft::log::journal;
 use crate::raft::log::layout::{PURGED, chunk_key, piece_key};
 use crate::raft::log::store::{LogLimits, LogStore};
+use crate::raft::log::wal;
 use crate::raft::types::{LogEntry, LogId, Proposal};
 use crate::tests::clusters::test_env;
 
@@ -117,7 +117,7 @@ async fn a_long_entry_is_read_from_disk_after_the_cache_has_evicted_it() {
 #[tokio::test]
 async fn a_partly_written_long_entry_is_discarded() {
     tear("journal", 300_000).await;
-    tear("db", journal::LEN + 1).await;
+    tear("db", wal::LEN + 1).await;
 }
 
 /// Tears the file that an entry of this length is written to.

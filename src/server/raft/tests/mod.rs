@@ -3,7 +3,6 @@
 mod batch;
 mod cluster;
 mod formats;
-mod journal;
 mod lease_time;
 mod leases;
 mod load;
@@ -16,5 +15,6 @@ mod restore;
 mod scenarios;
 mod snapshots;
 mod storage;
+mod wal;
 mod watch;
 mod watch_cluster;

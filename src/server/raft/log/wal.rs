@@ -7,7 +7,7 @@
 //! written to sled, and the WAL restarts from the beginning.
 //!
 //! Each pass through the file has a *generation* id, and sled stores the id of the valid generation
-//! ([`layout::JOURNAL`]). The next id is written to sled after all entries of the current
+//! ([`layout::WAL_FILE`]). The next id is written to sled after all entries of the current
 //! generation, and before anything that the WAL cannot hold: a vote, a truncation, or a purge
 //! beyond the end of the log. After a crash, sled recovers a prefix of its writes. Therefore:
 //!
@@ -37,7 +37,7 @@ const RECORD_ALIGN: usize = 64;
 const HEAD_LEN: usize = 8 + 8 + 4;
 const CRC_LEN: usize = 4;
 
-pub struct Journal {
+pub struct Wal {
     file: Box<dyn DiskFile>,
     len: usize,
     /// The generation id, which is random and secret. Beyond the last record, the file still has
@@ -50,7 +50,7 @@ pub struct Journal {
     record: Vec<u8>,
 }
 
-impl Journal {
+impl Wal {
     /// Opens or creates the file, and pads it with zeros to `len` bytes. Existing records are kept
     /// until the next generation overwrites them.
     pub fn open(disk: &dyn Disk, path: &Path, len: usize) -> io::Result<Self> {
@@ -165,17 +165,17 @@ mod tests {
         LogEntry::new(LogId::new_term_index(1, index), EntryPayload::Normal(proposal))
     }
 
-    fn next_generation(journal: &mut Journal) -> [u8; 8] {
-        let generation = journal.end_generation(&Env::system()).expect("a generation");
-        journal.begin_generation();
+    fn next_generation(wal: &mut Wal) -> [u8; 8] {
+        let generation = wal.end_generation(&Env::system()).expect("a generation");
+        wal.begin_generation();
         generation.to_le_bytes()
     }
 
     /// Writes one record for each group.
-    fn write(journal: &mut Journal, groups: &[&[LogEntry]]) {
+    fn write(wal: &mut Wal, groups: &[&[LogEntry]]) {
         for group in groups {
-            group.iter().for_each(|entry| journal.push(entry));
-            journal.write().unwrap();
+            group.iter().for_each(|entry| wal.push(entry));
+            wal.write().unwrap();
         }
     }
 
@@ -183,20 +183,20 @@ mod tests {
     fn records_that_a_client_has_forged_inside_old_entries_are_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
-        let mut journal = Journal::open(&SystemDisk, &path, LEN).unwrap();
-        let old = next_generation(&mut journal);
-        write(&mut journal, &[&[entry(7, b"forged")]]);
+        let mut wal = Wal::open(&SystemDisk, &path, LEN).unwrap();
+        let old = next_generation(&mut wal);
+        write(&mut wal, &[&[entry(7, b"forged")]]);
         let forged = fs::read(&path).unwrap()[..RECORD_ALIGN].to_vec();
         // An entry that is filled with forged records, one at each offset where a later record may
         // end.
         let in_head = HEAD_LEN + 4 + 9;
         let content = [vec![0; RECORD_ALIGN - in_head], forged.repeat(20)].concat();
-        let old_again = next_generation(&mut journal);
-        write(&mut journal, &[&[entry(6, &content)]]);
+        let old_again = next_generation(&mut wal);
+        write(&mut wal, &[&[entry(6, &content)]]);
         assert_eq!(read(&SystemDisk, &path, &old_again).unwrap(), [entry(6, &content)]);
 
-        let new = next_generation(&mut journal);
-        write(&mut journal, &[&[entry(6, b"new")]]);
+        let new = next_generation(&mut wal);
+        write(&mut wal, &[&[entry(6, b"new")]]);
         assert_eq!(read(&SystemDisk, &path, &new).unwrap(), [entry(6, b"new")]);
         // If the client had known the generation, its forged record would be accepted.
         let mut rest = Bytes::from(fs::read(&path).unwrap()).slice(RECORD_ALIGN..);
@@ -207,13 +207,13 @@ mod tests {
     fn a_flipped_bit_is_noticed_unless_it_hides_the_last_record() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
-        let mut journal = Journal::open(&SystemDisk, &path, LEN).unwrap();
-        let generation = next_generation(&mut journal);
+        let mut wal = Wal::open(&SystemDisk, &path, LEN).unwrap();
+        let generation = next_generation(&mut wal);
         let entries = (0..5).map(|index| entry(index, &[index as u8; 40])).collect::<Vec<_>>();
-        write(&mut journal, &[&entries[..2], &entries[2..3], &entries[3..]]);
+        write(&mut wal, &[&entries[..2], &entries[2..3], &entries[3..]]);
         assert_eq!(read(&SystemDisk, &path, &generation).unwrap(), entries);
 
-        let whole = fs::read(&path).unwrap()[..journal.end.unwrap()].to_vec();
+        let whole = fs::read(&path).unwrap()[..wal.end.unwrap()].to_vec();
         let last = whole.len() - 3 * RECORD_ALIGN;
         let mut rejected = 0;
         let mut hidden = 0;

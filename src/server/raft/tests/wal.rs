@@ -20,9 +20,9 @@ use super::storage::{
 use crate::env::disk::DiskFile;
 use crate::env::system_disk::SystemDisk;
 use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
-use crate::raft::log::journal;
-use crate::raft::log::layout::{DATA_FORMAT, JOURNAL, META};
+use crate::raft::log::layout::{DATA_FORMAT, META, WAL_FILE};
 use crate::raft::log::store::LogStore;
+use crate::raft::log::wal;
 use crate::raft::types::{LogEntry, LogId, Proposal, Vote};
 
 /// The content of a log.
@@ -79,19 +79,19 @@ impl Barrier for Crashing {
         let written = FILES.map(|name| fs::read(self.path.join(name)).unwrap_or_default());
         // Not during the first opening of the log.
         if self.crashes.lock().unwrap().after != Content::default() {
-            let [db, journal] = &self.durable;
+            let [db, wal] = &self.durable;
             self.keep("a kill", [&written[0], &written[1]]);
             if *db != written[0] {
-                self.keep("a power failure that loses all writes", [db, journal]);
+                self.keep("a power failure that loses all writes", [db, wal]);
                 self.keep(
                     "a power failure that tears sled's file",
-                    [&half_written(db, &written[0]), journal],
+                    [&half_written(db, &written[0]), wal],
                 );
             }
-            if *journal != written[1] {
+            if *wal != written[1] {
                 self.keep(
                     "a power failure that tears the journal",
-                    [db, &half_written(journal, &written[1])],
+                    [db, &half_written(wal, &written[1])],
                 );
             }
         }
@@ -185,7 +185,7 @@ async fn nothing_acknowledged_is_missing_after_a_crash_at_any_sync() {
         crashes.after = after.clone();
     };
     let mut content = Content::default();
-    let too_long = journal::LEN + 1;
+    let too_long = wal::LEN + 1;
     for step in [
         Step::Vote(1),
         Step::Append(entries(1, 0..3)),
@@ -195,7 +195,7 @@ async fn nothing_acknowledged_is_missing_after_a_crash_at_any_sync() {
         Step::TruncateAfter(5),
         Step::Vote(3),
         // Nearly fills the WAL, so that the next record begins another generation.
-        Step::Append(vec![long_entry(3, 6, journal::LEN - 2_000)]),
+        Step::Append(vec![long_entry(3, 6, wal::LEN - 2_000)]),
         Step::Append(entries(3, 7..20)),
         Step::Append(entries(3, 20..22)),
         Step::Append(vec![long_entry(3, 22, too_long), entry(3, 23)]),
@@ -293,20 +293,20 @@ async fn a_damaged_or_missing_wal_is_rejected_and_left_unchanged() {
         store.blocking_append([entry(1, index)]).await.unwrap();
     }
     let (_guard, killed) = as_killed(data.path());
-    let journal = killed.join("journal");
-    let whole = fs::read(&journal).unwrap();
+    let wal = killed.join("journal");
+    let whole = fs::read(&wal).unwrap();
     let len = whole.iter().rposition(|byte| *byte != 0).unwrap();
     for at in [3, 30, len / 2, len - 100, len] {
         let mut flipped = whole.clone();
         flipped[at] ^= 1;
-        fs::write(&journal, &flipped).unwrap();
+        fs::write(&wal, &flipped).unwrap();
         rejection(open_with(&killed, true, Fdatasync));
-        assert!(fs::read(&journal).unwrap() == flipped, "the journal was changed");
+        assert!(fs::read(&wal).unwrap() == flipped, "the journal was changed");
     }
-    fs::remove_file(&journal).unwrap();
+    fs::remove_file(&wal).unwrap();
     rejection(open_with(&killed, true, Fdatasync));
     // The file is left unchanged, so that it can be repaired.
-    fs::write(&journal, whole).unwrap();
+    fs::write(&wal, whole).unwrap();
     assert_eq!(all(&mut open_with(&killed, true, Fdatasync).unwrap().0).await, entries(1, 0..3));
 }
 
@@ -316,7 +316,7 @@ async fn a_log_with_another_format_or_without_a_wal_generation_is_rejected() {
     let other_format: fn(&SledDatabase) -> io::Result<()> =
         |disk| disk.insert(META, vec![DATA_FORMAT - 1]);
     for (change, why) in
-        [(other_format, "another format"), (|disk| disk.remove(JOURNAL), "beginning")]
+        [(other_format, "another format"), (|disk| disk.remove(WAL_FILE), "beginning")]
     {
         let data = directory();
         close(open(data.path()).unwrap());
