@@ -79,7 +79,7 @@ async fn run_all(
     let mut order = (0..comparison.entrants.len()).collect::<Vec<_>>();
     order.sort_by_key(|at| {
         let entrant = &comparison.entrants[*at];
-        (!entrant.system.abilities().leader, !entrant.decides)
+        (!entrant.system.capabilities().leader, !entrant.decides)
     });
     let mut plan = comparison.plan.clone();
     let systems: Vec<String> =
@@ -171,7 +171,7 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
     FinishedRun {
         header: recorded.header,
         guarantees: entrant.system.guarantees(),
-        abilities: entrant.system.abilities(),
+        capabilities: entrant.system.capabilities(),
         decides: entrant.decides,
         events: recorded.events,
         required,

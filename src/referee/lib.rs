@@ -84,7 +84,7 @@ pub use crate::run::history::{
 pub use crate::run::registers::{CasResult, ReadResult, RegisterKey};
 pub use crate::run::runner::{RunRecord, RunnerError, run};
 pub use crate::run::system::{
-    Abilities, Completion, CorruptionOutcome, Guarantees, Pace, Reach, Running, StartFailure,
+    Capabilities, Completion, CorruptionOutcome, Guarantees, Pace, Reach, Running, StartFailure,
     System, SystemClient, WARNING, Watcher,
 };
 pub use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};

@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::formats::own;
 use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
 use crate::run::history::{Header, HistoryEvent, Operation};
-use crate::run::system::{Abilities, Guarantees};
+use crate::run::system::{Capabilities, Guarantees};
 
 pub const HISTORY_FILE: &str = "history.ndjson";
 /// Maximum timestamp or TTL in a history. No run lasts this long, and the limit bounds the report,
@@ -27,7 +27,8 @@ struct FirstLine {
     header: Header,
     #[serde(rename = "promises")]
     guarantees: Guarantees,
-    abilities: Abilities,
+    #[serde(rename = "abilities")]
+    capabilities: Capabilities,
     decides: bool,
     required: Vec<String>,
     bounds_ms: Bounds,
@@ -83,7 +84,7 @@ pub fn write_history(
     let first = FirstLine {
         header: run.header.clone(),
         guarantees: run.guarantees,
-        abilities: run.abilities,
+        capabilities: run.capabilities,
         decides: run.decides,
         required: run.required.clone(),
         bounds_ms: run.bounds,
@@ -190,7 +191,7 @@ fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
     let FirstLine {
         header,
         guarantees,
-        abilities,
+        capabilities,
         decides,
         required,
         bounds_ms: bounds,
@@ -198,7 +199,7 @@ fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
         comparison,
     } = first;
     Ok((
-        FinishedRun { header, guarantees, abilities, decides, events, required, bounds, facts },
+        FinishedRun { header, guarantees, capabilities, decides, events, required, bounds, facts },
         comparison,
     ))
 }

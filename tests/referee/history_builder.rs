@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_referee::{
-    Abilities, ActionName, Bounds, Conflict, CreateLeaseResult, EndResult, EventKind, FaultEvent,
-    FaultState, FinishedRun, Guarantees, Header, HistoryEvent, JoinResult, KeepAliveResult,
-    MembersResult, Operation, Process, RegisterResult, Side, View, WatcherEvent, WhereisResult,
+    ActionName, Bounds, Capabilities, Conflict, CreateLeaseResult, EndResult, EventKind,
+    FaultEvent, FaultState, FinishedRun, Guarantees, Header, HistoryEvent, JoinResult,
+    KeepAliveResult, MembersResult, Operation, Process, RegisterResult, Side, View, WatcherEvent,
+    WhereisResult,
 };
 
 pub const CP: Guarantees = Guarantees { converges: false, ..Guarantees::LINEARIZABLE };
@@ -13,7 +14,8 @@ pub const AP: Guarantees =
     Guarantees { available: true, converges: true, records: true, ..Guarantees::NONE };
 
 /// Abilities of systems with only names, groups and conflicts.
-pub const PLAIN: Abilities = Abilities { names: true, conflicts: true, ..Abilities::GROUPS };
+pub const PLAIN: Capabilities =
+    Capabilities { names: true, conflicts: true, ..Capabilities::GROUPS };
 
 /// The two sides of the partition in most histories here.
 pub const LEFT: [u64; 2] = [1, 2];
@@ -230,7 +232,7 @@ impl Log {
                 concurrency: 10,
             },
             guarantees,
-            abilities: Abilities::ALL,
+            capabilities: Capabilities::ALL,
             decides: true,
             events: self.events(),
             required: Vec::new(),

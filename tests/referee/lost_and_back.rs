@@ -4,7 +4,7 @@ use quorate_referee::FaultState::Installed;
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::Verdict::{Holds, Violated};
 use quorate_referee::{
-    Abilities, EndResult, EventKind, Findings, FinishedRun, Guarantees, Operation, analyse,
+    Capabilities, EndResult, EventKind, Findings, FinishedRun, Guarantees, Operation, analyse,
 };
 
 use crate::analysis::{all_show, ap, cp, verdict, violations};
@@ -166,7 +166,10 @@ const X: &[(&str, &str, &str)] = &[("x", "a", "1.1.0.1")];
 /// Checks a system like Erlang's `global`, in which a node drops the names of unreachable nodes.
 fn erlang(log: Log) -> Findings {
     let run = log.run("erlang-global", Guarantees { converges: true, ..Guarantees::NONE });
-    analyse(&FinishedRun { abilities: Abilities { ephemeral: true, ..Abilities::NAMES }, ..run })
+    analyse(&FinishedRun {
+        capabilities: Capabilities { ephemeral: true, ..Capabilities::NAMES },
+        ..run
+    })
 }
 
 #[test]

@@ -6,7 +6,7 @@ use quorate_referee::FaultState::{Indeterminate, Installed, Skipped};
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
 use quorate_referee::internals::analysis::Period;
-use quorate_referee::{Abilities, EventKind, FinishedRun, analyse};
+use quorate_referee::{Capabilities, EventKind, FinishedRun, analyse};
 
 use crate::analysis::{ap, cp, verdict};
 use crate::history_builder::{
@@ -225,7 +225,11 @@ fn small_clean_run() -> Log {
 
 fn required(log: Log, kinds: &[&str]) -> FinishedRun {
     let required = kinds.iter().map(|kind| kind.to_string()).collect();
-    FinishedRun { required, abilities: Abilities { groups: false, ..PLAIN }, ..log.run("cp", CP) }
+    FinishedRun {
+        required,
+        capabilities: Capabilities { groups: false, ..PLAIN },
+        ..log.run("cp", CP)
+    }
 }
 
 #[test]

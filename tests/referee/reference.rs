@@ -12,7 +12,7 @@ use anyhow::ensure;
 use async_trait::async_trait;
 use quorate_api::{NodeId, TokenDigest};
 use quorate_referee::{
-    Abilities, BrokenLinks, ChangeKind, Completion, Conflict, CreateLeaseResult, EndResult,
+    BrokenLinks, Capabilities, ChangeKind, Completion, Conflict, CreateLeaseResult, EndResult,
     Guarantees, JoinResult, KeepAliveResult, MembersResult, Operation, Reach, RegisterResult,
     Running, System, SystemClient, View, WatchedChange, Watcher, WatcherEvent, WhereisResult,
 };
@@ -43,8 +43,8 @@ impl System for Reference {
         Guarantees { lease_lives: true, lease_ends: true, ..Guarantees::LINEARIZABLE }
     }
 
-    fn abilities(&self) -> Abilities {
-        Abilities { conflicts: false, leader: false, ..Abilities::ALL }
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { conflicts: false, leader: false, ..Capabilities::ALL }
     }
 
     async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {

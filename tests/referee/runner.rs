@@ -11,7 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::NodeId;
 use quorate_referee::{
-    Abilities, ActionName, BrokenLinks, Comparison, Completion, Conflict, Entrant, EventKind,
+    ActionName, BrokenLinks, Capabilities, Comparison, Completion, Conflict, Entrant, EventKind,
     FaultPlan, FaultState, Guarantees, Header, HistoryEvent, Operation, Process, Reach,
     RegisterResult, RunRecord, RunnerError, Running, Schedule, Settings, Side, System,
     SystemClient, Verdict, View, Watcher, check_runs, compare, run, write_report,
@@ -67,8 +67,8 @@ impl System for FakeSystem {
         Reference.guarantees()
     }
 
-    fn abilities(&self) -> Abilities {
-        Abilities { leader: true, ..Reference.abilities() }
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { leader: true, ..Reference.capabilities() }
     }
 
     fn missing(&self) -> Option<String> {

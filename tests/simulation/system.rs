@@ -12,7 +12,7 @@ use quorate_referee::internals::systems::{
     ConsistencyOptions, RegistryClient, default_guarantees, open_watch, read_conflicts, read_view,
 };
 use quorate_referee::{
-    Abilities, ActionName, BrokenLinks, Conflict, CorruptionOutcome, Guarantees, Reach, Running,
+    ActionName, BrokenLinks, Capabilities, Conflict, CorruptionOutcome, Guarantees, Reach, Running,
     System, SystemClient, View, Watcher,
 };
 use rand::RngExt;
@@ -104,11 +104,11 @@ impl System for SimulatedSystem {
         default_guarantees(self.mode)
     }
 
-    fn abilities(&self) -> Abilities {
-        Abilities {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
             conflicts: self.mode == Mode::Ap,
             leader: self.mode == Mode::Cp,
-            ..Abilities::ALL
+            ..Capabilities::ALL
         }
     }
 

@@ -155,7 +155,7 @@ fn run_in(
     let choice = fault_choice(args, &entrants);
     // `stress` needs many requests in flight, and lin-kv lowers the rate if the nodes fall behind.
     let is_adaptive = choice == FaultChoice::Stress
-        && entrants.iter().any(|entrant| entrant.system.abilities().registers);
+        && entrants.iter().any(|entrant| entrant.system.capabilities().registers);
     let rate = rate(args.rate, if is_adaptive { Pace::default() } else { slowest(&entrants) });
     let command = command(args, &plan, &choice, rate);
     let comparison = Comparison {

@@ -377,7 +377,7 @@ impl<'t> Knowledge<'t> {
                 let is_sibling = |at: usize| {
                     grants[at].token == Some(token) && grants[at].owner == made.owner && knows(at)
                 };
-                self.timeline.run.abilities.tokens
+                self.timeline.run.capabilities.tokens
                     && knows(grant)
                     && (0..grants.len()).any(is_sibling)
             }

@@ -191,7 +191,7 @@ impl<'t> Propagation<'t> {
 
     /// Returns whether an entry is dropped when the connection to its node is lost, as in Erlang.
     pub fn drops_with_contact(&self) -> bool {
-        self.timeline.run.abilities.ephemeral
+        self.timeline.run.capabilities.ephemeral
     }
 
     fn disturbances_from(&self, at: u64) -> &[Span] {

@@ -194,7 +194,7 @@ impl<'a> Sightings<'a> {
             },
             Operation::Join { group, member, result: Some(joined), .. } if !joined.no_lease => {
                 let id = (group.as_str(), Some(member.as_str()));
-                if self.timeline.run.abilities.tokens {
+                if self.timeline.run.capabilities.tokens {
                     self.add_holder(id, call, holder(member, &joined.token), joined.new);
                 } else if joined.new {
                     // In Erlang's `pg`, “new” only says that the member had not joined here.

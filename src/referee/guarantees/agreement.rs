@@ -17,7 +17,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         limit is one second, or five seconds with consensus or after a fault, unless the system \
         declares its own convergence time. Stalls of the test machine do not count.",
     case: ("entry", "entries"),
-    applies: |run| run.abilities.views,
+    applies: |run| run.capabilities.views,
     guaranteed: |guarantees| guarantees.converges,
     check,
 };

@@ -20,7 +20,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         still holds. Without consensus, it is compared with the entries that the server shows just \
         before and after the keep-alive.",
     case: ("keep-alive", "keep-alives"),
-    applies: |run| run.abilities.leases && run.abilities.tokens,
+    applies: |run| run.capabilities.leases && run.capabilities.tokens,
     guaranteed: |_| true,
     check,
 };

@@ -12,7 +12,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     rule: "A read that begins after a write was acknowledged never returns the state from before \
         that write.",
     case: ("read", "reads"),
-    applies: |run| run.abilities.has_entries(),
+    applies: |run| run.capabilities.has_entries(),
     guaranteed: |guarantees| guarantees.linearizable,
     check,
 };

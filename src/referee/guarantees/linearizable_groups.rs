@@ -11,7 +11,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     rule: "A single server that handles one request at a time could have given every response \
         about a group, including the responses to reads.",
     case: ("group", "groups"),
-    applies: |run| run.abilities.groups,
+    applies: |run| run.capabilities.groups,
     guaranteed: |guarantees| guarantees.linearizable,
     check,
 };

@@ -11,7 +11,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     rule: "A single server that handles one request at a time could have given every response \
         about a name, including the responses to reads.",
     case: ("name", "names"),
-    applies: |run| run.abilities.names,
+    applies: |run| run.capabilities.names,
     guaranteed: |guarantees| guarantees.linearizable,
     check,
 };

@@ -13,7 +13,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     rule: "A single compare-and-set register for each key, which handles one request at a time, \
         could have given every response.",
     case: ("key", "keys"),
-    applies: |run| run.abilities.registers,
+    applies: |run| run.capabilities.registers,
     guaranteed: |guarantees| guarantees.linearizable,
     check,
 };

@@ -12,7 +12,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     rule: "A single server that handles one request at a time could have given the responses to \
         all writes. Reads may be stale.",
     case: ("name or group", "names and groups"),
-    applies: |run| run.abilities.has_entries(),
+    applies: |run| run.capabilities.has_entries(),
     guaranteed: |guarantees| guarantees.one_order,
     check,
 };

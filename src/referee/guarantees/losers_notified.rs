@@ -20,7 +20,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     rule: "A server that knows of a conflict reports it in every keep-alive response for the \
         loser's lease, until the loser acknowledges it. No other lease is notified.",
     case: ("loser", "losers"),
-    applies: |run| run.guarantees.records && run.abilities.conflicts && run.abilities.leases,
+    applies: |run| run.guarantees.records && run.capabilities.conflicts && run.capabilities.leases,
     guaranteed: |guarantees| guarantees.records,
     check,
 };

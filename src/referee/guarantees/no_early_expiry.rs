@@ -26,7 +26,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         consensus, a server only has to honour keep-alives sent to other servers if no fault \
         interfered.",
     case: ("lease", "leases"),
-    applies: |run| run.abilities.leases,
+    applies: |run| run.capabilities.leases,
     guaranteed: |guarantees| guarantees.lease_lives,
     check,
 };

@@ -27,7 +27,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         new leader and after a loss of quorum. Without consensus, it restarts when a server that \
         received a keep-alive dies or is partitioned away, and one more second is allowed.",
     case: ("expired lease", "expired leases"),
-    applies: |run| run.abilities.leases,
+    applies: |run| run.capabilities.leases,
     guaranteed: |guarantees| guarantees.lease_ends,
     check,
 };

@@ -21,7 +21,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         applies to each server at which the lease has expired, even if only because the servers \
         that receive its keep-alives are dead or unreachable.",
     case: ("request on a dead lease", "requests on dead leases"),
-    applies: |run| run.abilities.leases,
+    applies: |run| run.capabilities.leases,
     guaranteed: |guarantees| guarantees.lease_ends,
     check,
 };

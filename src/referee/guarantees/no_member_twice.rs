@@ -10,7 +10,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     title: "No entry is listed twice",
     rule: "A read of a group lists each entry once, regardless of how often it was added.",
     case: ("list", "lists"),
-    applies: |run| run.abilities.groups,
+    applies: |run| run.capabilities.groups,
     guaranteed: |_| true,
     check,
 };

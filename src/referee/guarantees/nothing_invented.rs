@@ -15,7 +15,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         begun and was not rejected, and carries the fencing token of that request. No fencing \
         token is issued twice.",
     case: ("observed entry", "observed entries"),
-    applies: |run| run.abilities.has_entries(),
+    applies: |run| run.capabilities.has_entries(),
     guaranteed: |_| true,
     check,
 };
@@ -44,7 +44,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
                 result.add(violation);
             }
         }
-        for grant in entry.grants.iter().filter(|_| timeline.run.abilities.tokens) {
+        for grant in entry.grants.iter().filter(|_| timeline.run.capabilities.tokens) {
             let Some(token) = grant.token else { continue };
             if let Some(other) = tokens.insert(token, grant.call) {
                 let earlier = other.min(grant.call);

@@ -22,7 +22,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         remove the entry, or in Erlang a lost connection to the server that created it. A \
         restarted server is given time to catch up.",
     case: ("write", "writes"),
-    applies: |run| run.abilities.has_entries(),
+    applies: |run| run.capabilities.has_entries(),
     guaranteed: |guarantees| guarantees.one_order || guarantees.converges,
     check,
 };

@@ -18,7 +18,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         deletion, never shows the entry again in its state or its responses. A restarted server is \
         given time to catch up.",
     case: ("deleted entry", "deleted entries"),
-    applies: |run| run.abilities.names || run.abilities.leaves,
+    applies: |run| run.capabilities.names || run.capabilities.leaves,
     guaranteed: |guarantees| guarantees.one_order || guarantees.converges,
     check,
 };

@@ -20,7 +20,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         sure of the same name at the same time. Each owner that was sure while a competing client \
         got a response counts as one case.",
     case: ("challenged owner", "challenged owners"),
-    applies: |run| run.abilities.names,
+    applies: |run| run.capabilities.names,
     guaranteed: |guarantees| guarantees.one_order,
     check,
 };

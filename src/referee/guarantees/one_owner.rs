@@ -12,7 +12,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
     rule: "A name is never granted to a second client, and two servers never show different \
         owners, before one of the owners may have released the name.",
     case: ("name", "names"),
-    applies: |run| run.abilities.names,
+    applies: |run| run.capabilities.names,
     guaranteed: |guarantees| guarantees.one_order,
     check,
 };

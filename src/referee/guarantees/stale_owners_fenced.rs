@@ -18,7 +18,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         it has seen. Once a later owner has written, the resource rejects every former owner. It \
         never rejects an owner who is sure that it still holds the name.",
     case: ("late write", "late writes"),
-    applies: |run| run.abilities.tokens && run.abilities.leases,
+    applies: |run| run.capabilities.tokens && run.capabilities.leases,
     guaranteed: |guarantees| guarantees.one_order,
     check,
 };

@@ -16,7 +16,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         acknowledged before the new one was requested. No two grants of a name have the same \
         fencing token.",
     case: ("later grant", "later grants"),
-    applies: |run| run.abilities.tokens,
+    applies: |run| run.capabilities.tokens,
     guaranteed: |guarantees| guarantees.one_order,
     check,
 };

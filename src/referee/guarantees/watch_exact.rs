@@ -26,7 +26,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         even if it resumes at another server. It receives nothing that did not happen, and all \
         entries of a lease are deleted in one event.",
     case: ("change", "changes"),
-    applies: |run| run.abilities.watch && run.guarantees.one_order,
+    applies: |run| run.capabilities.watch && run.guarantees.one_order,
     guaranteed: |guarantees| guarantees.one_order,
     check,
 };

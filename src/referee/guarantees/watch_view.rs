@@ -27,7 +27,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
         changes the watcher's state: only existing entries are deleted, and no entry is created \
         twice. No event refers to a grant that no client requested.",
     case: ("view", "views"),
-    applies: |run| run.abilities.watch,
+    applies: |run| run.capabilities.watch,
     guaranteed: |_| true,
     check,
 };

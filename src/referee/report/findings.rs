@@ -119,7 +119,7 @@ impl Findings {
 }
 
 fn has_member_lists(timeline: &Timeline) -> bool {
-    timeline.run.abilities.groups
+    timeline.run.capabilities.groups
         && timeline.views.windows(2).any(|pair| pair[0].node != pair[1].node)
 }
 

@@ -238,7 +238,7 @@ fn system<'a>(
         }),
         minority_serves_no_list: found.availability.minority_serves_no_list(),
         serves_no_old_list: found.serves_no_old_list(),
-        has_views: run.abilities.views,
+        has_views: run.capabilities.views,
         is_broadcast: found.is_broadcast,
         anomalies: anomalies::of(run, timeline, found, &two_owners, CALLS_BYTES_MAX / systems),
         facts: &run.facts,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::history::{Header, HistoryEvent};
-use super::system::{Abilities, Guarantees, MAELSTROM_NAMES};
+use super::system::{Capabilities, Guarantees, MAELSTROM_NAMES};
 
 /// Name of the fact whose presence says that a debug build made the runs. Its value is the caveat
 /// that every report shows with its figures.
@@ -56,7 +56,7 @@ impl RunSet {
 pub struct FinishedRun {
     pub header: Header,
     pub guarantees: Guarantees,
-    pub abilities: Abilities,
+    pub capabilities: Capabilities,
     /// True if the verdict affects the exit code. It is false for built-in third-party systems and
     /// for teaching models.
     pub decides: bool,
@@ -76,7 +76,7 @@ impl FinishedRun {
     /// Returns whether the run used Maelstrom's broadcast workload, which is recorded as groups
     /// whose members never leave.
     pub(crate) fn is_broadcast(&self) -> bool {
-        self.abilities.groups && !self.abilities.leaves
+        self.capabilities.groups && !self.capabilities.leaves
     }
 
     pub(crate) fn naming(&self) -> ServerNaming {

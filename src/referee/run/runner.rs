@@ -13,7 +13,7 @@ use super::faults::plan::FaultPlan;
 use super::faults::schedule::Schedule;
 use super::finished::Bounds;
 use super::history::{Header, HistoryEvent, Operation};
-use super::system::{Abilities, DOUBT, Running, System};
+use super::system::{Capabilities, DOUBT, Running, System};
 use super::workload::clients::{self, RunClients, UsedKeys};
 use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
 use super::workload::context::{ClientProcess, RunContext, Settings};
@@ -72,7 +72,7 @@ pub async fn run(
         }
         () = wait_for_stop(&mut stop) => return Err(RunnerError::Interrupted),
     };
-    let context = Arc::new(create_context(running, system.abilities(), plan, settings));
+    let context = Arc::new(create_context(running, system.capabilities(), plan, settings));
     let mut tasks = Tasks::default();
     let outcome = tokio::select! {
         outcome = run_phases(&context, plan, system, &mut tasks, on_phase) => outcome,
@@ -98,7 +98,7 @@ pub async fn run(
         seed: plan.seed,
         nodes: context.running.nodes(),
         schedule: schedule.hash(),
-        concurrency: clients::count_clients(&context, system.abilities()) as u64,
+        concurrency: clients::count_clients(&context, system.capabilities()) as u64,
     };
     let mut facts = context
         .running
@@ -129,7 +129,7 @@ struct Tasks {
 
 fn create_context(
     running: Box<dyn Running>,
-    abilities: Abilities,
+    capabilities: Capabilities,
     plan: &FaultPlan,
     settings: Settings,
 ) -> RunContext {
@@ -147,11 +147,11 @@ fn create_context(
         calm_since = calm_since.max(fault.until().unwrap_or(fault.at()));
     }
     // Contests are about names, so systems without names have none.
-    let contest = match abilities.names {
-        true => Contest::new(running.nodes(), abilities, &ahead),
-        false => Contest::new(Vec::new(), abilities, &[]),
+    let contest = match capabilities.names {
+        true => Contest::new(running.nodes(), capabilities, &ahead),
+        false => Contest::new(Vec::new(), capabilities, &[]),
     };
-    let generator = Generator::new(plan.seed, abilities);
+    let generator = Generator::new(plan.seed, capabilities);
     RunContext::new(running, settings, generator, contest, plan.seed)
 }
 
@@ -170,29 +170,29 @@ async fn run_phases(
     tasks: &mut Tasks,
     on_phase: &(dyn Fn(&str) + Sync),
 ) -> Result<RunOutcome, RunnerError> {
-    let abilities = system.abilities();
+    let capabilities = system.capabilities();
     let name = || system.name().to_owned();
     on_phase("calm");
-    for node in context.running.nodes().into_iter().filter(|_| abilities.views) {
+    for node in context.running.nodes().into_iter().filter(|_| capabilities.views) {
         tasks.observers.spawn(observer::observe_forever(context.clone(), node));
     }
     tasks.stalls.spawn(context.clone().record_stalls());
     // The last tenth of the run is for the final reads.
     let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
     let RunClients { random, writing, holding, reading } =
-        clients::create_clients(context, abilities);
+        clients::create_clients(context, capabilities);
     let clients = random.len();
     for caller in holding {
         tasks.holders.spawn(clients::hold_names(
             context.clone(),
             caller,
-            abilities,
+            capabilities,
             plan.seed,
             end,
         ));
     }
     let (finish, finished) = watch::channel(false);
-    if abilities.watch {
+    if capabilities.watch {
         for settings in watchers::for_nodes(&context.running.nodes(), holders::PREFIX) {
             tasks.watchers.spawn(watchers::follow(context.clone(), settings, finished.clone()));
         }
@@ -203,7 +203,7 @@ async fn run_phases(
             caller,
             plan.seed,
             clients,
-            abilities.registers,
+            capabilities.registers,
             end,
         ));
     }
@@ -223,7 +223,7 @@ async fn run_phases(
             end,
         ));
     }
-    let carried_out = carry_out(context, plan, abilities, on_phase).await;
+    let carried_out = carry_out(context, plan, capabilities, on_phase).await;
     // This also runs after a failure, so that no node stays partitioned or paused.
     let lifted = end_all(context).await;
     let nemesis = |why| RunnerError::Nemesis { system: name(), why };
@@ -253,7 +253,7 @@ async fn run_phases(
         true => system.pace().convergence.unwrap_or(Bounds::default().confirmation),
         false => Duration::ZERO,
     };
-    let agreed = !abilities.views || observer::wait_for_agreement(context, min_wait).await;
+    let agreed = !capabilities.views || observer::wait_for_agreement(context, min_wait).await;
     on_phase("reading");
     let unread =
         clients::read_everything(context, callers, &held, system.guarantees().leader_only).await;
@@ -271,7 +271,7 @@ async fn run_phases(
             "the nodes were too slow or unavailable for {unread} of the final reads"
         ));
     }
-    if abilities.registers && outage > plan.length() / 2 {
+    if capabilities.registers && outage > plan.length() / 2 {
         doubts.push(format!(
             "no request succeeded for {} s, which is most of the run. If followers are slow to \
              catch up, lower --rate or raise --seconds-per-system",

@@ -151,7 +151,7 @@ impl Guarantees {
 /// The features that a system supports. Unsupported operations are omitted from its workload, and
 /// the report shows them as blank rather than as zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Abilities {
+pub struct Capabilities {
     /// Register, unregister and whereis.
     pub names: bool,
     /// Join and members.
@@ -179,7 +179,7 @@ pub struct Abilities {
     pub leader: bool,
 }
 
-impl Abilities {
+impl Capabilities {
     const VIEWS: Self = Self {
         names: false,
         groups: false,
@@ -263,7 +263,7 @@ pub trait System: Send + Sync {
     /// Returns the name in `--systems`.
     fn name(&self) -> &str;
     fn guarantees(&self) -> Guarantees;
-    fn abilities(&self) -> Abilities;
+    fn capabilities(&self) -> Capabilities;
     fn pace(&self) -> Pace {
         Pace::default()
     }
@@ -307,7 +307,7 @@ pub trait Running: Send + Sync {
         std::future::pending().await
     }
     /// Returns the leader as most nodes see it now, if there is one. Only for systems with
-    /// [`Abilities::leader`].
+    /// [`Capabilities::leader`].
     async fn leader(&self) -> Option<NodeId> {
         None
     }
@@ -393,7 +393,7 @@ pub trait Running: Send + Sync {
     async fn repair(&self, node: NodeId) -> anyhow::Result<()> {
         self.replace(node).await
     }
-    /// Returns the local state of a node. Only for systems with [`Abilities::views`].
+    /// Returns the local state of a node. Only for systems with [`Capabilities::views`].
     async fn view(&self, node: NodeId, deadline: Instant) -> anyhow::Result<View>;
     /// Returns the conflict records of a node, or `None` if the system does not record conflicts.
     async fn conflicts(

@@ -20,7 +20,7 @@ use super::plan::FaultPlan;
 use super::probes::{self, ProbedPartition};
 use super::schedule::{FORMAT, Fault, Schedule};
 use crate::run::history::{FaultEvent, FaultState, Operation};
-use crate::run::system::Abilities;
+use crate::run::system::Capabilities;
 use crate::run::workload::context::RunContext;
 
 /// The window around a fault's planned start in which the nemesis looks for the leader.
@@ -34,7 +34,7 @@ const UP_TIMEOUT: Duration = Duration::from_secs(15);
 pub async fn carry_out(
     run: &Arc<RunContext>,
     plan: &FaultPlan,
-    abilities: Abilities,
+    capabilities: Capabilities,
     report: &(dyn Fn(&str) + Sync),
 ) -> Result<Schedule, NemesisError> {
     let (phases, mut new_phases) = unbounded_channel();
@@ -48,11 +48,11 @@ pub async fn carry_out(
             .faults
             .iter()
             .any(|other| other.kind == steps[0].kind && other.group < steps[0].group);
-        let spares_backlog = abilities.registers && is_repeated;
+        let spares_backlog = capabilities.registers && is_repeated;
         tasks.spawn(carry_out_steps(
             run.clone(),
             steps,
-            abilities.leader,
+            capabilities.leader,
             spares_backlog,
             phases.clone(),
         ));

@@ -14,7 +14,7 @@ use super::contest::PlannedKind;
 use super::context::{ClientProcess, RunContext};
 use super::holders::{HolderStep, HoldingClient};
 use crate::run::history::Operation;
-use crate::run::system::{Abilities, Completion};
+use crate::run::system::{Capabilities, Completion};
 
 /// How often a client checks whether a planned operation is due.
 const PLANNED_PERIOD: Duration = Duration::from_millis(20);
@@ -41,16 +41,17 @@ pub struct RunClients {
 }
 
 /// Returns the number of all [`RunClients`].
-pub fn count_clients(run: &RunContext, abilities: Abilities) -> usize {
-    run.running.nodes().len() * (run.settings.clients_per_node + 2 + usize::from(abilities.leases))
+pub fn count_clients(run: &RunContext, capabilities: Capabilities) -> usize {
+    run.running.nodes().len()
+        * (run.settings.clients_per_node + 2 + usize::from(capabilities.leases))
 }
 
-pub fn create_clients(run: &RunContext, abilities: Abilities) -> RunClients {
+pub fn create_clients(run: &RunContext, capabilities: Capabilities) -> RunClients {
     let nodes = run.running.nodes();
     let random = nodes.len() * run.settings.clients_per_node;
     let writing = random + nodes.len();
-    let holding = writing + if abilities.leases { nodes.len() } else { 0 };
-    let all = count_clients(run, abilities);
+    let holding = writing + if capabilities.leases { nodes.len() } else { 0 };
+    let all = count_clients(run, capabilities);
     let step = all as u64;
     let caller = |slot: usize| {
         let node = nodes[slot % nodes.len()];
@@ -137,12 +138,13 @@ pub async fn make_planned_calls(
 pub async fn hold_names(
     run: Arc<RunContext>,
     mut caller: ClientProcess,
-    abilities: Abilities,
+    capabilities: Capabilities,
     seed: u64,
     end: Duration,
 ) -> (ClientProcess, Vec<String>, Vec<String>) {
     let home = caller.node;
-    let mut holder = HoldingClient::new(caller.process, home, run.running.nodes(), abilities, seed);
+    let mut holder =
+        HoldingClient::new(caller.process, home, run.running.nodes(), capabilities, seed);
     while run.now() < end && !run.recorder.is_full() {
         match holder.next(run.now()) {
             HolderStep::Wait(long) => sleep(long).await,

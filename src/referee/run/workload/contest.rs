@@ -18,7 +18,7 @@ use quorate_api::NodeId;
 use crate::run::faults::active::ActiveFaults;
 use crate::run::faults::schedule::Fault;
 use crate::run::history::{KeepAliveResult, Operation, RegisterResult, Side};
-use crate::run::system::{Abilities, Completion};
+use crate::run::system::{Capabilities, Completion};
 
 /// Contested names of the first partition. Later partitions add a number.
 pub const CONTESTED: [&str; 4] = ["scheduler", "mailer", "cleaner", "indexer"];
@@ -50,7 +50,7 @@ pub struct Contest {
     kept: BTreeMap<u64, Vec<String>>,
     partitions: usize,
     used: BTreeSet<String>,
-    abilities: Abilities,
+    capabilities: Capabilities,
     /// Ids of the lost conflicts that were reported to each lease, for the next keep-alive.
     seen: BTreeMap<String, Vec<String>>,
 }
@@ -84,7 +84,7 @@ pub struct ExpectedFault {
 }
 
 impl Contest {
-    pub fn new(nodes: Vec<NodeId>, abilities: Abilities, ahead: &[ExpectedFault]) -> Self {
+    pub fn new(nodes: Vec<NodeId>, capabilities: Capabilities, ahead: &[ExpectedFault]) -> Self {
         let mut contest = Self {
             nodes,
             due: BTreeMap::new(),
@@ -93,7 +93,7 @@ impl Contest {
             kept: BTreeMap::new(),
             partitions: 0,
             used: BTreeSet::new(),
-            abilities,
+            capabilities,
             seen: BTreeMap::new(),
         };
         for fault in ahead {
@@ -107,7 +107,7 @@ impl Contest {
                 contest.plan_registration(node, name, "carol", fault.at - before, until);
             }
             contest.kept.insert(fault.id, names);
-            if abilities.leases {
+            if capabilities.leases {
                 for node in contest.nodes.clone() {
                     contest.plan_short_lease(fault.id, node, fault.at - before);
                 }
@@ -152,7 +152,7 @@ impl Contest {
                 let at = now
                     + Duration::from_millis(50) * k as u32
                     + if is_first { Duration::ZERO } else { HEAD_START };
-                match k % 2 == 1 && self.abilities.leases {
+                match k % 2 == 1 && self.capabilities.leases {
                     true => self.plan_registration_under_lease(node, &name, owner, at, last, end),
                     false => self.plan_registration(node, &name, owner, at, last),
                 }
@@ -414,7 +414,7 @@ mod tests {
     fn contest() -> Contest {
         Contest::new(
             vec![1, 2, 3, 4, 5],
-            Abilities::NAMES,
+            Capabilities::NAMES,
             &[ExpectedFault { id: 1, at: ms(2_500), calm_since: ms(0) }],
         )
     }
@@ -517,7 +517,7 @@ mod tests {
             let mut moments = begins.chain(ends).collect::<Vec<_>>();
             moments.sort_by_key(|(at, begins, fault)| (*at, *begins, fault.id));
             let mut active = ActiveFaults::new(nodes.clone());
-            let mut contest = Contest::new(nodes.clone(), Abilities::ALL, &[]);
+            let mut contest = Contest::new(nodes.clone(), Capabilities::ALL, &[]);
             for (at, begins, planned) in moments {
                 let fault = planned.aimed_at(seed % 5 + 1, nodes.len());
                 if !begins {

@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::lin_kv::RegisterGenerator;
 use crate::run::history::{JoinResult, ObjectKey, Operation};
-use crate::run::system::{Abilities, Completion};
+use crate::run::system::{Capabilities, Completion};
 
 /// Members that never leave are the messages of a broadcast, and are numbered from 0.
 pub const MESSAGE_PREFIX: &str = "message-";
@@ -31,7 +31,7 @@ const OPEN_MAX: u32 = 10;
 
 pub struct Generator {
     rng: Xoshiro256PlusPlus,
-    abilities: Abilities,
+    capabilities: Capabilities,
     /// Makes all requests if the system has registers.
     registers: Option<RegisterGenerator>,
     names: Vec<PoolKey>,
@@ -58,11 +58,11 @@ struct PoolKey {
 }
 
 impl Generator {
-    pub fn new(seed: u64, abilities: Abilities) -> Self {
+    pub fn new(seed: u64, capabilities: Capabilities) -> Self {
         let mut generator = Self {
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
-            abilities,
-            registers: abilities.registers.then(RegisterGenerator::new),
+            capabilities,
+            registers: capabilities.registers.then(RegisterGenerator::new),
             names: Vec::new(),
             groups: Vec::new(),
             names_made: 0,
@@ -100,7 +100,7 @@ impl Generator {
         if let Some(operation) = self.last_calls.pop_front() {
             return operation;
         }
-        let about_name = match (self.abilities.names, self.abilities.groups) {
+        let about_name = match (self.capabilities.names, self.capabilities.groups) {
             (true, true) => self.rng.random_ratio(4, 5),
             (names, _) => names,
         };
@@ -167,7 +167,7 @@ impl Generator {
     fn group_call(&mut self) -> Operation {
         let at = self.pick(Pool::Groups);
         let group = self.groups[at].key.clone();
-        if !self.abilities.leaves {
+        if !self.capabilities.leaves {
             if self.rng.random() {
                 return Operation::Members { group, result: None };
             }
@@ -285,7 +285,7 @@ mod tests {
         calls: usize,
         respond: impl Fn(&Operation) -> Completion,
     ) -> (Vec<Operation>, Generator) {
-        let mut generator = Generator::new(seed, Abilities::ALL);
+        let mut generator = Generator::new(seed, Capabilities::ALL);
         let made = (0..calls).map(|_| {
             let operation = generator.next_call();
             generator.learn(&operation, &respond(&operation));
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn a_system_gets_no_operations_that_it_does_not_support() {
-        let mut generator = Generator::new(7, Abilities::NAMES);
+        let mut generator = Generator::new(7, Capabilities::NAMES);
         assert!((0..1_000).all(|_| matches!(generator.next_call().key(), ObjectKey::Name(_))));
     }
 
@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn some_removals_use_the_fencing_token_of_a_former_holder() {
-        let mut generator = Generator::new(1, Abilities::NAMES);
+        let mut generator = Generator::new(1, Capabilities::NAMES);
         let mut current = BTreeMap::new();
         let mut stale = 0;
         for _ in 0..1_000 {
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn at_most_ten_operations_on_one_key_are_in_flight() {
-        let mut generator = Generator::new(6, Abilities::ALL);
+        let mut generator = Generator::new(6, Capabilities::ALL);
         let mut open = BTreeMap::new();
         for _ in 0..1_000 {
             let operation = generator.next_call();

@@ -21,7 +21,7 @@ use rand::{RngExt, SeedableRng};
 use crate::run::history::{
     CreateLeaseResult, EndResult, KeepAliveResult, Operation, RegisterResult,
 };
-use crate::run::system::{Abilities, Completion};
+use crate::run::system::{Capabilities, Completion};
 
 /// Number of names that the holders compete for at any time.
 const NAMES: u64 = 2;
@@ -62,7 +62,7 @@ pub struct HoldingClient {
     id: u64,
     home: NodeId,
     nodes: Vec<NodeId>,
-    abilities: Abilities,
+    capabilities: Capabilities,
     rng: Xoshiro256PlusPlus,
     leases_made: u64,
     held: Option<HeldLease>,
@@ -115,14 +115,20 @@ enum Ending {
 }
 
 impl HoldingClient {
-    pub fn new(id: u64, home: NodeId, nodes: Vec<NodeId>, abilities: Abilities, seed: u64) -> Self {
+    pub fn new(
+        id: u64,
+        home: NodeId,
+        nodes: Vec<NodeId>,
+        capabilities: Capabilities,
+        seed: u64,
+    ) -> Self {
         let rng =
             Xoshiro256PlusPlus::seed_from_u64(seed ^ (id + 77).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         Self {
             id,
             home,
             nodes,
-            abilities,
+            capabilities,
             rng,
             leases_made: 0,
             held: None,
@@ -164,7 +170,7 @@ impl HoldingClient {
     /// Force-deletes one of the lease's names, or else its membership, if that is due. The claim
     /// keeps its fencing token, because the holder is not supposed to know.
     fn force_delete(&mut self, now: Duration) -> Option<HolderStep> {
-        let held = self.held.as_mut().filter(|_| self.abilities.tokens)?;
+        let held = self.held.as_mut().filter(|_| self.capabilities.tokens)?;
         held.loses_at.take_if(|at| *at <= now)?;
         let entry =
             |claim: &Claim| claim.token.is_some().then(|| (claim.key.clone(), claim.token.clone()));
@@ -188,7 +194,7 @@ impl HoldingClient {
         let count = self.rng.random_range(1..=2);
         let number = |k: u64| epoch * NAMES + (first + k) % NAMES + 1;
         let names = (0..count).map(|k| format!("{PREFIX}{}", number(k))).collect::<Vec<_>>();
-        let group = self.abilities.groups.then(|| format!("{PREFIX}holders-{}", epoch + 1));
+        let group = self.capabilities.groups.then(|| format!("{PREFIX}holders-{}", epoch + 1));
         self.used.0.extend(names.iter().cloned());
         self.used.1.extend(group.clone());
         let ending = match self.rng.random_range(0..10) {
@@ -235,7 +241,7 @@ impl HoldingClient {
     /// Returns the next step for one of the names, or for the group.
     fn act(&mut self, now: Duration) -> Option<HolderStep> {
         let node = self.home;
-        let tokens = self.abilities.tokens;
+        let tokens = self.capabilities.tokens;
         let held = self.held.as_mut()?;
         let lease = held.lease.clone();
         let owner = held.lease.clone();
@@ -303,7 +309,7 @@ impl HoldingClient {
                         .map(|nth| (wake(nth), name.clone(), lease.clone(), token.clone()))
                         .collect::<Vec<_>>()
                 });
-                if self.abilities.tokens {
+                if self.capabilities.tokens {
                     self.late_writes.extend(asleep);
                 }
                 // Use any node, because even a partitioned node that missed the expiry must reject
@@ -494,7 +500,7 @@ mod tests {
 
     /// Runs a holder for `ms` milliseconds, and returns its steps with their times.
     fn run_holder(ms: u64, respond: impl Fn(&Operation) -> Completion) -> Vec<(u64, HolderStep)> {
-        let mut holder = HoldingClient::new(1, 1, vec![1, 2, 3], Abilities::ALL, 9);
+        let mut holder = HoldingClient::new(1, 1, vec![1, 2, 3], Capabilities::ALL, 9);
         let mut at = 0;
         let mut done = Vec::new();
         while at < ms {

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::run::system::{Abilities, Guarantees, Pace};
+use crate::run::system::{Capabilities, Guarantees, Pace};
 
 /// The placeholders that are valid everywhere, in addition to the ports, and those that are valid
 /// only in commands.
@@ -101,7 +101,7 @@ impl SystemFile {
     fn check(&self, text: &str) -> Result<(), (Range<usize>, String)> {
         let require =
             |holds: bool, span, why: &str| if holds { Ok(()) } else { Err((span, why.to_owned())) };
-        let has = self.abilities();
+        let has = self.capabilities();
         let guarantees = self.guarantees();
         let guaranteed = || self.guarantees.span();
         require(
@@ -163,9 +163,9 @@ impl SystemFile {
         Ok(())
     }
 
-    pub fn abilities(&self) -> Abilities {
+    pub fn capabilities(&self) -> Capabilities {
         let has = |feature| self.has.get_ref().contains(&feature);
-        Abilities {
+        Capabilities {
             names: has(Feature::Names),
             groups: has(Feature::Groups),
             leaves: has(Feature::Groups),
@@ -173,7 +173,7 @@ impl SystemFile {
             leader: has(Feature::Leader) || self.has_one_server(),
             views: has(Feature::Views),
             ephemeral: has(Feature::EphemeralEntries),
-            ..Abilities::NAMES
+            ..Capabilities::NAMES
         }
     }
 

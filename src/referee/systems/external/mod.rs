@@ -42,8 +42,8 @@ use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    ABOUT, ADAPTER_TIME, Abilities, CorruptionOutcome, Guarantees, NOT_DONE, Pace, Reach, Running,
-    SERVERS, StartFailure, System, SystemClient, WARNING,
+    ABOUT, ADAPTER_TIME, Capabilities, CorruptionOutcome, Guarantees, NOT_DONE, Pace, Reach,
+    Running, SERVERS, StartFailure, System, SystemClient, WARNING,
 };
 
 /// The first port of a node that has an address of its own.
@@ -168,7 +168,7 @@ impl ExternalSystem {
             let server = has_server
                 .then(|| program("server", file.server.get_ref(), log, file.stop_signal()));
             let adapter = Arc::new(adapter);
-            let abilities = file.abilities();
+            let capabilities = file.capabilities();
             Ok((
                 id,
                 ExternalNode {
@@ -176,7 +176,7 @@ impl ExternalSystem {
                     adapter,
                     server,
                     requests: Arc::default(),
-                    abilities,
+                    capabilities,
                     storage,
                     clock,
                 },
@@ -196,8 +196,8 @@ impl System for ExternalSystem {
         self.file.guarantees()
     }
 
-    fn abilities(&self) -> Abilities {
-        self.file.abilities()
+    fn capabilities(&self) -> Capabilities {
+        self.file.capabilities()
     }
 
     fn pace(&self) -> Pace {
@@ -272,7 +272,7 @@ impl ExternalCluster {
         let first = &self.nodes[&1];
         let file = &self.system.file;
         first.echo_time().await?;
-        first.try_all_requests(file.abilities().leader && !file.has_one_server()).await?;
+        first.try_all_requests(file.capabilities().leader && !file.has_one_server()).await?;
 
         // The commands may have initialised the servers without a sync, and that setup is not under
         // test.

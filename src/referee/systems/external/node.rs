@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::adapter::{AdapterClient, TRIAL};
 use super::storage::NodeStorage;
 use crate::run::history::Operation;
-use crate::run::system::{Abilities, StartFailure};
+use crate::run::system::{Capabilities, StartFailure};
 use crate::systems::clock::NodeClock;
 use crate::systems::messages::{Envelope, PendingRequests, RequestError, SETUP_TIMEOUT};
 use crate::systems::process::ChildSpawner;
@@ -44,7 +44,7 @@ pub struct ExternalNode {
     pub adapter: Arc<Program>,
     pub server: Option<Program>,
     pub requests: Arc<PendingRequests>,
-    pub abilities: Abilities,
+    pub capabilities: Capabilities,
     pub storage: NodeStorage,
     /// The wall clock of the server. The adapter always has the right time.
     pub clock: Option<NodeClock>,
@@ -58,7 +58,7 @@ impl ExternalNode {
     pub fn client(&self) -> AdapterClient {
         AdapterClient {
             client: self.requests.client(adapter_name(self.id), &self.adapter),
-            has_tokens: self.abilities.tokens,
+            has_tokens: self.capabilities.tokens,
         }
     }
 
@@ -202,17 +202,17 @@ impl ExternalNode {
             )
         };
         let mut calls = Vec::new();
-        if self.abilities.names {
+        if self.capabilities.names {
             calls.extend([whereis(), unregister(None), register(), register(), whereis()]);
             calls.extend([unregister(stale()), unregister(None)]);
         }
-        if self.abilities.groups {
+        if self.capabilities.groups {
             calls.extend([members(), leave(), join(), join(), members(), leave()]);
         }
         for (kind, call) in calls {
             self.retry(kind, SETUP_TIMEOUT, |deadline| client.respond(call.clone(), deadline))
                 .await?;
-            if self.abilities.views {
+            if self.capabilities.views {
                 self.retry("view", SETUP_TIMEOUT, |deadline| client.view(self.id, deadline))
                     .await?;
             }

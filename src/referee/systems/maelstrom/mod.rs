@@ -32,7 +32,7 @@ use crate::run::faults::active::BrokenLinks;
 use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds};
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    ABOUT, Abilities, Guarantees, NOT_DONE, Pace, Reach, Running, System, SystemClient, WARNING,
+    ABOUT, Capabilities, Guarantees, NOT_DONE, Pace, Reach, Running, System, SystemClient, WARNING,
 };
 
 /// Clients on each node for `lin-kv`: enough that some are free while others time out.
@@ -82,10 +82,10 @@ impl System for Maelstrom {
         }
     }
 
-    fn abilities(&self) -> Abilities {
+    fn capabilities(&self) -> Capabilities {
         match self.workload {
-            MaelstromWorkload::LinKv => Abilities { leader: true, ..Abilities::REGISTERS },
-            MaelstromWorkload::Broadcast => Abilities { leaves: false, ..Abilities::GROUPS },
+            MaelstromWorkload::LinKv => Capabilities { leader: true, ..Capabilities::REGISTERS },
+            MaelstromWorkload::Broadcast => Capabilities { leaves: false, ..Capabilities::GROUPS },
         }
     }
 

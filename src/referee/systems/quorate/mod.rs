@@ -34,8 +34,8 @@ use crate::run::faults::actions::ActionName;
 use crate::run::faults::active::BrokenLinks;
 use crate::run::history::{Conflict, View};
 use crate::run::system::{
-    Abilities, CorruptionOutcome, Guarantees, Reach, Running, StartFailure, System, SystemClient,
-    Watcher,
+    Capabilities, CorruptionOutcome, Guarantees, Reach, Running, StartFailure, System,
+    SystemClient, Watcher,
 };
 
 /// Maximum number of attempts to start a cluster, because other programs may take its ports.
@@ -146,12 +146,12 @@ impl System for Quorate {
         self.setting.guarantees(self.mode)
     }
 
-    fn abilities(&self) -> Abilities {
+    fn capabilities(&self) -> Capabilities {
         // In `cp`, a name is lost only by a takeover, which is not a conflict.
-        Abilities {
+        Capabilities {
             conflicts: self.mode == Mode::Ap,
             leader: self.mode == Mode::Cp,
-            ..Abilities::ALL
+            ..Capabilities::ALL
         }
     }
 

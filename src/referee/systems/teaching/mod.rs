@@ -22,7 +22,7 @@ use quorate_api::NodeId;
 use self::caspaxos::CasPaxos;
 use self::cluster::Cluster;
 use self::commit::{Phases, Site};
-use crate::run::system::{Abilities, Guarantees, Running, System};
+use crate::run::system::{Capabilities, Guarantees, Running, System};
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {
@@ -71,8 +71,8 @@ impl System for Model {
         Guarantees { majority: !matches!(self.kind, Kind::Commit(_)), ..Guarantees::LINEARIZABLE }
     }
 
-    fn abilities(&self) -> Abilities {
-        Abilities::NAMES
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::NAMES
     }
 
     async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {
