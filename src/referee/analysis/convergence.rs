@@ -10,7 +10,7 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::faults::{RecordedFault, Span, ms};
-use super::timeline::{Observation, Timeline};
+use super::timeline::{ObservedView, Timeline};
 use crate::run::history::ObjectKey;
 
 /// Time without writes after which a name or group is compared.
@@ -138,7 +138,7 @@ fn writes<'a>(timeline: &Timeline<'a>) -> Writes<'a> {
 }
 
 fn rounds(timeline: &Timeline, writes: &Writes) -> Vec<Round> {
-    let mut latest: BTreeMap<NodeId, &Observation> = BTreeMap::new();
+    let mut latest: BTreeMap<NodeId, &ObservedView> = BTreeMap::new();
     let mut rounds = Vec::new();
     for seen in &timeline.views {
         latest.insert(seen.node, seen);
@@ -149,7 +149,7 @@ fn rounds(timeline: &Timeline, writes: &Writes) -> Vec<Round> {
             .copied()
             .filter(|node| !timeline.faults.stopped_within(*node, now))
             .collect();
-        let fresh: Vec<&Observation> = up
+        let fresh: Vec<&ObservedView> = up
             .iter()
             .filter_map(|node| latest.get(node).copied())
             .filter(|view| view.from + FRESH_NS >= seen.at)
@@ -174,7 +174,7 @@ fn rounds(timeline: &Timeline, writes: &Writes) -> Vec<Round> {
 
 /// Returns the number of different views, and the keys on which they differ.
 fn compare(
-    views: &[&Observation],
+    views: &[&ObservedView],
     counts: impl Fn(ObjectKey) -> bool,
 ) -> (usize, BTreeSet<String>) {
     let names: BTreeSet<&str> =
@@ -212,11 +212,11 @@ fn classes<T: PartialEq>(values: Vec<T>) -> Vec<usize> {
 }
 
 fn differing_at_end(timeline: &Timeline) -> Vec<String> {
-    let mut last: BTreeMap<NodeId, &Observation> = BTreeMap::new();
+    let mut last: BTreeMap<NodeId, &ObservedView> = BTreeMap::new();
     timeline.views.iter().filter(|seen| timeline.in_core(seen.node)).for_each(|seen| {
         last.insert(seen.node, seen);
     });
-    let views: Vec<&Observation> = last.into_values().collect();
+    let views: Vec<&ObservedView> = last.into_values().collect();
     let oldest = views.iter().map(|seen| seen.from).min().unwrap_or(0);
     compare(&views, |key| timeline.final_from(key).is_some_and(|from| from <= oldest))
         .1

@@ -10,12 +10,12 @@ use quorate_api::NodeId;
 
 use super::faults::{Span, ns};
 use super::grants::AckedGrant;
-use super::timeline::{Observation, Timeline};
+use super::timeline::{ObservedView, Timeline};
 
 pub struct Horizons<'t>(BTreeMap<NodeId, Vec<DatedView<'t>>>);
 
 pub struct DatedView<'t> {
-    pub seen: &'t Observation<'t>,
+    pub seen: &'t ObservedView<'t>,
     /// For each node, a time before which all of its writes are included in the view.
     pub includes: BTreeMap<NodeId, u64>,
 }

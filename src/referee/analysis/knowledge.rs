@@ -12,8 +12,8 @@ use quorate_api::NodeId;
 use super::faults::Span;
 use super::grants::{EndTarget, GrantEnd, GrantRequest};
 use super::horizons::was_killed;
+use super::observations::{CLUSTER, EntryHistory, Observation, Observations, Shown};
 use super::propagation::Propagation;
-use super::sightings::{CLUSTER, EntryHistory, Shown, Sighting, Sightings};
 use super::timeline::Timeline;
 use super::words::seconds;
 use crate::run::faults::actions::ActionName;
@@ -31,8 +31,8 @@ pub struct KnownSince {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Basis {
-    /// The viewpoint showed it. Holds the index of the sighting and the span of the observation.
-    Sighting(usize, Span),
+    /// The viewpoint showed it. Holds the index of the observation and the span of the observation.
+    Observation(usize, Span),
     /// The viewpoint acknowledged this operation, which deleted the grant.
     QueryResult(usize),
     /// Another node acknowledged this operation, and the viewpoint has had time to learn of it.
@@ -42,16 +42,16 @@ pub enum Basis {
 pub struct Knowledge<'t> {
     pub entry: &'t EntryHistory<'t>,
     timeline: &'t Timeline<'t>,
-    sightings: &'t Sightings<'t>,
+    observations: &'t Observations<'t>,
     propagation: &'t Propagation<'t>,
     /// Indexed by grant, and then by viewpoint.
     known: Vec<BTreeMap<usize, KnownSince>>,
     gone: Vec<BTreeMap<usize, KnownSince>>,
     /// For each grant and node, the time from which the grant may be hidden without being deleted.
     hidden: Vec<BTreeMap<NodeId, u64>>,
-    /// For each sighting, the grants that it may refer to.
+    /// For each observation, the grants that it may refer to.
     candidates: Vec<Vec<usize>>,
-    /// The sightings of each viewpoint.
+    /// The observations of each viewpoint.
     seen_by: Vec<Vec<usize>>,
     /// Beginning of the core nodes' last views, if they agree on the entry after the last heal.
     final_from: Option<u64>,
@@ -60,12 +60,12 @@ pub struct Knowledge<'t> {
 impl<'t> Knowledge<'t> {
     pub fn of(
         timeline: &'t Timeline<'t>,
-        sightings: &'t Sightings<'t>,
+        observations: &'t Observations<'t>,
         propagation: &'t Propagation<'t>,
         entry: &'t EntryHistory<'t>,
     ) -> Self {
-        let mut seen_by = vec![Vec::new(); sightings.viewpoints.len()];
-        for (at, seen) in entry.sightings.iter().enumerate() {
+        let mut seen_by = vec![Vec::new(); observations.viewpoints.len()];
+        for (at, seen) in entry.observations.iter().enumerate() {
             if let Some(viewpoint) = seen.viewpoint {
                 seen_by[viewpoint].push(at);
             }
@@ -79,17 +79,21 @@ impl<'t> Knowledge<'t> {
                 .map(|node| (*node, hidden_from(timeline, propagation, grant, *node)))
                 .collect()
         });
-        let last = last_views(timeline, sightings, entry)
+        let last = last_views(timeline, observations, entry)
             .filter(|last| last.iter().all(|seen| seen.shown == last[0].shown));
         let mut knowledge = Self {
             entry,
             timeline,
-            sightings,
+            observations,
             propagation,
             known: vec![BTreeMap::new(); entry.grants.len()],
             gone: vec![BTreeMap::new(); entry.grants.len()],
             hidden: hidden.collect(),
-            candidates: entry.sightings.iter().map(|seen| entry.candidates(seen.shown)).collect(),
+            candidates: entry
+                .observations
+                .iter()
+                .map(|seen| entry.candidates(seen.shown))
+                .collect(),
             seen_by,
             final_from: last.and_then(|last| last.iter().map(|seen| seen.last().from).min()),
         };
@@ -123,25 +127,25 @@ impl<'t> Knowledge<'t> {
 
     /// Returns whether the grant had ended at every node before that time.
     pub fn is_gone_everywhere(&self, grant: usize, before: u64) -> bool {
-        let viewpoint = |node: &NodeId| self.sightings.viewpoint(*node, Span::at(before));
+        let viewpoint = |node: &NodeId| self.observations.viewpoint(*node, Span::at(before));
         let mut nodes = self.timeline.run.header.nodes.iter();
         nodes.all(|node| {
             viewpoint(node).is_some_and(|viewpoint| self.is_gone(grant, viewpoint, before))
         })
     }
 
-    pub fn candidates(&self, sighting: usize) -> &[usize] {
-        &self.candidates[sighting]
+    pub fn candidates(&self, observation: usize) -> &[usize] {
+        &self.candidates[observation]
     }
 
-    /// Returns the viewpoint's sightings with their indexes.
-    pub fn seen_by(&self, viewpoint: usize) -> impl Iterator<Item = (usize, &'t Sighting<'t>)> {
+    /// Returns the viewpoint's observations with their indexes.
+    pub fn seen_by(&self, viewpoint: usize) -> impl Iterator<Item = (usize, &'t Observation<'t>)> {
         let entry = self.entry;
-        self.seen_by[viewpoint].iter().map(move |at| (*at, &entry.sightings[*at]))
+        self.seen_by[viewpoint].iter().map(move |at| (*at, &entry.observations[*at]))
     }
 
-    /// Returns whether the sighting says that its node does not show the grant.
-    pub fn lacks(&self, grant: usize, seen: &Sighting) -> bool {
+    /// Returns whether the observation says that its node does not show the grant.
+    pub fn lacks(&self, grant: usize, seen: &Observation) -> bool {
         let grant = &self.entry.grants[grant];
         match seen.shown {
             Shown::Nobody => true,
@@ -155,11 +159,12 @@ impl<'t> Knowledge<'t> {
         }
     }
 
-    /// Returns whether the sighting may omit the grant only because a competing grant shadows it.
-    pub fn may_be_shadowed(&self, grant: usize, sighting: usize, look: Span) -> bool {
-        let seen = &self.entry.sightings[sighting];
+    /// Returns whether the observation may omit the grant only because a competing grant shadows
+    /// it.
+    pub fn may_be_shadowed(&self, grant: usize, observation: usize, look: Span) -> bool {
+        let seen = &self.entry.observations[observation];
         match seen.shown {
-            Shown::Holder(..) => self.candidates[sighting]
+            Shown::Holder(..) => self.candidates[observation]
                 .iter()
                 .any(|competitor| self.may_outrank(*competitor, grant)),
             Shown::Not(_) => self.competitors(grant, seen.node, look.to).any(|competitor| {
@@ -216,7 +221,7 @@ impl<'t> Knowledge<'t> {
 
     /// Returns the viewpoint that has responded to the request.
     pub fn viewpoint_of(&self, end: &GrantEnd) -> Option<usize> {
-        self.sightings.viewpoint_of(&self.timeline.ops[end.call])
+        self.observations.viewpoint_of(&self.timeline.ops[end.call])
     }
 
     /// Returns when each viewpoint must know of an operation that `node` acknowledged at `at`.
@@ -228,7 +233,7 @@ impl<'t> Knowledge<'t> {
         let at_end = self.final_from.filter(|from| at < *from && !propagation.drops_with_contact());
         let at_end = at_end.filter(|_| kept_until == u64::MAX).map(|from| from - 1);
         let running = self
-            .sightings
+            .observations
             .viewpoints
             .iter()
             .enumerate()
@@ -266,7 +271,7 @@ impl<'t> Knowledge<'t> {
     fn learn_from_holders(&mut self) -> bool {
         let entry = self.entry;
         let mut has_changed = false;
-        for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
+        for (at, seen) in entry.observations.iter().enumerate().filter(|(_, seen)| seen.is_own) {
             let (Some(viewpoint), Shown::Holder(..), look) =
                 (seen.viewpoint, seen.shown, seen.first())
             else {
@@ -279,7 +284,7 @@ impl<'t> Knowledge<'t> {
             let standing: Vec<usize> =
                 self.candidates[at].iter().copied().filter(may_stand).collect();
             if let [grant] = standing[..] {
-                let since = self.binding_from(look.to, Basis::Sighting(at, look));
+                let since = self.binding_from(look.to, Basis::Observation(at, look));
                 has_changed |= note(&mut self.known[grant], viewpoint, since);
             }
         }
@@ -292,7 +297,8 @@ impl<'t> Knowledge<'t> {
         let entry = self.entry;
         let mut has_changed = false;
         for grant in 0..entry.grants.len() {
-            for (at, seen) in entry.sightings.iter().enumerate().filter(|(_, seen)| seen.is_own) {
+            for (at, seen) in entry.observations.iter().enumerate().filter(|(_, seen)| seen.is_own)
+            {
                 let Some(viewpoint) = seen.viewpoint.filter(|_| self.lacks(grant, seen)) else {
                     continue;
                 };
@@ -306,7 +312,7 @@ impl<'t> Knowledge<'t> {
                         .and_then(|known| self.proof_of_end(grant, at, known.at)),
                 };
                 if let Some(look) = look {
-                    let since = self.binding_from(look.to, Basis::Sighting(at, look));
+                    let since = self.binding_from(look.to, Basis::Observation(at, look));
                     has_changed |= note(&mut self.gone[grant], viewpoint, since);
                 }
             }
@@ -316,8 +322,8 @@ impl<'t> Knowledge<'t> {
 
     /// Returns an observation after `known` in which the grant was neither hidden nor shadowed by a
     /// competing grant.
-    fn proof_of_end(&self, grant: usize, sighting: usize, known: u64) -> Option<Span> {
-        let seen = &self.entry.sightings[sighting];
+    fn proof_of_end(&self, grant: usize, observation: usize, known: u64) -> Option<Span> {
+        let seen = &self.entry.observations[observation];
         let plain = seen.after(known).filter(|look| !self.may_be_hidden(grant, seen.node, *look));
         let expired = || {
             // Once a lease has expired at a node, only a timer that was still being replicated can
@@ -330,7 +336,7 @@ impl<'t> Knowledge<'t> {
                 .is_calm(Span { from: touched, to: look.to }, &[made.home, seen.node])
                 .then_some(look)
         };
-        plain.or_else(expired).filter(|look| !self.may_be_shadowed(grant, sighting, *look))
+        plain.or_else(expired).filter(|look| !self.may_be_shadowed(grant, observation, *look))
     }
 
     fn may_be_hidden(&self, grant: usize, node: NodeId, look: Span) -> bool {
@@ -397,7 +403,7 @@ impl<'t> Knowledge<'t> {
     /// Returns the operation that an inference is based on, if any.
     pub fn call_of(&self, since: KnownSince) -> Option<usize> {
         match since.basis {
-            Basis::Sighting(at, _) => self.entry.sightings[at].call,
+            Basis::Observation(at, _) => self.entry.observations[at].call,
             Basis::QueryResult(call) | Basis::Due(call) => Some(call),
         }
     }
@@ -405,15 +411,15 @@ impl<'t> Knowledge<'t> {
     /// Returns a clause that explains an inference, and the start time of its evidence.
     pub fn reason(&self, viewpoint: usize, since: KnownSince) -> (String, u64) {
         match since.basis {
-            Basis::Sighting(at, look) => {
-                (self.entry.report(self.timeline, &self.entry.sightings[at], look), look.from)
+            Basis::Observation(at, look) => {
+                (self.entry.report(self.timeline, &self.entry.observations[at], look), look.from)
             }
             Basis::QueryResult(call) | Basis::Due(call) => {
                 let op = &self.timeline.ops[call];
                 let at = seconds(op.span().to);
                 let mut text = format!("{} responded “{}” at {at}", op.server(), op.describe());
                 if let (Basis::Due(_), Some(node)) =
-                    (since.basis, self.sightings.viewpoints[viewpoint].node)
+                    (since.basis, self.observations.viewpoints[viewpoint].node)
                 {
                     text += &format!(
                         ", and {} should have learnt of that",
@@ -430,15 +436,15 @@ impl<'t> Knowledge<'t> {
 /// observed after the last heal.
 pub fn last_views<'t>(
     timeline: &Timeline,
-    sightings: &Sightings,
+    observations: &Observations,
     entry: &'t EntryHistory<'t>,
-) -> Option<Vec<&'t Sighting<'t>>> {
+) -> Option<Vec<&'t Observation<'t>>> {
     let healed = timeline.faults.last_heal()?;
     let is_last_process = |viewpoint: usize| {
-        viewpoint != CLUSTER && sightings.viewpoints[viewpoint].span.to == u64::MAX
+        viewpoint != CLUSTER && observations.viewpoints[viewpoint].span.to == u64::MAX
     };
     let last = entry
-        .sightings
+        .observations
         .iter()
         .filter(|seen| seen.is_last_view() && seen.viewpoint.is_some_and(is_last_process));
     let last: Vec<_> =

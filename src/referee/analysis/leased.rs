@@ -8,7 +8,7 @@ use super::faults::{Span, ns};
 use super::grants::AckedGrant;
 use super::horizons::{Horizons, is_calm, was_killed};
 use super::ops::ClientOp;
-use super::timeline::{Observation, Timeline};
+use super::timeline::{ObservedView, Timeline};
 use crate::run::history::{
     CreateLeaseResult, EndResult, HistoryEvent, KeepAliveResult, ObjectKey, Operation,
     RegisterResult, View,
@@ -252,7 +252,7 @@ impl<'t> LeasedGrant<'t> {
         &self,
         timeline: &Timeline,
         horizons: &Horizons<'h>,
-    ) -> Vec<[&'h Observation<'h>; 2]> {
+    ) -> Vec<[&'h ObservedView<'h>; 2]> {
         let Some(last_shown) = timeline.last_shown(self.key()) else { return Vec::new() };
         let pairs =
             horizons.after(self.grant.invoked).filter(|_| self.is_distinct).filter_map(|views| {

@@ -11,7 +11,7 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::faults::{Span, ms};
-use super::timeline::{Observation, Timeline};
+use super::timeline::{ObservedView, Timeline};
 
 /// A node counts as unobserved during any longer gap between two of its views.
 const GAP_NS: u64 = 2_000_000_000;
@@ -28,10 +28,10 @@ pub struct MemberDisagreement {
 
 /// Returns the disagreements by group, then by time.
 pub fn find(timeline: &Timeline) -> Vec<MemberDisagreement> {
-    let series: Vec<Vec<&Observation>> =
+    let series: Vec<Vec<&ObservedView>> =
         timeline.run.header.nodes.iter().flat_map(|node| unbroken_views(timeline, *node)).collect();
     let mut spans = BTreeMap::<&str, Vec<Span>>::new();
-    let lasts = |views: &[&Observation]| Span { from: views[0].at, to: views[views.len() - 1].at };
+    let lasts = |views: &[&ObservedView]| Span { from: views[0].at, to: views[views.len() - 1].at };
     for views in &series {
         let concurrent: Vec<_> =
             series.iter().filter(|others| lasts(others).touches(lasts(views))).collect();
@@ -69,8 +69,9 @@ pub fn find(timeline: &Timeline) -> Vec<MemberDisagreement> {
 pub fn unbroken_views<'t, 'a>(
     timeline: &'t Timeline<'a>,
     node: NodeId,
-) -> Vec<Vec<&'t Observation<'a>>> {
-    let views: Vec<&Observation> = timeline.views.iter().filter(|seen| seen.node == node).collect();
+) -> Vec<Vec<&'t ObservedView<'a>>> {
+    let views: Vec<&ObservedView> =
+        timeline.views.iter().filter(|seen| seen.node == node).collect();
     let series = views.chunk_by(|one, next| {
         let between = Span { from: one.at, to: next.at };
         between.len() <= GAP_NS && !timeline.faults.stopped_within(node, between)
@@ -80,19 +81,19 @@ pub fn unbroken_views<'t, 'a>(
 
 /// Returns the periods in which a predicate held for consecutive views, from the end of the first
 /// view to the start of the last.
-pub fn spans_where(views: &[&Observation], is_true: impl Fn(&Observation) -> bool) -> Vec<Span> {
+pub fn spans_where(views: &[&ObservedView], is_true: impl Fn(&ObservedView) -> bool) -> Vec<Span> {
     let rows = views.split(|seen| !is_true(seen));
     let spans = rows.filter_map(|row| Some(Span { from: row.first()?.at, to: row.last()?.from }));
     spans.filter(|span| !span.is_empty()).collect()
 }
 
-fn has(seen: &Observation, group: &str, member: &str) -> bool {
+fn has(seen: &ObservedView, group: &str, member: &str) -> bool {
     seen.view.groups.get(group).is_some_and(|members| members.contains(member))
 }
 
 /// Returns each group and member, with every period in which consecutive views contained that
 /// member.
-fn memberships<'a>(views: &[&Observation<'a>]) -> Vec<(&'a str, &'a str, Span)> {
+fn memberships<'a>(views: &[&ObservedView<'a>]) -> Vec<(&'a str, &'a str, Span)> {
     let mut open = BTreeMap::<(&str, &str), Span>::new();
     let mut closed = Vec::new();
     for seen in views {

@@ -2,7 +2,7 @@
 //! here gives a verdict. A *view* is a sample of one node's local state.
 //!
 //! - [`timeline`]: indexes a run's operations ([`ops`]), [`grants`], [`faults`] and [`stalls`]
-//! - [`sightings`], [`propagation`], [`knowledge`]: what nodes showed of each entry, how fast
+//! - [`observations`], [`propagation`], [`knowledge`]: what nodes showed of each entry, how fast
 //!   writes replicate, and therefore what each node must have known
 //! - [`linearizable`], [`owners`], [`stale`], [`conflicts`], [`convergence`]: what guarantees and
 //!   figures share
@@ -26,10 +26,10 @@ pub mod latency;
 pub mod leased;
 pub mod linearizable;
 pub mod member_lists;
+pub mod observations;
 pub mod ops;
 pub mod owners;
 pub mod propagation;
-pub mod sightings;
 pub mod stale;
 pub mod stalls;
 pub mod timeline;

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::faults::{Span, ms};
 use super::grants::AckedGrant;
-use super::timeline::{ConflictReport, Observation, Timeline};
+use super::timeline::{ConflictReport, ObservedView, Timeline};
 use crate::run::history::Operation;
 
 /// Period in which a name had more than one owner.
@@ -162,7 +162,7 @@ fn held_by_clients<'a>(timeline: &'a Timeline, name: &str) -> Vec<Hold<'a>> {
 /// after that. For a grant that was never shown, returns when its own node was first observed
 /// without it.
 pub fn withdrawn_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
-    let shows = |seen: &Observation| {
+    let shows = |seen: &ObservedView| {
         seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token)
     };
     let range = timeline.showing(grant.key);

@@ -26,7 +26,7 @@ pub struct Timeline<'a> {
     pub faults: RecordedFaults,
     pub stalls: Stalls,
     /// In the order in which the observations ended.
-    pub views: Vec<Observation<'a>>,
+    pub views: Vec<ObservedView<'a>>,
     pub reports: Vec<ConflictReport<'a>>,
     pub names: GrantIndex<'a>,
     pub groups: GrantIndex<'a>,
@@ -78,7 +78,7 @@ impl<'a> Timeline<'a> {
     pub fn of(run: &'a FinishedRun) -> Self {
         let ops = ops::pair(&run.events, run.naming(), run.is_broadcast());
         let faults = RecordedFaults::of(&run.events);
-        let (views, reports) = observations(&run.events);
+        let (views, reports) = views(&run.events);
         let leases = leases::of(&run.events);
         let names =
             grants::collect(&ops, true, run.guarantees.one_order, &leases, faults.run_end());
@@ -216,7 +216,7 @@ impl<'a> Timeline<'a> {
     }
 
     /// Returns the observations that began at `from` or later.
-    pub fn views_from(&self, from: u64) -> impl Iterator<Item = &Observation<'a>> + Clone {
+    pub fn views_from(&self, from: u64) -> impl Iterator<Item = &ObservedView<'a>> + Clone {
         // Observations are sorted by their ends, and none ended before it began.
         self.views[self.views.partition_point(|seen| seen.at < from)..]
             .iter()
@@ -249,7 +249,7 @@ impl<'a> Timeline<'a> {
 
 /// Observation of one node. The view was true at some time between `from` and `at`.
 #[derive(Clone, Copy, Debug)]
-pub struct Observation<'a> {
+pub struct ObservedView<'a> {
     pub node: NodeId,
     pub from: u64,
     pub at: u64,
@@ -265,7 +265,7 @@ pub struct ConflictReport<'a> {
 }
 
 /// Returns all observations in the order in which they ended, and all reports of conflict records.
-fn observations(events: &[HistoryEvent]) -> (Vec<Observation<'_>>, Vec<ConflictReport<'_>>) {
+fn views(events: &[HistoryEvent]) -> (Vec<ObservedView<'_>>, Vec<ConflictReport<'_>>) {
     let mut begun: HashMap<u64, u64> = HashMap::new();
     let mut seen = Vec::new();
     let mut reports = Vec::new();
@@ -277,7 +277,7 @@ fn observations(events: &[HistoryEvent]) -> (Vec<Observation<'_>>, Vec<ConflictR
             (EventKind::Ok, Operation::View(view)) => {
                 // Without its invocation, the view may be as old as the run.
                 let from = event.end_of.and_then(|index| begun.remove(&index)).unwrap_or(0);
-                seen.push(Observation { node: view.node, from, at: event.time, view });
+                seen.push(ObservedView { node: view.node, from, at: event.time, view });
             }
             (EventKind::Ok, Operation::Conflicts { records }) => {
                 reports.extend(event.node.map(|node| ConflictReport {

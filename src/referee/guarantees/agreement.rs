@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::last_views;
+use crate::analysis::observations::{EntryHistory, Observation, Observations, Shown};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{EntryHistory, Shown, Sighting, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 
@@ -23,19 +23,19 @@ pub const GUARANTEE: Guarantee = Guarantee {
 };
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    let sightings = Sightings::of(timeline);
+    let observations = Observations::of(timeline);
     let propagation = Propagation::of(timeline);
     let mut result = GuaranteeResult::default();
     let mut undecided = BTreeSet::new();
-    for entry in sightings.entries() {
+    for entry in observations.entries() {
         if let Some(violation) = first_difference(timeline, &propagation, entry) {
             result.add(Some(violation));
             continue;
         }
         let is_used = !entry.grants.is_empty()
-            || entry.sightings.iter().any(|seen| seen.shown != Shown::Nobody);
+            || entry.observations.iter().any(|seen| seen.shown != Shown::Nobody);
         let Some(last) =
-            last_views(timeline, &sightings, entry).filter(|last| last.len() > 1 && is_used)
+            last_views(timeline, &observations, entry).filter(|last| last.len() > 1 && is_used)
         else {
             continue;
         };
@@ -64,7 +64,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 }
 
 /// Returns whether the servers differ only because some have dropped the entry in their last view.
-fn agreed_before(last: &[&Sighting]) -> bool {
+fn agreed_before(last: &[&Observation]) -> bool {
     last.iter().all(|seen| seen.shown != Shown::Nobody || seen.looks().len() == 1)
 }
 
@@ -75,8 +75,8 @@ fn first_difference(
     entry: &EntryHistory,
 ) -> Option<Violation> {
     let steady =
-        entry.sightings.iter().filter(|seen| seen.viewpoint.is_some() && seen.looks().len() > 1);
-    let steady: Vec<&Sighting> =
+        entry.observations.iter().filter(|seen| seen.viewpoint.is_some() && seen.looks().len() > 1);
+    let steady: Vec<&Observation> =
         steady.filter(|seen| propagation.settled(seen.first().to) < seen.last().from).collect();
     // Between two views, one operation may have changed the entry and another may have changed it
     // back.

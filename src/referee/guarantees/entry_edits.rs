@@ -7,7 +7,7 @@ use super::mutations::{Edit, SECOND};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::{AckedGrant, GrantIndex};
 use crate::analysis::ops::ClientOp;
-use crate::analysis::timeline::{Observation, Timeline};
+use crate::analysis::timeline::{ObservedView, Timeline};
 use crate::run::history::{
     Conflict, EndResult, EventKind, KeepAliveResult, Operation, Process, RegisterResult, View,
     WhereisResult,
@@ -107,7 +107,7 @@ pub fn ended_after_it_was_shown<'t>(
 /// Returns the last view of a node before it is killed, and its first view after that.
 pub fn around_restart<'t>(
     real: &'t Timeline<'t>,
-) -> Option<(&'t Observation<'t>, &'t Observation<'t>)> {
+) -> Option<(&'t ObservedView<'t>, &'t ObservedView<'t>)> {
     let kill = real.faults.felt().find(|fault| fault.kills())?;
     let node = *kill.nodes.first()?;
     let felt = kill.felt(real.run_end());

@@ -9,7 +9,7 @@ use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::propagation::Propagation;
-use crate::analysis::timeline::{Observation, Timeline};
+use crate::analysis::timeline::{ObservedView, Timeline};
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{Conflict, KeepAliveResult, Operation};
 use crate::run::watched::{ChangeKind, WatcherEvent};
@@ -188,7 +188,7 @@ fn conflict_events<'t>(timeline: &Timeline<'t>) -> HashMap<&'t str, Vec<RecordAt
 
 /// Returns when all nodes had been observed after the losing grant was last shown.
 fn dropped_everywhere_at(timeline: &Timeline, grant: &AckedGrant) -> Option<u64> {
-    let shows = |seen: &&Observation| {
+    let shows = |seen: &&ObservedView| {
         seen.view.names.get(grant.key).is_some_and(|(_, token)| token == grant.token)
     };
     let last = timeline.views[timeline.showing(grant.key)]

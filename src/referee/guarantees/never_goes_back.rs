@@ -10,8 +10,8 @@ use quorate_api::NodeId;
 use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::knowledge::Knowledge;
+use crate::analysis::observations::{CLUSTER, Observation, Observations, Shown};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{CLUSTER, Shown, Sighting, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::seconds;
 use crate::run::history::{MembersResult, Operation};
@@ -36,14 +36,18 @@ struct NodeProgress {
 }
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    let sightings = Sightings::of(timeline);
+    let observations = Observations::of(timeline);
     let propagation = Propagation::of(timeline);
-    let nodes =
-        timeline.run.header.nodes.iter().map(|node| NodeProgress::of(timeline, &sightings, *node));
+    let nodes = timeline
+        .run
+        .header
+        .nodes
+        .iter()
+        .map(|node| NodeProgress::of(timeline, &observations, *node));
     let nodes: Vec<NodeProgress> = nodes.collect();
     let mut result = GuaranteeResult::default();
-    for entry in sightings.entries() {
-        let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
+    for entry in observations.entries() {
+        let knowledge = Knowledge::of(timeline, &observations, &propagation, entry);
         let mut found: BTreeMap<usize, Option<Violation>> = BTreeMap::new();
         for (grant, violation) in
             nodes.iter().flat_map(|node| node.check_entry(timeline, &knowledge))
@@ -58,14 +62,14 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 }
 
 impl NodeProgress {
-    fn of(timeline: &Timeline, sightings: &Sightings, node: NodeId) -> Self {
+    fn of(timeline: &Timeline, observations: &Observations, node: NodeId) -> Self {
         let removals =
             timeline.faults.felt().filter(|fault| fault.removes() && fault.nodes.contains(&node));
         let until = removals.map(|fault| fault.begin.from).min().unwrap_or(u64::MAX);
         let mut progress = Self { node, until, reached: Vec::new() };
-        let own = sightings
+        let own = observations
             .entries()
-            .flat_map(|entry| &entry.sightings)
+            .flat_map(|entry| &entry.observations)
             .filter(|seen| progress.is_own(seen));
         let tokens = own.filter_map(|seen| Some((seen.first().to, revision_of(seen.shown)?)));
         let lists = progress
@@ -81,7 +85,7 @@ impl NodeProgress {
         progress
     }
 
-    fn is_own(&self, seen: &Sighting) -> bool {
+    fn is_own(&self, seen: &Observation) -> bool {
         seen.node == self.node && seen.viewpoint != Some(CLUSTER)
     }
 
@@ -128,22 +132,23 @@ impl NodeProgress {
         knowledge: &Knowledge,
     ) -> Vec<(usize, Option<Violation>)> {
         let entry = knowledge.entry;
-        let own = || entry.sightings.iter().enumerate().filter(|(_, seen)| self.is_own(seen));
+        let own = || entry.observations.iter().enumerate().filter(|(_, seen)| self.is_own(seen));
         let after =
-            |seen: &Sighting, time: u64| seen.after(time).filter(|look| look.to < self.until);
-        let violation = |grant: usize, since: u64, before: String, seen: &Sighting, look: Span| {
-            let text = format!(
-                "server {} had {before} by {}, yet {}",
-                self.node,
-                seconds(since),
-                entry.report(timeline, seen, look)
-            );
-            let calls = [entry.grants[grant].call].into_iter().chain(seen.call);
-            Violation {
-                culprit: seen.call,
-                ..Violation::new(entry.key, text, Span { from: since, to: look.to }, calls)
-            }
-        };
+            |seen: &Observation, time: u64| seen.after(time).filter(|look| look.to < self.until);
+        let violation =
+            |grant: usize, since: u64, before: String, seen: &Observation, look: Span| {
+                let text = format!(
+                    "server {} had {before} by {}, yet {}",
+                    self.node,
+                    seconds(since),
+                    entry.report(timeline, seen, look)
+                );
+                let calls = [entry.grants[grant].call].into_iter().chain(seen.call);
+                Violation {
+                    culprit: seen.call,
+                    ..Violation::new(entry.key, text, Span { from: since, to: look.to }, calls)
+                }
+            };
         let mut found = Vec::new();
         let mut dropped = BTreeMap::new();
         for (grant, made) in entry.grants.iter().enumerate() {

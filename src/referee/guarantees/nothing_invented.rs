@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
-use crate::analysis::sightings::{EntryHistory, Shown, Sighting, Sightings};
+use crate::analysis::observations::{EntryHistory, Observation, Observations, Shown};
 use crate::analysis::timeline::Timeline;
 use crate::run::history::Operation;
 
@@ -21,13 +21,13 @@ pub const GUARANTEE: Guarantee = Guarantee {
 };
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    let sightings = Sightings::of(timeline);
+    let observations = Observations::of(timeline);
     let mut result = GuaranteeResult::default();
     let mut tokens: HashMap<&str, usize> = HashMap::new();
-    for entry in sightings.entries() {
-        // If a request explains the first sighting of a grant, it also explains the later ones.
-        let mut first: BTreeMap<Option<(&str, Option<&str>)>, &Sighting> = BTreeMap::new();
-        for seen in &entry.sightings {
+    for entry in observations.entries() {
+        // If a request explains the first observation of a grant, it also explains the later ones.
+        let mut first: BTreeMap<Option<(&str, Option<&str>)>, &Observation> = BTreeMap::new();
+        for seen in &entry.observations {
             let holder = match seen.shown {
                 Shown::Holder(owner, token) => Some((owner, token)),
                 Shown::Somebody => None,
@@ -58,7 +58,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     result
 }
 
-fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Sighting) -> Option<Violation> {
+fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Observation) -> Option<Violation> {
     let look = seen.first();
     if entry.candidates(seen.shown).iter().any(|grant| entry.grants[*grant].span.from <= look.to) {
         return None;

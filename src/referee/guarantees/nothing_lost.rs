@@ -9,8 +9,8 @@ use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Knowledge, KnownSince};
+use crate::analysis::observations::{Observations, Shown};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{Shown, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::plural;
 
@@ -28,7 +28,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
 };
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    let sightings = Sightings::of(timeline);
+    let observations = Observations::of(timeline);
     let propagation = Propagation::of(timeline);
     let records = timeline.reports.iter().flat_map(|report| report.records);
     let losers = records.map(|record| (record.name.as_str(), record.loser.0.as_str())).collect();
@@ -38,8 +38,8 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     let losses = LossFinder { timeline, propagation: &propagation, losers, has_records };
     let mut result = GuaranteeResult::default();
     let mut unchecked = 0;
-    for entry in sightings.entries() {
-        let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
+    for entry in observations.entries() {
+        let knowledge = Knowledge::of(timeline, &observations, &propagation, entry);
         for grant in 0..entry.grants.len() {
             match losses.find(&knowledge, grant) {
                 None if !losses.was_there_at_its_end(&knowledge, grant) => {
@@ -104,7 +104,7 @@ impl LossFinder<'_> {
             let (look, viewpoint, known, at) = first?;
             let entry = knowledge.entry;
             let (reason, from) = knowledge.reason(viewpoint, known);
-            let seen = &entry.sightings[at];
+            let seen = &entry.observations[at];
             let grant_text = entry.describe(grant);
             let shown = entry.report(self.timeline, seen, look);
             let text =
@@ -173,7 +173,7 @@ impl LossFinder<'_> {
 pub mod tests {
     use super::*;
     use crate::analysis::grants::{AckedGrant, GrantIndex};
-    use crate::analysis::timeline::Observation;
+    use crate::analysis::timeline::ObservedView;
     use crate::guarantees::entry_edits::*;
     use crate::guarantees::mutations::{Edit, MS, Mutation};
     use crate::run::history::{EndResult, EventKind, Operation, RegisterResult, View};
@@ -184,7 +184,7 @@ pub mod tests {
         edit: &mut Edit,
         grants: &'t GrantIndex<'t>,
         shows: fn(&View, &AckedGrant) -> bool,
-    ) -> Option<(&'t AckedGrant<'t>, &'t Observation<'t>)> {
+    ) -> Option<(&'t AckedGrant<'t>, &'t ObservedView<'t>)> {
         let plain = grants.all().filter(|grant| {
             grant.lease.is_none()
                 && !real.is_recorded_loser(grant)

@@ -6,8 +6,8 @@ use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::Span;
 use crate::analysis::grants::EndTarget;
 use crate::analysis::knowledge::{Basis, Knowledge, KnownSince};
+use crate::analysis::observations::{CLUSTER, Observations, Shown};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{CLUSTER, Shown, Sightings};
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, seconds};
 
@@ -23,21 +23,21 @@ pub const GUARANTEE: Guarantee = Guarantee {
     check,
 };
 
-/// A sighting that can only be explained by grants that its viewpoint has already deleted.
+/// An observation that can only be explained by grants that its viewpoint has already deleted.
 struct Reappearance {
     viewpoint: usize,
-    sighting: usize,
+    observation: usize,
     look: Span,
     gone: KnownSince,
 }
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    let sightings = Sightings::of(timeline);
+    let observations = Observations::of(timeline);
     let propagation = Propagation::of(timeline);
     let mut result = GuaranteeResult::default();
     let mut unchecked = 0;
-    for entry in sightings.entries() {
-        let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
+    for entry in observations.entries() {
+        let knowledge = Knowledge::of(timeline, &observations, &propagation, entry);
         let reappearances = reappearances(&knowledge);
         for grant in 0..entry.grants.len() {
             let reappearance = reappearances
@@ -64,9 +64,9 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
 fn reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
     let entry = knowledge.entry;
     let mut first = BTreeMap::<usize, Reappearance>::new();
-    for (sighting, seen) in entry.sightings.iter().enumerate() {
+    for (observation, seen) in entry.observations.iter().enumerate() {
         let Some(viewpoint) = seen.viewpoint else { continue };
-        let candidates = knowledge.candidates(sighting);
+        let candidates = knowledge.candidates(observation);
         let mut last: Option<(usize, KnownSince)> = None;
         for (nth, grant) in candidates.iter().enumerate() {
             let Some(gone) = knowledge.gone(*grant).get(&viewpoint) else { break };
@@ -77,14 +77,14 @@ fn reappearances(knowledge: &Knowledge) -> BTreeMap<usize, Reappearance> {
                 candidates.get(nth + 1).map_or(u64::MAX, |next| entry.grants[*next].span.from);
             let Some(look) = seen.after(gone.at).filter(|look| look.to < next) else { continue };
             // If nothing can have deleted the grant, two servers merely differ about it.
-            if let Basis::Sighting(without, at) = gone.basis
-                && entry.sightings[without].node != seen.node
+            if let Basis::Observation(without, at) = gone.basis
+                && entry.observations[without].node != seen.node
                 && at.to < knowledge.excused_from(grant, seen.node, None)
             {
                 continue;
             }
             if first.get(&grant).is_none_or(|first| look < first.look) {
-                first.insert(grant, Reappearance { viewpoint, sighting, look, gone });
+                first.insert(grant, Reappearance { viewpoint, observation, look, gone });
             }
         }
     }
@@ -122,7 +122,7 @@ fn ended_again(timeline: &Timeline, knowledge: &Knowledge, grant: usize) -> Opti
     })
 }
 
-/// Returns whether some sighting would have been a violation, had it shown the grant.
+/// Returns whether some observation would have been a violation, had it shown the grant.
 fn would_be_seen(knowledge: &Knowledge, grant: usize) -> bool {
     let entry = knowledge.entry;
     knowledge.gone(grant).iter().any(|(viewpoint, gone)| {
@@ -148,10 +148,10 @@ fn violation(
 ) -> Violation {
     let entry = knowledge.entry;
     let (reason, from) = knowledge.reason(reappearance.viewpoint, reappearance.gone);
-    let seen = &entry.sightings[reappearance.sighting];
+    let seen = &entry.observations[reappearance.observation];
     let shown = entry.report(timeline, seen, reappearance.look);
     let text = match reappearance.gone.basis {
-        Basis::Sighting(..) => {
+        Basis::Observation(..) => {
             format!(
                 "{} disappeared and came back: {reason}, and then {shown}",
                 entry.describe(grant)

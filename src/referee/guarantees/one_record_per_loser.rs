@@ -8,8 +8,8 @@ use quorate_api::NodeId;
 use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{RecordedFault, Span, TRIED_NS, ms};
 use crate::analysis::knowledge::{Basis, Knowledge, last_views};
+use crate::analysis::observations::{EntryHistory, Observations, Shown};
 use crate::analysis::propagation::Propagation;
-use crate::analysis::sightings::{EntryHistory, Shown, Sightings};
 use crate::analysis::timeline::{Timeline, latest_records};
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::{Conflict, KeepAliveResult, Operation};
@@ -32,7 +32,7 @@ pub const GUARANTEE: Guarantee = Guarantee {
 type NameRecords<'t> = BTreeMap<&'t str, BTreeMap<&'t Conflict, Vec<NodeId>>>;
 
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    let sightings = Sightings::of(timeline);
+    let observations = Observations::of(timeline);
     let propagation = Propagation::of(timeline);
     let mut by_node = latest_records(&timeline.reports);
     by_node.retain(|node, _| timeline.in_core(*node));
@@ -68,13 +68,13 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
     let no_records = NameRecords::new();
     let no_entry = EntryHistory::default();
     let entries =
-        sightings.entries().filter(|entry| entry.member.is_none() && entry.grants.len() > 1);
+        observations.entries().filter(|entry| entry.member.is_none() && entry.grants.len() > 1);
     for name in
         entries.map(|entry| entry.key).chain(records.keys().copied()).collect::<BTreeSet<_>>()
     {
-        let entry = sightings.name(name).unwrap_or(&no_entry);
-        let knowledge = Knowledge::of(timeline, &sightings, &propagation, entry);
-        let last = last_views(timeline, &sightings, entry).unwrap_or_default();
+        let entry = observations.name(name).unwrap_or(&no_entry);
+        let knowledge = Knowledge::of(timeline, &observations, &propagation, entry);
+        let last = last_views(timeline, &observations, entry).unwrap_or_default();
         let at_end = last
             .first()
             .map(|first| first.shown)
@@ -309,18 +309,18 @@ impl NameContest<'_> {
         ))
     }
 
-    /// Finds a sighting of a competing grant that proves that this grant was withdrawn. Returns the
-    /// sighting's description, time and operation.
+    /// Finds an observation of a competing grant that proves that this grant was withdrawn. Returns
+    /// the observation's description, time and operation.
     fn gave_way(&self, grant: usize) -> Option<(String, u64, Option<usize>)> {
         let knowledge = &self.knowledge;
         let entry = self.knowledge.entry;
         let made = &entry.grants[grant];
-        let sightings = knowledge.known(grant).iter().flat_map(|(viewpoint, known)| {
+        let observations = knowledge.known(grant).iter().flat_map(|(viewpoint, known)| {
             knowledge
                 .seen_by(*viewpoint)
                 .filter_map(move |(at, seen)| Some((*viewpoint, at, seen, seen.after(known.at)?)))
         });
-        let mut behind = sightings.filter(|(_, at, seen, look)| {
+        let mut behind = observations.filter(|(_, at, seen, look)| {
             seen.is_own
                 && matches!(seen.shown, Shown::Holder(..))
                 && knowledge.may_be_shadowed(grant, *at, *look)
@@ -328,8 +328,9 @@ impl NameContest<'_> {
         let (_, _, seen, look) = behind.find(|(viewpoint, _, seen, look)| {
             let excused = knowledge.excused_from(grant, seen.node, None);
             let gone = knowledge.gone(grant).get(viewpoint);
-            let was_withdrawn = gone
-                .is_some_and(|gone| matches!(gone.basis, Basis::Sighting(..)) && gone.at < excused);
+            let was_withdrawn = gone.is_some_and(|gone| {
+                matches!(gone.basis, Basis::Observation(..)) && gone.at < excused
+            });
             let is_final =
                 seen.is_last_view() && self.at_end == Some(seen.shown) && seen.last().to < excused;
             let due = self.propagation.settled(self.propagation.settled(look.to));

@@ -12,7 +12,7 @@ use super::{Guarantee, GuaranteeResult, Violation};
 use crate::analysis::faults::{Span, ns};
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::horizons::fresh_grants;
-use crate::analysis::timeline::{Observation, Timeline};
+use crate::analysis::timeline::{ObservedView, Timeline};
 use crate::analysis::watches::{ReceivedEvent, WatchedSlot, WatcherLog, describe, watchers};
 use crate::analysis::words::{plural, seconds};
 use crate::run::history::View;
@@ -210,7 +210,7 @@ impl<'t> WatcherCheck<'t> {
     }
 
     /// Returns the index of the event by which all changes in the view must have been delivered.
-    fn delivered(&self, seen: &Observation, later: &[ReceivedEvent]) -> Option<usize> {
+    fn delivered(&self, seen: &ObservedView, later: &[ReceivedEvent]) -> Option<usize> {
         let timeline = self.timeline;
         let is_newer = |change: &WatchedChange| {
             let grant = self.grants.get(&(change.key.as_str(), change.token.as_str()));
@@ -231,7 +231,7 @@ impl<'t> WatcherCheck<'t> {
     /// Compares a view with the watcher's entries, allowing for the events still in flight.
     fn compare(
         &mut self,
-        seen: &Observation<'t>,
+        seen: &ObservedView<'t>,
         next: &[ReceivedEvent<'t>],
         result: &mut GuaranteeResult,
     ) {
@@ -268,7 +268,7 @@ impl<'t> WatcherCheck<'t> {
 
     fn violation(
         &self,
-        seen: &Observation,
+        seen: &ObservedView,
         slot: WatchedSlot,
         both: [Option<Holding>; 2],
         span: Span,

@@ -85,13 +85,13 @@ struct Round {
 
 /// A node that has responded in an earlier round. It still counts when it disappears from DNS or
 /// behind a partition.
-struct Sighting {
+struct Observation {
     name: String,
     has_cluster: bool,
 }
 
-/// Sightings by their addresses.
-type Sightings = BTreeMap<String, Sighting>;
+/// Observations by their addresses.
+type Observations = BTreeMap<String, Observation>;
 
 /// A node with an empty disk, as a member of the cluster that it would bootstrap.
 struct InitialMember {
@@ -176,9 +176,9 @@ impl Newcomer {
     pub async fn find_cluster(&self, waiting: &watch::Sender<String>) -> ClusterRecord {
         let began = Instant::now();
         let mut logged = String::new();
-        let mut sightings = Sightings::new();
+        let mut observations = Observations::new();
         loop {
-            let Delay { why, pause } = match self.try_to_enter(&mut sightings, began).await {
+            let Delay { why, pause } = match self.try_to_enter(&mut observations, began).await {
                 Ok(record) => return record,
                 Err(delay) => delay,
             };
@@ -199,7 +199,7 @@ impl Newcomer {
     }
 
     /// Polls all seeds, and then any previously seen nodes that were not found through a seed.
-    async fn ask_all(&self, sightings: &mut Sightings) -> Round {
+    async fn ask_all(&self, observations: &mut Observations) -> Round {
         let question = self.question(None);
         let config = &self.config;
         let seeds = if config.seeds.is_empty() {
@@ -240,26 +240,27 @@ impl Newcomer {
             }
         }
 
-        sightings.retain(|_, sighting| !round.has_node(&sighting.name));
+        observations.retain(|_, observation| !round.has_node(&observation.name));
         let ask_again =
             async |address: &String| (address.clone(), ask(&self.links, address, &question).await);
-        for (address, result) in join_all(sightings.keys().map(ask_again)).await {
+        for (address, result) in join_all(observations.keys().map(ask_again)).await {
             match result {
                 Ok(reply) => round.add(address, reply),
                 // Forget an empty node that was stopped. Our error message tells the operator to
                 // stop some nodes when there are too many.
                 Err(DialError::Unreachable(error))
                     if error.kind() == ErrorKind::ConnectionRefused
-                        && !sightings[&address].has_cluster =>
+                        && !observations[&address].has_cluster =>
                 {
-                    sightings.remove(&address);
+                    observations.remove(&address);
                 }
                 Err(_) => {}
             }
         }
         for (address, reply) in &round.nodes {
             let has_cluster = reply.response.empty_node().is_none();
-            sightings.insert(address.clone(), Sighting { name: reply.name.clone(), has_cluster });
+            observations
+                .insert(address.clone(), Observation { name: reply.name.clone(), has_cluster });
         }
         round
     }
@@ -267,10 +268,10 @@ impl Newcomer {
     /// Runs one round of requests, and joins or bootstraps a cluster if the responses allow it.
     async fn try_to_enter(
         &self,
-        sightings: &mut Sightings,
+        observations: &mut Observations,
         began: Instant,
     ) -> Result<ClusterRecord, Delay> {
-        let round = self.ask_all(sightings).await;
+        let round = self.ask_all(observations).await;
         let mut leader = None;
         let mut rejection = round.rejection.clone();
         for (_, reply) in &round.nodes {
@@ -301,7 +302,7 @@ impl Newcomer {
 
         let initial_members = round.initial_members();
         self.check_initial_members(&round, &initial_members)?;
-        check_unreachable(&round, sightings)?;
+        check_unreachable(&round, observations)?;
         // The members of a cluster that has grown may not be seeds, but they dial the nodes that
         // they know about once a second.
         if began.elapsed() < self.config.found_after {
@@ -508,18 +509,19 @@ impl Newcomer {
 
 /// Fails if previously seen nodes that no longer respond might have a cluster: either one of them
 /// had one, or there are enough of them to bootstrap one.
-fn check_unreachable(round: &Round, sightings: &Sightings) -> Result<(), Delay> {
-    let unreachable = sightings
+fn check_unreachable(round: &Round, observations: &Observations) -> Result<(), Delay> {
+    let unreachable = observations
         .iter()
-        .filter(|(_, sighting)| !round.has_node(&sighting.name))
+        .filter(|(_, observation)| !round.has_node(&observation.name))
         .collect::<Vec<_>>();
     if unreachable.len() < round.nodes.len()
-        && unreachable.iter().all(|(_, sighting)| !sighting.has_cluster)
+        && unreachable.iter().all(|(_, observation)| !observation.has_cluster)
     {
         return Ok(());
     }
-    let nodes =
-        unreachable.iter().map(|(address, sighting)| format!("{} at {address}", sighting.name));
+    let nodes = unreachable
+        .iter()
+        .map(|(address, observation)| format!("{} at {address}", observation.name));
     Err(Delay::rejected(format!(
         "there may be a cluster already, among servers that no longer respond ({}): bring them \
          back. If they are gone permanently and you want a new, empty cluster, restart this node",

@@ -1,8 +1,8 @@
 //! Collects every observation of each name and group member, together with the requests that
 //! created and deleted it.
 //!
-//! A *sighting* is a view or a response: it says what one node showed of one entry at some point
-//! within a span. A sighting never claims more than its response proves.
+//! A *observation* is a view or a response: it says what one node showed of one entry at some point
+//! within a span. An observation never claims more than its response proves.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -13,7 +13,7 @@ use quorate_api::NodeId;
 use super::faults::Span;
 use super::grants::{EndTarget, GrantEnd, GrantRequest};
 use super::ops::ClientOp;
-use super::timeline::{Observation, Timeline};
+use super::timeline::{ObservedView, Timeline};
 use super::words::seconds;
 use crate::run::history::{EndResult, Operation, RegisterResult};
 use crate::run::workload::generator::MESSAGE_PREFIX;
@@ -30,11 +30,11 @@ pub struct Viewpoint {
     pub span: Span,
 }
 
-/// State of an entry, as far as a sighting tells.
+/// State of an entry, as far as an observation tells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown<'a> {
     Nobody,
-    /// Owner or member, with the fencing token if the sighting has one.
+    /// Owner or member, with the fencing token if the observation has one.
     Holder(&'a str, Option<&'a str>),
     /// Some holder, whom the response does not name.
     Somebody,
@@ -46,13 +46,13 @@ pub enum Shown<'a> {
 
 /// One response, or consecutive views from one viewpoint that all show the entry in the same state.
 #[derive(Clone, Debug)]
-pub struct Sighting<'a> {
+pub struct Observation<'a> {
     pub node: NodeId,
     /// `None` if the node was being killed or restarted, so that it is unknown which incarnation
     /// responded.
     pub viewpoint: Option<usize>,
     pub shown: Shown<'a>,
-    /// The index of the operation, or `None` if the sighting consists of views.
+    /// The index of the operation, or `None` if the observation consists of views.
     pub call: Option<usize>,
     /// False if the response may include data from other nodes that the viewpoint does not have
     /// yet.
@@ -68,23 +68,23 @@ pub struct EntryHistory<'a> {
     pub key: &'a str,
     pub member: Option<&'a str>,
     /// Sorted by invocation. A request without a response gets its fencing token from the
-    /// sightings.
+    /// observations.
     pub grants: Vec<GrantRequest<'a>>,
     pub ends: Vec<GrantEnd<'a>>,
-    pub sightings: Vec<Sighting<'a>>,
+    pub observations: Vec<Observation<'a>>,
 }
 
 /// A name, or a group with a member.
 type EntryId<'a> = (&'a str, Option<&'a str>);
 
-pub struct Sightings<'a> {
+pub struct Observations<'a> {
     /// The cluster comes first, followed by the incarnations sorted by node and then by time.
     pub viewpoints: Vec<Viewpoint>,
     entries: BTreeMap<EntryId<'a>, EntryHistory<'a>>,
     timeline: &'a Timeline<'a>,
 }
 
-impl<'a> Sightings<'a> {
+impl<'a> Observations<'a> {
     pub fn of(timeline: &'a Timeline<'a>) -> Self {
         let mut all = Self { viewpoints: viewpoints(timeline), entries: BTreeMap::new(), timeline };
         all.add_requests();
@@ -144,7 +144,7 @@ impl<'a> Sightings<'a> {
         let node = op.node.unwrap_or_default();
         let viewpoint = self.viewpoint_of(op);
         let looks = Rc::from([op.span()]);
-        self.entry(id).sightings.push(Sighting {
+        self.entry(id).observations.push(Observation {
             node,
             viewpoint,
             shown,
@@ -291,7 +291,7 @@ impl<'a> Sightings<'a> {
     /// Sorts the views by viewpoint, and adds the entries that only views have.
     fn add_views(&mut self) -> Vec<ViewSeries<'a>> {
         let timeline = self.timeline;
-        let mut by_viewpoint: BTreeMap<(NodeId, Option<usize>), Vec<&Observation>> =
+        let mut by_viewpoint: BTreeMap<(NodeId, Option<usize>), Vec<&ObservedView>> =
             BTreeMap::new();
         for seen in &timeline.views {
             let viewpoint = self.viewpoint(seen.node, Span { from: seen.from, to: seen.at });
@@ -318,7 +318,7 @@ struct ViewSeries<'a> {
 }
 
 impl<'a> ViewSeries<'a> {
-    fn of(node: NodeId, viewpoint: Option<usize>, views: &[&Observation<'a>]) -> Self {
+    fn of(node: NodeId, viewpoint: Option<usize>, views: &[&ObservedView<'a>]) -> Self {
         let mut showing: HashMap<EntryId, Vec<(Range<usize>, Shown)>> = HashMap::new();
         for (at, seen) in views.iter().enumerate() {
             let names = seen
@@ -350,7 +350,7 @@ impl<'a> ViewSeries<'a> {
             let viewpoint = self.viewpoint;
             let looks = self.looks.clone();
             if !range.is_empty() {
-                entry.sightings.push(Sighting {
+                entry.observations.push(Observation {
                     node,
                     viewpoint,
                     shown,
@@ -372,7 +372,7 @@ impl<'a> ViewSeries<'a> {
 }
 
 impl<'a> EntryHistory<'a> {
-    /// Returns the grants that a sighting may refer to, regardless of when they were requested.
+    /// Returns the grants that an observation may refer to, regardless of when they were requested.
     pub fn candidates(&self, shown: Shown) -> Vec<usize> {
         let those = |fits: &dyn Fn(&GrantRequest) -> bool| -> Vec<usize> {
             (0..self.grants.len()).filter(|at| fits(&self.grants[*at])).collect()
@@ -399,7 +399,7 @@ impl<'a> EntryHistory<'a> {
             return;
         }
         let mut shown: Vec<(Span, Shown)> =
-            self.sightings.iter().map(|seen| (seen.first(), seen.shown)).collect();
+            self.observations.iter().map(|seen| (seen.first(), seen.shown)).collect();
         shown.sort_by_key(|(look, _)| look.to);
         for (look, shown) in shown {
             let Shown::Holder(_, token @ Some(_)) = shown else { continue };
@@ -428,7 +428,7 @@ impl<'a> EntryHistory<'a> {
     }
 
     /// Returns a clause that says what the node showed.
-    pub fn report(&self, timeline: &Timeline, seen: &Sighting, look: Span) -> String {
+    pub fn report(&self, timeline: &Timeline, seen: &Observation, look: Span) -> String {
         let server = timeline.run.server_name(seen.node);
         let at = seconds(look.to);
         match (seen.call, seen.shown, self.member) {
@@ -445,7 +445,7 @@ impl<'a> EntryHistory<'a> {
     }
 }
 
-impl Sighting<'_> {
+impl Observation<'_> {
     pub fn looks(&self) -> &[Span] {
         &self.looks[self.range.clone()]
     }
@@ -464,7 +464,7 @@ impl Sighting<'_> {
         looks.get(looks.partition_point(|look| look.from <= time)).copied()
     }
 
-    /// Returns whether the sighting is of the last view of its viewpoint.
+    /// Returns whether the observation is of the last view of its viewpoint.
     pub fn is_last_view(&self) -> bool {
         self.call.is_none() && self.range.end == self.looks.len()
     }
