@@ -29,7 +29,7 @@ use crate::net::fault::{Direction, InjectedFault};
 use crate::net::identity::{RELEASE, Versions};
 use crate::net::links::{Links, Purpose, removed_from_cluster};
 use crate::raft::node::{MemberStatus, RaftStatus};
-use crate::raft::types::Roster;
+use crate::raft::types::Membership;
 use crate::registry::{CommandFailure, CommandOptions};
 use crate::service::CurrentCredentials;
 
@@ -53,7 +53,7 @@ impl NodeView {
     fn is_joining(&self) -> bool {
         let me = self.links.identity().node;
         self.identity.is_joining()
-            && !self.cp.get().is_some_and(|cp| cp.roster().borrow().has_joined(me))
+            && !self.cp.get().is_some_and(|cp| cp.membership().borrow().has_joined(me))
     }
 
     /// Returns why this node stays a learner, if the reason is a voter that is down.
@@ -155,7 +155,7 @@ impl Cluster for NodeView {
             release: RELEASE.to_owned(),
             cluster_version: cp.as_ref().map_or_else(
                 || self.identity.current().version,
-                |cp| cp.roster().borrow().version(),
+                |cp| cp.membership().borrow().version(),
             ),
             leader: raft.leader,
             quorum: raft.quorum,
@@ -341,11 +341,13 @@ pub struct Follower {
 impl Follower {
     /// Runs until this node is removed, or the task is aborted.
     pub async fn run(self) {
-        let Some(mut rosters) = self.cp.started().await.map(|cp| cp.roster()) else { return };
+        let Some(mut memberships) = self.cp.started().await.map(|cp| cp.membership()) else {
+            return;
+        };
         let why = tokio::select! {
             // A node that was unreachable during its removal never sees the removal in its log.
             why = self.rejected_as_removed() => why,
-            why = self.follow_log(&mut rosters) => why,
+            why = self.follow_log(&mut memberships) => why,
         };
         self.identity.on_disk(IdentityStore::set_removed).await;
         self.removed.send_replace(Some(why));
@@ -377,16 +379,16 @@ impl Follower {
     }
 
     /// Follows the log until it says that this node was removed.
-    async fn follow_log(&self, rosters: &mut watch::Receiver<Arc<Roster>>) -> String {
-        rosters.mark_changed();
+    async fn follow_log(&self, memberships: &mut watch::Receiver<Arc<Membership>>) -> String {
+        memberships.mark_changed();
         loop {
-            if rosters.changed().await.is_err() {
+            if memberships.changed().await.is_err() {
                 // The node is about to stop.
                 return pending().await;
             }
-            let roster = rosters.borrow_and_update().clone();
-            let members = roster.members();
-            if roster.removed.contains(&self.id) {
+            let membership = memberships.borrow_and_update().clone();
+            let members = membership.members();
+            if membership.removed.contains(&self.id) {
                 return removed_from_cluster(self.id);
             }
             // This membership predates this node's join. Other nodes may use these addresses by
@@ -394,9 +396,9 @@ impl Follower {
             if !members.contains_key(&self.id) {
                 continue;
             }
-            self.links.reject_removed(roster.removed.iter().copied());
-            self.links.require_version(roster.version());
-            let stored = roster.clone();
+            self.links.reject_removed(membership.removed.iter().copied());
+            self.links.require_version(membership.version());
+            let stored = membership.clone();
             self.identity
                 .on_disk(move |identity| identity.update(stored.records(), &stored.removed))
                 .await;
@@ -406,11 +408,11 @@ impl Follower {
             {
                 (self.env.fatal)(&why.to_string());
             }
-            if self.identity.is_joining() && roster.has_joined(self.id) {
+            if self.identity.is_joining() && membership.has_joined(self.id) {
                 self.identity.on_disk(IdentityStore::set_member).await;
             }
             self.links.notify_members_changed();
-            self.gossip.set_members(members, roster.removed.clone());
+            self.gossip.set_members(members, membership.removed.clone());
         }
     }
 }

@@ -129,7 +129,7 @@ impl Seed {
         if let MembershipOutcome::Member { node, now: true, .. } = added {
             audit("add", &member, node);
         }
-        let members = raft.roster().borrow().records();
+        let members = raft.membership().borrow().records();
         Ok(SeedResponse::Member(ClusterRecord { members, ..me.record() }))
     }
 
@@ -163,7 +163,7 @@ async fn remove_predecessor(
     deadline: Instant,
 ) -> Result<(), String> {
     let ClusterMember { name, addr, .. } = new;
-    let members = raft.roster().borrow().records();
+    let members = raft.membership().borrow().records();
     let Some((id, former)) =
         members.iter().find(|(_, old)| old.name == *name && old.disk != new.disk)
     else {

@@ -73,11 +73,13 @@ impl RunningNode {
     /// Waits until this node has finished joining, and returns a message for the operator. Never
     /// returns if the node was already a full member when it started.
     pub async fn joined(&self) -> String {
-        let Some(mut rosters) = self.cp.started().await.map(|cp| cp.roster()) else {
+        let Some(mut memberships) = self.cp.started().await.map(|cp| cp.membership()) else {
             return pending().await;
         };
-        let roster = rosters.wait_for(|roster| self.is_joining && roster.has_joined(self.id)).await;
-        let Ok(votes) = roster.map(|roster| roster.voters().contains(&self.id)) else {
+        let membership = memberships
+            .wait_for(|membership| self.is_joining && membership.has_joined(self.id))
+            .await;
+        let Ok(votes) = membership.map(|membership| membership.voters().contains(&self.id)) else {
             return pending().await;
         };
         format!(

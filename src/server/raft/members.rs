@@ -21,7 +21,7 @@ use super::forward::{ForwardReply, ForwardRequest, unexpected_reply};
 use super::leadership::{DISK_TIMEOUT, KnownLeader};
 use super::registry::RaftRegistry;
 use super::state_machine::Raft;
-use super::types::{ClusterMember, RaftMembership, Roster, StoredMembership, TypeConfig};
+use super::types::{ClusterMember, Membership, RaftMembership, StoredMembership, TypeConfig};
 use crate::cluster::{
     MembershipChange, MembershipOutcome, MembershipRejection, one_more_raises_quorum,
     promotion_waits,
@@ -83,7 +83,7 @@ impl RaftRegistry {
         // Once something has been proposed, a failure leaves the outcome unknown.
         let mut proposed = false;
         loop {
-            match self.catch_up_roster(deadline).await {
+            match self.catch_up_membership(deadline).await {
                 Ok(()) => {}
                 Err(FailureReason::NotLeader { .. }) if proposed => {
                     return Err(Unknown(FailureReason::NoLeader));
@@ -93,24 +93,24 @@ impl RaftRegistry {
             if self.leadership.leader() != KnownLeader::ThisNode {
                 continue;
             }
-            let roster = self.view.roster().borrow().clone();
+            let membership = self.view.membership().borrow().clone();
             let planned = match &change {
-                MembershipChange::Add { member } => plan_addition(member, &roster, self),
-                MembershipChange::Promote { node } => plan_promotion(*node, &roster, self),
-                MembershipChange::Remove { node } => plan_removal(*node, &roster, self),
-                MembershipChange::Lead { node } => plan_transfer(*node, &roster, self),
+                MembershipChange::Add { member } => plan_addition(member, &membership, self),
+                MembershipChange::Promote { node } => plan_promotion(*node, &membership, self),
+                MembershipChange::Remove { node } => plan_removal(*node, &membership, self),
+                MembershipChange::Lead { node } => plan_transfer(*node, &membership, self),
                 MembershipChange::Upgrade => {
-                    plan_upgrade(&self.ask_versions(&roster).await, &roster)
+                    plan_upgrade(&self.ask_versions(&membership).await, &membership)
                 }
             };
             let (changes, then) = match planned {
                 // First complete the change that the previous leader left unfinished.
-                _ if roster.is_joint() => (to_uniform(), None),
+                _ if membership.is_joint() => (to_uniform(), None),
                 Plan::Respond(decision) => return Ok(decision),
                 Plan::TransferLead(to) => return self.transfer_lead(to, &change, deadline).await,
                 Plan::Propose(changes, then) => (changes, Some(then)),
             };
-            match self.propose_change(changes, &roster.membership, deadline).await {
+            match self.propose_change(changes, &membership.stored, deadline).await {
                 ChangeAttempt::Done => match then {
                     Some(changed) => return Ok(Ok(changed)),
                     None => proposed = true,
@@ -130,13 +130,13 @@ impl RaftRegistry {
         }
     }
 
-    /// Waits until this node's roster includes all changes committed before this call. It waits for
-    /// the disk only during a membership change, because a leader whose disk hangs must be able to
-    /// transfer the leadership.
-    async fn catch_up_roster(&self, deadline: Instant) -> Result<(), FailureReason> {
+    /// Waits until this node's membership includes all changes committed before this call. It waits
+    /// for the disk only during a membership change, because a leader whose disk hangs must be able
+    /// to transfer the leadership.
+    async fn catch_up_membership(&self, deadline: Instant) -> Result<(), FailureReason> {
         let leads = matches!(timeout_at(deadline, self.reads.leaders_index()).await, Ok(Ok(_)));
         let last = *self.raft.server_metrics().borrow_watched().membership_config.log_id();
-        if leads && *self.view.roster().borrow().membership.log_id() == last {
+        if leads && *self.view.membership().borrow().stored.log_id() == last {
             return Ok(());
         }
         let call = QueryOptions::new(deadline, Consistency::Linearizable);
@@ -226,8 +226,8 @@ impl RaftRegistry {
         if self.leadership.leader() != KnownLeader::ThisNode {
             return;
         }
-        let roster = self.view.roster().borrow().clone();
-        if let Some(successor) = self.best_successor(&roster) {
+        let membership = self.view.membership().borrow().clone();
+        if let Some(successor) = self.best_successor(&membership) {
             let change = MembershipChange::Lead { node: Some(successor) };
             let _ = self.transfer_lead(successor, &change, deadline).await;
         }
@@ -235,26 +235,26 @@ impl RaftRegistry {
 
     /// Finishes changes that a former leader left unfinished. Runs until the node stops.
     pub async fn finish_changes(self: Arc<Self>) {
-        let mut rosters = self.view.roster();
+        let mut memberships = self.view.membership();
         loop {
-            if rosters.wait_for(|roster| roster.is_joint()).await.is_err() {
+            if memberships.wait_for(|membership| membership.is_joint()).await.is_err() {
                 return;
             }
             // The node that makes the change is nearly always about to finish it.
             tokio::time::sleep(self.timing.election_max).await;
-            let roster = rosters.borrow().clone();
-            if roster.is_joint()
+            let membership = memberships.borrow().clone();
+            if membership.is_joint()
                 && self.leadership.leader() == KnownLeader::ThisNode
                 && let Ok(_turn) = self.change.try_lock()
             {
                 let deadline = Instant::now() + self.timing.election_max * 4;
-                self.propose_change(to_uniform(), &roster.membership, deadline).await;
+                self.propose_change(to_uniform(), &membership.stored, deadline).await;
             }
         }
     }
 
     /// Returns the highest version that each member supports now, or `None` if it does not respond.
-    async fn ask_versions(&self, roster: &Roster) -> BTreeMap<NodeId, Option<u16>> {
+    async fn ask_versions(&self, membership: &Membership) -> BTreeMap<NodeId, Option<u16>> {
         let ask = async |(id, addr): (NodeId, String)| {
             // Use a new handshake, because the member may have been downgraded since the last one.
             let responses = id == self.node
@@ -268,7 +268,7 @@ impl RaftRegistry {
                     .map(|info| info.versions.max),
             )
         };
-        join_all(roster.members().into_iter().map(ask)).await.into_iter().collect()
+        join_all(membership.members().into_iter().map(ask)).await.into_iter().collect()
     }
 
     /// Promotes each new learner to a voter once it has caught up, unless that would raise the
@@ -286,14 +286,14 @@ impl RaftRegistry {
                 waiting_since.clear();
                 continue;
             }
-            let roster = self.view.roster().borrow().clone();
-            let voters = roster.voters();
-            let is_waiting = |id: &NodeId| !roster.has_joined(*id) && !voters.contains(id);
+            let membership = self.view.membership().borrow().clone();
+            let voters = membership.voters();
+            let is_waiting = |id: &NodeId| !membership.has_joined(*id) && !voters.contains(id);
             note_since(
                 &mut down_since,
                 voters.iter().copied().filter(|voter| !self.is_reachable(*voter)),
             );
-            note_since(&mut waiting_since, roster.members().into_keys().filter(is_waiting));
+            note_since(&mut waiting_since, membership.members().into_keys().filter(is_waiting));
             let Some((newcomer, since)) =
                 waiting_since.iter().find(|(id, _)| self.is_caught_up(**id))
             else {
@@ -343,9 +343,9 @@ impl RaftRegistry {
             if self.leadership.leader() != KnownLeader::ThisNode {
                 continue;
             }
-            let roster = self.view.roster().borrow().clone();
+            let membership = self.view.membership().borrow().clone();
             let about = self.links.node_infos();
-            let changed = roster.membership.membership().nodes().filter_map(|(id, known)| {
+            let changed = membership.stored.membership().nodes().filter_map(|(id, known)| {
                 let about = about
                     .get(id)
                     .filter(|about| !about.peer.is_empty() && about.peer != known.addr)?;
@@ -353,13 +353,13 @@ impl RaftRegistry {
             });
             let changed = changed.collect::<BTreeMap<_, _>>();
             if !changed.is_empty()
-                && !roster.is_joint()
+                && !membership.is_joint()
                 && let Ok(_turn) = self.change.try_lock()
             {
                 let deadline = Instant::now() + self.timing.election_max * 4;
                 // Handshakes identify a node by its disk id, so this is the same member at a new
                 // address.
-                self.propose_change(ChangeMembers::SetNodes(changed), &roster.membership, deadline)
+                self.propose_change(ChangeMembers::SetNodes(changed), &membership.stored, deadline)
                     .await;
             }
         }
@@ -413,8 +413,8 @@ impl RaftRegistry {
     }
 
     /// Returns the voter that would be the best next leader.
-    pub(super) fn best_successor(&self, roster: &Roster) -> Option<NodeId> {
-        let others = roster
+    pub(super) fn best_successor(&self, membership: &Membership) -> Option<NodeId> {
+        let others = membership
             .voters()
             .into_iter()
             .filter(|voter| *voter != self.node && self.is_caught_up(*voter));
@@ -474,28 +474,28 @@ fn to_uniform() -> Changes {
     ChangeMembers::AddVoterIds(BTreeSet::new())
 }
 
-// The planning functions below get a roster from a linearizable read.
+// The planning functions below get a membership from a linearizable read.
 
 fn reject(rejection: MembershipRejection) -> Plan {
     Plan::Respond(Err(rejection))
 }
 
 /// Returns a rejection if the node is not a member.
-fn check_member(node: NodeId, roster: &Roster) -> Option<Plan> {
-    match roster.address(node) {
+fn check_member(node: NodeId, membership: &Membership) -> Option<Plan> {
+    match membership.address(node) {
         Some(_) => None,
-        None if roster.removed.contains(&node) => {
+        None if membership.removed.contains(&node) => {
             Some(reject(MembershipRejection::Removed { node }))
         }
         None => Some(reject(MembershipRejection::Unknown { node })),
     }
 }
 
-fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) -> Plan {
+fn plan_addition(new: &ClusterMember, membership: &Membership, leader: &RaftRegistry) -> Plan {
     let ClusterMember { name, addr, .. } = new;
     let unfit = |why| reject(MembershipRejection::Unfit { why });
-    let members = roster.records();
-    let version = roster.version();
+    let members = membership.records();
+    let version = membership.version();
     if let Some((node, known)) = members.iter().find(|(_, known)| known.name == *name) {
         let node = *node;
         let peer = known.addr.clone();
@@ -507,7 +507,7 @@ fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) ->
         return Plan::Respond(Ok(MembershipOutcome::Member {
             node,
             peer,
-            role: role(node, roster, leader),
+            role: role(node, membership, leader),
             now: false,
         }));
     }
@@ -523,7 +523,7 @@ fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) ->
             "the cluster has version {version}: start node {name} with a newer release"
         ));
     }
-    let node = roster.unused_id(name);
+    let node = membership.unused_id(name);
     let added =
         MembershipOutcome::Member { node, peer: addr.clone(), role: Role::Learner, now: true };
     Plan::Propose(
@@ -532,17 +532,17 @@ fn plan_addition(new: &ClusterMember, roster: &Roster, leader: &RaftRegistry) ->
     )
 }
 
-fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
-    if let Some(rejection) = check_member(node, roster) {
+fn plan_promotion(node: NodeId, membership: &Membership, leader: &RaftRegistry) -> Plan {
+    if let Some(rejection) = check_member(node, membership) {
         return rejection;
     }
-    let voters = roster.voters();
-    let peer = roster.address(node).unwrap_or_default().to_owned();
+    let voters = membership.voters();
+    let peer = membership.address(node).unwrap_or_default().to_owned();
     if voters.contains(&node) {
         return Plan::Respond(Ok(MembershipOutcome::Member {
             node,
             peer,
-            role: role(node, roster, leader),
+            role: role(node, membership, leader),
             now: false,
         }));
     }
@@ -556,28 +556,28 @@ fn plan_promotion(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan 
         && let Some(down) = voters.iter().find(|voter| !leader.is_reachable(**voter))
     {
         return reject(MembershipRejection::Unfit {
-            why: promotion_waits(node, *down, &roster.records()[down].name),
+            why: promotion_waits(node, *down, &membership.records()[down].name),
         });
     }
     let promoted = MembershipOutcome::Member { node, peer, role: Role::Voter, now: true };
     Plan::Propose(ChangeMembers::AddVoterIds([node].into()), promoted)
 }
 
-fn plan_removal(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
-    if roster.removed.contains(&node) {
+fn plan_removal(node: NodeId, membership: &Membership, leader: &RaftRegistry) -> Plan {
+    if membership.removed.contains(&node) {
         return Plan::Respond(Ok(MembershipOutcome::Removed { node, now: false }));
     }
-    if let Some(rejection) = check_member(node, roster) {
+    if let Some(rejection) = check_member(node, membership) {
         return rejection;
     }
-    let voters = roster.voters();
+    let voters = membership.voters();
     let removed = MembershipOutcome::Removed { node, now: true };
     if !voters.contains(&node) {
         return Plan::Propose(ChangeMembers::RemoveNodes([node].into()), removed);
     }
     // Let the next leader assess the quorum risk. It may reach a voter that rejects this node (T9).
     if node == leader.node
-        && let Some(successor) = leader.best_successor(roster)
+        && let Some(successor) = leader.best_successor(membership)
     {
         return Plan::TransferLead(successor);
     }
@@ -588,25 +588,27 @@ fn plan_removal(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Plan {
     }
 }
 
-fn plan_transfer(to: Option<NodeId>, roster: &Roster, leader: &RaftRegistry) -> Plan {
-    if let Some(rejection) = to.and_then(|node| check_member(node, roster)) {
+fn plan_transfer(to: Option<NodeId>, membership: &Membership, leader: &RaftRegistry) -> Plan {
+    if let Some(rejection) = to.and_then(|node| check_member(node, membership)) {
         return rejection;
     }
     let successor = match to {
         Some(node) if node == leader.node => {
             return Plan::Respond(Ok(MembershipOutcome::Leads { node }));
         }
-        Some(node) => to.filter(|_| roster.voters().contains(&node) && leader.is_caught_up(node)),
-        None => leader.best_successor(roster),
+        Some(node) => {
+            to.filter(|_| membership.voters().contains(&node) && leader.is_caught_up(node))
+        }
+        None => leader.best_successor(membership),
     };
     successor
         .map_or_else(|| reject(MembershipRejection::CannotLead { node: to }), Plan::TransferLead)
 }
 
 /// Plans a cluster upgrade. `speaks` has the highest version of each member that responds.
-fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan {
-    let members = roster.records();
-    let present = roster.version();
+fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, membership: &Membership) -> Plan {
+    let members = membership.records();
+    let present = membership.version();
     if speaks.values().all(|version| *version <= Some(present)) {
         return Plan::Respond(Ok(MembershipOutcome::Version { version: present, now: false }));
     }
@@ -636,10 +638,10 @@ fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, roster: &Roster) -> Plan
     }
 }
 
-fn role(node: NodeId, roster: &Roster, leader: &RaftRegistry) -> Role {
+fn role(node: NodeId, membership: &Membership, leader: &RaftRegistry) -> Role {
     match () {
         () if node == leader.node => Role::Leader,
-        () if roster.voters().contains(&node) => Role::Voter,
+        () if membership.voters().contains(&node) => Role::Voter,
         () => Role::Learner,
     }
 }

@@ -28,7 +28,7 @@ use super::snapshot::SnapshotStore;
 use super::state_machine::{Raft, StateView};
 use super::table::Table;
 use super::trim::SlowFollowers;
-use super::types::{ClusterMember, LogId, Roster};
+use super::types::{ClusterMember, LogId, Membership};
 use crate::budget::{Budget, MemoryUsed};
 use crate::cluster::Backup;
 use crate::env::Env;
@@ -347,8 +347,8 @@ impl RaftNode {
     }
 
     /// Returns a watch on the members and removed nodes, as far as this node has applied the log.
-    pub fn roster(&self) -> watch::Receiver<Arc<Roster>> {
-        self.registry.view.roster()
+    pub fn membership(&self) -> watch::Receiver<Arc<Membership>> {
+        self.registry.view.membership()
     }
 
     /// Writes a snapshot of everything applied before this call. Returns the index of its last

@@ -332,7 +332,7 @@ impl Registry for RaftRegistry {
             }
             (action, _)
                 if crate::IS_TEST_BUILD
-                    && self.view.roster().borrow().version() >= NextVersion::NUMBER =>
+                    && self.view.membership().borrow().version() >= NextVersion::NUMBER =>
             {
                 Step::CommandOfNextVersion(NextVersion, self.command(action))
             }

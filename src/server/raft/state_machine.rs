@@ -20,7 +20,7 @@ use super::lease::timers::LeaseClock;
 use super::log::cache;
 use super::snapshot::{DraftPermit, Snapshot, SnapshotData, SnapshotStore};
 use super::snapshot_format::SnapshotContent;
-use super::types::{LogEntry, LogId, Roster, SnapshotMeta, StoredMembership, TypeConfig};
+use super::types::{LogEntry, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::feed::Feed;
 use crate::panics;
 use crate::raft::step::CommandResult;
@@ -60,7 +60,7 @@ pub struct StateView {
     /// The index of the next entry to apply. It is updated after `published`.
     next: watch::Receiver<u64>,
     events: Feed<ChangeSet>,
-    roster: watch::Receiver<Arc<Roster>>,
+    membership: watch::Receiver<Arc<Membership>>,
     snapshot_wanted: Arc<AtomicBool>,
     failure: watch::Receiver<Option<String>>,
 }
@@ -73,8 +73,8 @@ impl StateView {
 
     /// Returns a watch on the cluster's members and removed nodes, as of the last membership that
     /// this node has applied. It is updated before [`now`](Self::now).
-    pub fn roster(&self) -> watch::Receiver<Arc<Roster>> {
-        self.roster.clone()
+    pub fn membership(&self) -> watch::Receiver<Arc<Membership>> {
+        self.membership.clone()
     }
 
     /// Returns why this node cannot apply the next log entry, or none if it can.
@@ -123,7 +123,7 @@ impl StateView {
 pub struct StateMachine {
     table: Table,
     applied: Option<LogId>,
-    roster: watch::Sender<Arc<Roster>>,
+    membership: watch::Sender<Arc<Membership>>,
     published: Arc<ArcSwap<PublishedState>>,
     next: watch::Sender<u64>,
     events: Feed<ChangeSet>,
@@ -148,21 +148,21 @@ impl StateMachine {
     ) -> (Self, StateView) {
         let published = Arc::new(ArcSwap::default());
         let (next, next_seen) = watch::channel(0);
-        let (roster, roster_seen) = watch::channel(Arc::default());
+        let (membership, membership_seen) = watch::channel(Arc::default());
         let snapshot_wanted = Arc::<AtomicBool>::default();
         let (failure, failure_seen) = watch::channel(None);
         let view = StateView {
             published: published.clone(),
             next: next_seen,
             events: events.clone(),
-            roster: roster_seen,
+            membership: membership_seen,
             snapshot_wanted: snapshot_wanted.clone(),
             failure: failure_seen,
         };
         let machine = Self {
             table: Table::default(),
             applied: None,
-            roster,
+            membership,
             published,
             next,
             events,
@@ -206,8 +206,8 @@ impl StateMachine {
             self.fail(&why);
             return Ok(());
         }
-        for membership in memberships {
-            self.roster.send_modify(|roster| Arc::make_mut(roster).follow(membership));
+        for stored in memberships {
+            self.membership.send_modify(|membership| Arc::make_mut(membership).follow(stored));
         }
         // Publish before responding, so that a client can always read its own write.
         self.publish();
@@ -256,7 +256,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        Ok((self.applied, self.roster.borrow().membership.clone()))
+        Ok((self.applied, self.membership.borrow().stored.clone()))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
@@ -302,11 +302,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let roster = self.roster.borrow().clone();
+        let membership = self.membership.borrow().clone();
         let meta =
-            SnapshotMeta { last_log_id: self.applied, last_membership: roster.membership.clone() };
+            SnapshotMeta { last_log_id: self.applied, last_membership: membership.stored.clone() };
         let content =
-            SnapshotContent { table: self.table.clone(), removed: roster.removed.clone() };
+            SnapshotContent { table: self.table.clone(), removed: membership.removed.clone() };
         SnapshotBuilder { content, meta, store: self.snapshots.clone(), permit: None }
     }
 
@@ -320,8 +320,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             self.snapshots.on_disk(move |store| store.install(&keep, &snapshot)).await?;
         self.table = table;
         self.applied = meta.last_log_id;
-        self.roster
-            .send_replace(Arc::new(Roster { membership: meta.last_membership.clone(), removed }));
+        self.membership
+            .send_replace(Arc::new(Membership { stored: meta.last_membership.clone(), removed }));
         self.publish();
         // There are no events for the changes that the snapshot skips, so watchers must resync.
         self.events.restart(self.table.revision() + 1);

@@ -234,34 +234,34 @@ pub type RemovedNodes = BTreeSet<NodeId>;
 
 /// The members and removed nodes as of one membership entry of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roster {
-    pub membership: StoredMembership,
+pub struct Membership {
+    pub stored: StoredMembership,
     pub removed: RemovedNodes,
 }
 
-impl Roster {
+impl Membership {
     /// Advances to the next membership in the log. Nodes that it no longer lists count as removed,
     /// so a removal needs no separate log entry.
     pub fn follow(&mut self, next: StoredMembership) {
-        let gone = self.membership.membership().nodes().map(|(id, _)| *id);
+        let gone = self.stored.membership().nodes().map(|(id, _)| *id);
         let gone = gone.filter(|id| next.membership().get_node(id).is_none()).collect::<Vec<_>>();
         self.removed.extend(gone);
-        self.membership = next;
+        self.stored = next;
     }
 
     /// Returns every member's peer address. Empty before the first membership.
     pub fn members(&self) -> BTreeMap<NodeId, String> {
-        self.membership.membership().nodes().map(|(id, node)| (*id, node.addr.clone())).collect()
+        self.stored.membership().nodes().map(|(id, node)| (*id, node.addr.clone())).collect()
     }
 
     /// Returns the full record of each member.
     pub fn records(&self) -> BTreeMap<NodeId, ClusterMember> {
-        self.membership.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
+        self.stored.membership().nodes().map(|(id, member)| (*id, member.clone())).collect()
     }
 
     /// Returns the cluster version, or 0 before the first membership.
     pub fn version(&self) -> u16 {
-        version_of(self.membership.membership().nodes())
+        version_of(self.stored.membership().nodes())
     }
 
     /// Returns an id that was never used. Prefers the number at the end of the name, so that `db-4`
@@ -278,25 +278,25 @@ impl Roster {
     }
 
     pub fn address(&self, node: NodeId) -> Option<&str> {
-        self.membership.membership().get_node(&node).map(|node| node.addr.as_str())
+        self.stored.membership().get_node(&node).map(|node| node.addr.as_str())
     }
 
     /// Returns all voters, of both configurations during a change.
     pub fn voters(&self) -> BTreeSet<NodeId> {
-        self.membership.membership().voter_ids().collect()
+        self.stored.membership().voter_ids().collect()
     }
 
     /// Returns whether a node has finished joining: it is a permanent learner, or it is a voter and
     /// joint consensus is over.
     pub fn has_joined(&self, node: NodeId) -> bool {
         let stays_learner =
-            self.membership.membership().get_node(&node).is_some_and(|member| member.stays_learner);
+            self.stored.membership().get_node(&node).is_some_and(|member| member.stays_learner);
         stays_learner || (self.voters().contains(&node) && !self.is_joint())
     }
 
     /// Returns whether the cluster is in joint consensus.
     pub fn is_joint(&self) -> bool {
-        self.membership.membership().get_joint_config().len() > 1
+        self.stored.membership().get_joint_config().len() > 1
     }
 }
 
@@ -367,7 +367,7 @@ mod tests {
         assert!(Proposal::from_bytes(longer.into()).check_forwarded().is_err());
     }
 
-    fn membership(at: u64, voters: &[&[NodeId]], nodes: &[NodeId]) -> StoredMembership {
+    fn stored(at: u64, voters: &[&[NodeId]], nodes: &[NodeId]) -> StoredMembership {
         let nodes = nodes
             .iter()
             .map(|id| (*id, ClusterMember::new(format!("h:{id}"))))
@@ -381,17 +381,17 @@ mod tests {
 
     #[test]
     fn a_node_that_leaves_the_membership_is_removed_permanently() {
-        let mut roster = Roster::default();
-        roster.follow(membership(0, &[&[1, 2, 3]], &[1, 2, 3, 4]));
-        assert!(roster.removed.is_empty() && !roster.is_joint());
+        let mut membership = Membership::default();
+        membership.follow(stored(0, &[&[1, 2, 3]], &[1, 2, 3, 4]));
+        assert!(membership.removed.is_empty() && !membership.is_joint());
         // Joint: node 3 still counts.
-        roster.follow(membership(1, &[&[1, 2, 3], &[1, 2]], &[1, 2, 3, 4]));
-        assert!(roster.removed.is_empty() && roster.is_joint());
-        assert_eq!(roster.voters(), [1, 2, 3].into());
-        roster.follow(membership(2, &[&[1, 2]], &[1, 2, 4]));
-        assert_eq!(roster.removed, [3].into());
-        roster.follow(membership(3, &[&[1, 2]], &[1, 2]));
-        assert_eq!(roster.removed, [3, 4].into());
-        assert_eq!(roster.members(), [(1, "h:1".to_owned()), (2, "h:2".to_owned())].into());
+        membership.follow(stored(1, &[&[1, 2, 3], &[1, 2]], &[1, 2, 3, 4]));
+        assert!(membership.removed.is_empty() && membership.is_joint());
+        assert_eq!(membership.voters(), [1, 2, 3].into());
+        membership.follow(stored(2, &[&[1, 2]], &[1, 2, 4]));
+        assert_eq!(membership.removed, [3].into());
+        membership.follow(stored(3, &[&[1, 2]], &[1, 2]));
+        assert_eq!(membership.removed, [3, 4].into());
+        assert_eq!(membership.members(), [(1, "h:1".to_owned()), (2, "h:2".to_owned())].into());
     }
 }

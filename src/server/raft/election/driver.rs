@@ -196,11 +196,11 @@ fn observe(registry: &RaftRegistry) -> ElectionView {
 
 fn observe_leader(registry: &RaftRegistry) -> LeaderView {
     let RaftRegistry { node, raft, log, leadership, bugs, .. } = registry;
-    let roster = registry.view.roster().borrow().clone();
+    let membership = registry.view.membership().borrow().clone();
     let committed = raft.metrics().borrow_watched().cluster_committed;
     let durable_end = *log.durable().borrow();
 
-    let others = roster.voters().into_iter().filter(|id| id != node);
+    let others = membership.voters().into_iter().filter(|id| id != node);
     let mut followers = others.map(|id| (id, leadership.follower_capacity(id))).collect::<Vec<_>>();
     // The key is cached because a lag can change during the sort.
     followers.sort_by_cached_key(|(id, _)| registry.lag(*id));
@@ -216,6 +216,6 @@ fn observe_leader(registry: &RaftRegistry) -> LeaderView {
         own_capacity: registry.disk.state().capacity,
         others_capacity: leadership.quorum_capacity(None),
         followers,
-        best_successor: registry.best_successor(&roster),
+        best_successor: registry.best_successor(&membership),
     }
 }

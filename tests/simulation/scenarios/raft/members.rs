@@ -17,11 +17,11 @@ use super::{start, start_tuned};
 use crate::scenarios::simulated;
 
 fn voters(cluster: &Cluster, at: NodeId) -> BTreeSet<NodeId> {
-    cluster.nodes[&at].roster().borrow().voters()
+    cluster.nodes[&at].membership().borrow().voters()
 }
 
 fn removed_nodes(cluster: &Cluster, at: NodeId) -> BTreeSet<NodeId> {
-    cluster.nodes[&at].roster().borrow().removed.clone()
+    cluster.nodes[&at].membership().borrow().removed.clone()
 }
 
 /// Waits until the condition holds.
@@ -297,8 +297,8 @@ fn the_next_leader_finishes_an_interrupted_change() {
             .await;
             // The change was either completed or never begun.
             until("joint consensus has ended", || {
-                let roster = cluster.nodes[&next].roster().borrow().clone();
-                !roster.is_joint()
+                let membership = cluster.nodes[&next].membership().borrow().clone();
+                !membership.is_joint()
             })
             .await;
             // If the partitioned node reported success, the change must have been applied.
