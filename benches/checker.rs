@@ -174,7 +174,7 @@ fn benches(criterion: &mut Criterion) {
 fn compare_with_porcupine(_: &mut Criterion) {
     let porcupine = match porcupine::Porcupine::build() {
         Ok(porcupine) => porcupine,
-        Err(why) => return println!("comparison with porcupine: skipped: {why}"),
+        Err(error) => return println!("comparison with porcupine: skipped: {error}"),
     };
     let one_register = generated_histories::run(
         ToyRegister::new(5, true),

@@ -33,7 +33,7 @@ async fn warm_up(client: Client, me: &str) -> Result<(), Failure> {
     let permit = Semaphore::new(&client, "imports", me, 2)?.acquire().await?;
     tokio::select! {
         () = import() => permit.release().await?,
-        why = permit.lost() => eprintln!("the import was cancelled: {why}"),
+        reason = permit.lost() => eprintln!("the import was cancelled: {reason}"),
     }
     Ok(())
 }

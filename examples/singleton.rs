@@ -73,7 +73,7 @@ async fn worker(
             }
             acted = BootInstant::now();
             tokio::select! {
-                why = held.lost() => println!("{me} stops: {why}"),
+                reason = held.lost() => println!("{me} stops: {reason}"),
                 () = sleep(STEP) => {}
             }
         }

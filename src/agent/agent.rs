@@ -37,10 +37,10 @@ impl DnsPorts {
     /// Returns None if there are no addresses.
     fn open(addresses: &[SocketAddr]) -> Result<Option<Self>, BindError> {
         let Some(&first) = addresses.first() else { return Ok(None) };
-        let runtime = DnsRuntime::start().map_err(|why| BindError::Dns(first, why))?;
+        let runtime = DnsRuntime::start().map_err(|error| BindError::Dns(first, error))?;
         let bind = |&address| {
             let _context = runtime.handle().enter();
-            DnsSockets::bind(address, addresses).map_err(|why| BindError::Dns(address, why))
+            DnsSockets::bind(address, addresses).map_err(|error| BindError::Dns(address, error))
         };
         let sockets = addresses.iter().map(bind).collect::<Result<_, _>>()?;
         Ok(Some(Self { sockets, runtime }))
@@ -67,8 +67,8 @@ struct ConsulPort {
 
 impl ConsulPort {
     fn open(address: SocketAddr, config: &Config) -> Result<Self, BindError> {
-        let listener = listen(address).map_err(|why| BindError::Consul(address, why))?;
-        let address = listener.local_addr().map_err(|why| BindError::Consul(address, why))?;
+        let listener = listen(address).map_err(|error| BindError::Consul(address, error))?;
+        let address = listener.local_addr().map_err(|error| BindError::Consul(address, error))?;
         let opened = RegistrationFile::open(config.registrations.as_deref(), address);
         let (file, saved) = opened.map_err(BindError::Registrations)?;
         Ok(Self { listener, address, file, saved })

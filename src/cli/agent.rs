@@ -163,7 +163,7 @@ pub(super) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
     };
     let client = match args.servers.client(args.mode, Duration::from_millis(args.timeout_ms)) {
         Ok(client) => client,
-        Err(UsageError(why)) => return Ok(super::usage(&why)),
+        Err(UsageError(reason)) => return Ok(super::usage(&reason)),
     };
     let runtime = super::runtime()?;
     let result = runtime.block_on(async {

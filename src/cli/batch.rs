@@ -62,7 +62,7 @@ fn parse(args: &BatchArgs) -> Result<(Client, Vec<Action>), UsageError> {
         std::io::stdin().lock().read_to_end(&mut text)?;
     } else {
         text = std::fs::read(&args.file)
-            .map_err(|why| UsageError(format!("{}: {why}", args.file.display())))?;
+            .map_err(|error| UsageError(format!("{}: {error}", args.file.display())))?;
     }
     // A bare array of commands is accepted too.
     let commands = match text.trim_ascii_start().first() {
@@ -70,13 +70,13 @@ fn parse(args: &BatchArgs) -> Result<(Client, Vec<Action>), UsageError> {
         _ => serde_json::from_slice::<BatchBody>(&text).map(|body| body.commands),
     };
     let commands =
-        commands.map_err(|why| UsageError(format!("expected {{\"commands\":[…]}}: {why}")))?;
+        commands.map_err(|error| UsageError(format!("expected {{\"commands\":[…]}}: {error}")))?;
     if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
         return Err(UsageError(format!("a batch holds 1 to {BATCH_LEN_MAX} commands")));
     }
     let read = |(at, raw)| {
         read_command(args.connect.mode, raw)
-            .map_err(|why| UsageError(format!("command {}: {why}", at + 1)))
+            .map_err(|error| UsageError(format!("command {}: {error}", at + 1)))
     };
     let actions = commands.iter().copied().enumerate().map(read).collect::<Result<_, _>>()?;
     let client = args.connect.client()?;

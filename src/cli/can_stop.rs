@@ -105,10 +105,10 @@ fn find_problem(
         let seen = observer.nodes.iter().find(|node| node.id == *id)?;
         // Only a peer that responds directly reports whether it is sure. Two followers may reach
         // each other only through the server that is about to stop.
-        let why =
+        let reason =
             seen.rejected.as_deref().unwrap_or("check its disk, and the network between the two");
         (!seen.is_healthy() || seen.sure.is_none())
-            .then(|| format!("node {} cannot rely on {name}: {why}", observer.node))
+            .then(|| format!("node {} cannot rely on {name}: {reason}", observer.node))
     })
 }
 

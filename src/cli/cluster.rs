@@ -185,8 +185,8 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
              cluster upgrade"
         );
     }
-    if let Some(why) = &status.suspended {
-        println!("this server is not serving requests: {why}");
+    if let Some(reason) = &status.suspended {
+        println!("this server is not serving requests: {reason}");
     }
     let ClusterStatus { cp, ap, term, applied, committed, .. } = status;
     if status.disk.full && *term == 0 {
@@ -275,12 +275,12 @@ fn explain_unsure(status: &ClusterStatus) -> Option<String> {
     let is_reached = |state| !matches!(state, PeerState::Down | PeerState::Unknown);
     let reached = status.nodes.iter().filter(|node| is_reached(node.state)).count();
     let all = status.nodes.len();
-    let why = match 2 * reached > all {
+    let reason = match 2 * reached > all {
         true => "which is normal for 10 s after a start, a pause or a network partition".to_owned(),
         false => format!("with only {reached} of {all} servers reachable"),
     };
     Some(format!(
-        "ap: {subject} unsure, {why}: responses may lack live entries, and http_sd returns 503"
+        "ap: {subject} unsure, {reason}: responses may lack live entries, and http_sd returns 503"
     ))
 }
 

@@ -70,8 +70,8 @@ pub(super) struct AccessFiles<'a> {
 pub(super) struct UsageError(pub String);
 
 impl<T: std::fmt::Display> From<T> for UsageError {
-    fn from(why: T) -> Self {
-        UsageError(why.to_string())
+    fn from(reason: T) -> Self {
+        UsageError(reason.to_string())
     }
 }
 
@@ -209,7 +209,8 @@ impl AccessFiles<'_> {
 }
 
 pub(super) fn read(file: &Path) -> Result<Vec<u8>, UsageError> {
-    std::fs::read(file).map_err(|why| UsageError(format!("cannot read {}: {why}", file.display())))
+    std::fs::read(file)
+        .map_err(|error| UsageError(format!("cannot read {}: {error}", file.display())))
 }
 
 /// Runs a command to completion, or prints its usage error.
@@ -219,7 +220,7 @@ where
 {
     match command {
         Ok(command) => super::runtime()?.block_on(command),
-        Err(UsageError(why)) => Ok(super::usage(&why)),
+        Err(UsageError(reason)) => Ok(super::usage(&reason)),
     }
 }
 

@@ -129,8 +129,8 @@ pub(super) fn run(args: DevArgs) -> anyhow::Result<Exit> {
         args.suggest(&ids);
         tokio::select! {
             () = stop => (Exit::Yes, running.clone()),
-            Err(why) = control::serve(listener, running.clone()) => {
-                eprintln!("quorate: nodes cannot be controlled at port {control}: {why}");
+            Err(error) = control::serve(listener, running.clone()) => {
+                eprintln!("quorate: nodes cannot be controlled at port {control}: {error}");
                 (Exit::NotDone, running)
             }
         }

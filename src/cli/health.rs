@@ -58,8 +58,8 @@ pub(super) fn run(args: HealthArgs) -> anyhow::Result<Exit> {
                     println!("{health}");
                     return Ok(Exit::Yes);
                 }
-                Err(why) if Instant::now() >= deadline => {
-                    eprintln!("quorate: {why}");
+                Err(error) if Instant::now() >= deadline => {
+                    eprintln!("quorate: {error}");
                     return Ok(Exit::No);
                 }
                 Err(_) => sleep(POLL_PERIOD).await,
@@ -123,7 +123,7 @@ impl HealthArgs {
                      certificate"
                 ));
             }
-            Err(why) => return Err(format!("the node at {at} does not respond: {why}")),
+            Err(error) => return Err(format!("the node at {at} does not respond: {error}")),
         };
         let foreign = |_| {
             format!(

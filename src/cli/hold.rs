@@ -35,21 +35,21 @@ pub(super) fn reporting_client(connect: &Connect) -> Result<Client, UsageError> 
 fn describe_event(event: &ClientEvent) -> String {
     match event {
         ClientEvent::Moved { from, to, reason } => {
-            let why = match reason {
+            let cause = match reason {
                 MoveReason::Unsure => {
                     "is or was cut off, or has just started, and the new server reaches a majority"
                 }
                 MoveReason::LeaseUnknown => "does not know the lease",
                 _ => "does not respond",
             };
-            format!("moved to {to}, because {from} {why}")
+            format!("moved to {to}, because {from} {cause}")
         }
         ClientEvent::NoMajority { server } => format!(
             "warning: {server} cannot reach a majority of the cluster, and there is no server to \
              move to; entries may be missing there and elsewhere; check that --endpoints names all \
              servers"
         ),
-        ClientEvent::LeaseLost(why) => format!("{why}; creating a new lease"),
+        ClientEvent::LeaseLost(cause) => format!("{cause}; creating a new lease"),
         ClientEvent::LeaseDelayed(error) => {
             format!("no new lease yet, still trying: {}", explain_wait(error))
         }
@@ -165,8 +165,8 @@ fn print_held(entry: &Entry, format: Format) {
 /// Waits for a signal. Fails if the entry or lease is lost first.
 async fn until_stopped(lost: impl Future<Output: Display>) -> Result<(), Exit> {
     tokio::select! {
-        why = lost => {
-            STDERR.last_line(&format!("quorate: {why}"));
+        reason = lost => {
+            STDERR.last_line(&format!("quorate: {reason}"));
             Err(Exit::No)
         }
         () = stop_signal() => Ok(()),
@@ -178,8 +178,8 @@ fn print_json(json: &[u8]) {
 }
 
 fn report(error: &Error) -> Exit {
-    let (why, exit) = explain(error, "");
-    STDERR.last_line(&format!("quorate: {why}"));
+    let (reason, exit) = explain(error, "");
+    STDERR.last_line(&format!("quorate: {reason}"));
     exit
 }
 

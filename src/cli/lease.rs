@@ -100,7 +100,7 @@ pub(super) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
             let parsed = token.iter().filter_map(|text| connect.token(Some(text)).transpose());
             let tokens = match parsed.collect::<Result<Vec<_>, _>>() {
                 Ok(tokens) => tokens,
-                Err(UsageError(why)) => return Ok(super::usage(&format!("--token: {why}"))),
+                Err(UsageError(reason)) => return Ok(super::usage(&format!("--token: {reason}"))),
             };
             connect.call(
                 async |client| {

@@ -73,7 +73,7 @@ pub(super) struct LockArgs {
 pub(super) fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
     let client = match reporting_client(&args.connect) {
         Ok(client) => client,
-        Err(UsageError(why)) => return Ok(super::usage(&why).into()),
+        Err(UsageError(reason)) => return Ok(super::usage(&reason).into()),
     };
     let mut signals = SignalRelay::start()?;
     if args.connect.mode == Mode::Ap && args.limit.is_none() {
@@ -98,14 +98,14 @@ async fn hold_and_run(
 ) -> anyhow::Result<Result<ExitStatus, Exit>> {
     let held = match acquire(args, client, signals).await {
         Ok(held) => held,
-        Err((why, exit)) => {
-            STDERR.last_line(&format!("quorate: {why}"));
+        Err((reason, exit)) => {
+            STDERR.last_line(&format!("quorate: {reason}"));
             return Ok(Err(exit));
         }
     };
-    let (end, why) = run_command(&held, args, signals).await?;
+    let (end, reason) = run_command(&held, args, signals).await?;
     if end.status().is_none() {
-        STDERR.last_line(&format!("quorate: {why}; the command was stopped"));
+        STDERR.last_line(&format!("quorate: {reason}; the command was stopped"));
     }
     if end.has_survivors {
         // A process of the command is still running, so make other waiters wait at least until the
@@ -193,8 +193,8 @@ async fn acquire(
             Some(WaitReason::Failed(error)) if holder(error).is_some() => Exit::No,
             _ => Exit::NotDone,
         };
-        let why = describe_wait(&last_reason.unwrap_or(WaitReason::WatchDelayed));
-        (format!("gave up waiting for {name}, {why}"), exit)
+        let cause = describe_wait(&last_reason.unwrap_or(WaitReason::WatchDelayed));
+        (format!("gave up waiting for {name}, {cause}"), exit)
     })
 }
 
@@ -283,7 +283,7 @@ fn describe_wait(reason: &WaitReason) -> String {
             Some(current) => format!("held by {}", current.holder_text()),
             None => format!("which no server can grant now: {}", explain_wait(error)),
         },
-        WaitReason::PlaceLost(why) => format!("again at the back of the queue, because {why}"),
+        WaitReason::PlaceLost(cause) => format!("again at the back of the queue, because {cause}"),
         _ => "because no server has responded yet; check --endpoints, or ask `quorate cluster` why"
             .to_owned(),
     }
@@ -319,22 +319,22 @@ async fn run_command(
     let mut extensions = interval(args.ttl / EXTENSIONS);
     extensions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut lost = pin!(held.lost());
-    let mut why = None;
+    let mut reason = None;
     loop {
         tokio::select! {
             end = program.ended() => {
-                let why = why.unwrap_or_else(|| LeaseLoss::Unrenewed.to_string());
-                return Ok((end?, why));
+                let reason = reason.unwrap_or_else(|| LeaseLoss::Unrenewed.to_string());
+                return Ok((end?, reason));
             }
             Some(signal) = signals.next() => program.signal(signal),
             // A lost lease has no time left. Sending that deadline would cancel the command's grace
             // period.
-            _ = extensions.tick(), if why.is_none() => if held.is_held() {
+            _ = extensions.tick(), if reason.is_none() => if held.is_held() {
                 program.extend(deadline(held, args.ttl));
             },
-            loss = &mut lost, if why.is_none() => {
+            loss = &mut lost, if reason.is_none() => {
                 program.stop();
-                why = Some(loss.to_string());
+                reason = Some(loss.to_string());
             }
         }
     }

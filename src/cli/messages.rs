@@ -60,9 +60,9 @@ impl MessageArgs {
         if self.text {
             return Ok(to_raw_value(&self.message)?);
         }
-        RawValue::from_string(self.message).map_err(|why| {
+        RawValue::from_string(self.message).map_err(|error| {
             UsageError(format!(
-                "the message is not JSON ({why}): enclose a string in \"…\", or add --text"
+                "the message is not JSON ({error}): enclose a string in \"…\", or add --text"
             ))
         })
     }

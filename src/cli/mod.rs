@@ -218,8 +218,8 @@ pub fn main() -> ExitCode {
             return if wanted { Exit::Yes } else { Exit::Usage }.into();
         }
     };
-    // By default, the macros strip control characters from piped output, which would alter metadata.
-    // clap has printed its help by now, and nothing else uses colours.
+    // By default, the macros strip control characters from piped output, which would alter
+    // metadata. clap has printed its help by now, and nothing else uses colours.
     anstream::ColorChoice::AlwaysAnsi.write_global();
     if let Command::Serve(_) = cli.command {
         quorate_server::purge_in_background();
@@ -248,9 +248,9 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
     };
     if let Some(service) = service
         && systemd::is_supervised()
-        && let Err(why) = systemd::check_variables(&Cli::command(), service)
+        && let Err(error) = systemd::check_variables(&Cli::command(), service)
     {
-        return Ok(usage(&why).into());
+        return Ok(usage(&error).into());
     }
     let done = match command {
         Command::Serve(args) => serve::run(*args),
@@ -290,8 +290,8 @@ fn in_one_line(error: &anyhow::Error) -> String {
 }
 
 /// Prints what is wrong with the arguments.
-fn usage(why: &str) -> Exit {
-    STDERR.last_line(&format!("quorate: {why}"));
+fn usage(reason: &str) -> Exit {
+    STDERR.last_line(&format!("quorate: {reason}"));
     Exit::Usage
 }
 

@@ -62,12 +62,12 @@ pub struct RunArgs {
 pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
     let client = match reporting_client(&args.connect) {
         Ok(client) => client,
-        Err(UsageError(why)) => return Ok(super::usage(&why).into()),
+        Err(UsageError(reason)) => return Ok(super::usage(&reason).into()),
     };
     let mut signals = SignalRelay::start()?;
     let check = match ProgramCheck::new(&args.check, SideShell::new(&signals)) {
         Ok(check) => check,
-        Err(UsageError(why)) => return Ok(super::usage(&why).into()),
+        Err(UsageError(reason)) => return Ok(super::usage(&reason).into()),
     };
     let runtime = super::runtime()?;
     let end = runtime.block_on(async {
@@ -136,8 +136,9 @@ impl RunArgs {
         let joined = quorate_client::Group::new(client, group).expect("it was parsed");
         // Report each outage only once.
         let mut is_reported = false;
-        let report_wait = |why: &str| {
-            STDERR.line(&format!("quorate: {member} joins {group} once its check succeeds: {why}"))
+        let report_wait = |reason: &str| {
+            STDERR
+                .line(&format!("quorate: {member} joins {group} once its check succeeds: {reason}"))
         };
         let mut left_at = None;
         loop {
@@ -170,8 +171,8 @@ impl RunArgs {
             // From here on the client keeps the member in the group.
             let is_stopped = tokio::select! {
                 () = stop.notified() => true,
-                why = check.unhealthy() => {
-                    STDERR.line(&format!("quorate: {member} leaves {group}: {why}"));
+                reason = check.unhealthy() => {
+                    STDERR.line(&format!("quorate: {member} leaves {group}: {reason}"));
                     false
                 }
             };

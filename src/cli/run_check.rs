@@ -120,10 +120,10 @@ impl ProgramCheck {
             {
                 return;
             }
-            if let Err(why) = result
-                && reported.insert(why.clone())
+            if let Err(error) = result
+                && reported.insert(error.clone())
             {
-                report(&why);
+                report(&error);
             }
             sleep(if self.is_starting { self.period.min(STARTUP_PERIOD) } else { self.period })
                 .await;
@@ -136,10 +136,10 @@ impl ProgramCheck {
         loop {
             sleep(self.period).await;
             let result = probe.run(self.period).await;
-            if let (HealthStatus::Critical, Err(why)) =
+            if let (HealthStatus::Critical, Err(error)) =
                 (self.tracker.record(status_of(&result)), result)
             {
-                return why;
+                return error;
             }
         }
     }
@@ -158,7 +158,7 @@ impl ProgramProbe {
                 Ok(Ok(status)) => {
                     Err(format!("the check command failed ({status}); run it by hand to see why"))
                 }
-                Ok(Err(why)) => Err(format!("cannot run the check command: {why:#}")),
+                Ok(Err(error)) => Err(format!("cannot run the check command: {error:#}")),
                 Err(_) => Err(format!(
                     "the check command was killed after {limit:?}, which is --check-period"
                 )),

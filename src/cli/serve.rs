@@ -42,7 +42,7 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
     let log_format = args.log_format;
     let config = match Config::try_from(args) {
         Ok(config) => config,
-        Err(why) => return Ok(super::usage(&why.to_string())),
+        Err(reason) => return Ok(super::usage(&reason.to_string())),
     };
     end_process_on_panic();
     raise_descriptor_limit();
@@ -98,7 +98,7 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
         let failed = tokio::select! {
             () = stop_signal() => None,
             () = stdin_ended(), if exit_with_stdin => None,
-            why = node.removed() => Some(anyhow::Error::from(RemovedError(why))),
+            reason = node.removed() => Some(anyhow::Error::from(RemovedError(reason))),
             never = joining => never,
             never = reporting => never,
         };
@@ -113,7 +113,7 @@ pub(super) fn run(command: ServeCommand) -> anyhow::Result<Exit> {
         node.stop().await;
         match failed {
             None => Ok(Exit::Yes),
-            Some(why) => Err(why),
+            Some(reason) => Err(reason),
         }
     });
     let done = match done {

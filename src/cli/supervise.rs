@@ -68,7 +68,7 @@ impl Supervised {
                 let how = match run(&program, &child) {
                     Ok(Some(status)) => status.to_string(),
                     Ok(None) => return,
-                    Err(why) => format!("cannot be started: {why}"),
+                    Err(error) => format!("cannot be started: {error}"),
                 };
                 if child.wait_for_requested_restart() {
                     continue;

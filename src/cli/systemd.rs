@@ -72,19 +72,19 @@ pub(super) async fn report_start(timeout: Duration, check: impl AsyncFn() -> Rea
         let is_late = Instant::now() >= deadline;
         match readiness {
             Readiness::Ready => return notify("STATUS=Started successfully\nERRNO=0\nREADY=1"),
-            Readiness::Unknown(why) => {
-                tracing::warn!("systemctl cannot wait for readiness, because {why}");
+            Readiness::Unknown(reason) => {
+                tracing::warn!("systemctl cannot wait for readiness, because {reason}");
                 return notify(&format!(
-                    "STATUS=Readiness is unknown, because {why}\nERRNO=0\nREADY=1"
+                    "STATUS=Readiness is unknown, because {reason}\nERRNO=0\nREADY=1"
                 ));
             }
-            Readiness::NotReady(why) => {
+            Readiness::NotReady(reason) => {
                 // The reason may quote a peer, and each line of a report is an instruction.
-                let why = why.replace(char::is_control, " ");
-                notify(&format!("STATUS=Not ready: {why:.900}"));
+                let reason = reason.replace(char::is_control, " ");
+                notify(&format!("STATUS=Not ready: {reason:.900}"));
                 if is_late && !has_failed {
                     has_failed = true;
-                    tracing::warn!("not ready after {timeout:?}, but still running: {why}");
+                    tracing::warn!("not ready after {timeout:?}, but still running: {reason}");
                     report_failed_start();
                 }
             }

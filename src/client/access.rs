@@ -70,12 +70,12 @@ pub enum AccessError {
     Identity(#[source] IoError),
 }
 
-fn bad_roots(why: impl Into<BoxedError>) -> AccessError {
-    AccessError::Roots(IoError::other(why))
+fn bad_roots(reason: impl Into<BoxedError>) -> AccessError {
+    AccessError::Roots(IoError::other(reason))
 }
 
-fn bad_identity(why: impl Into<BoxedError>) -> AccessError {
-    AccessError::Identity(IoError::other(why))
+fn bad_identity(reason: impl Into<BoxedError>) -> AccessError {
+    AccessError::Identity(IoError::other(reason))
 }
 
 /// A client's certificate chain (leaf first) and private key, both in PEM.

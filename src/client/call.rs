@@ -135,8 +135,8 @@ impl<'a> Call<'a, (), ()> {
     pub fn batch(mode: Mode, actions: &'a [Action]) -> Call<'a, Reply<Vec<Outcome>>, CommandError> {
         let request = move |options: &CallOptions| {
             let Some(body) = batch::commands(actions) else {
-                let why = "a batch cannot contain lease commands".to_owned();
-                return Err(CommandError::NotApplied(Cause::Unreachable(IoError::other(why))));
+                let reason = "a batch cannot contain lease commands".to_owned();
+                return Err(CommandError::NotApplied(Cause::Unreachable(IoError::other(reason))));
             };
             let mut prepared = request::post(mode, format!("/v1/{mode}/batch"), body, options);
             request::push_acks(&mut prepared.path, mode, options);

@@ -40,7 +40,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// let held = election.campaign().await?;
 /// let token = held.token();
 /// tokio::select! {
-///     why = held.lost() => println!("stop immediately: {why}"),
+///     reason = held.lost() => println!("stop immediately: {reason}"),
 ///     () = work(token) => { held.resign().await?; }
 /// }
 /// # Ok(()) }

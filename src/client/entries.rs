@@ -345,6 +345,6 @@ pub(super) fn unexpected_outcome(outcome: Outcome) -> Error {
     }
 }
 
-fn garbled(why: String) -> Causes {
-    Causes::of("the server", Cause::Garbled(why))
+fn garbled(reason: String) -> Causes {
+    Causes::of("the server", Cause::Garbled(reason))
 }

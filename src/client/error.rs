@@ -36,7 +36,7 @@ impl fmt::Display for Error {
             Error::NotApplied(causes) => write!(f, "not applied: {causes}"),
             Error::Unknown(causes) => write!(f, "unknown, perhaps applied: {causes}"),
             Error::NoResponse(causes) => write!(f, "no response: {causes}"),
-            Error::Invalid(why) => why.fmt(f),
+            Error::Invalid(reason) => reason.fmt(f),
         }
     }
 }
@@ -48,8 +48,8 @@ impl std::error::Error for Error {
 }
 
 impl From<IdentError> for Error {
-    fn from(why: IdentError) -> Self {
-        Error::Invalid(why)
+    fn from(reason: IdentError) -> Self {
+        Error::Invalid(reason)
     }
 }
 
@@ -61,8 +61,8 @@ pub(super) type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 pub struct IoError(Arc<io::Error>);
 
 impl IoError {
-    pub(super) fn other(why: impl Into<BoxedError>) -> Self {
-        io::Error::other(why).into()
+    pub(super) fn other(reason: impl Into<BoxedError>) -> Self {
+        io::Error::other(reason).into()
     }
 }
 

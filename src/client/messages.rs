@@ -78,8 +78,10 @@ impl Client {
 
 fn to_json(message: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, IdentError> {
     const WHAT: &str = "a message";
-    let message = to_raw_value(message)
-        .map_err(|_| IdentError::Malformed { what: WHAT, why: "must be serialisable as JSON" })?;
+    let message = to_raw_value(message).map_err(|_| IdentError::Malformed {
+        what: WHAT,
+        reason: "must be serialisable as JSON",
+    })?;
     match message.get().len() {
         0..=MESSAGE_LEN_MAX => Ok(message),
         len => Err(IdentError::TooLong { what: WHAT, len, max: MESSAGE_LEN_MAX }),
@@ -118,7 +120,7 @@ pub enum InboxUpdate {
 ///     match inbox.next().await? {
 ///         InboxUpdate::Message(message) => println!("to {}: {}", message.to.key(), message.text),
 ///         InboxUpdate::Gap { lost } => println!("something is missing: {lost:?}"),
-///         InboxUpdate::Interrupted(why) => println!("interrupted: {why}"),
+///         InboxUpdate::Interrupted(reason) => println!("interrupted: {reason}"),
 ///         _ => {}
 ///     }
 /// }
@@ -156,9 +158,9 @@ impl Inbox {
             }
             let mode = self.stream.client().mode();
             let event = self.stream.next().await;
-            match event
-                .and_then(|event| read(mode, &event).map_err(|why| Cause::Garbled(why.to_string())))
-            {
+            match event.and_then(|event| {
+                read(mode, &event).map_err(|error| Cause::Garbled(error.to_string()))
+            }) {
                 Ok(Some(event)) => {
                     self.stream.reset_backoff();
                     return Ok(event);

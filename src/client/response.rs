@@ -28,7 +28,7 @@ pub fn result<T>(
     response: &Response,
     read: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
 ) -> Result<Reply<Result<T, Rejection>>, CommandError> {
-    let garbled = |why: DecodeError| CommandError::Unknown(unreadable(response, &why));
+    let garbled = |reason: DecodeError| CommandError::Unknown(unreadable(response, &reason));
     if response.status < 300 {
         let value = read(&response.body).map_err(garbled)?;
         return reply(mode, response, Ok(value)).map_err(CommandError::Unknown);
@@ -49,7 +49,7 @@ pub fn query_result(
     query: &Query,
     response: &Response,
 ) -> Result<Reply<QueryResult>, Cause> {
-    let garbled = |why: DecodeError| unreadable(response, &why);
+    let garbled = |reason: DecodeError| unreadable(response, &reason);
     if response.status == 200 {
         let value = read::query_result(mode, query, &response.body).map_err(garbled)?;
         return reply(mode, response, value);
@@ -65,7 +65,7 @@ pub fn query_result(
 pub fn plain<T: DeserializeOwned>(response: &Response) -> Result<T, Cause> {
     if response.status < 300 {
         return serde_json::from_slice(&response.body)
-            .map_err(|why| unreadable(response, &why.into()));
+            .map_err(|error| unreadable(response, &error.into()));
     }
     // Such an error contains no fencing token or revision, so the mode does not matter.
     Err(failure(Mode::Cp, response))
@@ -73,9 +73,9 @@ pub fn plain<T: DeserializeOwned>(response: &Response) -> Result<T, Cause> {
 
 /// Parses the response to a cluster change. A rejection becomes [`Cause::Rejected`].
 pub fn change<T: DeserializeOwned>(response: &Response) -> Result<T, CommandError> {
-    let garbled = |why: DecodeError| CommandError::Unknown(unreadable(response, &why));
+    let garbled = |error: DecodeError| CommandError::Unknown(unreadable(response, &error));
     if response.status < 300 {
-        return serde_json::from_slice(&response.body).map_err(|why| garbled(why.into()));
+        return serde_json::from_slice(&response.body).map_err(|error| garbled(error.into()));
     }
     let problem = read::problem(Mode::Cp, &response.body).map_err(garbled)?;
     Err(command_error(Mode::Cp, response, problem))
@@ -90,7 +90,7 @@ pub fn cluster_id(response: &Response) -> Option<String> {
 pub fn failure(mode: Mode, response: &Response) -> Cause {
     match read::problem(mode, &response.body) {
         Ok(problem) => cause(mode, problem),
-        Err(why) => unreadable(response, &why),
+        Err(error) => unreadable(response, &error),
     }
 }
 
@@ -144,6 +144,6 @@ fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     headers.get(name)?.to_str().ok()
 }
 
-fn unreadable(response: &Response, why: &DecodeError) -> Cause {
-    Cause::Garbled(format!("status {}: {why}", response.status))
+fn unreadable(response: &Response, reason: &DecodeError) -> Cause {
+    Cause::Garbled(format!("status {}: {reason}", response.status))
 }

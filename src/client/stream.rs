@@ -74,7 +74,7 @@ impl EventStream {
     async fn next(&mut self) -> Result<SentEvent, Cause> {
         loop {
             if let Some(event) =
-                self.decoder.next_event().map_err(|why| Cause::Garbled(why.to_string()))?
+                self.decoder.next_event().map_err(|error| Cause::Garbled(error.to_string()))?
             {
                 return Ok(event);
             }
@@ -117,7 +117,8 @@ impl EventStream {
 /// Parses a watch event. Returns `None` for event types from newer releases.
 pub(super) fn watch_message(mode: Mode, event: &SentEvent) -> Result<Option<WatchMessage>, Cause> {
     let id = event.id.as_deref().filter(|_| event.has_id);
-    read_message(mode, &event.event, id, &event.data).map_err(|why| Cause::Garbled(why.to_string()))
+    read_message(mode, &event.event, id, &event.data)
+        .map_err(|error| Cause::Garbled(error.to_string()))
 }
 
 /// A watch of one server. It ends when the connection breaks.

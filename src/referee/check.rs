@@ -107,8 +107,8 @@ pub fn check_file(file: &Path, options: &CheckOptions) -> Result<CheckedHistory,
                 violation.reason = reason;
             }
         }
-        (CheckResult::Unknown(why), _) if why.ends_with(OUT_OF_BUDGET) => {
-            why.push_str(". Allow more time with --budget SECONDS");
+        (CheckResult::Unknown(cause), _) if cause.ends_with(OUT_OF_BUDGET) => {
+            cause.push_str(". Allow more time with --budget SECONDS");
         }
         (_, _) => {}
     }

@@ -98,19 +98,19 @@ async fn run_all(
         let entrant = &comparison.entrants[at];
         let name = entrant.system.name();
         // Each history lists the systems that were skipped.
-        let mut skip = |why: String| {
-            set.skipped.push(SkippedSystem { system: name.to_owned(), why });
+        let mut skip = |reason: String| {
+            set.skipped.push(SkippedSystem { system: name.to_owned(), reason });
             set.runs.iter().try_for_each(|run| write_history(&comparison.out, run, &set, &systems))
         };
-        if let Some(why) = entrant.system.missing() {
+        if let Some(reason) = entrant.system.missing() {
             if entrant.decides {
                 return Err(RunnerError::Start {
                     system: name.to_owned(),
-                    why: anyhow::anyhow!(why),
+                    reason: anyhow::anyhow!(reason),
                 }
                 .into());
             }
-            skip(why)?;
+            skip(reason)?;
             continue;
         }
         let nodes = comparison.nodes;
@@ -130,14 +130,14 @@ async fn run_all(
                 // A system that does not affect the verdict is skipped if it cannot run, so that
                 // the others still run.
                 Err(
-                    why @ (RunnerError::Start { .. }
+                    reason @ (RunnerError::Start { .. }
                     | RunnerError::Breakdown { .. }
                     | RunnerError::Nemesis { .. }),
                 ) if !entrant.decides => {
-                    skip(why.to_string())?;
+                    skip(reason.to_string())?;
                     continue;
                 }
-                Err(why) => return Err(why.into()),
+                Err(reason) => return Err(reason.into()),
             };
         if set.schedule.is_null() {
             write_schedule(&comparison.out, &recorded.schedule)?;

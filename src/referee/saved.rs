@@ -53,8 +53,8 @@ struct SharedFacts {
 pub enum ReadError {
     #[error("{}: {error}", path.display())]
     Io { path: PathBuf, error: io::Error },
-    #[error("{}: line {line}: {why}", path.display())]
-    Malformed { path: PathBuf, line: usize, why: String },
+    #[error("{}: line {line}: {reason}", path.display())]
+    Malformed { path: PathBuf, line: usize, reason: String },
     #[error(
         "{} holds no run: there is no {HISTORY_FILE} in it or in its subdirectories. Pass the \
          directory that `quorate compare` wrote, or history files",
@@ -134,8 +134,9 @@ pub fn read_runs(dir: &Path) -> Result<RunSet, ReadError> {
     for system in systems {
         let has_run = runs.iter().any(|run| run.header.system == system);
         if !has_run && !is_of_one_system && skipped.iter().all(|other| other.system != system) {
-            let why = format!("{system}/{HISTORY_FILE} is missing, so the system was not checked");
-            skipped.push(SkippedSystem { system, why });
+            let reason =
+                format!("{system}/{HISTORY_FILE} is missing, so the system was not checked");
+            skipped.push(SkippedSystem { system, reason });
         }
     }
     Ok(RunSet { version, seed, command, started_at, schedule, facts, runs, skipped })
@@ -168,12 +169,12 @@ fn histories_in(dir: &Path) -> Result<Vec<PathBuf>, ReadError> {
 fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
     let bytes = fs::read(path).map_err(|error| ReadError::Io { path: path.to_owned(), error })?;
     let malformed =
-        |line: usize, why: String| ReadError::Malformed { path: path.to_owned(), line, why };
+        |line: usize, reason: String| ReadError::Malformed { path: path.to_owned(), line, reason };
     let mut lines = (1..)
         .zip(bytes.split(|byte| *byte == b'\n'))
         .filter(|(_, line)| !line.trim_ascii().is_empty());
     let (number, line) = lines.next().unwrap_or((1, b""));
-    let first = first_line(line).map_err(|why| malformed(number, why))?;
+    let first = first_line(line).map_err(|reason| malformed(number, reason))?;
     let mut events = Vec::new();
     let mut numbers = Vec::new();
     for (number, line) in lines {
@@ -181,7 +182,7 @@ fn read_history(path: &Path) -> Result<(FinishedRun, SharedFacts), ReadError> {
             .map_err(|error| format!("this is not an event: {}", message(&error)));
         let event = event
             .and_then(|event| check_times(event, events.last()))
-            .map_err(|why| malformed(number, why))?;
+            .map_err(|reason| malformed(number, reason))?;
         events.push(event);
         numbers.push(number);
     }

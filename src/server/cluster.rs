@@ -146,8 +146,8 @@ pub enum MembershipRejection {
     Unknown { node: NodeId },
     /// The node was removed.
     Removed { node: NodeId },
-    /// A node cannot be added, or blocks an upgrade. `why` is a one-line explanation.
-    Unfit { why: String },
+    /// A node cannot be added, or blocks an upgrade. `reason` is a one-line explanation.
+    Unfit { reason: String },
     /// The learner cannot be reached, or is this many log entries behind.
     Behind { node: NodeId, entries: u64 },
     /// Too few voters would be reachable after the change to form a majority.

@@ -222,7 +222,7 @@ impl LocalDelivery {
         deadline: Instant,
     ) -> Result<Reply<QueryResult>, FailureReason> {
         let options = QueryOptions::new(deadline, Consistency::default_of(mode));
-        self.registry(mode).query(query, &options).await.map_err(|QueryFailure(why)| why)
+        self.registry(mode).query(query, &options).await.map_err(|QueryFailure(reason)| reason)
     }
 
     /// Returns how many inboxes received the message.

@@ -58,8 +58,8 @@ pub fn end_process_on_panic() {
 
 /// Exits the process with a one-line message, even if nobody reads standard error.
 #[allow(clippy::disallowed_methods, reason = "this is the real `Env`'s `fatal`")]
-pub fn end_process(why: &str) -> ! {
-    STDERR.last_line(&format!("quorate: {why}"));
+pub fn end_process(reason: &str) -> ! {
+    STDERR.last_line(&format!("quorate: {reason}"));
     STDERR.flush(LogQueue::EXIT_TIMEOUT);
     process::exit(EXIT_FAILED)
 }

@@ -66,7 +66,7 @@ impl View {
 
 /// Returns the kind of a change with its reason, in the words of the API.
 pub fn kind(change: &Change) -> String {
-    let why = |reason: &EndReason| match reason {
+    let error = |reason: &EndReason| match reason {
         EndReason::Given => "given",
         EndReason::LeaseExpired => "lease_expired",
         EndReason::LeaseRevoked => "lease_revoked",
@@ -76,9 +76,9 @@ pub fn kind(change: &Change) -> String {
         Change::Registered { previous: None, .. } => "registered".to_owned(),
         Change::Registered { previous: Some(_), .. } => "registered with previous".to_owned(),
         Change::Updated { .. } => "updated".to_owned(),
-        Change::Ended { reason, .. } => format!("ended {}", why(reason)),
+        Change::Ended { reason, .. } => format!("ended {}", error(reason)),
         Change::Joined { .. } => "joined".to_owned(),
-        Change::Left { reason, .. } => format!("left {}", why(reason)),
+        Change::Left { reason, .. } => format!("left {}", error(reason)),
         Change::LeaseExpired { .. } => "lease_expired".to_owned(),
         Change::Conflict { .. } => "conflict".to_owned(),
     }

@@ -57,17 +57,20 @@ fn an_anomaly_is_reproduced_by_the_command_that_the_page_gives() {
             .output()
             .expect("it runs");
         let out = String::from_utf8_lossy(&done.stdout);
-        let why = String::from_utf8_lossy(&done.stderr);
+        let reason = String::from_utf8_lossy(&done.stderr);
         if !command.contains("--key=") {
             // No anomaly in these runs violates a guarantee that its system claims.
-            assert!(matches!(done.status.code(), Some(0 | 2)), "{command}: {out}{why}");
-            assert!(why.contains("ap: one-owner: violated (not claimed): "), "{command}: {why}");
+            assert!(matches!(done.status.code(), Some(0 | 2)), "{command}: {out}{reason}");
+            assert!(
+                reason.contains("ap: one-owner: violated (not claimed): "),
+                "{command}: {reason}"
+            );
             continue;
         }
-        assert_eq!(done.status.code(), Some(1), "{command}: {out}{why}");
+        assert_eq!(done.status.code(), Some(1), "{command}: {out}{reason}");
         assert_eq!(out, "ap/history.ndjson\tnot-linearizable\n", "{command}");
-        assert!(why.starts_with("ap/history.ndjson: "), "{command} does not say why: {why}");
-        assert!(!why.contains(" { "), "not in the words of the page: {why}");
+        assert!(reason.starts_with("ap/history.ndjson: "), "{command} does not say why: {reason}");
+        assert!(!reason.contains(" { "), "not in the words of the page: {reason}");
     }
 }
 
@@ -118,6 +121,6 @@ fn a_single_key_can_be_checked() {
     // A name without any operation is an error, not a linearizable history.
     let nobody = check(dir.path(), "nobody/knows", "ap");
     assert_eq!(nobody.status.code(), Some(3));
-    let why = String::from_utf8_lossy(&nobody.stderr);
-    assert!(why.contains("no operation refers to \"nobody/knows\""), "{why}");
+    let reason = String::from_utf8_lossy(&nobody.stderr);
+    assert!(reason.contains("no operation refers to \"nobody/knows\""), "{reason}");
 }

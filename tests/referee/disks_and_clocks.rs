@@ -26,8 +26,8 @@ fn run_redis(
     let missing = disk::missing()
         .or(missing_program(&[("redis-server", "redis-server python3-redis")]))
         .or(clock::library().is_none().then(|| clock::MISSING.to_owned()));
-    if let Some(why) = missing {
-        skipped(&why);
+    if let Some(reason) = missing {
+        skipped(&reason);
         return None;
     }
 

@@ -98,8 +98,8 @@ fn all_installed(found: &Value) {
 #[test]
 #[ignore = "long: a whole comparison"]
 fn a_node_with_a_full_disk_keeps_running_and_loses_nothing() {
-    if let Some(why) = disk::missing() {
-        return skipped(&why);
+    if let Some(reason) = disk::missing() {
+        return skipped(&reason);
     }
     let dir = temporary();
     let out = dir.path().join("run");
@@ -135,8 +135,8 @@ fn a_node_with_a_full_disk_keeps_running_and_loses_nothing() {
 #[test]
 #[ignore = "long: a whole comparison"]
 fn a_power_failure_detects_syncs_of_sled_that_are_not_real() {
-    if let Some(why) = disk::missing() {
-        return skipped(&why);
+    if let Some(reason) = disk::missing() {
+        return skipped(&reason);
     }
     let dir = temporary();
     let args = [
@@ -160,8 +160,8 @@ fn a_power_failure_detects_syncs_of_sled_that_are_not_real() {
 /// This test is slow but always runs, because it shows that writes really reach the disk.
 #[test]
 fn acknowledged_writes_survive_a_power_failure_of_all_nodes_only_with_fsync() {
-    if let Some(why) = disk::missing() {
-        return skipped(&why);
+    if let Some(reason) = disk::missing() {
+        return skipped(&reason);
     }
     let dir = temporary();
     let check = |system: &str, faults: &[&str], code, verdict| {

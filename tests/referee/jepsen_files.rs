@@ -82,10 +82,10 @@ fn every_form_is_read_up_to_its_last_event() {
 #[test]
 fn one_key_can_be_checked_alone() {
     let text = calls("write [\"a\" 5]; write [\"b\" 6]; read [\"a\" nil] => [\"a\" 6]");
-    let why =
+    let reason =
         "file: key \"a\": line 6: process 0 :ok :read [\"a\" 6], but the state can only have been";
     let (code, printed) = command(&text, &["--explain", "--key", "a"]);
-    assert!(code == Some(1) && printed.starts_with(why), "{printed}");
+    assert!(code == Some(1) && printed.starts_with(reason), "{printed}");
     assert_eq!(command(&text, &["--key", "b"]).0, Some(0));
 }
 
@@ -147,7 +147,7 @@ fn an_incomplete_history_of_either_format_is_unknown_and_names_the_line() {
     let result = result_of(&own[..own.len() - 9]);
     let last_line = format!("line {}: ", own.lines().count());
     assert!(
-        matches!(&result, CheckResult::Unknown(why) if why.starts_with(&last_line)),
+        matches!(&result, CheckResult::Unknown(reason) if reason.starts_with(&last_line)),
         "{result:?}"
     );
 

@@ -15,8 +15,8 @@ const INSIDE: &str = "QUORATE_TEST_INSIDE";
 
 fn possible() -> bool {
     let missing = network::missing();
-    if let Some(why) = &missing {
-        skipped(why);
+    if let Some(reason) = &missing {
+        skipped(reason);
     }
     missing.is_none()
 }
@@ -131,7 +131,9 @@ fn without_root_namespaces_are_rejected_with_advice() {
     let mut as_nobody = compare(&dir.path().join("run"), "cp");
     let done = match as_nobody.uid(65_534).gid(65_534).output() {
         Ok(done) => done,
-        Err(why) => return skipped(&format!("the user nobody cannot run the program here: {why}")),
+        Err(reason) => {
+            return skipped(&format!("the user nobody cannot run the program here: {reason}"));
+        }
     };
     let error = String::from_utf8_lossy(&done.stderr);
     assert_eq!(done.status.code(), Some(64), "{error}");

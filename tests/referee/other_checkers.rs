@@ -155,7 +155,7 @@ fn written(
 fn porcupine_gives_the_same_verdicts() {
     let porcupine = match Porcupine::build() {
         Ok(porcupine) => porcupine,
-        Err(why) => return skipped(&why),
+        Err(error) => return skipped(&error),
     };
     let dir = tempfile::tempdir().unwrap();
     let histories = many();

@@ -12,9 +12,9 @@ use super::comparison::compare_in_child;
 /// Runs a comparison in a child process. Returns none, and prints why, if it was skipped.
 fn report(systems: &str, arguments: &[&str]) -> Option<Value> {
     if arguments.contains(&"netns")
-        && let Some(why) = network::missing()
+        && let Some(reason) = network::missing()
     {
-        skipped(&why);
+        skipped(&reason);
         return None;
     }
     let dir = temporary();
@@ -189,10 +189,10 @@ fn other_systems_recover_from_kills_and_pauses_with_their_data() {
 #[test]
 #[ignore = "long: other people's systems"]
 fn etcd_and_postgresql_survive_disk_faults_and_only_postgresql_can_be_skewed() {
-    if let Some(why) =
+    if let Some(reason) =
         disk::missing().or(clock::library().is_none().then(|| clock::MISSING.to_owned()))
     {
-        return skipped(&why);
+        return skipped(&reason);
     }
     let faults = "power-cut,disk-full,skew";
     let arguments = [

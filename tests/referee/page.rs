@@ -301,7 +301,7 @@ async fn names_that_are_scripts_are_shown_and_not_run() {
         rename(run, "alice", "<b onclick=window.ran=3>app</b>");
     }
     set.command = format!("quorate compare --out {hostile}");
-    set.skipped[0].why = hostile.to_owned();
+    set.skipped[0].reason = hostile.to_owned();
     let files = report_files(&check_runs(set));
     let Some(browser) = Browser::open(&files.index, &[]).await else { return };
     open_sections(&browser).await;

@@ -239,7 +239,10 @@ impl Watcher for ChangeStream {
             {
                 let mut state = lock(&shared);
                 if state.stops_of(self.node) != self.stops {
-                    return (WatcherEvent::Ended { why: "the node was stopped".to_owned() }, None);
+                    return (
+                        WatcherEvent::Ended { reason: "the node was stopped".to_owned() },
+                        None,
+                    );
                 }
                 state.table.expire_leases(Instant::now());
                 if let Some(next) = self.next_changes(&state.table) {

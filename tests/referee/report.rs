@@ -16,8 +16,10 @@ pub const RUNS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/runs");
 /// Returns the runs of `cp` and `ap`, beside a system that was skipped.
 pub fn comparison() -> RunSet {
     let mut set = read_runs(Path::new(RUNS)).expect("the runs can be read");
-    set.skipped
-        .push(SkippedSystem { system: "etcd".to_owned(), why: "it is not installed".to_owned() });
+    set.skipped.push(SkippedSystem {
+        system: "etcd".to_owned(),
+        reason: "it is not installed".to_owned(),
+    });
     set
 }
 

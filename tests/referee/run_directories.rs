@@ -95,8 +95,8 @@ fn a_killed_run_leaves_only_data_and_clean_removes_it() {
     let dir = temporary();
     // Use namespaces and disks if this machine supports them.
     let (net, faults) = match quorate_referee::network::missing() {
-        Some(why) => {
-            skipped(&why);
+        Some(reason) => {
+            skipped(&reason);
             ("loopback", "halves")
         }
         None => (

@@ -436,8 +436,8 @@ async fn a_repeated_schedule_hits_each_systems_own_leader_and_otherwise_the_same
 async fn a_partition_that_cannot_be_injected_is_the_referees_failure() {
     let fake =
         FakeSystem { partition: |_| anyhow::bail!("no such device"), ..FakeSystem::default() };
-    let why = run_on(&fake, "halves", 8, 6).await.unwrap_err();
-    assert!(matches!(why, RunnerError::Nemesis { .. }));
+    let reason = run_on(&fake, "halves", 8, 6).await.unwrap_err();
+    assert!(matches!(reason, RunnerError::Nemesis { .. }));
     assert!(*fake.stopped.lock().unwrap(), "the system was left running");
 }
 
@@ -497,8 +497,8 @@ async fn an_interruption_ends_the_run_immediately_and_stops_the_system() {
         std::future::pending::<()>().await;
     });
     let began = Instant::now();
-    let why = run(&fake, &plan, 5, Settings::default(), stop, &|_| {}).await.unwrap_err();
-    assert!(matches!(why, RunnerError::Interrupted) && began.elapsed() < Duration::from_secs(3));
+    let reason = run(&fake, &plan, 5, Settings::default(), stop, &|_| {}).await.unwrap_err();
+    assert!(matches!(reason, RunnerError::Interrupted) && began.elapsed() < Duration::from_secs(3));
     assert!(*fake.stopped.lock().unwrap(), "the system was left running");
 }
 
@@ -581,7 +581,7 @@ async fn a_system_that_cannot_run_is_skipped_with_advice_and_does_not_affect_the
     wanted.entrants.push(Entrant { system: Box::new(broken), decides: false });
     let checked = check_runs(compare(wanted, stop, &|_, _| {}).await.unwrap());
     let skipped =
-        checked.set.skipped.iter().map(|skipped| skipped.why.as_str()).collect::<Vec<_>>();
+        checked.set.skipped.iter().map(|skipped| skipped.reason.as_str()).collect::<Vec<_>>();
     assert_eq!(skipped[0], "no such program: apt-get install odd");
     assert!(skipped[1].contains("no such device"), "{skipped:?}");
     assert_eq!(checked.set.runs.len(), 1);

@@ -44,7 +44,7 @@ async fn whereis(running: &dyn Running, node: u64, name: &str) -> &'static str {
             ..
         }) => "held",
         Completion::Ok(_) => "free",
-        Completion::Fail(why) if why.contains("locked") => "locked",
+        Completion::Fail(reason) if reason.contains("locked") => "locked",
         other => panic!("{other:?}"),
     }
 }

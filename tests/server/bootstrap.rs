@@ -23,11 +23,11 @@ fn owner(nodes: &Nodes, at: usize, name: &str, level: &str) -> u16 {
 }
 
 /// Waits until a node reports that it is not ready for this reason.
-fn waits(nodes: &Nodes, at: usize, why: &str) {
-    until(&format!("node {} does not say {why:?}; its log:\n{}", at + 1, nodes.log(at)), || {
+fn waits(nodes: &Nodes, at: usize, reason: &str) {
+    until(&format!("node {} does not say {reason:?}; its log:\n{}", at + 1, nodes.log(at)), || {
         http(nodes.http_port(at), "GET", "/readyz", "").is_ok_and(|response| {
             response.status == 503
-                && response.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
+                && response.json()["detail"].as_str().is_some_and(|detail| detail.contains(reason))
         })
     });
 }
@@ -49,11 +49,11 @@ fn a_rolling_replacement_of_disks_halts_at_the_first_node_and_loses_nothing() {
         http(nodes.http_port(2), "PUT", "/v1/ap/names/ghost", r#"{"owner":"o"}"#).unwrap().status,
         503
     );
-    let why = "node node-3 has come back with an empty disk";
-    until("every log says why", || (0..3).all(|at| nodes.log(at).contains(why)));
+    let reason = "node node-3 has come back with an empty disk";
+    until("every log says why", || (0..3).all(|at| nodes.log(at).contains(reason)));
     let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
     assert!(
-        status["nodes"][2]["refused"].as_str().is_some_and(|line| line.contains(why)),
+        status["nodes"][2]["refused"].as_str().is_some_and(|line| line.contains(reason)),
         "{status}"
     );
     let metrics = http(nodes.http_port(2), "GET", "/metrics", "").unwrap();

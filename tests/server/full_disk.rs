@@ -22,8 +22,8 @@ use test_support::temporary;
 
 /// Runs this test in a process with its own mount namespace. Returns true in that process.
 fn in_own_mounts(test: &str) -> bool {
-    if let Some(why) = disk::missing() {
-        eprintln!("skipped: {why}");
+    if let Some(reason) = disk::missing() {
+        eprintln!("skipped: {reason}");
         return false;
     }
     let mut unshare = Command::new("unshare");

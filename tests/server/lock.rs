@@ -123,8 +123,9 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
     );
 
     let nowhere = [free_port()];
-    let (not_done, why, _) = code(&nowhere, &["x", "--no-wait", "--timeout-ms", "500"], "exit 0");
-    assert_eq!((not_done, why.starts_with("quorate: ")), (3, true), "{why}");
+    let (not_done, reason, _) =
+        code(&nowhere, &["x", "--no-wait", "--timeout-ms", "500"], "exit 0");
+    assert_eq!((not_done, reason.starts_with("quorate: ")), (3, true), "{reason}");
     let missing = Command::new(quorate_path())
         .args([
             "lock",
@@ -158,9 +159,9 @@ fn the_exit_code_is_that_of_the_command_or_says_why_it_did_not_run() {
         format!("trap 'exit 9' TERM; echo x > {}; while :; do sleep 0.02; done", begun.display());
     let holder = lock(&[port], &["x", "--owner", "me"], &script).spawn().unwrap();
     until("it has begun", || has(&begun));
-    let (taken, why, _) = code(&[port], &["x", "--no-wait"], "exit 0");
+    let (taken, reason, _) = code(&[port], &["x", "--no-wait"], "exit 0");
     assert_eq!(taken, 1);
-    assert!(why.contains("x is owned by me"), "{why}");
+    assert!(reason.contains("x is owned by me"), "{reason}");
     // Without --no-wait, the command reports which holder it is waiting for.
     let mut waiting = lock(&[port], &["x"], "exit 0").spawn().unwrap();
     let mut line = String::new();

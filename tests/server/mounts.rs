@@ -8,8 +8,8 @@ use test_support::skipped;
 /// Moves this thread into a mount namespace of its own, which the threads and processes that it
 /// starts share. Returns false, and reports the test as skipped, if that is not possible here.
 pub fn enter_own_mounts() -> bool {
-    if let Some(why) = disk::missing() {
-        skipped(&why);
+    if let Some(reason) = disk::missing() {
+        skipped(&reason);
         return false;
     }
     // SAFETY: the call changes only this thread's view of the file systems.

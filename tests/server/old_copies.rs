@@ -66,21 +66,21 @@ fn wait_registered(nodes: &Nodes, at: usize, name: &str, owner: &str) {
 }
 
 /// Waits until two nodes report and log that they reject each other.
-fn wait_rejected(nodes: &Nodes, one: usize, other: usize, why: &str) {
+fn wait_rejected(nodes: &Nodes, one: usize, other: usize, reason: &str) {
     for (at, peer) in [(one, other), (other, one)] {
-        until(&format!("node {} says {why:?} of node {}", at + 1, peer + 1), || {
+        until(&format!("node {} says {reason:?} of node {}", at + 1, peer + 1), || {
             let is_shown = status(nodes, at)["nodes"][peer]["refused"]
                 .as_str()
-                .is_some_and(|line| line.contains(why));
-            is_shown && nodes.log(at).contains(why)
+                .is_some_and(|line| line.contains(reason));
+            is_shown && nodes.log(at).contains(reason)
         });
     }
 }
 
-fn wait_unready(nodes: &Nodes, at: usize, why: &str) {
-    until(&format!("/readyz says {why:?}"), || {
+fn wait_unready(nodes: &Nodes, at: usize, reason: &str) {
+    until(&format!("/readyz says {reason:?}"), || {
         let response = http(nodes.http_port(at), "GET", "/readyz?mode=cp&timeout_ms=300", "");
-        response.is_ok_and(|response| response.status == 503 && response.body.contains(why))
+        response.is_ok_and(|response| response.status == 503 && response.body.contains(reason))
     });
 }
 
@@ -147,10 +147,10 @@ fn t9_a_node_does_not_follow_a_leader_that_lacks_committed_writes() {
     nodes.restart(c);
     wait_registered(&nodes, b, "lock", "bob");
     nodes.restart(a);
-    let why = format!("was elected without writes that node {} knows to be committed", a + 1);
-    wait_unready(&nodes, a, &why);
-    assert!(nodes.log(a).contains(&why), "{}", nodes.log(a));
-    until("the leader says so too", || [b, c].iter().any(|at| nodes.log(*at).contains(&why)));
+    let reason = format!("was elected without writes that node {} knows to be committed", a + 1);
+    wait_unready(&nodes, a, &reason);
+    assert!(nodes.log(a).contains(&reason), "{}", nodes.log(a));
+    until("the leader says so too", || [b, c].iter().any(|at| nodes.log(*at).contains(&reason)));
     assert_eq!(
         http(nodes.http_port(a), "GET", "/v1/cp/names/lock?timeout_ms=500", "").unwrap().status
             / 100,

@@ -121,7 +121,7 @@ async fn hold(
         machine.note(&format!("holds the name with token {}", held.token()));
         lock(&holdings).insert(number, held.clone());
         tokio::select! {
-            why = held.lost() => machine.note(&format!("has lost the name: {why}")),
+            reason = held.lost() => machine.note(&format!("has lost the name: {reason}")),
             () = sleep(TTL.mul_f64(random.random_range(0.1..5.0))) => machine.note("resigns"),
         }
         lock(&holdings).remove(&number);

@@ -306,11 +306,11 @@ async fn serve(
         running: Arc::downgrade(&node),
         terminate: terminate.clone(),
     };
-    let why = tokio::select! {
+    let reason = tokio::select! {
         () = terminate.notified() => "terminated".to_owned(),
-        why = node.removed() => why,
+        reason = node.removed() => reason,
     };
     node.drain(Duration::ZERO).await;
     Arc::into_inner(node).context("only a check holds the node, between two steps")?.stop().await;
-    Ok(why)
+    Ok(reason)
 }

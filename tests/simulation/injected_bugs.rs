@@ -210,7 +210,9 @@ fn play(
     let ending = simulate(scenario.seed, async |simulation, test| {
         script(&SimulatedSystem::new(&simulation, &test, scenario).await?.cluster).await
     });
-    Vec::from_iter(ending.result.and_then(|result| result.map_err(|why| format!("{why:#}"))).err())
+    Vec::from_iter(
+        ending.result.and_then(|result| result.map_err(|error| format!("{error:#}"))).err(),
+    )
 }
 
 /// The first candidate has a fast disk. The other nodes' turns to campaign come while they are

@@ -52,10 +52,10 @@ fn seeds_start_and_replace_machines_and_keep_one_cluster() {
     let mut failed = Vec::new();
     for seed in seeds().take_while(|_| began.elapsed() < limit) {
         runs += 1;
-        let Ending { result: Err(why), trace, .. } = run(seed, &[]) else { continue };
+        let Ending { result: Err(error), trace, .. } = run(seed, &[]) else { continue };
         let path = format!("{}/lifecycle-{seed}.txt", env!("CARGO_TARGET_TMPDIR"));
         std::fs::write(&path, trace.join("\n")).unwrap();
-        println!("seed {seed} FAILS: {why} (the trace is in {path})");
+        println!("seed {seed} FAILS: {error} (the trace is in {path})");
         failed.push(seed);
     }
     println!("{runs} seeds of starts and replacements");

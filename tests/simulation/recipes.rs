@@ -265,6 +265,9 @@ fn injected_bugs_of_the_workers_are_detected() {
         (InjectedBug::IgnoresUnknownOutcome, "was applied"),
     ] {
         let failure = (1..=30).find_map(|seed| run(seed, Some(bug)).err());
-        assert!(failure.as_ref().is_some_and(|why| why.contains(symptom)), "{bug:?}: {failure:?}");
+        assert!(
+            failure.as_ref().is_some_and(|reason| reason.contains(symptom)),
+            "{bug:?}: {failure:?}"
+        );
     }
 }

@@ -47,12 +47,12 @@ impl Run {
                 run_workload(scenario, &simulation, &test, files.path()).await
             });
         let (failure, checked, coverage) =
-            match result.and_then(|result| result.map_err(|why| format!("{why:#}"))) {
+            match result.and_then(|result| result.map_err(|error| format!("{error:#}"))) {
                 Ok((set, coverage)) => {
                     let checked = check_runs(set);
                     (violation(&checked), Some(checked), coverage)
                 }
-                Err(why) => (Some(why), None, Coverage::default()),
+                Err(error) => (Some(error), None, Coverage::default()),
             };
         Self { failure, checked, coverage, simulated, trace, digest, files }
     }
@@ -179,7 +179,9 @@ fn violation(checked: &CheckedRuns) -> Option<String> {
 /// Shrinks a failed scenario, and returns a report that explains how to reproduce it.
 pub fn report(scenario: &Scenario, run: &Run) -> String {
     let kind = |run: &Run| {
-        run.failure.as_ref().map(|why| why.split(':').next().unwrap().replace(char::is_numeric, ""))
+        run.failure
+            .as_ref()
+            .map(|reason| reason.split(':').next().unwrap().replace(char::is_numeric, ""))
     };
     println!("seed {} is being shrunk, which takes minutes:\n{scenario}", scenario.seed);
     let mut smallest = scenario.clone();

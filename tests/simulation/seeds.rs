@@ -76,9 +76,9 @@ fn seeds_keep_every_guarantee() {
         if let Some(doubt) = run.doubt().filter(|_| seeds().end - seeds().start < 100) {
             println!("seed {seed} leaves open: {doubt}");
         }
-        if let Some(why) = &run.failure {
+        if let Some(reason) = &run.failure {
             println!(
-                "seed {seed} FAILS: {why} (saved in {})",
+                "seed {seed} FAILS: {reason} (saved in {})",
                 run.save(&seed.to_string()).display()
             );
             failed.push((scenario, run));

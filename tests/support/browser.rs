@@ -124,10 +124,10 @@ impl Browser {
                 .await;
         let client = match connected {
             Ok(client) => client,
-            Err(why) => {
+            Err(error) => {
                 let _ = driver.kill();
                 let _ = driver.wait();
-                panic!("no session: {why}");
+                panic!("no session: {error}");
             }
         };
         let browser =

@@ -43,8 +43,8 @@ pub fn temporary() -> TempDir {
 
 /// Reports that a test cannot run here. Writes directly to standard error, because the harness
 /// hides the output of passing tests. The CI scripts look for this line.
-pub fn skipped(why: &str) {
-    let _ = writeln!(std::io::stderr(), "skipped: {why}");
+pub fn skipped(reason: &str) {
+    let _ = writeln!(std::io::stderr(), "skipped: {reason}");
 }
 
 /// Waits until the condition holds, and panics on timeout.

@@ -23,8 +23,9 @@ impl Porcupine {
     pub fn build() -> Result<Self, String> {
         let source = std::env::var_os("QUORATE_PORCUPINE")
             .ok_or("set QUORATE_PORCUPINE to a checkout of anishathalye/porcupine")?;
-        let source =
-            Path::new(&source).canonicalize().map_err(|why| format!("QUORATE_PORCUPINE: {why}"))?;
+        let source = Path::new(&source)
+            .canonicalize()
+            .map_err(|error| format!("QUORATE_PORCUPINE: {error}"))?;
         if Command::new("go").arg("version").output().is_err() {
             return Err("Go is not installed: apt-get install golang-go".to_owned());
         }
@@ -46,7 +47,7 @@ impl Porcupine {
             .env("GOCACHE", dir.path().join("cache"))
             .env("GOPATH", dir.path().join("path"))
             .output()
-            .map_err(|why| format!("go does not run: {why}"))?;
+            .map_err(|error| format!("go does not run: {error}"))?;
         assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
         Ok(Self { program, _dir: dir })
     }

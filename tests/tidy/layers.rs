@@ -221,11 +221,11 @@ fn violations(source: &Source) -> Vec<Violation> {
                 violation(number, format!("{layer} may not import {target}"));
             }
         }
-        for (prefix, words, why) in
+        for (prefix, words, reason) in
             FORBIDDEN_WORDS.iter().filter(|(prefix, ..)| file.starts_with(prefix))
         {
             for word in words.iter().filter(|word| code.contains(**word)) {
-                violation(number, format!("{prefix} may not use {word}: {why}"));
+                violation(number, format!("{prefix} may not use {word}: {reason}"));
             }
         }
     }

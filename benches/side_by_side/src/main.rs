@@ -170,8 +170,8 @@ fn choose_systems(args: &Args) -> anyhow::Result<Vec<System>> {
     for system in candidates {
         match system.version() {
             Ok(_) => systems.push(system),
-            Err(why) if args.write => return Err(why),
-            Err(why) => eprintln!("{}: skipped: {why:#}", system.name),
+            Err(error) if args.write => return Err(error),
+            Err(error) => eprintln!("{}: skipped: {error:#}", system.name),
         }
     }
     ensure!(!systems.is_empty(), "there is nothing to measure");

@@ -175,8 +175,8 @@ impl Report {
         what: impl Display,
         result: anyhow::Result<T>,
     ) -> Option<T> {
-        if let Err(why) = &result {
-            let error = format!("**Error:** {}: {what}: {why:#}\n\n", system.name);
+        if let Err(reason) = &result {
+            let error = format!("**Error:** {}: {what}: {reason:#}\n\n", system.name);
             eprint!("{error}");
             self.errors += &error;
         }

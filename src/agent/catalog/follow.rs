@@ -41,8 +41,8 @@ pub(crate) async fn follow(
         stale_reason: None,
     };
     loop {
-        if let Err(why) = follower.follow_one_watch().await {
-            follower.mark_stale(why);
+        if let Err(error) = follower.follow_one_watch().await {
+            follower.mark_stale(error);
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -121,9 +121,9 @@ impl Follower {
         loop {
             tokio::select! {
                 update = watch.next() => {
-                    let update = update.map_err(|why| format!("the watch was rejected: {why}"))?;
+                    let update = update.map_err(|e| format!("the watch was rejected: {e}"))?;
                     has_leftovers |= self.apply(&update, &watch);
-                    stale_reason_of(&update).into_iter().for_each(|why| self.mark_stale(why));
+                    stale_reason_of(&update).into_iter().for_each(|error| self.mark_stale(error));
                 }
                 // This needs its own timer, because an idle server may send nothing for 15 s.
                 () = sleep_until(self.keep_until.unwrap_or_else(Instant::now)),
@@ -145,8 +145,8 @@ impl Follower {
                         );
                         return Ok(());
                     }
-                    Err(why) => {
-                        self.mark_stale(why);
+                    Err(error) => {
+                        self.mark_stale(error);
                         continue;
                     }
                 }
@@ -174,15 +174,15 @@ impl Follower {
     /// Asks a server which keys the watch can show.
     async fn scope(&self) -> Result<Scope, String> {
         let rights = self.client.call(Call::credential()).await;
-        let rights = rights.map_err(|why| match why.cause() {
+        let rights = rights.map_err(|error| match error.cause() {
             Some(Cause::Rejected { code: Code::WrongCluster, .. }) => {
-                format!("{why}; check --endpoints and --cluster-id")
+                format!("{error}; check --endpoints and --cluster-id")
             }
             Some(Cause::Rejected { .. }) => {
-                format!("{why}; restart the agent with a valid --credential-file")
+                format!("{error}; restart the agent with a valid --credential-file")
             }
             Some(_) | None => {
-                format!("{why}; check --endpoints, and for https --tls-roots and --tls-cert")
+                format!("{error}; check --endpoints, and for https --tls-roots and --tls-cert")
             }
         })?;
         Ok(scope_of(&self.prefixes, rights.read))
@@ -225,16 +225,16 @@ impl Follower {
         }
     }
 
-    fn mark_stale(&mut self, why: String) {
-        if self.stale_reason.as_ref() != Some(&why) {
+    fn mark_stale(&mut self, reason: String) {
+        if self.stale_reason.as_ref() != Some(&reason) {
             // The reason is part of the message, because repeated messages are suppressed for a
             // minute.
             tracing::warn!(
-                "the catalog is not current, and keeps its last known entries: {why} ({})",
+                "the catalog is not current, and keeps its last known entries: {reason} ({})",
                 self.client.mode()
             );
-            self.catalog.change(|state| state.mark_stale(why.clone()));
-            self.stale_reason = Some(why);
+            self.catalog.change(|state| state.mark_stale(reason.clone()));
+            self.stale_reason = Some(reason);
         }
     }
 }

@@ -117,7 +117,7 @@ impl CatalogState {
 
     pub fn check_complete(&self) -> Result<(), Uncertain> {
         match &self.stale_reason {
-            Some(why) if !self.is_complete => Err(Uncertain::Incomplete(why.clone())),
+            Some(reason) if !self.is_complete => Err(Uncertain::Incomplete(reason.clone())),
             Some(_) | None => Ok(()),
         }
     }
@@ -190,7 +190,7 @@ impl CatalogState {
     }
 
     fn check_current(&self) -> Result<(), Uncertain> {
-        self.stale_reason.clone().map_or(Ok(()), |why| Err(Uncertain::OutOfDate(why)))
+        self.stale_reason.clone().map_or(Ok(()), |reason| Err(Uncertain::OutOfDate(reason)))
     }
 
     /// Fails unless the key's absence from the copy proves its absence from the registry.
@@ -225,8 +225,8 @@ impl CatalogState {
     }
 
     /// Marks the copy as possibly stale, with the reason.
-    pub(super) fn mark_stale(&mut self, why: String) {
-        self.stale_reason = Some(why);
+    pub(super) fn mark_stale(&mut self, reason: String) {
+        self.stale_reason = Some(reason);
     }
 
     /// Adds or replaces an entry.

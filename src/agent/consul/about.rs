@@ -32,7 +32,7 @@ pub(super) async fn ready(State(api): State<Arc<ConsulApi>>) -> Result<HttpRespo
         .services
         .read()
         .check_complete()
-        .map_err(|why| ApiError::new(503, why.to_string()))?;
+        .map_err(|error| ApiError::new(503, error.to_string()))?;
     Ok(alive().await)
 }
 

@@ -119,10 +119,10 @@ impl ConsulApi {
     pub(super) async fn check_own_rights(&self, token: &AccessToken) -> Result<(), ApiError> {
         if self.config.has_certificate && !self.servers_need_tokens.load(Ordering::Relaxed) {
             if self.registry(token).rights().await?.name.is_none() {
-                let why = "Permission denied: the servers do not require access tokens, so every \
-                    client would write under the agent's certificate. Start the servers with \
+                let reason = "Permission denied: the servers do not require access tokens, so \
+                    every client would write under the agent's certificate. Start the servers with \
                     --credentials";
-                return Err(ApiError::new(403, why));
+                return Err(ApiError::new(403, reason));
             }
             self.servers_need_tokens.store(true, Ordering::Relaxed);
         }

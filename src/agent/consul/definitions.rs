@@ -35,9 +35,9 @@ pub(super) fn read_service(
     let address = fields.take::<String>("Address")?;
     let port = fields.take("Port")?.filter(|port| *port > 0);
     let service = ServiceDefinition {
-        name: name
-            .parse()
-            .map_err(|why| ApiError::bad(format!("a service is a group in Quorate, and {why}")))?,
+        name: name.parse().map_err(|error| {
+            ApiError::bad(format!("a service is a group in Quorate, and {error}"))
+        })?,
         host: read_host(address.as_deref(), config)?,
         has_address: address.is_some(),
         port: port.ok_or_else(|| {
@@ -119,7 +119,7 @@ fn read_host(address: Option<&str>, config: &Config) -> Result<Host, ApiError> {
     match address {
         Some(text) => text
             .parse()
-            .map_err(|why| ApiError::bad(format!("Invalid service address {text:?}: {why}"))),
+            .map_err(|error| ApiError::bad(format!("Invalid service address {text:?}: {error}"))),
         None => config.advertise.clone().ok_or_else(|| {
             ApiError::bad(
                 "the service has no Address: send one, or start the agent with --advertise IP",
@@ -129,7 +129,7 @@ fn read_host(address: Option<&str>, config: &Config) -> Result<Host, ApiError> {
 }
 
 fn read_meta(meta: BTreeMap<String, Option<String>>) -> Result<BTreeMap<String, String>, ApiError> {
-    let invalid = |why: String| Err(ApiError::bad(format!("Invalid Service Meta: {why}")));
+    let invalid = |reason: String| Err(ApiError::bad(format!("Invalid Service Meta: {reason}")));
     if meta.len() > META_PAIRS_MAX {
         return invalid(format!("send at most {META_PAIRS_MAX} pairs"));
     }
@@ -219,7 +219,7 @@ fn read_kind(mut fields: BodyFields) -> Result<CheckKind, ApiError> {
     match (ttl, http.or(tcp), interval) {
         (Some(ttl), None, None) => Ok(CheckKind::Ttl(ttl)),
         (None, Some(probe), Some(interval)) => {
-            probe.validate().map_err(|why| invalid_check(why.to_string()))?;
+            probe.validate().map_err(|error| invalid_check(error.to_string()))?;
             Ok(CheckKind::Probe {
                 probe,
                 interval: interval.max(INTERVAL_MIN),
@@ -271,6 +271,6 @@ fn read_http(fields: &mut BodyFields) -> Result<Option<HttpProbe>, ApiError> {
     }))
 }
 
-fn invalid_check(why: String) -> ApiError {
-    ApiError::bad(format!("Invalid check: {why}"))
+fn invalid_check(reason: String) -> ApiError {
+    ApiError::bad(format!("Invalid check: {reason}"))
 }

@@ -17,7 +17,7 @@ impl BodyFields {
     pub fn parse(body: &[u8]) -> Result<Self, ApiError> {
         serde_json::from_slice(body)
             .map(Self::of)
-            .map_err(|why| ApiError::bad(format!("Request decode failed: {why}")))
+            .map_err(|error| ApiError::bad(format!("Request decode failed: {error}")))
     }
 
     pub fn of(object: Map<String, Value>) -> Self {
@@ -29,7 +29,7 @@ impl BodyFields {
         let value = self.0.remove(&normalise(name)).map(|(_, value)| serde_json::from_value(value));
         value
             .transpose()
-            .map_err(|why| ApiError::bad(format!("Request decode failed: {name}: {why}")))
+            .map_err(|error| ApiError::bad(format!("Request decode failed: {name}: {error}")))
     }
 
     pub fn take_or_default<T: DeserializeOwned + Default>(

@@ -102,13 +102,13 @@ impl ConsulRequest {
         if url.len() > URL_LEN_MAX
             || head.uri.query().unwrap_or_default().split('&').count() > PARAMETERS_MAX
         {
-            let why = format!(
+            let reason = format!(
                 "the URL is too long: send at most {URL_LEN_MAX} bytes and {PARAMETERS_MAX} \
                  parameters"
             );
-            return Err(ApiError::bad(why));
+            return Err(ApiError::bad(reason));
         }
-        let bad_url = |why| ApiError::bad(format!("cannot decode the URL: {why}"));
+        let bad_url = |reason| ApiError::bad(format!("cannot decode the URL: {reason}"));
         let path = unquote(head.uri.path()).map_err(bad_url)?.into_owned();
         let mut parameters = Vec::new();
         for pair in head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty())
@@ -130,11 +130,11 @@ impl ConsulRequest {
         if let Some(other) =
             request.all("dc").find(|dc| !dc.is_empty() && !dc.eq_ignore_ascii_case(own))
         {
-            let why = format!(
+            let reason = format!(
                 "there is no datacenter {other:?}: ask for {own:?}, or change the agent's \
                  --datacenter"
             );
-            return Err(ApiError::bad(why));
+            return Err(ApiError::bad(reason));
         }
         for scope in ["X-Consul-Namespace", "X-Consul-Partition"] {
             if head.headers.get(scope).is_some_and(|value| !value.is_empty()) {
@@ -146,7 +146,8 @@ impl ConsulRequest {
         Ok(request)
     }
 
-    /// Records what the connection is busy with, which decides its share of the agent (protocol G5).
+    /// Records what the connection is busy with, which decides its share of the agent (protocol
+    /// G5).
     async fn admit(&self, api: &ConsulApi) -> Result<(), ApiError> {
         let caller = hash(&self.token);
         if self.path.starts_with("/v1/kv") || self.path.starts_with("/v1/session/") {
@@ -185,7 +186,7 @@ impl ConsulRequest {
             Some(token) if token.len() > TOKEN_LEN_MAX => {
                 Err(ApiError::forbidden(&"the access token is too long"))
             }
-            Some(token) => AccessToken::new(token).map_err(|why| ApiError::forbidden(&why)),
+            Some(token) => AccessToken::new(token).map_err(|error| ApiError::forbidden(&error)),
             None => Ok(AccessToken::default()),
         }
     }
@@ -327,15 +328,15 @@ async fn read_body(mut body: Body, path: &str) -> Result<Bytes, ApiError> {
         let mut whole = Vec::new();
         while let Some(frame) = body.frame().await {
             let frame =
-                frame.map_err(|why| ApiError::bad(format!("cannot read the body: {why}")))?;
+                frame.map_err(|error| ApiError::bad(format!("cannot read the body: {error}")))?;
             let chunk = frame.into_data().unwrap_or_default();
             if whole.len() + chunk.len() > BODY_LEN_MAX {
-                let why = "the body is too large: send at most 16 KiB. Only 4 KiB of a check's \
+                let error = "the body is too large: send at most 16 KiB. Only 4 KiB of a check's \
                     output are kept anyway";
                 return Err(if path.starts_with("/v1/kv") {
                     ApiError::too_large()
                 } else {
-                    ApiError::new(413, why)
+                    ApiError::new(413, error)
                 });
             }
             whole.extend_from_slice(&chunk);

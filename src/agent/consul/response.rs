@@ -38,10 +38,10 @@ impl ApiError {
         Self::new(400, line)
     }
 
-    pub fn forbidden(why: &impl Display) -> Self {
+    pub fn forbidden(reason: &impl Display) -> Self {
         Self::new(
             403,
-            format!("Permission denied: {why}. Pass a Quorate access token as the Consul token"),
+            format!("Permission denied: {reason}. Pass a Quorate access token as the Consul token"),
         )
     }
 
@@ -101,21 +101,21 @@ impl From<TooLong> for ApiError {
 }
 
 impl From<Uncertain> for ApiError {
-    fn from(why: Uncertain) -> Self {
-        Self::new(500, why.to_string())
+    fn from(reason: Uncertain) -> Self {
+        Self::new(500, reason.to_string())
     }
 }
 
 impl From<IdentError> for ApiError {
-    fn from(why: IdentError) -> Self {
-        Self::bad(format!("a key is a name in Quorate, and {why}"))
+    fn from(reason: IdentError) -> Self {
+        Self::bad(format!("a key is a name in Quorate, and {reason}"))
     }
 }
 
 impl From<RegistrationError> for ApiError {
     fn from(error: RegistrationError) -> Self {
         let status = match error {
-            RegistrationError::Forbidden(why) => return Self::forbidden(&why),
+            RegistrationError::Forbidden(reason) => return Self::forbidden(&reason),
             // RabbitMQ and Spring register again after this status.
             RegistrationError::UnknownService(_) | RegistrationError::UnknownCheck(_) => 404,
             RegistrationError::TooLarge(_) => 413,

@@ -71,9 +71,9 @@ pub(super) async fn list(
     }
 
     if is_consistent && !catalog.read().is_current() {
-        let why = "the agent is not connected to a server with a majority: try again, or omit \
+        let reason = "the agent is not connected to a server with a majority: try again, or omit \
             ?consistent to read its cached catalog";
-        return Err(ApiError::new(500, why));
+        return Err(ApiError::new(500, reason));
     }
     if is_consistent && api.registrar.client.mode() == Mode::Cp {
         return list_from_servers(api, request, &query).await;

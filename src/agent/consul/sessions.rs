@@ -192,7 +192,7 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
     let fields = match body.trim_ascii() {
         [] => Map::new(),
         body => serde_json::from_slice(body)
-            .map_err(|why| ApiError::bad(format!("Request decode failed: {why}")))?,
+            .map_err(|error| ApiError::bad(format!("Request decode failed: {error}")))?,
     };
     let mut settings =
         SessionSettings { ttl: Duration::ZERO, lock_delay: LOCK_DELAY_DEFAULT, deletes: false };

@@ -242,9 +242,9 @@ impl KeyWrite {
             // Keeping the lease would soon delete the new value. Dropping the lease would free the
             // lock too early.
             (Self::Set { .. }, Some(key)) if key.has_lapsed => {
-                let why = "not applied: the key's session has expired, and the key will be deleted \
-                    after its lock delay; try again then";
-                return Err(ApiError::new(500, why));
+                let reason = "not applied: the key's session has expired, and the key will be \
+                    deleted after its lock delay; try again then";
+                return Err(ApiError::new(500, reason));
             }
             // Locks are advisory: anybody may change a locked key, and the lock stays.
             (Self::Set { content, .. }, _) => (content, held_by.clone()),

@@ -95,10 +95,10 @@ impl HostCache {
         while let Some(host) = next() {
             let result = self.resolve_on_thread(host.clone()).await;
             if !result.as_ref().is_ok_and(|addresses| !addresses.is_empty()) {
-                let why = result.as_ref().err().map_or("it has no address", String::as_str);
+                let reason = result.as_ref().err().map_or("it has no address", String::as_str);
                 tracing::warn!(
                     %host,
-                    why,
+                    reason,
                     "cannot resolve a member's host: check its name and /etc/resolv.conf"
                 );
             }
@@ -121,8 +121,8 @@ impl HostCache {
         // The runtime would wait for a thread of its own pool before the agent could exit.
         thread::Builder::new()
             .spawn(move || sender.send(resolve(&host, &domain)))
-            .map_err(|why| why.to_string())?;
-        result.await.map_err(|why| why.to_string())?
+            .map_err(|error| error.to_string())?;
+        result.await.map_err(|error| error.to_string())?
     }
 }
 

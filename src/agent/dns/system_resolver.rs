@@ -67,7 +67,7 @@ fn find_in_hosts_file(host: &str, text: &str) -> Vec<Host> {
 
 /// Calls `getaddrinfo`. The standard library hides both the canonical name and the error code.
 fn get_addresses(host: &str, domain: &str) -> Result<Vec<Host>, String> {
-    let host = CString::new(host).map_err(|why| why.to_string())?;
+    let host = CString::new(host).map_err(|error| error.to_string())?;
     // SAFETY: zeroes are valid hints, which restrict nothing.
     let mut hints: libc::addrinfo = unsafe { mem::zeroed() };
     hints.ai_flags = libc::AI_CANONNAME;

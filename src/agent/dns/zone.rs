@@ -189,11 +189,11 @@ impl Zone {
                 ResponseCode::NoError
             };
         }
-        self.look_up(query, response, expansion).unwrap_or_else(|why| {
-            let code = code_when_uncertain(&why, query.query_type);
+        self.look_up(query, response, expansion).unwrap_or_else(|error| {
+            let code = code_when_uncertain(&error, query.query_type);
             tracing::warn!(
                 name = %query.name,
-                %why,
+                %error,
                 "a DNS query was answered with {}",
                 code_name(code)
             );
@@ -446,8 +446,8 @@ impl Zone {
 /// A search list sends the short names of other domains here, and musl tries the next domain only
 /// after NXDOMAIN. An address query therefore gets NXDOMAIN, unless a client may still be using an
 /// address for that name (protocol G1).
-fn code_when_uncertain(why: &Uncertain, kind: RecordType) -> ResponseCode {
-    let may_be_in_use = match why {
+fn code_when_uncertain(reason: &Uncertain, kind: RecordType) -> ResponseCode {
+    let may_be_in_use = match reason {
         Uncertain::Incomplete(_) | Uncertain::NoLongerReadable(_) => true,
         Uncertain::OutOfDate(_) | Uncertain::NotWatched(_) | Uncertain::NotReadable(_) => false,
     };

@@ -29,10 +29,10 @@ static SYSTEM_ROOTS: LazyLock<Result<Access, String>> = LazyLock::new(|| {
         .cert_file
         .ok_or(format!("this machine has no CA certificates: {advice}"))?;
     let roots = std::fs::read(&file)
-        .map_err(|why| format!("cannot read {}: {why}; {advice}", file.display()))?;
+        .map_err(|error| format!("cannot read {}: {error}; {advice}", file.display()))?;
     Access::default()
         .tls(&roots, None)
-        .map_err(|why| format!("{}: {why}; {advice}", file.display()))
+        .map_err(|error| format!("{}: {error}; {advice}", file.display()))
 });
 
 /// A way to ask a server whether it is healthy.
@@ -114,7 +114,7 @@ impl HealthProbe {
                     Ok((probe.status_of(code), format!("responded with {}", code.as_u16())))
                 }
                 Self::Tcp(address) => {
-                    TcpStream::connect(address).await.map_err(|why| why.to_string())?;
+                    TcpStream::connect(address).await.map_err(|error| error.to_string())?;
                     Ok((HealthStatus::Passing, "accepted a connection".to_owned()))
                 }
             }
@@ -122,7 +122,7 @@ impl HealthProbe {
         let result =
             tokio::time::timeout(timeout, attempt).await.unwrap_or(Err("timed out".to_owned()));
         let (status, outcome) =
-            result.unwrap_or_else(|why| (HealthStatus::Critical, format!("failed: {why}")));
+            result.unwrap_or_else(|error| (HealthStatus::Critical, format!("failed: {error}")));
         ProbeResult { status, output: format!("{} {outcome}", self.target()) }
     }
 
@@ -158,10 +158,10 @@ impl HttpProbe {
     /// Returns the status of the last response.
     async fn fetch(&self, timeout: Duration) -> Result<StatusCode, String> {
         let mut probe = self.clone();
-        let mut url = self.parse_url().map_err(|why| why.to_string())?;
+        let mut url = self.parse_url().map_err(|error| error.to_string())?;
         for _ in 0..=REDIRECTS_MAX {
-            let (caller, request) = probe.prepare(&url).map_err(|why| why.to_string())?;
-            let head = caller.head_of(request, timeout).await.map_err(|why| why.to_string())?;
+            let (caller, request) = probe.prepare(&url).map_err(|error| error.to_string())?;
+            let head = caller.head_of(request, timeout).await.map_err(|error| error.to_string())?;
             let follows = head.status.is_redirection() && self.redirects == Redirects::Follow;
             let location = head
                 .headers
@@ -192,11 +192,11 @@ impl HttpProbe {
             }
             "https" => Access::default()
                 .any_server(None)
-                .map_err(|why| InvalidProbe::Tls(why.to_string()))?,
+                .map_err(|error| InvalidProbe::Tls(error.to_string()))?,
             _ => Access::default(),
         };
         let caller = Caller::with_access(&url.origin().ascii_serialization(), &access)
-            .map_err(|why| InvalidProbe::Url(why.to_string()))?;
+            .map_err(|error| InvalidProbe::Url(error.to_string()))?;
 
         let path = &url[Position::BeforePath..Position::AfterQuery];
         let mut builder = Request::builder().method(self.method.as_str()).uri(path);
@@ -205,7 +205,7 @@ impl HttpProbe {
         }
         let mut request = builder
             .body(Full::from(self.body.clone()))
-            .map_err(|why| InvalidProbe::Request(why.to_string()))?;
+            .map_err(|error| InvalidProbe::Request(error.to_string()))?;
 
         let headers = request.headers_mut();
         for (name, value) in
@@ -215,11 +215,11 @@ impl HttpProbe {
         }
         if !url.username().is_empty() || url.password().is_some() {
             let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
-            let login = unquote(&login).map_err(|why| InvalidProbe::Url(why.to_string()))?;
+            let login = unquote(&login).map_err(|error| InvalidProbe::Url(error.to_string()))?;
             let value = HeaderValue::try_from(format!("Basic {}", BASE64.encode(login.as_bytes())));
             headers
                 .entry(AUTHORIZATION)
-                .or_insert(value.map_err(|why| InvalidProbe::Url(why.to_string()))?);
+                .or_insert(value.map_err(|error| InvalidProbe::Url(error.to_string()))?);
         }
         Ok((caller, request))
     }

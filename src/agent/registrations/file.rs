@@ -62,7 +62,9 @@ impl RegistrationFile {
         }
         match file.read() {
             Ok(saved) => Ok((file, saved)),
-            Err(why) => Err(format!("cannot use {} for registrations: {why}", file.path.display())),
+            Err(error) => {
+                Err(format!("cannot use {} for registrations: {error}", file.path.display()))
+            }
         }
     }
 
@@ -72,8 +74,8 @@ impl RegistrationFile {
         rows: Vec<LocalRegistration>,
         leases: Vec<SavedLease>,
     ) -> Result<(), String> {
-        self.write(rows, leases).map_err(|why| {
-            format!("cannot save the registrations in {}: {why}", self.path.display())
+        self.write(rows, leases).map_err(|error| {
+            format!("cannot save the registrations in {}: {error}", self.path.display())
         })
     }
 
@@ -86,9 +88,9 @@ impl RegistrationFile {
         if bytes.is_empty() {
             return Ok(SavedRegistrations::default());
         }
-        let mut saved: SavedRegistrations = serde_json::from_slice(&bytes).map_err(|why| {
+        let mut saved: SavedRegistrations = serde_json::from_slice(&bytes).map_err(|reason| {
             io::Error::other(format!(
-                "it is damaged, or from a later release ({why}). Move it away and restart the \
+                "it is damaged, or from a later release ({reason}). Move it away and restart the \
                  services of this machine, so that they register again"
             ))
         })?;

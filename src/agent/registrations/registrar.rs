@@ -177,8 +177,8 @@ impl Registrar {
                 let saving = spawn_blocking(move || (file.save(rows, leases), file));
                 let result;
                 (result, file) = saving.await.expect("saving never panics");
-                if let Err(why) = &result {
-                    tracing::warn!("{}", RegistrationError::Unsaved(why.clone()));
+                if let Err(error) = &result {
+                    tracing::warn!("{}", RegistrationError::Unsaved(error.clone()));
                 }
                 self.saved.send_modify(|saved| *saved = (version, result));
             }

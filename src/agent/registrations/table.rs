@@ -92,10 +92,10 @@ impl RegistrationTable {
             let Some(key) = service.key().ok().filter(&is_selected) else { continue };
             match self.member_meta(service, row, &of_node) {
                 Ok(meta) => _ = wanted.insert(key, (row.token.clone(), meta)),
-                Err(why) => tracing::warn!(
+                Err(error) => tracing::warn!(
                     "{:?} is not listed: {}",
                     service.id,
-                    RegistrationError::from(why)
+                    RegistrationError::from(error)
                 ),
             }
         }
@@ -400,10 +400,10 @@ impl RegistrationTable {
                     self.claim_ids(index);
                 }
                 Err(RegistrationError::Unverified(_)) => return,
-                Err(why) => {
+                Err(error) => {
                     tracing::warn!(
                         id = row.label(),
-                        %why,
+                        %error,
                         "a provisional registration was rejected"
                     );
                     self.remove(index, "and has to register again with a valid access token");

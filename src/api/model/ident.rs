@@ -34,8 +34,8 @@ pub enum IdentError {
     Control { what: &'static str, at: usize },
     #[error("{what} may not be \".\" or \"..\"")]
     Dots { what: &'static str },
-    #[error("{what} {why}")]
-    Malformed { what: &'static str, why: &'static str },
+    #[error("{what} {reason}")]
+    Malformed { what: &'static str, reason: &'static str },
 }
 
 fn check_len(what: &'static str, text: &str, max: usize) -> Result<(), IdentError> {
@@ -69,7 +69,7 @@ fn check_id(what: &'static str, text: &str) -> Result<(), IdentError> {
     if !text.bytes().all(|b| b.is_ascii_graphic()) {
         return Err(IdentError::Malformed {
             what,
-            why: "may contain only visible ASCII characters",
+            reason: "may contain only visible ASCII characters",
         });
     }
     check_segment(what, text)
@@ -289,7 +289,7 @@ impl FromStr for Meta {
         if text == Self::EMPTY {
             return Ok(Self::empty());
         }
-        let not_an_object = IdentError::Malformed { what, why: "must be a JSON object" };
+        let not_an_object = IdentError::Malformed { what, reason: "must be a JSON object" };
         if !text.trim_start().starts_with('{') {
             return Err(not_an_object);
         }
@@ -315,7 +315,7 @@ const EXPONENT_NUMBER_LEN_MAX: usize = 30;
 /// and stream that contains it. Returns the text without white space, preserving all digits of
 /// numbers and the order of keys.
 pub fn portable_json(what: &'static str, json: &str) -> Result<String, IdentError> {
-    let reject = |why| Err(IdentError::Malformed { what, why });
+    let reject = |reason| Err(IdentError::Malformed { what, reason });
     let mut compact = String::with_capacity(json.len());
     let mut rest = json.trim_ascii_start();
     let mut depth = 0_usize;
@@ -403,7 +403,7 @@ impl FromStr for Mode {
         match text {
             "ap" => Ok(Mode::Ap),
             "cp" => Ok(Mode::Cp),
-            _ => Err(IdentError::Malformed { what: "the mode", why: "must be ap or cp" }),
+            _ => Err(IdentError::Malformed { what: "the mode", reason: "must be ap or cp" }),
         }
     }
 }
@@ -454,11 +454,11 @@ impl Token {
         match mode {
             Mode::Cp => decimal(text)
                 .map(Token::Cp)
-                .ok_or(IdentError::Malformed { what, why: "in cp must be a decimal number" }),
+                .ok_or(IdentError::Malformed { what, reason: "in cp must be a decimal number" }),
             Mode::Ap => {
                 let malformed = || IdentError::Malformed {
                     what,
-                    why: "in ap must be four hexadecimal numbers joined by dots",
+                    reason: "in ap must be four hexadecimal numbers joined by dots",
                 };
                 let mut parts = text.split('.').map(hexadecimal);
                 let mut next = || parts.next().flatten().ok_or_else(malformed);
@@ -524,12 +524,12 @@ impl Revision {
         match mode {
             Mode::Cp => decimal(text)
                 .map(Revision::Cp)
-                .ok_or(IdentError::Malformed { what, why: "in cp must be a decimal number" }),
+                .ok_or(IdentError::Malformed { what, reason: "in cp must be a decimal number" }),
             Mode::Ap if text.is_empty() => Err(IdentError::Empty { what }),
             Mode::Ap if !text.bytes().all(|b| b.is_ascii_graphic() && b != b'"') => {
                 Err(IdentError::Malformed {
                     what,
-                    why: "may contain only visible ASCII characters",
+                    reason: "may contain only visible ASCII characters",
                 })
             }
             Mode::Ap => Ok(Revision::Ap(Arc::from(text))),
@@ -568,8 +568,10 @@ impl Position {
         let cluster = u32::from_str_radix(cluster, 16)
             .ok()
             .filter(|parsed| format!("{parsed:08x}") == cluster);
-        let malformed =
-            IdentError::Malformed { what: "a position", why: "must be a revision or an event id" };
+        let malformed = IdentError::Malformed {
+            what: "a position",
+            reason: "must be a revision or an event id",
+        };
         Ok(Self { revision, cluster: Some(cluster.ok_or(malformed)?) })
     }
 }

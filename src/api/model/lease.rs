@@ -124,7 +124,7 @@ impl FromStr for TokenDigest {
     type Err = IdentError;
     fn from_str(text: &str) -> Result<Self, IdentError> {
         let malformed =
-            IdentError::Malformed { what: "a digest", why: "must be 16 hexadecimal digits" };
+            IdentError::Malformed { what: "a digest", reason: "must be 16 hexadecimal digits" };
         u64::from_str_radix(text, 16).map(Self).map_err(|_| malformed)
     }
 }

@@ -99,8 +99,8 @@ impl<'p, 'a, S: Spec> Dfs<'p, 'a, S> {
 
     pub fn run(&mut self, counter: &mut StepCounter) -> SearchOutcome {
         loop {
-            if let Some(why) = counter.step() {
-                return SearchOutcome::Stopped(why);
+            if let Some(reason) = counter.step() {
+                return SearchOutcome::Stopped(reason);
             }
             if self.seen.len() > MEMO_LEN_MAX
                 || self.spec_cache.bytes() + self.sets.bytes() > REMEMBERED_BYTES_MAX

@@ -129,9 +129,9 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
             let slot = (0..SLOT_COUNT)
                 .find(|&slot| self.slots[slot].call == call)
                 .expect("a returning call is pending");
-            if let Some(why) = self.explain(1 << slot, counter) {
+            if let Some(reason) = self.explain(1 << slot, counter) {
                 self.steps = counter.steps;
-                return SearchOutcome::Stopped(why);
+                return SearchOutcome::Stopped(reason);
             }
             if self.configurations.is_empty() {
                 self.steps = counter.steps;
@@ -215,8 +215,8 @@ impl<'p, 'a, S: Spec> Frontier<'p, 'a, S> {
             self.reach(key, open, slot, false);
         }
         while let Some((key, open)) = self.queue.pop_front() {
-            if let Some(why) = counter.step() {
-                return Some(why);
+            if let Some(reason) = counter.step() {
+                return Some(reason);
             }
             // A subset of these open calls may have been found since.
             if self.reached.holds(key, open) {

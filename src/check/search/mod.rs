@@ -157,8 +157,8 @@ where
                     violation.calls.iter_mut().for_each(|call| *call = indexes[*call]);
                     CheckResult::NotLinearizable(violation)
                 }
-                CheckResult::Unknown(why) if parts.len() > 1 => {
-                    CheckResult::Unknown(format!("{key}: {why}"))
+                CheckResult::Unknown(reason) if parts.len() > 1 => {
+                    CheckResult::Unknown(format!("{key}: {reason}"))
                 }
                 result @ (CheckResult::Linearizable | CheckResult::Unknown(_)) => result,
             }
@@ -187,8 +187,8 @@ pub fn worst(verdicts: impl IntoIterator<Item = CheckResult>) -> CheckResult {
                 CheckResult::Linearizable | CheckResult::Unknown(_),
                 CheckResult::NotLinearizable(b),
             ) => CheckResult::NotLinearizable(b),
-            (CheckResult::Unknown(why), CheckResult::Linearizable | CheckResult::Unknown(_)) => {
-                CheckResult::Unknown(why)
+            (CheckResult::Unknown(reason), CheckResult::Linearizable | CheckResult::Unknown(_)) => {
+                CheckResult::Unknown(reason)
             }
             (
                 CheckResult::Linearizable,

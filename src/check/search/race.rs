@@ -37,8 +37,8 @@ pub(super) fn check_object<S: Spec>(
     budget: &Budget,
     engines: Engines,
 ) -> CheckResult {
-    if let Some(why) = calls.iter().copied().find_map(invalid_times) {
-        return CheckResult::Unknown(why);
+    if let Some(reason) = calls.iter().copied().find_map(invalid_times) {
+        return CheckResult::Unknown(reason);
     }
     let history = ObjectHistory::new(spec, calls);
     let mut frontier = Frontier::new(spec, &history, spec.initial_states(), &[]);
@@ -59,7 +59,7 @@ pub(super) fn check_object<S: Spec>(
     };
     match found {
         SearchOutcome::Explained => CheckResult::Linearizable,
-        SearchOutcome::Stopped(why) => CheckResult::Unknown(why.to_owned()),
+        SearchOutcome::Stopped(reason) => CheckResult::Unknown(reason.to_owned()),
         SearchOutcome::Unexplained(call) => {
             let known = (engines != Engines::DepthFirst).then(|| frontier.unexplained()).flatten();
             CheckResult::NotLinearizable(Box::new(describe(spec, &history, calls, call, known)))
@@ -103,7 +103,9 @@ fn race<S: Spec>(
         (by_depth.join().expect("an engine does not panic"), by_frontier)
     });
     match (by_depth, by_frontier) {
-        (SearchOutcome::Stopped(_), SearchOutcome::Stopped(why)) => SearchOutcome::Stopped(why),
+        (SearchOutcome::Stopped(_), SearchOutcome::Stopped(reason)) => {
+            SearchOutcome::Stopped(reason)
+        }
         (SearchOutcome::Stopped(_), found) | (found, _) => found,
     }
 }

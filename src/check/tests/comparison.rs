@@ -88,7 +88,7 @@ where
             }
         }
         CheckResult::Linearizable => {}
-        CheckResult::Unknown(why) => panic!("seed {seed}: {why}"),
+        CheckResult::Unknown(reason) => panic!("seed {seed}: {reason}"),
     }
     expected
 }

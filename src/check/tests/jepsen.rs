@@ -121,7 +121,7 @@ fn a_damaged_line_cannot_hide_a_violation() {
         let result = result_of(&text);
         let says_line = matches!(
             &result,
-            CheckResult::Unknown(why) if why.starts_with(&format!("line {line}: "))
+            CheckResult::Unknown(reason) if reason.starts_with(&format!("line {line}: "))
         );
         assert!(says_line, "{text}: {result:?}");
     };
@@ -237,7 +237,7 @@ fn an_unusable_event_gives_an_unknown_verdict_with_its_line_number() {
         let result = result_of(&text);
         let says_line = matches!(
             &result,
-            CheckResult::Unknown(why) if why.starts_with(&format!("line {line}: "))
+            CheckResult::Unknown(reason) if reason.starts_with(&format!("line {line}: "))
         );
         assert!(says_line, "{text}: {result:?}");
     }

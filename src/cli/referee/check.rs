@@ -227,7 +227,7 @@ fn print_reason(file: &str, verdict: &CheckResult, explain: bool) {
     match verdict {
         CheckResult::NotLinearizable(violation) if explain => eprintln!("{file}: {violation}"),
         CheckResult::Linearizable | CheckResult::NotLinearizable(_) => {}
-        CheckResult::Unknown(why) => eprintln!("{file}: {why}"),
+        CheckResult::Unknown(reason) => eprintln!("{file}: {reason}"),
     }
 }
 

@@ -22,13 +22,13 @@ pub(super) fn run(args: &CleanArgs) -> Exit {
             removed.iter().for_each(|path| println!("{}", path.display()));
             Exit::Yes
         }
-        Err(why @ CleanError::NoRun { .. }) => crate::cli::usage(&why.to_string()),
-        Err(why @ CleanError::UnderWay { .. }) => {
-            eprintln!("quorate: {why}");
+        Err(error @ CleanError::NoRun { .. }) => crate::cli::usage(&error.to_string()),
+        Err(error @ CleanError::UnderWay { .. }) => {
+            eprintln!("quorate: {error}");
             Exit::No
         }
-        Err(why @ CleanError::Io { .. }) => {
-            eprintln!("quorate: {why}");
+        Err(error @ CleanError::Io { .. }) => {
+            eprintln!("quorate: {error}");
             Exit::NotDone
         }
     }

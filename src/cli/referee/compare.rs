@@ -108,21 +108,21 @@ fn parse_net(text: &str) -> Result<Net, String> {
 pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     let plan = match describe(&args.systems).and_then(|systems| plan(&args, &systems)) {
         Ok(plan) => plan,
-        Err(why) => return Ok(usage(&why)),
+        Err(error) => return Ok(usage(&error)),
     };
     let seed = plan.seed;
     let started = Timestamp::now();
     let out = args.out.clone().unwrap_or_else(|| {
         PathBuf::from("quorate-runs").join(format!("{}-{seed}", started.strftime("%Y%m%dT%H%M%SZ")))
     });
-    if let Some(why) = network::missing().filter(|_| args.net == Net::Netns) {
-        return Ok(usage(&why));
+    if let Some(error) = network::missing().filter(|_| args.net == Net::Netns) {
+        return Ok(usage(&error));
     }
     let kinds = plan.faults.iter().map(|fault| fault.kind).collect::<Vec<_>>();
     let place = place(&out)?.prepare(&kinds, args.net == Net::Netns, plan.nodes)?;
     let entrants = match entrants(&args.systems, &place) {
         Ok(entrants) => entrants,
-        Err(why) => return Ok(usage(&why)),
+        Err(error) => return Ok(usage(&error)),
     };
     if fs::read_dir(&out).is_ok_and(|mut dir| dir.next().is_some()) {
         return Ok(usage(&format!("{} already exists and is not empty", out.display())));
@@ -188,10 +188,10 @@ fn run_in(
             eprintln!("quorate: interrupted; all started processes have been stopped");
             return Ok(Exit::NotDone);
         }
-        Err(why) => {
+        Err(error) => {
             progress.finish();
             anyhow::bail!(
-                "{why}\nThe referee could not finish, so there is no verdict. The logs are in {}",
+                "{error}\nThe referee could not finish, so there is no verdict. The logs are in {}",
                 out.display()
             );
         }
@@ -240,8 +240,9 @@ pub(super) fn print_report(checked: &CheckedRuns, page: &Path) -> Exit {
 fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
     if let Some(path) = &args.schedule {
         let text = fs::read_to_string(path)
-            .map_err(|why| format!("cannot read {}: {why}", path.display()))?;
-        let schedule = Schedule::read(&text).map_err(|why| format!("{}: {why}", path.display()))?;
+            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        let schedule =
+            Schedule::read(&text).map_err(|error| format!("{}: {error}", path.display()))?;
         return Ok(schedule.into());
     }
     let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
@@ -254,12 +255,12 @@ fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
             let needed = FaultPlan::seconds_for(&kinds, fault_ms);
             let seconds = args.seconds_per_system.unwrap_or(needed.max(DEFAULT_SECONDS));
             FaultPlan::with_long_faults(&kinds, seconds, nodes, seed, fault_ms)
-                .map_err(|why| why.to_string())
+                .map_err(|error| error.to_string())
         }
         FaultChoice::Stress => {
             let is_supported = |kind| check_faults(systems, &[kind], args.net).is_ok();
             FaultPlan::stress(args.seconds_per_system, nodes, seed, fault_ms, &is_supported)
-                .map_err(|why| why.to_string())
+                .map_err(|error| error.to_string())
         }
     }
 }
@@ -284,17 +285,17 @@ fn describe(systems: &[String]) -> Result<Vec<Entrant>, String> {
 /// would be unknown at best.
 fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<(), String> {
     for Entrant { system, .. } in systems.iter().filter(|entrant| entrant.decides) {
-        let why_not = |kind: &FaultKind| {
+        let obstacle = |kind: &FaultKind| {
             kind.actions()
                 .into_iter()
                 .find_map(|action| system.rules_out(action, net == Net::Netns))
         };
-        if let Some((kind, why)) = kinds.iter().find_map(|kind| Some((kind, why_not(kind)?))) {
+        if let Some((kind, reason)) = kinds.iter().find_map(|kind| Some((kind, obstacle(kind)?))) {
             let possible = FaultKinds(
-                FaultKind::ALL.into_iter().filter(|kind| why_not(kind).is_none()).collect(),
+                FaultKind::ALL.into_iter().filter(|kind| obstacle(kind).is_none()).collect(),
             );
             return Err(format!(
-                "{} does not support the fault {kind} ({why}). Choose --faults from {possible}",
+                "{} does not support the fault {kind} ({reason}). Choose --faults from {possible}",
                 system.name()
             ));
         }
@@ -353,7 +354,7 @@ async fn compare_and_check(
 fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, String> {
     let mut entrants = Vec::<Entrant>::new();
     for name in names {
-        let system = system_named(name, place).map_err(|why| why.to_string())?;
+        let system = system_named(name, place).map_err(|error| error.to_string())?;
         if entrants.iter().any(|other| other.system.name() == system.name()) {
             let advice = "to rename one of your own systems, prefix it with NAME=";
             return Err(format!("{} is given twice; {advice}", system.name()));
@@ -407,8 +408,8 @@ fn open(page: &Path) {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn();
-    if let Err(why) = quiet {
-        eprintln!("quorate: cannot open the page ({opener}: {why})");
+    if let Err(error) = quiet {
+        eprintln!("quorate: cannot open the page ({opener}: {error})");
     }
 }
 

@@ -37,8 +37,8 @@ pub enum RecipeError {
 }
 
 impl From<IdentError> for RecipeError {
-    fn from(why: IdentError) -> Self {
-        Self::Client(why.into())
+    fn from(reason: IdentError) -> Self {
+        Self::Client(reason.into())
     }
 }
 

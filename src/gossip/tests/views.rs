@@ -25,8 +25,8 @@ impl Watchers {
     pub fn follow(&mut self, core: &Core, events: &[ChangeSet], now: Now) {
         if self.wrong.is_none() {
             let checked = self.check(core, events, now);
-            self.wrong = checked.err().map(|why| {
-                format!("the watcher of {} after {} ms: {why}", core.incarnation(), now.ms)
+            self.wrong = checked.err().map(|reason| {
+                format!("the watcher of {} after {} ms: {reason}", core.incarnation(), now.ms)
             });
         }
     }

@@ -131,7 +131,7 @@ fn a10_after_every_step_of_a_storm_a_watcher_has_what_its_node_shows() {
         kinds.extend(watchers.kinds);
     }
     let ends = ["given", "lease_expired", "lease_revoked"]
-        .map(|why| [format!("ended {why}"), format!("left {why}")]);
+        .map(|reason| [format!("ended {reason}"), format!("left {reason}")]);
     let others = ["registered", "registered with previous", "updated", "joined", "lease_expired"];
     let others = others.into_iter().chain(["conflict", "ended conflict"]).map(str::to_owned);
     assert_eq!(

@@ -80,9 +80,9 @@ fn never_in_force(timeline: &Timeline, kind: &str) -> Option<String> {
     if of_kind().any(|fault| fault.state == FaultState::Installed) {
         return None;
     }
-    let why =
+    let reason =
         of_kind().find(|fault| !fault.detail.is_empty()).map(|fault| format!(": {}", fault.detail));
-    Some(format!("the fault {kind} was never installed{}", why.unwrap_or_default()))
+    Some(format!("the fault {kind} was never installed{}", reason.unwrap_or_default()))
 }
 
 /// Returns the time of a failed probe, if no later probe succeeded.

@@ -122,7 +122,7 @@ fn result<C>(
 ) -> KeyResult {
     match check(&calls, &Budget::steps(STEPS_MAX)) {
         CheckResult::Linearizable => KeyResult::Linearizable,
-        CheckResult::Unknown(why) => KeyResult::Unknown(why),
+        CheckResult::Unknown(reason) => KeyResult::Unknown(reason),
         CheckResult::NotLinearizable(found) => {
             let Counterexample { call, calls, states_before, .. } = *found;
             let text = reason(&timeline.ops[ops[call]], &states_before);

@@ -35,9 +35,9 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         }
         in_faults += usize::from(op.side.is_some_and(|side| side != Side::Whole));
         result.add((op.outcome != OpOutcome::Ok).then(|| {
-            let why = op.error.map(|why| format!(" ({why})")).unwrap_or_default();
+            let reason = op.error.map(|reason| format!(" ({reason})")).unwrap_or_default();
             let text = format!(
-                "{} returned no result at {}: {}{why}",
+                "{} returned no result at {}: {}{reason}",
                 op.server(),
                 seconds(op.invoked),
                 op.describe()

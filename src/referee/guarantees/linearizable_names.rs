@@ -27,7 +27,7 @@ pub fn check_keys(timeline: &Timeline, scope: Scope) -> GuaranteeResult {
     for (key, of_key) in linearizable::check(timeline, scope) {
         match of_key {
             KeyResult::Linearizable => result.add(None),
-            KeyResult::Unknown(why) => undecided.push(format!("{key}: {why}")),
+            KeyResult::Unknown(reason) => undecided.push(format!("{key}: {reason}")),
             KeyResult::NotLinearizable { culprit, calls, text } => {
                 result.add(Some(Violation {
                     key,

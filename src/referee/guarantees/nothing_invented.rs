@@ -76,7 +76,7 @@ fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Observation) ->
     let begun = &timeline.ops[..timeline.ops.partition_point(|op| op.invoked <= look.to)];
     let asked =
         (0..begun.len()).rfind(|call| Some(*call) != seen.call && asks(begun[*call].operation));
-    let why = match asked {
+    let reason = match asked {
         Some(call) => {
             format!(
                 "no request can have created that entry; the last attempt was “{}”",
@@ -85,7 +85,7 @@ fn unexplained(timeline: &Timeline, entry: &EntryHistory, seen: &Observation) ->
         }
         None => "no request can have created that entry".to_owned(),
     };
-    let text = format!("{}, but {why}", entry.report(timeline, seen, look));
+    let text = format!("{}, but {reason}", entry.report(timeline, seen, look));
     let span = Span {
         from: asked.map_or(look.from, |call| begun[call].invoked.min(look.from)),
         to: look.to,

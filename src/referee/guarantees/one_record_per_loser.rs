@@ -89,12 +89,12 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             let shares_id = ids
                 .insert(&record.id, record)
                 .map(|other| format!("has the same id as a record for {}", other.name));
-            let why = versions
+            let reason = versions
                 .keys()
                 .find_map(|record| contest.find_error(record))
                 .or(shares_id)
                 .or(unequal.filter(|_| has_waited));
-            result.add(why.map(|why| {
+            result.add(reason.map(|reason| {
                 let calls = [&record.winner, &record.loser]
                     .map(|party| contest.grant(party).map(|at| entry.grants[at].call));
                 let from = calls
@@ -103,8 +103,10 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
                     .map(|call| timeline.ops[*call].invoked)
                     .min()
                     .unwrap_or(reported_at);
-                let text =
-                    format!("the record that {} lost to {} {why}", record.loser.0, record.winner.0);
+                let text = format!(
+                    "the record that {} lost to {} {reason}",
+                    record.loser.0, record.winner.0
+                );
                 Violation::new(
                     name,
                     text,

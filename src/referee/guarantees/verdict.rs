@@ -174,9 +174,11 @@ impl Guarantee {
         let tested = cases > 0 || untested_reason.is_none() || !violations.is_empty();
         let (verdict, detail) = match (violations.len(), cases, doubt) {
             (0, 0, doubt) => {
-                let why =
-                    untested_reason.or(doubt).map(|why| format!(": {why}")).unwrap_or_default();
-                (Verdict::Unknown, format!("no {one} could be checked{why}"))
+                let reason = untested_reason
+                    .or(doubt)
+                    .map(|reason| format!(": {reason}"))
+                    .unwrap_or_default();
+                (Verdict::Unknown, format!("no {one} could be checked{reason}"))
             }
             (0, _, Some(doubt)) => {
                 (Verdict::Unknown, format!("no violation in {checked}, but {doubt}"))

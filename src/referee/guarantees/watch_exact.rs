@@ -382,15 +382,15 @@ impl<'t> SegmentCheck<'t, '_> {
                 .get(&(slot.key, entry.token.as_str()))
                 .is_some_and(|end| *end <= segment.from);
             let is_later = entry.token.parse::<u64>().is_ok_and(|token| token > segment.from);
-            let why = segment.watcher.cannot_get(timeline, entry);
-            let why =
-                why.or((has_response || is_reported).then_some("that grant had been deleted"));
-            if let Some(why) = why.or(is_later.then_some("that grant came later")) {
+            let reason = segment.watcher.cannot_get(timeline, entry);
+            let reason =
+                reason.or((has_response || is_reported).then_some("that grant had been deleted"));
+            if let Some(reason) = reason.or(is_later.then_some("that grant came later")) {
                 self.report_violation(
                     slot,
                     &entry.token,
                     span,
-                    format!("{got} with {} (token {}), but {why}", entry.owner, entry.token),
+                    format!("{got} with {} (token {}), but {reason}", entry.owner, entry.token),
                 );
             }
         }
@@ -431,9 +431,9 @@ impl<'t> SegmentCheck<'t, '_> {
             };
             for change in changes {
                 let slot = WatchedSlot::of(change);
-                let mut why = segment.watcher.cannot_get(truth.timeline, change);
+                let mut reason = segment.watcher.cannot_get(truth.timeline, change);
                 if change.kind == ChangeKind::Granted {
-                    why = why.or((change.token != revision.to_string())
+                    reason = reason.or((change.token != revision.to_string())
                         .then_some("a fencing token must equal the revision of its grant"));
                     if let Some(former) = standing.insert(slot, change) {
                         let text = format!(
@@ -445,19 +445,19 @@ impl<'t> SegmentCheck<'t, '_> {
                         self.report_violation(slot, &former.token, Span::at(at), text);
                     }
                 } else {
-                    why = why.or((!truth.explains_end(change, revision, at))
+                    reason = reason.or((!truth.explains_end(change, revision, at))
                         .then_some("nothing can have caused that"));
                     let had = !change.kind.ends()
                         || standing.remove(&slot).is_some_and(|had| had.token == change.token);
-                    why = why.or((!had).then_some("it did not have that grant"));
+                    reason = reason.or((!had).then_some("it did not have that grant"));
                 }
-                if let Some(why) = why {
+                if let Some(reason) = reason {
                     let slot = WatchedSlot { key: key_of(change), ..slot };
                     self.report_violation(
                         slot,
                         &change.token,
                         Span::at(at),
-                        format!("{}, but {why}", got(change)),
+                        format!("{}, but {reason}", got(change)),
                     );
                 }
             }

@@ -157,12 +157,12 @@ impl<'t> WatcherCheck<'t> {
         }
         for change in changes_of(received) {
             let Some((slot, holding)) = effect(change) else { continue };
-            let why = self.watcher.cannot_get(self.timeline, change).or(self.misfit(change));
-            if let Some(why) = why.or(self.false_end(received, change))
+            let reason = self.watcher.cannot_get(self.timeline, change).or(self.misfit(change));
+            if let Some(reason) = reason.or(self.false_end(received, change))
                 && self.detected.insert((slot, None, holding))
             {
                 let text = format!(
-                    "{} got {} at {}, but {why}",
+                    "{} got {} at {}, but {reason}",
                     self.watcher,
                     describe(change),
                     seconds(received.at)

@@ -35,7 +35,8 @@ struct Anomaly {
     from: f64,
     to: f64,
     text: String,
-    why: String,
+    #[serde(rename = "why")]
+    reason: String,
     /// True if the anomaly violates a guarantee that the system claims.
     broken: bool,
     /// The number of this period in the timeline, if the anomaly is a name with two owners.
@@ -138,7 +139,7 @@ impl Lister<'_> {
             from: ms(violation.span.from),
             to: ms(violation.span.to),
             text: violation.text.clone(),
-            why: guarantee.rule.to_owned(),
+            reason: guarantee.rule.to_owned(),
             broken: guarantee.guaranteed,
             number,
             culprit: violation.culprit.and_then(|op| self.cited.get(&op).copied()),

@@ -56,7 +56,7 @@ pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
         .set
         .skipped
         .iter()
-        .map(|skipped| format!("{}: skipped: {}", skipped.system, skipped.why));
+        .map(|skipped| format!("{}: skipped: {}", skipped.system, skipped.reason));
     lines.extend(skipped.map(|text| wrap(&text, text_width)));
     lines.join("\n")
 }

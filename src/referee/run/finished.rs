@@ -127,7 +127,8 @@ pub struct SkippedSystem {
     pub system: String,
     /// The reason, in one line. If a program is missing, this includes the command that installs
     /// it.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// Time limits after which a guarantee counts as violated. They are serialised in milliseconds.

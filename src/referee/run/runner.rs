@@ -39,16 +39,16 @@ pub struct RunRecord {
 pub enum RunnerError {
     #[error("interrupted")]
     Interrupted,
-    #[error("{system} did not start: {why:#}")]
-    Start { system: String, why: anyhow::Error },
-    #[error("{system}: {why:#}")]
-    Breakdown { system: String, why: anyhow::Error },
-    #[error("{system}: {why}")]
-    Nemesis { system: String, why: NemesisError },
+    #[error("{system} did not start: {reason:#}")]
+    Start { system: String, reason: anyhow::Error },
+    #[error("{system}: {reason:#}")]
+    Breakdown { system: String, reason: anyhow::Error },
+    #[error("{system}: {reason}")]
+    Nemesis { system: String, reason: NemesisError },
     #[error("{system}: the history exceeds its size limit; lower --seconds-per-system or --rate")]
     TooLong { system: String },
-    #[error("{system}: a task of the referee failed: {why}")]
-    Died { system: String, why: tokio::task::JoinError },
+    #[error("{system}: a task of the referee failed: {reason}")]
+    Died { system: String, reason: tokio::task::JoinError },
 }
 
 /// Runs a system. `on_phase` is called with the name of each phase as it begins.
@@ -68,7 +68,7 @@ pub async fn run(
     on_phase("starting");
     let running = tokio::select! {
         started = system.start(nodes, plan.seed) => {
-            started.map_err(|why| RunnerError::Start { system: name(), why })?
+            started.map_err(|reason| RunnerError::Start { system: name(), reason })?
         }
         () = wait_for_stop(&mut stop) => return Err(RunnerError::Interrupted),
     };
@@ -76,7 +76,9 @@ pub async fn run(
     let mut tasks = Tasks::default();
     let outcome = tokio::select! {
         outcome = run_phases(&context, plan, system, &mut tasks, on_phase) => outcome,
-        why = context.running.breakdown() => Err(RunnerError::Breakdown { system: name(), why }),
+        reason = context.running.breakdown() => {
+            Err(RunnerError::Breakdown { system: name(), reason })
+        }
         () = wait_for_stop(&mut stop) => Err(RunnerError::Interrupted),
     };
     tasks.clients.shutdown().await;
@@ -104,15 +106,15 @@ pub async fn run(
         .running
         .facts()
         .await
-        .map_err(|why| RunnerError::Breakdown { system: name(), why })?;
+        .map_err(|reason| RunnerError::Breakdown { system: name(), reason })?;
     facts.extend(doubts.into_iter().map(|doubt| (DOUBT.to_owned(), doubt)));
     let events = context.recorder.take();
     on_phase("stopping");
     // All tasks have ended, so nobody else holds the context.
     if let Some(context) = Arc::into_inner(context)
-        && let Err(why) = context.running.stop().await
+        && let Err(reason) = context.running.stop().await
     {
-        warnings.push(format!("it did not shut down cleanly: {why:#}"));
+        warnings.push(format!("it did not shut down cleanly: {reason:#}"));
     }
     Ok(RunRecord { header, events, schedule, facts, warnings, took: ordered.elapsed() })
 }
@@ -226,18 +228,18 @@ async fn run_phases(
     let carried_out = carry_out(context, plan, capabilities, on_phase).await;
     // This also runs after a failure, so that no node stays partitioned or paused.
     let lifted = end_all(context).await;
-    let nemesis = |why| RunnerError::Nemesis { system: name(), why };
+    let nemesis = |reason| RunnerError::Nemesis { system: name(), reason };
     let schedule = carried_out.map_err(nemesis)?;
     lifted.map_err(nemesis)?;
 
     let mut callers = Vec::new();
     while let Some(done) = tasks.clients.join_next().await {
-        callers.push(done.map_err(|why| RunnerError::Died { system: name(), why })?);
+        callers.push(done.map_err(|reason| RunnerError::Died { system: name(), reason })?);
     }
     let mut held = UsedKeys::default();
     while let Some(done) = tasks.holders.join_next().await {
         let (caller, names, groups) =
-            done.map_err(|why| RunnerError::Died { system: name(), why })?;
+            done.map_err(|reason| RunnerError::Died { system: name(), reason })?;
         callers.push(caller);
         held.names.extend(names);
         held.groups.extend(groups);
@@ -259,7 +261,7 @@ async fn run_phases(
         clients::read_everything(context, callers, &held, system.guarantees().leader_only).await;
     finish.send_replace(true);
     while let Some(done) = tasks.watchers.join_next().await {
-        done.map_err(|why| RunnerError::Died { system: name(), why })?;
+        done.map_err(|reason| RunnerError::Died { system: name(), reason })?;
     }
     if context.recorder.is_full() {
         return Err(RunnerError::TooLong { system: name() });

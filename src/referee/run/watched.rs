@@ -43,7 +43,10 @@ pub enum WatcherEvent {
     /// The reader was too slow, and the stream ends.
     Overflow,
     /// The stream failed, or the watcher closed it.
-    Ended { why: String },
+    Ended {
+        #[serde(rename = "why")]
+        reason: String,
+    },
     /// No change arrived for [`QUIET`] after the last operation of the run. The stream ends.
     CaughtUp,
 }

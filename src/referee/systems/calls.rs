@@ -22,9 +22,9 @@ pub type CallResult<T> = Result<T, CallError>;
 pub fn completion(operation: &Operation, result: CallResult<Operation>) -> Completion {
     match result {
         Ok(operation) => Completion::Ok(operation),
-        Err(CallError::NotApplied(why)) => Completion::Fail(why),
-        Err(CallError::Unknown(why)) if operation.is_read() => Completion::Fail(why),
-        Err(CallError::Unknown(why)) => Completion::Info(why),
+        Err(CallError::NotApplied(reason)) => Completion::Fail(reason),
+        Err(CallError::Unknown(reason)) if operation.is_read() => Completion::Fail(reason),
+        Err(CallError::Unknown(reason)) => Completion::Info(reason),
     }
 }
 

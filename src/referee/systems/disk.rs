@@ -172,8 +172,8 @@ impl NodeDisk {
             match fallocate(&file, FallocateFlags::empty(), reserved, piece) {
                 Ok(()) => reserved += piece,
                 Err(Errno::NOSPC) => piece /= 2,
-                Err(why) => {
-                    return Err(why).with_context(|| format!("cannot fill {}", path.display()));
+                Err(error) => {
+                    return Err(error).with_context(|| format!("cannot fill {}", path.display()));
                 }
             }
         }
@@ -182,7 +182,7 @@ impl NodeDisk {
             |_| file.write_all(&[0x5a; BLOCK as usize]).and_then(|()| file.sync_data());
         match (0..self.size / BLOCK).try_for_each(append_block) {
             Err(full) if full.kind() == io::ErrorKind::StorageFull => Ok(()),
-            Err(why) => Err(why).with_context(|| format!("cannot fill {}", path.display())),
+            Err(error) => Err(error).with_context(|| format!("cannot fill {}", path.display())),
             Ok(()) => {
                 bail!("{} is larger than its disk, but the disk is still not full", path.display())
             }
@@ -192,7 +192,7 @@ impl NodeDisk {
     /// Frees the space that [`fill`](Self::fill) took.
     pub fn empty(&self) -> io::Result<()> {
         match fs::remove_file(self.mount_point.join(FILLER)) {
-            Err(why) if why.kind() != io::ErrorKind::NotFound => Err(why),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }

@@ -148,7 +148,7 @@ impl ReservedPort {
             let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, rng.random_range(LOOPBACK_PORTS)));
             match TcpListener::bind(addr) {
                 Ok(listener) => return Ok(Self { addr, _listener: listener }),
-                Err(why) => error = why,
+                Err(reason) => error = reason,
             }
         }
         Err(error)

@@ -47,9 +47,9 @@ impl Envelope {
     pub fn parse(line: &OutputLine) -> Option<Self> {
         let advice = "Print only JSON with src, dest and body on standard output, and everything \
             else on standard error";
-        let reject = |why: serde_json::Error| {
-            let why = why.to_string().replace(" at line 1 ", " at ");
-            line.reject(format!("is not a valid message ({why}). {advice}:"));
+        let reject = |reason: serde_json::Error| {
+            let reason = reason.to_string().replace(" at line 1 ", " at ");
+            line.reject(format!("is not a valid message ({reason}). {advice}:"));
         };
         serde_json::from_str(&line.text).map_err(reject).ok()
     }
@@ -179,7 +179,7 @@ impl MessageClient {
             }
             (Some("error"), None) => Err("an error needs a number as its `code`".to_owned()),
             (Some(kind), _) if kind == expected => serde_path_to_error::deserialize(result)
-                .map_err(|why| why.to_string())
+                .map_err(|error| error.to_string())
                 .and_then(check),
             (Some(kind), _)
                 if [kind, &expected].iter().all(|kind| LIN_KV_RESPONSES.contains(kind)) =>
@@ -188,8 +188,8 @@ impl MessageClient {
             }
             _ => Err(format!("its `type` has to be {expected} or error")),
         };
-        read.map_err(|why| {
-            line.reject(format!("is an invalid response to {body}: {}:", shorten(&why)));
+        read.map_err(|error| {
+            line.reject(format!("is an invalid response to {body}: {}:", shorten(&error)));
             RequestError::Rejected
         })
     }
@@ -202,7 +202,7 @@ impl MessageClient {
     /// Sends a request without which the run cannot begin.
     pub async fn require(&self, body: Value) -> anyhow::Result<()> {
         let kind = body["type"].clone();
-        let Err(why) = self.request::<IgnoredAny>(body, Instant::now() + SETUP_TIMEOUT).await
+        let Err(error) = self.request::<IgnoredAny>(body, Instant::now() + SETUP_TIMEOUT).await
         else {
             return Ok(());
         };
@@ -213,14 +213,14 @@ impl MessageClient {
             }
             false => "Print a response, end the line, and flush standard output",
         };
-        Err(self.program.error(match why {
+        Err(self.program.error(match error {
             RequestError::TimedOut => {
                 format!(
                     "it did not respond to {kind} within {} s. {advice}",
                     SETUP_TIMEOUT.as_secs()
                 )
             }
-            why => format!("{kind} failed with {why}"),
+            error => format!("{kind} failed with {error}"),
         }))
     }
 }

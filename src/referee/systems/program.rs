@@ -39,10 +39,11 @@ pub struct OutputLine {
 }
 
 impl OutputLine {
-    /// Aborts the run with an error that quotes this line. `why` continues "line 3 of its output".
-    pub fn reject(&self, why: impl Display) {
+    /// Aborts the run with an error that quotes this line. `reason` continues "line 3 of its
+    /// output".
+    pub fn reject(&self, reason: impl Display) {
         let _ = self.mistake.set(format!(
-            "line {} of its output {why}\n    {}",
+            "line {} of its output {reason}\n    {}",
             self.number,
             shorten(&self.text)
         ));
@@ -167,8 +168,8 @@ impl Program {
     }
 
     /// Returns an error about the program, with the end of its log.
-    pub fn error(&self, why: impl Display) -> anyhow::Error {
-        anyhow!("{}: {why}\n{}", self.label, self.log_end())
+    pub fn error(&self, reason: impl Display) -> anyhow::Error {
+        anyhow!("{}: {reason}\n{}", self.label, self.log_end())
     }
 
     /// Returns the last lines of the log, indented below its path.
@@ -188,8 +189,8 @@ impl Program {
 /// Waits until one of the programs fails its [`Program::check`].
 pub async fn first_breakdown(programs: Vec<&Program>) -> anyhow::Error {
     loop {
-        if let Err(why) = programs.iter().try_for_each(|program| program.check()) {
-            return why;
+        if let Err(error) = programs.iter().try_for_each(|program| program.check()) {
+            return error;
         }
         tokio::time::sleep(POLL_PERIOD).await;
     }

@@ -215,8 +215,8 @@ fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, DatabaseError> {
     CATCHES_PANIC.set(true);
     let result = panics::catch(work);
     CATCHES_PANIC.set(false);
-    result.map_err(|why| {
-        DatabaseError::Damaged(format!("sled panicked: {}", why.lines().next().unwrap_or("")))
+    result.map_err(|error| {
+        DatabaseError::Damaged(format!("sled panicked: {}", error.lines().next().unwrap_or("")))
     })
 }
 

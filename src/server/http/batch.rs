@@ -56,10 +56,10 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
     let (options, _, sent) = request.read_command().await?;
     let deletion = parse_json::<DeletePrefixBody>(&sent)?;
     if !(1..=IDENT_LEN_MAX).contains(&deletion.prefix.len()) {
-        let why = format!(
+        let reason = format!(
             "pass a prefix of 1 to {IDENT_LEN_MAX} bytes: an empty one would delete everything"
         );
-        return Err(RequestError::malformed(why));
+        return Err(RequestError::malformed(reason));
     }
     request.caller().check_write(&deletion.prefix)?;
     // The request is short, but the node holds a whole page until the batch is applied.
@@ -93,7 +93,7 @@ fn actions(request: &HttpRequest, sent: Bytes) -> Result<Vec<Action>, RequestErr
     }
     let action = |(at, item)| {
         let action = batch::read_command(request.mode, item)
-            .map_err(|why| RequestError::malformed(format!("commands[{at}]: {why}")))?;
+            .map_err(|error| RequestError::malformed(format!("commands[{at}]: {error}")))?;
         // The service checks this too, but only after memory for the response has been reserved.
         request.caller().check_action(&action)?;
         Ok(action)

@@ -63,21 +63,22 @@ async fn readyz(request: HttpRequest) -> HandlerResult {
     let deadline = params.deadline()?;
     let mode = params.parsed(&MODE, str::parse::<Mode>)?;
     let service = request.service();
-    let not_ready = |why: String| Err(RequestError { code: Code::Starting, detail: why.into() });
-    if let Some(why) = service.suspension() {
-        return not_ready(why);
+    let not_ready =
+        |error: String| Err(RequestError { code: Code::Starting, detail: error.into() });
+    if let Some(error) = service.suspension() {
+        return not_ready(error);
     }
     if mode != Some(Mode::Cp)
-        && let Some(why) = service.rejected_by_peers()
+        && let Some(error) = service.rejected_by_peers()
     {
-        return not_ready(why);
+        return not_ready(error);
     }
     // Once this node is ready, an operator may stop the next server, so this node must already be a
     // voter.
     if mode != Some(Mode::Ap)
-        && let Some(why) = service.joining()
+        && let Some(error) = service.joining()
     {
-        return not_ready(why);
+        return not_ready(error);
     }
     match service.ready(mode, deadline).await {
         Ok(()) => ready(&request),

@@ -74,7 +74,7 @@ async fn send_to(
         return Err(RequestError::too_large("a message must be at most 64 KiB"));
     }
     let text = portable_json("a message", message.get())
-        .map_err(|why| RequestError::wrong_shape(why.to_string()))?
+        .map_err(|error| RequestError::wrong_shape(error.to_string()))?
         .into();
     let result =
         request.service().send(request.caller(), request.mode, to, text, options.deadline).await?;

@@ -113,9 +113,9 @@ impl Endpoint {
             return Err(reject(error));
         }
         if self.mode.is_some()
-            && let Some(why) = service.suspension()
+            && let Some(reason) = service.suspension()
         {
-            return Err(reject(RequestError { code: Code::Starting, detail: why.into() }));
+            return Err(reject(RequestError { code: Code::Starting, detail: reason.into() }));
         }
         Ok(permit)
     }

@@ -152,9 +152,11 @@ fn condition(request: &HttpRequest, params: &mut Params) -> Result<Condition, Re
         if_none_match: request.header(&IF_NONE_MATCH)?,
     };
     fields.parse(request.mode).map_err(|error| match error {
-        InvalidCondition::Token(why) => params::invalid(&IF_TOKEN, token.unwrap_or_default(), why),
-        InvalidCondition::IfMatch(why) => {
-            RequestError::malformed(format!("If-Match: {}: {why}", tag.unwrap_or_default()))
+        InvalidCondition::Token(reason) => {
+            params::invalid(&IF_TOKEN, token.unwrap_or_default(), reason)
+        }
+        InvalidCondition::IfMatch(reason) => {
+            RequestError::malformed(format!("If-Match: {}: {reason}", tag.unwrap_or_default()))
         }
         InvalidCondition::IfNoneMatch => RequestError::malformed("If-None-Match accepts only *"),
         InvalidCondition::Several => RequestError::malformed(

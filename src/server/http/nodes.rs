@@ -215,7 +215,7 @@ fn rejected(rejection: &MembershipRejection) -> RequestError {
         MembershipRejection::Removed { node } => {
             (Code::NodeRemoved, format!("node {node} was removed").into())
         }
-        MembershipRejection::Unfit { why } => (Code::NodeUnfit, why.clone().into()),
+        MembershipRejection::Unfit { reason } => (Code::NodeUnfit, reason.clone().into()),
         MembershipRejection::Behind { node, entries } => (
             Code::NodeBehind,
             format!("node {node} is {entries} log entries behind, or is unreachable").into(),

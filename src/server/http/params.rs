@@ -154,8 +154,8 @@ impl<'q> Params<'q> {
         let mut given: Vec<(&'static str, Cow<'q, str>)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let unreadable = |why| {
-                RequestError::malformed(format!("the parameter {name:?} cannot be read: {why}"))
+            let unreadable = |reason| {
+                RequestError::malformed(format!("the parameter {name:?} cannot be read: {reason}"))
             };
             let name = unquote_parameter(name).map_err(unreadable)?;
             let Some(param) = known().find(|param| param.name == name) else {
@@ -198,7 +198,7 @@ impl<'q> Params<'q> {
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<Option<T>, RequestError> {
         self.take(param)
-            .map(|text| parse(&text).map_err(|why| invalid(param, &text, why)))
+            .map(|text| parse(&text).map_err(|error| invalid(param, &text, error)))
             .transpose()
     }
 
@@ -329,8 +329,8 @@ impl<'q> Params<'q> {
 }
 
 /// Rejects the value of a query parameter.
-pub(super) fn invalid(param: &Param, value: &str, why: impl Display) -> RequestError {
-    RequestError::malformed(format!("{}={value}: {why}", param.name))
+pub(super) fn invalid(param: &Param, value: &str, reason: impl Display) -> RequestError {
+    RequestError::malformed(format!("{}={value}: {reason}", param.name))
 }
 
 #[cfg(test)]

@@ -112,9 +112,9 @@ impl HttpRequest {
         if self.service().may_have_issued(self.caller(), self.mode, revision)? {
             return Ok(());
         }
-        let why =
+        let reason =
             format!("not a revision of {}: use a revision from a response or an event", self.mode);
-        Err(params::invalid(param, &revision.to_string(), why))
+        Err(params::invalid(param, &revision.to_string(), reason))
     }
 
     /// Executes a query, and returns the response.

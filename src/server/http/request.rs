@@ -96,8 +96,9 @@ impl HttpRequest {
     pub fn segment<T: FromStr<Err = IdentError>>(&self, param: &Param) -> Result<T, RequestError> {
         let quoted =
             self.quoted_segment(param).expect("a handler reads the parameters of its own path");
-        let text = unquote(quoted)
-            .map_err(|why| RequestError::malformed(format!("the path cannot be read: {why}")))?;
+        let text = unquote(quoted).map_err(|error| {
+            RequestError::malformed(format!("the path cannot be read: {error}"))
+        })?;
         Ok(text.parse()?)
     }
 

@@ -158,7 +158,7 @@ fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, RequestError
     }
     Position::parse(request.mode, text)
         .map(Some)
-        .map_err(|why| RequestError::malformed(format!("Last-Event-ID: {why}")))
+        .map_err(|error| RequestError::malformed(format!("Last-Event-ID: {error}")))
 }
 
 /// Writes the messages of a watch as events.

@@ -77,7 +77,7 @@ pub enum HelloReply {
     },
     /// Rejected, with a message for the operator of the dialling node.
     Rejected {
-        why: String,
+        reason: String,
         /// True if the dialling node was permanently removed from this cluster.
         removed: bool,
     },
@@ -186,9 +186,9 @@ pub(super) async fn dial(
             Err(invalid("the peer asked about a second incarnation".to_owned()).into())
         }
         HelloReply::Accepted { incarnation, info, proof, has_start } => {
-            let rejected = |why: String| {
-                shared.rejections.add_by_me(to, &why);
-                DialError::Rejected(why)
+            let rejected = |reason: String| {
+                shared.rejections.add_by_me(to, &reason);
+                DialError::Rejected(reason)
             };
             let mismatch =
                 certificate_mismatch(them, &info.name, certificate.as_ref()).or_else(|| {
@@ -198,10 +198,10 @@ pub(super) async fn dial(
                 .map_or_else(|| choose_version(shared, them, &info), Err)
                 .map_err(rejected)?;
             let admission = shared.admission(to, &info, purpose);
-            if let Admission::Rejected(why) =
+            if let Admission::Rejected(reason) =
                 shared.admit_start(admission, to, &info, hello.known_start, has_start)?
             {
-                return Err(rejected(why));
+                return Err(rejected(reason));
             }
             let peer = AdmittedPeer { id: to, incarnation, name: info.name.clone(), version };
             if to != NO_ID {
@@ -210,15 +210,15 @@ pub(super) async fn dial(
             shared.rejections.clear(to);
             Ok(shared.link(peer, purpose, reader, writer))
         }
-        HelloReply::Rejected { why, removed } => {
+        HelloReply::Rejected { reason, removed } => {
             // A report of removal can make this node leave the cluster, so it counts only if the
             // certificate proves that it comes from this peer.
             let is_peer = |certificate: PeerCertificate| {
                 shared.name(to).is_some_and(|name| certificate.is_of(&name))
             };
             let as_removed = removed && certificate.is_none_or(is_peer);
-            shared.rejections.add_by_peer(to, PeerRejection { why: why.clone(), as_removed });
-            Err(DialError::Rejected(why))
+            shared.rejections.add_by_peer(to, PeerRejection { reason: reason.clone(), as_removed });
+            Err(DialError::Rejected(reason))
         }
     }
 }
@@ -233,12 +233,12 @@ async fn dial_tls(
     match tls.load_full().dial((reader, writer)).await {
         Ok((certificate, reader, writer)) => Ok((Some(certificate), reader, writer)),
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-            let why = format!(
+            let reason = format!(
                 "{them} did not complete the TLS handshake: unless it has just stopped, start all \
                  nodes with --peer-cert, or none"
             );
-            shared.rejections.add_by_me(to, &why);
-            Err(DialError::Rejected(why))
+            shared.rejections.add_by_me(to, &reason);
+            Err(DialError::Rejected(reason))
         }
         Err(e) => Err(dial_error(shared, to, them, e)),
     }
@@ -248,14 +248,14 @@ async fn dial_tls(
 fn dial_error(shared: &Shared, to: NodeId, them: &str, error: io::Error) -> DialError {
     let me = shared.describe_me();
     let Some(cause) = tls_error(&error) else { return DialError::Unreachable(error) };
-    let why = format!("{them} and {me} do not trust each other's certificates: {cause}");
+    let reason = format!("{them} and {me} do not trust each other's certificates: {cause}");
     match cause {
-        AlertReceived(_) => {
-            shared.rejections.add_by_peer(to, PeerRejection { why: why.clone(), as_removed: false })
-        }
-        _ => shared.rejections.add_by_me(to, &why),
+        AlertReceived(_) => shared
+            .rejections
+            .add_by_peer(to, PeerRejection { reason: reason.clone(), as_removed: false }),
+        _ => shared.rejections.add_by_me(to, &reason),
     }
-    DialError::Rejected(why)
+    DialError::Rejected(reason)
 }
 
 /// Returns an error message if a peer's certificate lacks the name that the peer claims. Without
@@ -328,9 +328,9 @@ async fn accept(
         Ok(payload) => payload,
         Err(e) => {
             if shared.tls.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
-                let why = "it uses TLS, but this node does not: start all nodes with \
+                let error = "it uses TLS, but this node does not: start all nodes with \
                     --peer-cert, or none";
-                shared.rejected.add(from, why);
+                shared.rejected.add(from, error);
             }
             return end_garbage(e, &buffer, reader, writer).await;
         }
@@ -368,7 +368,7 @@ async fn accept(
     let (version, admission) =
         match mismatch.or(removal).map_or_else(|| choose_version(shared, them, &hello.info), Err) {
             Ok(version) => (version, wait_for_admission(shared, &hello).await),
-            Err(why) => (0, Admission::Rejected(why)),
+            Err(error) => (0, Admission::Rejected(error)),
         };
     let known = shared
         .last_start(peer, hello.purpose)
@@ -379,13 +379,13 @@ async fn accept(
             // The member itself may be healthy, so these rejections are not recorded under its id.
             match shared.check_succession(peer, known, start).await {
                 Ok(()) => {}
-                Err(DialError::Rejected(why)) => {
-                    shared.rejected.add(from, &why);
-                    return reject(&mut writer, why, false).await;
+                Err(DialError::Rejected(error)) => {
+                    shared.rejected.add(from, &error);
+                    return reject(&mut writer, error, false).await;
                 }
-                Err(DialError::Unreachable(why)) => {
-                    shared.rejected.add(from, &why.to_string());
-                    return Err(why);
+                Err(DialError::Unreachable(error)) => {
+                    shared.rejected.add(from, &error.to_string());
+                    return Err(error);
                 }
             }
             send_message(&mut writer, &HelloReply::HasStart(known)).await?;
@@ -394,9 +394,9 @@ async fn accept(
         Some(_) | None => true,
     };
     let admission = shared.admit_start(admission, peer, &hello.info, known, has_known)?;
-    if let Admission::Rejected(why) = admission {
-        shared.rejections.add_by_me(peer, &why);
-        return reject(&mut writer, why, is_removed).await;
+    if let Admission::Rejected(error) = admission {
+        shared.rejections.add_by_me(peer, &error);
+        return reject(&mut writer, error, is_removed).await;
     }
     // Across a real partition, neither the first packet nor the response would have arrived.
     shared.faults.wait_until_healed(peer, &[Direction::Incoming, Direction::Outgoing]).await;
@@ -452,11 +452,11 @@ async fn accept_tls(
         Ok((certificate, reader, writer)) => Ok(Some((Some(certificate), reader, writer))),
         Err(e) => {
             // A peer that rejects this node's certificate may disconnect before its alert arrives.
-            let why = match tls_error(&e) {
-                Some(why) => format!("mutual TLS failed: {why}"),
+            let reason = match tls_error(&e) {
+                Some(reason) => format!("mutual TLS failed: {reason}"),
                 None => format!("it aborted the TLS handshake: {e}"),
             };
-            shared.rejected.add(from, &why);
+            shared.rejected.add(from, &reason);
             Err(e)
         }
     }
@@ -489,20 +489,20 @@ async fn reject_without_tls(
         return end_garbage(e, &buffer, reader, writer).await;
     }
     let me = shared.describe_me();
-    let why =
+    let reason =
         format!("{me} requires TLS from its peers: start all nodes with --peer-cert, or none");
-    reject(&mut writer, why, false).await
+    reject(&mut writer, reason, false).await
 }
 
 /// Closes a connection that did not begin with a handshake. Only HTTP clients get a response.
 async fn end_garbage(
-    why: io::Error,
+    error: io::Error,
     begun: &[u8],
     mut reader: ReadHalf,
     mut writer: WriteHalf,
 ) -> io::Result<()> {
     if !HTTP_METHODS.iter().any(|method| begun.starts_with(method)) {
-        return Err(why);
+        return Err(error);
     }
     writer.write_all(WRONG_PORT).await?;
     writer.shutdown().await?;
@@ -511,8 +511,8 @@ async fn end_garbage(
     tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.map(drop)
 }
 
-async fn reject(writer: &mut WriteHalf, why: String, removed: bool) -> io::Result<()> {
-    send_message(writer, &HelloReply::Rejected { why, removed }).await
+async fn reject(writer: &mut WriteHalf, reason: String, removed: bool) -> io::Result<()> {
+    send_message(writer, &HelloReply::Rejected { reason, removed }).await
 }
 
 /// Sends one message over a connection that is not a link yet.

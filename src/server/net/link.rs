@@ -81,8 +81,8 @@ fn too_long(len: usize, max: usize) -> io::Error {
     invalid(format!("a frame of {len} bytes; at most {max} are allowed"))
 }
 
-pub(super) fn invalid(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+pub(super) fn invalid(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 /// Encodes a handshake or bootstrap message as the payload of a frame.

@@ -202,8 +202,8 @@ impl Links {
     /// With [`NO_ID`], any node may respond. The caller must apply a timeout.
     pub async fn dial(&self, to: NodeId, addr: &str, purpose: Purpose) -> Result<Link, DialError> {
         let shared = &self.shared;
-        if let Some(why) = shared.removal(to) {
-            return Err(DialError::Rejected(why));
+        if let Some(reason) = shared.removal(to) {
+            return Err(DialError::Rejected(reason));
         }
         shared.faults.wait_until_healed(to, &[Direction::Outgoing, Direction::Incoming]).await;
         let newer = self.address(to);
@@ -306,19 +306,19 @@ impl Links {
 
     /// Rejects a peer permanently, with a message for both operators, and closes its connections
     /// (protocol T9).
-    pub fn reject(&self, peer: NodeId, why: &str) {
+    pub fn reject(&self, peer: NodeId, reason: &str) {
         if let Some(rule) = self.shared.rule.get() {
-            rule.reject(peer, why);
+            rule.reject(peer, reason);
         }
-        self.note_rejection(peer, why);
+        self.note_rejection(peer, reason);
         self.shared.open.end(peer);
         // The peer redials immediately, and learns the reason.
         self.shared.incoming.close(peer, Purpose::Sync);
     }
 
     /// Logs why this node rejects a peer, and reports the reason until a dial to the peer succeeds.
-    pub fn note_rejection(&self, peer: NodeId, why: &str) {
-        self.shared.rejections.add_by_me(peer, why);
+    pub fn note_rejection(&self, peer: NodeId, reason: &str) {
+        self.shared.rejections.add_by_me(peer, reason);
     }
 
     /// Returns this node's info, and the info from the latest handshake with each peer.
@@ -480,17 +480,17 @@ impl Shared {
         new: u64,
     ) -> Result<(), DialError> {
         let copies = || self.copies.lock().expect("no panic while held");
-        if let Some((_, why)) = copies().iter().find(|(copy, _)| *copy == new) {
-            return Err(DialError::Rejected(why.clone()));
+        if let Some((_, reason)) = copies().iter().find(|(copy, _)| *copy == new) {
+            return Err(DialError::Rejected(reason.clone()));
         }
         match self.find_incarnation(peer, known).await {
             IncarnationState::Gone => Ok(()),
             IncarnationState::Running(address) => {
-                let why = running_twice(peer, &address);
+                let reason = running_twice(peer, &address);
                 let mut copies = copies();
-                copies.push_front((new, why.clone()));
+                copies.push_front((new, reason.clone()));
                 copies.truncate(COPIES_MAX);
-                Err(DialError::Rejected(why))
+                Err(DialError::Rejected(reason))
             }
             IncarnationState::Unresponsive(address) => {
                 Err(DialError::Unreachable(io::Error::other(format!(
@@ -522,11 +522,11 @@ impl Shared {
             return Ok(admission);
         };
         if !has_known {
-            let why = match self.leader_source.get().and_then(|leader| leader()) {
+            let reason = match self.leader_source.get().and_then(|leader| leader()) {
                 Some(leader) if leader != peer => older_copy(peer),
                 Some(_) | None => older_copy_may_lead(peer, self.identity.node),
             };
-            return Ok(Admission::Rejected(why));
+            return Ok(Admission::Rejected(reason));
         }
         // Two copies of a directory list the same incarnations. Only the first to respond is
         // admitted.

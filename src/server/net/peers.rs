@@ -33,7 +33,7 @@ pub trait AdmissionRule: Send + Sync {
     fn note_start(&self, peer: NodeId, known: Option<u64>, start: u64) -> bool;
 
     /// Rejects a peer from now on, with a message for both operators.
-    fn reject(&self, peer: NodeId, why: &str);
+    fn reject(&self, peer: NodeId, reason: &str);
 }
 
 /// The decision of an [`AdmissionRule`].
@@ -54,7 +54,7 @@ const REJECTIONS_MAX: usize = 1_024;
 /// The reason why a peer rejected this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerRejection {
-    pub why: String,
+    pub reason: String,
     /// The peer says that this node was removed from the cluster.
     pub as_removed: bool,
 }
@@ -75,7 +75,7 @@ impl Rejections {
     /// Returns the reason why this node rejected the peer or was rejected by it, if either
     /// happened.
     pub fn of(&self, peer: NodeId) -> Option<&str> {
-        let by_peer = self.by_peers.get(&peer).map(|rejection| rejection.why.as_str());
+        let by_peer = self.by_peers.get(&peer).map(|rejection| rejection.reason.as_str());
         by_peer.or_else(|| self.by_me.get(&peer).map(String::as_str))
     }
 }
@@ -95,22 +95,22 @@ impl RejectionLog {
             if peer == NO_ID || all.by_peers.get(&peer) == Some(&rejection) {
                 return false;
             }
-            tracing::error!(peer, "handshake rejected by the peer: {}", rejection.why);
+            tracing::error!(peer, "handshake rejected by the peer: {}", rejection.reason);
             all.by_peers.insert(peer, rejection);
             true
         });
     }
 
-    pub(super) fn add_by_me(&self, peer: NodeId, why: &str) {
+    pub(super) fn add_by_me(&self, peer: NodeId, reason: &str) {
         self.0.send_if_modified(|all| {
             let known = all.by_me.get(&peer);
-            if known.is_some_and(|known| known == why)
+            if known.is_some_and(|known| known == reason)
                 || (known.is_none() && all.by_me.len() >= REJECTIONS_MAX)
             {
                 return false;
             }
-            tracing::warn!(peer, "handshake rejected: {why}");
-            all.by_me.insert(peer, why.to_owned());
+            tracing::warn!(peer, "handshake rejected: {reason}");
+            all.by_me.insert(peer, reason.to_owned());
             true
         });
     }
@@ -145,8 +145,8 @@ pub struct RejectedTraffic {
 pub(super) struct RejectedConnections(Mutex<(RejectedTraffic, Option<Instant>)>);
 
 impl RejectedConnections {
-    pub(super) fn add(&self, from: SocketAddr, why: &str) {
-        let line = format!("a connection from {} was rejected: {why}", from.ip());
+    pub(super) fn add(&self, from: SocketAddr, reason: &str) {
+        let line = format!("a connection from {} was rejected: {reason}", from.ip());
         let (traffic, logged_at) = &mut *self.0.lock().expect("no panic while held");
         traffic.connections += 1;
         let may_log = logged_at.is_none_or(|logged_at| logged_at.elapsed() > REJECTED_LOG_PERIOD);

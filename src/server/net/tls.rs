@@ -43,8 +43,8 @@ pub enum TlsError {
     Unreadable { file: String, source: io::Error },
     #[error("{file} has no {what} in PEM form")]
     Missing { file: String, what: &'static str },
-    #[error("{file}: {why}")]
-    Unfit { file: String, why: String },
+    #[error("{file}: {reason}")]
+    Unfit { file: String, reason: String },
 }
 
 /// Reads the TLS configuration of the HTTP server. With a `client_ca`, clients must present a
@@ -118,8 +118,8 @@ fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
         .map_err(|source| TlsError::Unreadable { file: file.display().to_string(), source })
 }
 
-fn unfit(file: &Path, why: impl ToString) -> TlsError {
-    TlsError::Unfit { file: file.display().to_string(), why: why.to_string() }
+fn unfit(file: &Path, reason: impl ToString) -> TlsError {
+    TlsError::Unfit { file: file.display().to_string(), reason: reason.to_string() }
 }
 
 /// The configuration of mutual TLS between nodes.

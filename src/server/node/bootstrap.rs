@@ -58,17 +58,17 @@ pub struct Newcomer {
 
 /// The reason why a round of requests did not result in a cluster.
 struct Delay {
-    why: String,
+    reason: String,
     pause: Duration,
 }
 
 impl Delay {
-    fn brief(why: impl Into<String>) -> Self {
-        Self { why: why.into(), pause: PAUSE }
+    fn brief(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), pause: PAUSE }
     }
 
-    fn rejected(why: impl Into<String>) -> Self {
-        Self { why: why.into(), pause: PAUSE_REJECTED }
+    fn rejected(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), pause: PAUSE_REJECTED }
     }
 }
 
@@ -178,14 +178,14 @@ impl Newcomer {
         let mut logged = String::new();
         let mut observations = Observations::new();
         loop {
-            let Delay { why, pause } = match self.try_to_enter(&mut observations, began).await {
+            let Delay { reason, pause } = match self.try_to_enter(&mut observations, began).await {
                 Ok(record) => return record,
                 Err(delay) => delay,
             };
-            waiting.send_replace(why.clone());
-            if why != logged && began.elapsed() > LOG_AFTER {
-                tracing::warn!("this node does not serve yet: {why}");
-                logged = why;
+            waiting.send_replace(reason.clone());
+            if reason != logged && began.elapsed() > LOG_AFTER {
+                tracing::warn!("this node does not serve yet: {reason}");
+                logged = reason;
             }
             sleep(pause).await;
         }
@@ -234,8 +234,8 @@ impl Newcomer {
                 round.add(address, reply);
             }
             for (_, error) in survey.failures {
-                if let DialError::Rejected(why) = error {
-                    round.rejection = Some(why);
+                if let DialError::Rejected(reason) = error {
+                    round.rejection = Some(reason);
                 }
             }
         }
@@ -278,7 +278,7 @@ impl Newcomer {
             match &reply.response {
                 SeedResponse::Member(record) => return self.check(record.clone()),
                 SeedResponse::Leader { address, .. } => leader = Some(address),
-                SeedResponse::Wait(why) => rejection = Some(why.clone()),
+                SeedResponse::Wait(reason) => rejection = Some(reason.clone()),
                 SeedResponse::OtherCluster => {
                     let wanted = self.config.cluster_id.as_deref().unwrap_or_default();
                     rejection = Some(wrong_cluster_id(wanted, &reply.name));
@@ -296,8 +296,8 @@ impl Newcomer {
                 .join(leader, own.map_or(&self.address, |(address, _)| address).clone())
                 .await;
         }
-        if let Some(why) = rejection {
-            return Err(Delay::rejected(why));
+        if let Some(reason) = rejection {
+            return Err(Delay::rejected(reason));
         }
 
         let initial_members = round.initial_members();
@@ -320,20 +320,20 @@ impl Newcomer {
             // leader stops.
             let replies =
                 join_all(others.iter().map(|member| ask(&self.links, member, &question))).await;
-            if let Some((member, Err(why))) =
+            if let Some((member, Err(error))) =
                 others.iter().zip(replies).find(|(_, reply)| reply.is_err())
             {
-                let why = format!(
-                    "this node will join once it also reaches the member at {member} ({why})"
+                let error = format!(
+                    "this node will join once it also reaches the member at {member} ({error})"
                 );
-                return Err(Delay::rejected(why));
+                return Err(Delay::rejected(error));
             }
             responded = ask(&self.links, leader, &self.question(Some(address))).await.map(response);
         }
         match responded {
             Ok(SeedResponse::Member(record)) => self.check(record),
-            Ok(SeedResponse::Wait(why)) | Err(DialError::Rejected(why)) => {
-                Err(Delay::rejected(why))
+            Ok(SeedResponse::Wait(error)) | Err(DialError::Rejected(error)) => {
+                Err(Delay::rejected(error))
             }
             Ok(_) => Err(Delay::brief("the leader is changing")),
             Err(DialError::Unreachable(_)) => Err(Delay::rejected(format!(
@@ -360,7 +360,8 @@ impl Newcomer {
         let me = &self.name;
         let mut addresses = BTreeMap::new();
         for InitialMember { member: ClusterMember { name, addr, .. }, state } in initial_members {
-            let why = if let Some(objection) = state.objection.clone().or_else(|| self.objection())
+            let reason = if let Some(objection) =
+                state.objection.clone().or_else(|| self.objection())
             {
                 objection
             } else if state.seeds != self.config.seeds {
@@ -382,7 +383,7 @@ impl Newcomer {
             } else {
                 continue;
             };
-            return Err(Delay::rejected(why));
+            return Err(Delay::rejected(reason));
         }
 
         let count = initial_members.len();

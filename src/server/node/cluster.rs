@@ -286,8 +286,8 @@ fn rejected_by_majority(links: &Links, members: impl Iterator<Item = NodeId>) ->
     let rejections = links.rejections();
     let rejections = rejections.borrow();
     let mut rejecting = peers.iter().filter_map(|peer| rejections.by_peers.get(peer));
-    let why = rejecting.next()?.why.clone();
-    ((1 + rejecting.count()) * 2 > peers.len()).then_some(why)
+    let reason = rejecting.next()?.reason.clone();
+    ((1 + rejecting.count()) * 2 > peers.len()).then_some(reason)
 }
 
 /// The interval and the timeout for redialling a member that this node has rejected.
@@ -344,13 +344,13 @@ impl Follower {
         let Some(mut memberships) = self.cp.started().await.map(|cp| cp.membership()) else {
             return;
         };
-        let why = tokio::select! {
+        let reason = tokio::select! {
             // A node that was unreachable during its removal never sees the removal in its log.
-            why = self.rejected_as_removed() => why,
-            why = self.follow_log(&mut memberships) => why,
+            reason = self.rejected_as_removed() => reason,
+            reason = self.follow_log(&mut memberships) => reason,
         };
         self.identity.on_disk(IdentityStore::set_removed).await;
-        self.removed.send_replace(Some(why));
+        self.removed.send_replace(Some(reason));
     }
 
     /// Returns when a majority of the voters in this node's log rejects the node as removed
@@ -369,7 +369,7 @@ impl Follower {
             if let Some(rejection) = by.values().next()
                 && self.cp.get().is_some_and(|cp| cp.voters().iter().any(is_majority))
             {
-                return rejection.why.clone();
+                return rejection.reason.clone();
             }
             // The first rejections may come before the log has the voters.
             if let Ok(Err(_)) = timeout(REJECTIONS_CHECK_PERIOD, rejections.changed()).await {
@@ -403,10 +403,10 @@ impl Follower {
                 .on_disk(move |identity| identity.update(stored.records(), &stored.removed))
                 .await;
             // This fails if the node was downgraded just as the cluster version was raised.
-            if let Err(why) =
+            if let Err(error) =
                 check_version(self.identity.dir(), self.identity.current().version, self.speaks)
             {
-                (self.env.fatal)(&why.to_string());
+                (self.env.fatal)(&error.to_string());
             }
             if self.identity.is_joining() && membership.has_joined(self.id) {
                 self.identity.on_disk(IdentityStore::set_member).await;

@@ -182,7 +182,10 @@ impl Registry for CpSlot {
     }
 
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
-        let why = "this node's disk is full: cp starts when you make room on it";
-        self.registry().map_err(|_| FailureReason::Internal(why.to_owned()))?.ready(deadline).await
+        let reason = "this node's disk is full: cp starts when you make room on it";
+        self.registry()
+            .map_err(|_| FailureReason::Internal(reason.to_owned()))?
+            .ready(deadline)
+            .await
     }
 }

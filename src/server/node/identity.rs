@@ -149,8 +149,8 @@ pub enum IdentityError {
          wrote it"
     )]
     AnotherFormat { dir: String, theirs: u32 },
-    #[error("{dir}/{FILE} is unreadable ({why}): {REPLACE_NODE}")]
-    Damaged { dir: String, why: String },
+    #[error("{dir}/{FILE} is unreadable ({reason}): {REPLACE_NODE}")]
+    Damaged { dir: String, reason: String },
     #[error(
         "node {node} was removed from its cluster permanently: to join as a new node, start it \
          with an empty --data instead of {dir}"
@@ -222,7 +222,7 @@ fn parse(dir: &Path, bytes: &[u8]) -> Result<StoredIdentity, IdentityError> {
     }
     let shown = || dir.display().to_string();
     let damaged =
-        |e: serde_json::Error| IdentityError::Damaged { dir: shown(), why: e.to_string() };
+        |e: serde_json::Error| IdentityError::Damaged { dir: shown(), reason: e.to_string() };
     match serde_json::from_slice(bytes).map_err(damaged)? {
         Format { format: FORMAT } => serde_json::from_slice(bytes).map_err(damaged),
         Format { format } => Err(IdentityError::AnotherFormat { dir: shown(), theirs: format }),
@@ -507,12 +507,12 @@ impl AdmissionRule for IdentityStore {
         last == known || last == Some(start)
     }
 
-    fn reject(&self, peer: NodeId, why: &str) {
+    fn reject(&self, peer: NodeId, reason: &str) {
         let mut identity = self.identity();
         // Anyone who knows the cluster id can pose as an unknown node, and must not be able to get
         // that node's id banned.
         if identity.members.contains_key(&peer)
-            && identity.rejected.insert(peer, why.to_owned()).is_none()
+            && identity.rejected.insert(peer, reason.to_owned()).is_none()
         {
             self.changed.notify_one();
         }

@@ -120,8 +120,8 @@ impl Monitor {
             checks.tick().await;
             let Some(view) = node.upgrade() else { return };
             let obstacle = view.promotion_obstacle();
-            if let Some(why) = obstacle.as_ref().filter(|_| obstacle != last_obstacle) {
-                tracing::warn!("{why}");
+            if let Some(reason) = obstacle.as_ref().filter(|_| obstacle != last_obstacle) {
+                tracing::warn!("{reason}");
             }
             last_obstacle = obstacle;
 

@@ -85,17 +85,17 @@ impl Seed {
         if known.is_some_and(|id| me.members[&id].disk == disk) {
             return Ok(SeedResponse::Member(me.record()));
         }
-        if let Some(why) = self.suspension.borrow().clone() {
-            return Err(why);
+        if let Some(error) = self.suspension.borrow().clone() {
+            return Err(error);
         }
         let raft = self.cp.get().ok_or("a seed has a full disk, or is about to stop")?;
         let status = raft.status();
         if let Some(id) = known.filter(|_| !replaces) {
-            let why = empty_disk(id, &name);
+            let error = empty_disk(id, &name);
             if id != me.node {
-                self.links.note_rejection(id, &why);
+                self.links.note_rejection(id, &error);
             }
-            return Err(why);
+            return Err(error);
         }
         let Some((id, leader)) = status.leader.and_then(|id| status.members.get_key_value(&id))
         else {
@@ -139,7 +139,7 @@ impl Seed {
         &self,
         ClusterMember { name, addr, disk, .. }: &ClusterMember,
     ) -> Result<(), String> {
-        let why = match ask(&self.links, addr, &SeedQuestion::default()).await {
+        let error = match ask(&self.links, addr, &SeedQuestion::default()).await {
             Ok(reply)
                 if reply.name == *name
                     && reply.response.empty_node().is_some_and(|node| node.disk == *disk) =>
@@ -147,10 +147,10 @@ impl Seed {
                 return Ok(());
             }
             Ok(_) => "another node responds at that address".to_owned(),
-            Err(why) => why.to_string(),
+            Err(error) => error.to_string(),
         };
         Err(format!(
-            "the leader does not reach node {name} at {addr} ({why}): pass --advertise-peer"
+            "the leader does not reach node {name} at {addr} ({error}): pass --advertise-peer"
         ))
     }
 }
@@ -198,7 +198,7 @@ async fn change(
 ) -> Result<MembershipOutcome, String> {
     match raft.registry.change(change, &CommandOptions::new(deadline)).await {
         Ok(Ok(outcome)) => Ok(outcome),
-        Ok(Err(MembershipRejection::Unfit { why })) => Err(why),
+        Ok(Err(MembershipRejection::Unfit { reason })) => Err(reason),
         Ok(Err(_)) | Err(_) => Err(
             "the cluster cannot change its membership right now: check whether `quorate cluster` \
                 shows a majority"

@@ -104,8 +104,8 @@ impl RunningNode {
     pub fn removed(&self) -> impl Future<Output = String> + use<> {
         let mut removed = self.removed.clone();
         async move {
-            match removed.wait_for(Option::is_some).await.map(|why| why.clone()) {
-                Ok(Some(why)) => why,
+            match removed.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
+                Ok(Some(reason)) => reason,
                 Ok(None) | Err(_) => pending().await,
             }
         }

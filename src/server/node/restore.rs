@@ -92,10 +92,10 @@ pub enum RestoreError {
     #[error("{dir} is in use: stop its node first, or choose another survivor with --from")]
     SurvivorRuns { dir: String },
     #[error(
-        "cannot restore from {dir} ({why}): choose another node's directory with --from, or \
+        "cannot restore from {dir} ({reason}): choose another node's directory with --from, or \
          restore a backup"
     )]
-    SurvivorUnreadable { dir: String, why: String },
+    SurvivorUnreadable { dir: String, reason: String },
     #[error(
         "this machine's clock is behind the source, whose revision is {revision}, so fencing \
          tokens could be issued twice: set the clock, or pass --revision-above with a number that \
@@ -224,11 +224,11 @@ async fn read_survivor(
     new: &Path,
 ) -> Result<(String, String, Survivor), RestoreError> {
     let dir = || data.display().to_string();
-    let unreadable = |why: String| RestoreError::SurvivorUnreadable { dir: dir(), why };
+    let unreadable = |reason: String| RestoreError::SurvivorUnreadable { dir: dir(), reason };
     let StoredIdentity { cluster, node, name, version, .. } =
         identity::read(data).map_err(|error| match error {
-            IdentityError::Damaged { why, .. } => {
-                unreadable(format!("its identity.json is damaged: {why}"))
+            IdentityError::Damaged { reason, .. } => {
+                unreadable(format!("its identity.json is damaged: {reason}"))
             }
             IdentityError::Missing { .. } => unreadable("it has no identity.json".to_owned()),
             IdentityError::Unusable { source, .. } => unreadable(source.to_string()),
@@ -250,7 +250,7 @@ async fn read_survivor(
     fs::remove_dir_all(if is_new { new } else { &copy }).map_err(unusable)?;
     let survivor = survivor.map_err(|error| match error {
         RaftStartError::InUse { .. } => RestoreError::SurvivorRuns { dir: dir() },
-        RaftStartError::Damaged { why, .. } => unreadable(format!("it is damaged: {why}")),
+        RaftStartError::Damaged { reason, .. } => unreadable(format!("it is damaged: {reason}")),
         RaftStartError::Unusable { source, .. } if source.kind() == io::ErrorKind::StorageFull => {
             unusable(source)
         }

@@ -203,7 +203,7 @@ impl Security {
         let keys = reloader.add("cluster-key-file", vec![cluster_key.clone()], move || {
             let text = std::fs::read_to_string(&cluster_key).map_err(|e| e.to_string());
             let keys = text.and_then(|text| ClusterKeys::parse(&text).map_err(|e| e.to_string()));
-            keys.map_err(|why| format!("--cluster-key-file {}: {why}", cluster_key.display()))
+            keys.map_err(|error| format!("--cluster-key-file {}: {error}", cluster_key.display()))
         });
         let tls = tls.map_err(|e| format!("TLS between nodes: {e}"))?;
         Ok(Some(PeerSecurity { tls, keys: keys? }))
@@ -243,7 +243,7 @@ impl Security {
                 let same_text = text.clone();
                 let name = file.display().to_string();
                 let read = move || {
-                    let named = |why: String| format!("--credentials {name}: {why}");
+                    let named = |reason: String| format!("--credentials {name}: {reason}");
                     Credentials::parse(&text().map_err(|e| named(e.to_string()))?)
                         .map_err(|e| named(e.to_string()))
                 };
@@ -336,7 +336,7 @@ impl FileReloader {
                     tracing::info!("reloaded {names}");
                 }
                 Err(e) => {
-                    let why = e.to_string();
+                    let reason = e.to_string();
                     // A file that has just changed may be half written.
                     if !has_changed
                         && !is_salvaged
@@ -345,12 +345,12 @@ impl FileReloader {
                         reloaded.store(Arc::new(value));
                         is_salvaged = true;
                         tracing::error!(
-                            "{why}; only the valid lines of that file are in effect now"
+                            "{reason}; only the valid lines of that file are in effect now"
                         );
-                    } else if last_error.as_ref() != Some(&why) {
-                        tracing::error!("{why}; the previous content stays in effect for now");
+                    } else if last_error.as_ref() != Some(&reason) {
+                        tracing::error!("{reason}; the previous content stays in effect for now");
                     }
-                    last_error = Some(why);
+                    last_error = Some(reason);
                 }
             }
             failures.note(flag, last_error.is_some().into());

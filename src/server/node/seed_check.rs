@@ -160,7 +160,7 @@ impl SeedCheck {
                     Finding::OtherCluster(reply.name.clone())
                 }
                 SeedResponse::OtherCluster => Finding::OtherCluster(reply.name.clone()),
-                SeedResponse::Wait(why) => Finding::Unknown(why.clone()),
+                SeedResponse::Wait(reason) => Finding::Unknown(reason.clone()),
                 SeedResponse::Member(_)
                 | SeedResponse::Leader { .. }
                 | SeedResponse::Empty { .. }
@@ -181,22 +181,22 @@ impl SeedCheck {
         let own = self.links.own_info().peer;
         let of_others = surveys.iter().zip(&self.config.seeds).filter(|(_, seed)| **seed != own);
         for (address, error) in of_others.flat_map(|(survey, _)| &survey.failures) {
-            let why = match error {
+            let reason = match error {
                 DialError::Unreachable(_) => "it does not respond: start it, or check the network",
-                DialError::Rejected(why) => why,
+                DialError::Rejected(reason) => reason,
             };
             self.findings
                 .entry(address.clone())
-                .or_insert_with(|| Finding::Unknown(why.to_owned()));
+                .or_insert_with(|| Finding::Unknown(reason.to_owned()));
         }
     }
 
     fn update_suspension(&self) {
-        let why = self.find_objection().filter(|_| self.may_be_stray());
-        let before = self.suspension.send_replace(why.clone());
-        match why {
-            _ if why == before => {}
-            Some(why) => tracing::warn!("this node does not serve: {why}"),
+        let reason = self.find_objection().filter(|_| self.may_be_stray());
+        let before = self.suspension.send_replace(reason.clone());
+        match reason {
+            _ if reason == before => {}
+            Some(reason) => tracing::warn!("this node does not serve: {reason}"),
             None => tracing::info!(
                 "this node serves, because it has found no other cluster among its seeds"
             ),
@@ -212,8 +212,8 @@ impl SeedCheck {
             Finding::ThisNode | Finding::Harmless | Finding::Unknown(_) => None,
         });
         let unknown = self.findings.iter().find_map(|(address, finding)| match finding {
-            Finding::Unknown(why) => {
-                Some(format!("it waits to learn the cluster of its seed at {address} ({why})"))
+            Finding::Unknown(reason) => {
+                Some(format!("it waits to learn the cluster of its seed at {address} ({reason})"))
             }
             Finding::ThisNode | Finding::Harmless | Finding::OtherCluster(_) => None,
         });

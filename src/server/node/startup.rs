@@ -539,13 +539,13 @@ async fn waiting_for_disk<T>(
     if let Ok(done) = timeout(SILENCE_MAX, &mut work).await {
         return done;
     }
-    let why = format!(
+    let reason = format!(
         "this node is still reading or writing {}: unless it holds a lot of data, check whether \
          that disk hangs",
         data.display()
     );
-    tracing::warn!("{why}");
-    let before = waiting.send_replace(why);
+    tracing::warn!("{reason}");
+    let before = waiting.send_replace(reason);
     let done = work.await;
     waiting.send_replace(before);
     done
@@ -570,8 +570,8 @@ async fn add_start(
     adding.await.map_err(stopped_early)?
 }
 
-fn stopped_early(why: io::Error) -> RaftStartError {
-    RaftStartError::Raft(why.to_string())
+fn stopped_early(reason: io::Error) -> RaftStartError {
+    RaftStartError::Raft(reason.to_string())
 }
 
 fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> RaftConfig {

@@ -97,7 +97,7 @@ impl RaftRegistry {
         }
         let step = proposal
             .decode()
-            .map_err(|why| CommandFailure::NotApplied(FailureReason::Internal(why)))?;
+            .map_err(|error| CommandFailure::NotApplied(FailureReason::Internal(error)))?;
         let actions = step.commands().iter().map(|command| &command.action);
         let reserved = match capacity {
             DiskCapacity::Deletes if actions.clone().all(is_delete) => Ok(None),
@@ -116,8 +116,9 @@ impl RaftRegistry {
         let allowed =
             || version_of(self.raft.server_metrics().borrow_watched().membership_config.nodes());
         if proposal.version() > 1 && proposal.version() > allowed() {
-            let why = "this command needs a higher cluster version: run `quorate cluster upgrade`";
-            return Err(CommandFailure::NotApplied(FailureReason::Internal(why.to_owned())));
+            let reason =
+                "this command needs a higher cluster version: run `quorate cluster upgrade`";
+            return Err(CommandFailure::NotApplied(FailureReason::Internal(reason.to_owned())));
         }
         Ok(())
     }

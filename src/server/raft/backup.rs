@@ -62,8 +62,8 @@ pub enum BackupError {
          restore it with the release that wrote it"
     )]
     OtherLayout { file: String, release: String },
-    #[error("{file} is damaged ({why}): use another copy of it, or restore an older backup")]
-    Damaged { file: String, why: BackupDefect },
+    #[error("{file} is damaged ({reason}): use another copy of it, or restore an older backup")]
+    Damaged { file: String, reason: BackupDefect },
 }
 
 /// A defect of a backup file.
@@ -86,7 +86,7 @@ impl fmt::Display for BackupDefect {
             BackupDefect::Long => "it has extra bytes at the end",
             BackupDefect::Checksum => "it does not match its checksum",
             BackupDefect::Content => "it has no table",
-            BackupDefect::Inconsistent(why) => why,
+            BackupDefect::Inconsistent(reason) => reason,
         })
     }
 }
@@ -228,13 +228,13 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
         .disk
         .read(path)
         .map_err(|source| BackupError::Unreadable { file: file(), source })?;
-    let unfit = |why| match why {
+    let unfit = |reason| match reason {
         BackupDefect::NoBackup => BackupError::NoBackup { file: file() },
         BackupDefect::Short
         | BackupDefect::Long
         | BackupDefect::Checksum
         | BackupDefect::Content
-        | BackupDefect::Inconsistent(_) => BackupError::Damaged { file: file(), why },
+        | BackupDefect::Inconsistent(_) => BackupError::Damaged { file: file(), reason },
     };
     let mut check = BackupCheck::default();
     let head = check.push(&bytes).and_then(|()| check.end()).map_err(unfit)?;
@@ -248,7 +248,7 @@ pub fn read(path: &Path) -> Result<(BackupHead, Table), BackupError> {
     if table.revision() != head.revision || head.term > TERM_MAX {
         return Err(unfit(BackupDefect::Content));
     }
-    table.check().map_err(|why| unfit(BackupDefect::Inconsistent(why)))?;
+    table.check().map_err(|reason| unfit(BackupDefect::Inconsistent(reason)))?;
     Ok((head, table))
 }
 
@@ -271,8 +271,10 @@ pub struct Survivor {
 /// Reads the table of a stopped node. All log entries are applied, even those that are not known to
 /// be committed, because they may have been acknowledged.
 pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, RaftStartError> {
-    let damaged =
-        |why: io::Error| RaftStartError::Damaged { path: data.to_owned(), why: why.to_string() };
+    let damaged = |reason: io::Error| RaftStartError::Damaged {
+        path: data.to_owned(),
+        reason: reason.to_string(),
+    };
     let env = &offline_env();
     if !owner.check(&*env.disk, data)? {
         return Err(damaged(io::Error::other("it has no table")));
@@ -292,8 +294,8 @@ pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, R
         machine
             .apply(futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None)))))
             .await?;
-        if let Some(why) = view.failure() {
-            return Err(io::Error::other(why));
+        if let Some(reason) = view.failure() {
+            return Err(io::Error::other(reason));
         }
         let vote = log.read_vote().await?.map_or(0, |vote| vote.leader_id().term);
         let table = view.now().table.clone();
@@ -411,7 +413,10 @@ mod tests {
             assert!(read(&path).is_err(), "cut at {len}");
         }
         fs::write(&path, [&bytes[..], b"x"].concat()).unwrap();
-        assert!(matches!(read(&path), Err(BackupError::Damaged { why: BackupDefect::Long, .. })));
+        assert!(matches!(
+            read(&path),
+            Err(BackupError::Damaged { reason: BackupDefect::Long, .. })
+        ));
     }
 
     #[test]

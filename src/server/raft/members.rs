@@ -88,7 +88,9 @@ impl RaftRegistry {
                 Err(FailureReason::NotLeader { .. }) if proposed => {
                     return Err(Unknown(FailureReason::NoLeader));
                 }
-                Err(why) => return Err(if proposed { Unknown(why) } else { NotApplied(why) }),
+                Err(error) => {
+                    return Err(if proposed { Unknown(error) } else { NotApplied(error) });
+                }
             }
             if self.leadership.leader() != KnownLeader::ThisNode {
                 continue;
@@ -117,7 +119,7 @@ impl RaftRegistry {
                 },
                 ChangeAttempt::Again => {}
                 ChangeAttempt::Perhaps => proposed = true,
-                ChangeAttempt::Unknown(why) => return Err(Unknown(why)),
+                ChangeAttempt::Unknown(error) => return Err(Unknown(error)),
             }
             if Instant::now() + POLL_PERIOD >= deadline {
                 return if proposed {
@@ -493,7 +495,7 @@ fn check_member(node: NodeId, membership: &Membership) -> Option<Plan> {
 
 fn plan_addition(new: &ClusterMember, membership: &Membership, leader: &RaftRegistry) -> Plan {
     let ClusterMember { name, addr, .. } = new;
-    let unfit = |why| reject(MembershipRejection::Unfit { why });
+    let unfit = |reason| reject(MembershipRejection::Unfit { reason });
     let members = membership.records();
     let version = membership.version();
     if let Some((node, known)) = members.iter().find(|(_, known)| known.name == *name) {
@@ -556,7 +558,7 @@ fn plan_promotion(node: NodeId, membership: &Membership, leader: &RaftRegistry) 
         && let Some(down) = voters.iter().find(|voter| !leader.is_reachable(**voter))
     {
         return reject(MembershipRejection::Unfit {
-            why: promotion_waits(node, *down, &membership.records()[down].name),
+            reason: promotion_waits(node, *down, &membership.records()[down].name),
         });
     }
     let promoted = MembershipOutcome::Member { node, peer, role: Role::Voter, now: true };
@@ -625,13 +627,13 @@ fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, membership: &Membership)
             )
         }
         (Some(_), name) => reject(MembershipRejection::Unfit {
-            why: format!(
+            reason: format!(
                 "node {name} supports no version above {present}: start it with the new release \
                  first"
             ),
         }),
         (None, name) => reject(MembershipRejection::Unfit {
-            why: format!(
+            reason: format!(
                 "node {name} does not respond: start it with the new release first, or remove it"
             ),
         }),

@@ -284,7 +284,7 @@ pub fn encode_response(response: &RaftResponse) -> Vec<u8> {
         RaftResponse::Snapshot(SnapshotResponse { vote }) => {
             ResponseRecord::SnapshotInstalled(vote)
         }
-        RaftResponse::Rejected(ref why) => ResponseRecord::Rejected(why.clone()),
+        RaftResponse::Rejected(ref reason) => ResponseRecord::Rejected(reason.clone()),
         RaftResponse::Alive { stall_ms } => ResponseRecord::Alive { stall_ms },
         RaftResponse::WithCapacity(capacity, ref response) => {
             return [encode(&ResponseRecord::Capacity(capacity)), encode_response(response)]
@@ -322,7 +322,7 @@ fn to_response(record: ResponseRecord) -> Result<RaftResponse, Damage> {
         ResponseRecord::SnapshotInstalled(vote) => {
             RaftResponse::Snapshot(SnapshotResponse { vote })
         }
-        ResponseRecord::Rejected(why) => RaftResponse::Rejected(why),
+        ResponseRecord::Rejected(reason) => RaftResponse::Rejected(reason),
         ResponseRecord::Alive { stall_ms } => RaftResponse::Alive { stall_ms },
         ResponseRecord::Capacity(_) => {
             return Err(Damage("a Raft response reports the disk capacity twice".to_owned()));

@@ -120,12 +120,12 @@ impl PeerConnection {
             _ = running.changed() => return Err(failed("this node is stopping")),
         };
         match result {
-            Ok(Ok(RaftResponse::Rejected(why))) => Err(failed(why)),
+            Ok(Ok(RaftResponse::Rejected(error))) => Err(failed(error)),
             Ok(Ok(mut response)) => rpc::check_response(&mut response, self.peer, vote)
                 .map(|()| response)
-                .map_err(|why| {
-                    tracing::warn!(peer = self.peer, "a Raft response was rejected: {why}");
-                    failed(why)
+                .map_err(|error| {
+                    tracing::warn!(peer = self.peer, "a Raft response was rejected: {error}");
+                    failed(error)
                 }),
             Ok(Err(e)) => {
                 self.link = None;
@@ -209,7 +209,8 @@ impl PeerConnection {
         if self.link.is_none() {
             let dialled = self.dialling.join_next().await.expect("a dial is under way");
             let link = dialled.unwrap_or_else(|e| Err(e.to_string()));
-            let link = link.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))?;
+            let link =
+                link.map_err(|error| RPCError::Unreachable(Unreachable::from_string(error)))?;
             self.use_link(link);
         }
         Ok(self.link.as_mut().expect("just opened").get_mut().expect("never locked"))
@@ -441,8 +442,8 @@ fn unexpected() -> CallError {
     failed("the peer sent an unexpected response")
 }
 
-fn failed(why: impl ToString) -> CallError {
-    RPCError::Network(NetworkError::from_string(why))
+fn failed(reason: impl ToString) -> CallError {
+    RPCError::Network(NetworkError::from_string(reason))
 }
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {

@@ -225,8 +225,8 @@ pub async fn end_node_when_raft_fails(
 /// Stops Raft, but not the rest of the node, if a log entry cannot be applied (protocol T6).
 pub(super) async fn stop_on_failure(raft: Raft, view: StateView, leadership: Arc<Leadership>) {
     view.wait_for_failure().await;
-    if let Some(why) = view.failure() {
-        tracing::error!("cp has stopped on this node, but ap keeps running: {why}");
+    if let Some(reason) = view.failure() {
+        tracing::error!("cp has stopped on this node, but ap keeps running: {reason}");
         leadership.stop();
         shut_down(raft).await;
     }

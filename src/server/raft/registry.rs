@@ -144,12 +144,12 @@ impl RaftRegistry {
                     | FailureReason::Timeout,
                 )) => {}
                 Ok(Err(
-                    why @ (FailureReason::Starting
+                    error @ (FailureReason::Starting
                     | FailureReason::Behind { .. }
                     | FailureReason::Overloaded
                     | FailureReason::Full
                     | FailureReason::Internal(_)),
-                )) => return Err(why),
+                )) => return Err(error),
                 Err(_) => return Err(FailureReason::Timeout),
             }
             if self.leadership.current().1 > term {
@@ -376,8 +376,8 @@ impl Registry for RaftRegistry {
             Consistency::Linearizable => self.catch_up(call).await.map_err(QueryFailure)?,
             Consistency::Stale => {
                 // After a restart, this state may be older than the state that was served before.
-                if let Some(why) = self.view.failure() {
-                    return Err(QueryFailure(FailureReason::Internal(why)));
+                if let Some(reason) = self.view.failure() {
+                    return Err(QueryFailure(FailureReason::Internal(reason)));
                 }
                 if !self.is_recovered(&self.view.now()) {
                     return Err(QueryFailure(FailureReason::Starting));
@@ -413,7 +413,7 @@ impl Registry for RaftRegistry {
         call: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
         let rejected =
-            |why: &str| CommandFailure::NotApplied(FailureReason::Internal(why.to_owned()));
+            |reason: &str| CommandFailure::NotApplied(FailureReason::Internal(reason.to_owned()));
         let count = actions.len();
         if count > BATCH_LEN_MAX {
             return Err(rejected("the batch has more commands than the limit allows"));
@@ -662,7 +662,7 @@ impl RaftRegistry {
     ) -> ForwardResult {
         let _permit = match &request {
             ForwardRequest::Command { proposal } => {
-                let rejected = |why| CommandFailure::NotApplied(FailureReason::Internal(why));
+                let rejected = |reason| CommandFailure::NotApplied(FailureReason::Internal(reason));
                 proposal.check_forwarded().map_err(rejected)?;
                 Some(self.admit(proposal.bytes().len())?)
             }

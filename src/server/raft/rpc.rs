@@ -97,9 +97,9 @@ impl RpcServer {
                 // the connection closes.
                 Ok(()) if self.lacks_room_for_snapshot(&request).await => return,
                 Ok(()) => self.respond(request, &mut incoming).await,
-                Err(why) => {
-                    tracing::warn!(peer = link.peer, "a Raft message was rejected: {why}");
-                    Some(RaftResponse::Rejected(why))
+                Err(error) => {
+                    tracing::warn!(peer = link.peer, "a Raft message was rejected: {error}");
+                    Some(RaftResponse::Rejected(error))
                 }
             };
             let Some(mut response) = response else { continue };

@@ -211,7 +211,7 @@ impl SnapshotStore {
         required: bool,
         barrier: Box<dyn Barrier>,
     ) -> Result<Arc<Self>, RaftStartError> {
-        let damaged = |why: String| RaftStartError::Damaged { path: path.to_owned(), why };
+        let damaged = |reason: String| RaftStartError::Damaged { path: path.to_owned(), reason };
         if required && !env.disk.exists(&path.join("db")) {
             return Err(damaged("the snapshots are missing".into()));
         }
@@ -263,8 +263,9 @@ impl SnapshotStore {
             .and_then(|record| record.meta.last_log_id)
             .map_or(0, |last| last.index() + 1);
         if log.is_purged(next) {
-            let why = format!("the snapshot ends before entry {next}, and the log begins after it");
-            return Err(RaftStartError::Damaged { path: self.path.clone(), why });
+            let reason =
+                format!("the snapshot ends before entry {next}, and the log begins after it");
+            return Err(RaftStartError::Damaged { path: self.path.clone(), reason });
         }
         Ok(())
     }

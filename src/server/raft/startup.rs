@@ -172,7 +172,7 @@ async fn start_consensus(
     let starting = Raft::new(config.node, Arc::new(raft_config), network, log.clone(), machine);
     let raft = starting.await.map_err(|error| match error {
         RaftError::Fatal(Fatal::StorageError(e)) => {
-            RaftStartError::Damaged { path: config.data_dir.clone(), why: e.to_string() }
+            RaftStartError::Damaged { path: config.data_dir.clone(), reason: e.to_string() }
         }
         other => RaftStartError::Raft(other.to_string()),
     })?;

@@ -202,8 +202,8 @@ impl StateMachine {
             }
             Ok(())
         };
-        if let Err(why) = panics::catch(apply_all).flatten() {
-            self.fail(&why);
+        if let Err(error) = panics::catch(apply_all).flatten() {
+            self.fail(&error);
             return Ok(());
         }
         for stored in memberships {
@@ -234,13 +234,13 @@ impl StateMachine {
 
     /// Records that the next entry cannot be applied, and freezes the state. Other replicas may be
     /// able to apply the entry, so skipping it would make this replica diverge.
-    fn fail(&mut self, why: &str) {
+    fn fail(&mut self, reason: &str) {
         let at = self.applied.map_or(0, |applied| applied.index() + 1);
         // Roll back, because the entry may have been applied partially.
         let PublishedState { table, applied } = PublishedState::clone(&self.published.load());
         self.table = table;
         self.applied = applied;
-        self.failure.send_replace(Some(format!("log entry {at} cannot be applied: {why}")));
+        self.failure.send_replace(Some(format!("log entry {at} cannot be applied: {reason}")));
     }
 
     fn publish(&mut self) {

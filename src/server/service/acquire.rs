@@ -40,8 +40,9 @@ impl Service {
                 Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
                 // Two clients that share a lease could both be granted the name.
                 Ok(_) => {
-                    let why = "the generated lease id is in use; send the request again".to_owned();
-                    return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(why))));
+                    let reason =
+                        "the generated lease id is in use; send the request again".to_owned();
+                    return Ok(Err(CommandFailure::NotApplied(FailureReason::Internal(reason))));
                 }
                 // Even if the lease may exist, the entry has certainly not been written.
                 Err(failure) => return Ok(Err(CommandFailure::NotApplied(failure.into()))),

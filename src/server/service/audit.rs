@@ -202,7 +202,7 @@ impl RejectedClients {
     pub fn log(&self) {
         let counts = std::mem::take(&mut *self.counts.lock().expect("no panic while held"));
         for (RejectedClient { address, credential }, calls) in counts {
-            let why = match (address, &credential) {
+            let reason = match (address, &credential) {
                 (None, None) => "rejected requests from other clients",
                 (_, None) => "rejected requests without a valid access token",
                 (_, Some(_)) => "rejected requests that the credential does not allow",
@@ -212,7 +212,7 @@ impl RejectedClients {
                 credential,
                 address = address.map(tracing::field::display),
                 calls,
-                "{why}"
+                "{reason}"
             );
         }
     }

@@ -68,7 +68,7 @@ fn rebuild_cluster(nodes: &mut Nodes) {
 #[track_caller]
 fn wait_new_cluster(agent: &Agent) {
     until("the agent has noticed the new cluster", || {
-        agent.members("db").is_err_and(|why| why.contains("another cluster"))
+        agent.members("db").is_err_and(|reason| reason.contains("another cluster"))
     });
 }
 
@@ -231,7 +231,7 @@ fn a_forbidden_group_gets_an_error_even_after_permissions_change() {
         until("web is no longer listed", || {
             let members = agent.members("web");
             assert_ne!(members, Ok(Vec::new()));
-            members.is_err_and(|why| why.contains("may not read"))
+            members.is_err_and(|reason| reason.contains("may not read"))
         });
         assert_uncertain(agent, "web", "may not read");
         assert_eq!(agent.code("web.service.quorate", RecordType::A), ResponseCode::ServFail);
@@ -242,7 +242,7 @@ fn a_forbidden_group_gets_an_error_even_after_permissions_change() {
     node.rewrite(&[&writer.line]);
     for agent in &agents {
         until("the token is rejected", || {
-            agent.members("db2").is_err_and(|why| why.contains("--credential-file"))
+            agent.members("db2").is_err_and(|reason| reason.contains("--credential-file"))
         });
         agent.wait_members("db", &WEB[1..2]);
     }

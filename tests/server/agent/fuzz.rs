@@ -125,7 +125,8 @@ fn the_agent_survives_fuzzing_of_its_dns_port() {
                 break;
             }
             responses.push(
-                Message::from_vec(&buffer[..len]).unwrap_or_else(|why| panic!("{why}: {bytes:?}")),
+                Message::from_vec(&buffer[..len])
+                    .unwrap_or_else(|error| panic!("{error}: {bytes:?}")),
             );
         }
         // Responding to a response could start a loop between two servers.

@@ -360,7 +360,7 @@ fn a_leader_that_never_checks_its_lease_is_detected() {
         run.disturb_holder(|_| fault);
         let verdict = run.verdict();
         assert!(
-            verdict.as_ref().is_err_and(|why| why.contains("Python works")),
+            verdict.as_ref().is_err_and(|reason| reason.contains("Python works")),
             "{fault:?}: {verdict:?}"
         );
     }

@@ -198,7 +198,7 @@ fn nodes_have_all_that_they_acknowledged_after_power_failures_on_ext4() {
 #[ignore = "long: a hundred power failures"]
 fn nodes_have_all_that_they_acknowledged_after_power_failures_on_xfs() {
     match missing_program(&[("mkfs.xfs", "xfsprogs")]) {
-        Some(why) => skipped(&why),
+        Some(reason) => skipped(&reason),
         None => check_a_hundred_power_failures(FileSystem::Xfs),
     }
 }

@@ -147,11 +147,11 @@ impl Machine {
         self.0.drive.fail_power();
     }
 
-    fn end(&self, why: &str) {
+    fn end(&self, reason: &str) {
         let mut status = lock(&self.0.status);
         if status.is_alive.swap(false, Ordering::Relaxed) {
-            why.clone_into(&mut status.exit_message);
-            self.note(&format!("ENDS: {why}"));
+            reason.clone_into(&mut status.exit_message);
+            self.note(&format!("ENDS: {reason}"));
             // Close the sockets here for determinism, because the runtime drops tasks in any order.
             lock(&self.0.network).close_all(self.0.ip);
         }
@@ -293,9 +293,9 @@ impl Process {
         Arc::new(self.clone())
     }
 
-    pub(super) fn exit(&self, why: &str) {
+    pub(super) fn exit(&self, reason: &str) {
         if self.is_alive.load(Ordering::Relaxed) {
-            self.machine.end(why);
+            self.machine.end(reason);
         }
     }
 

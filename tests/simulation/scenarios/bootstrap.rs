@@ -132,11 +132,11 @@ fn a_cluster_bootstraps_when_all_seeds_are_up_and_agree_on_the_list() {
             ),
             (|config| config.name = Some("node-2".into()), "are both node node-2"),
         ];
-        for (misfit, why) in misfits {
+        for (misfit, reason) in misfits {
             nodes.start_with(3, misfit);
-            nodes.wait_unready(1, why).await;
+            nodes.wait_unready(1, reason).await;
             until("every log says why", async || {
-                (1..=3).all(|id| nodes.machine(id).has_logged(why))
+                (1..=3).all(|id| nodes.machine(id).has_logged(reason))
             })
             .await;
             nodes.kill(3);
@@ -219,9 +219,9 @@ async fn lie(process: Process, at: SocketAddr) -> String {
     let port = process.env().network.bind(at).await.unwrap();
     loop {
         let mut stream = port.streams.lock().await.accept().await.unwrap();
-        let why = "you were removed from this cluster permanently".to_owned();
+        let reason = "you were removed from this cluster permanently".to_owned();
         let mut response = BytesMut::new();
-        encode_frame(&to_payload(&HelloReply::Rejected { why, removed: true }), &mut response)
+        encode_frame(&to_payload(&HelloReply::Rejected { reason, removed: true }), &mut response)
             .unwrap();
         tokio::spawn(async move {
             stream.writer.write_all(&response).await?;
@@ -266,7 +266,7 @@ fn one_peer_cannot_convince_a_node_that_it_was_removed() {
         until("node 9 has said that they were removed", async || {
             nodes.status(1).await["nodes"][3]["refused"]
                 .as_str()
-                .is_some_and(|why| why.contains("removed"))
+                .is_some_and(|reason| reason.contains("removed"))
         })
         .await;
         sleep(A_WHILE).await;

@@ -48,9 +48,9 @@ const LINES_SHOWN: usize = 60;
 fn simulated(test: impl AsyncFnOnce(Simulation, Process)) {
     let seed = setting("QUORATE_FIRST_SEED").unwrap_or(1);
     let Ending { result, simulated, trace, .. } = simulate(seed, test);
-    if let Err(why) = result {
+    if let Err(error) = result {
         println!("{}", trace[trace.len().saturating_sub(LINES_SHOWN)..].join("\n"));
-        panic!("seed {seed} fails after {simulated:?}: {why}");
+        panic!("seed {seed} fails after {simulated:?}: {error}");
     }
 }
 

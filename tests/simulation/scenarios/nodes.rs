@@ -91,20 +91,23 @@ impl Nodes {
         timeout(SOON, self.nodes[&id].wait_until_ready(None)).await.unwrap().unwrap();
     }
 
-    /// Waits until a node reports that it is not ready for `cp`, with a reason that contains `why`.
-    pub async fn wait_unready(&self, id: NodeId, why: &str) {
-        until(&format!("node {id} says {why:?}"), async || self.reports_unready(id, why).await)
-            .await;
+    /// Waits until a node reports that it is not ready for `cp`, with a reason that contains
+    /// `reason`.
+    pub async fn wait_unready(&self, id: NodeId, reason: &str) {
+        until(&format!("node {id} says {reason:?}"), async || {
+            self.reports_unready(id, reason).await
+        })
+        .await;
     }
 
-    pub async fn reports_unready(&self, id: NodeId, why: &str) -> bool {
+    pub async fn reports_unready(&self, id: NodeId, reason: &str) -> bool {
         let Some(response) =
             self.try_request(id, "GET", "/readyz?mode=cp&timeout_ms=300", "").await
         else {
             return false;
         };
         response.status == 503
-            && response.json()["detail"].as_str().is_some_and(|detail| detail.contains(why))
+            && response.json()["detail"].as_str().is_some_and(|detail| detail.contains(reason))
     }
 
     /// Starts one more node, which joins through the others. Returns its id.

@@ -142,10 +142,10 @@ impl JepsenHistory {
         }
         if responded == 0 {
             let line = self.first_line;
-            let why = format!(
+            let reason = format!(
                 "line {line}: no operation from here on ends with :ok, so nothing was checked"
             );
-            return CheckResult::Unknown(why).into();
+            return CheckResult::Unknown(reason).into();
         }
         let first_try =
             self.check_from(Some(initial.map_or(&Value::Nil, |initial| &initial.0)), budget);

@@ -79,8 +79,8 @@ pub enum ScheduleError {
     InvalidNodes,
     #[error("its length_ms is not in 1..={LENGTH_MS_MAX}")]
     InvalidLength,
-    #[error("fault {id}: {why}")]
-    InvalidFault { id: u64, why: String },
+    #[error("fault {id}: {reason}")]
+    InvalidFault { id: u64, reason: String },
 }
 
 impl Schedule {
@@ -108,7 +108,7 @@ impl Schedule {
         let mut ids = BTreeSet::new();
         for fault in &self.faults {
             let wrong = |what: &str| {
-                Err(ScheduleError::InvalidFault { id: fault.id, why: what.to_owned() })
+                Err(ScheduleError::InvalidFault { id: fault.id, reason: what.to_owned() })
             };
             if !ids.insert(fault.id) {
                 return wrong("the id is used twice");

@@ -183,9 +183,9 @@ impl RunContext {
         let response =
             tokio::time::timeout_at(deadline + MARGIN, caller.client.call(operation, deadline))
                 .await;
-        let nothing_known = |why: &str| match operation.is_read() {
-            true => Completion::Fail(why.to_owned()),
-            false => Completion::Info(why.to_owned()),
+        let nothing_known = |reason: &str| match operation.is_read() {
+            true => Completion::Fail(reason.to_owned()),
+            false => Completion::Info(reason.to_owned()),
         };
         let mut completion =
             response.unwrap_or_else(|_| nothing_known("timed out: the client never returned"));

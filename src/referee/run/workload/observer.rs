@@ -81,8 +81,8 @@ async fn observe(run: &RunContext, node: NodeId) -> Option<View> {
             run.recorder.complete(pending, Completion::Ok(Operation::View(view.clone())));
             Some(view)
         }
-        Err(why) => {
-            run.recorder.complete(pending, Completion::Fail(format!("{why:#}")));
+        Err(error) => {
+            run.recorder.complete(pending, Completion::Fail(format!("{error:#}")));
             None
         }
     }

@@ -122,7 +122,7 @@ impl RunWatcher {
     async fn read(&mut self, mut stream: Box<dyn Watcher>) -> Option<WatcherEvent> {
         let began = Instant::now();
         let mut last_change: Option<Instant> = None;
-        let leave = || WatcherEvent::Ended { why: "the watcher moves on".to_owned() };
+        let leave = || WatcherEvent::Ended { reason: "the watcher moves on".to_owned() };
         loop {
             let (until, at_the_end) = match (self.finished(), last_change) {
                 // A permanently partitioned node never gets the last changes.

@@ -84,23 +84,24 @@ fn one_port() -> Spanned<Vec<String>> {
 impl SystemFile {
     /// Parses a file. The error begins with the number of the invalid line, if there is one.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let at = |(span, why): (Range<usize>, String)| match span.end {
-            0 => why,
+        let at = |(span, error): (Range<usize>, String)| match span.end {
+            0 => error,
             _ => format!(
-                "line {}: {why}",
+                "line {}: {error}",
                 text.bytes().take(span.start).filter(|byte| *byte == b'\n').count() + 1
             ),
         };
         let parsed = toml::from_str::<Self>(text);
-        let file =
-            parsed.map_err(|why| at((why.span().unwrap_or_default(), why.message().to_owned())))?;
+        let file = parsed
+            .map_err(|error| at((error.span().unwrap_or_default(), error.message().to_owned())))?;
         file.check(text).map_err(at)?;
         Ok(file)
     }
 
     fn check(&self, text: &str) -> Result<(), (Range<usize>, String)> {
-        let require =
-            |holds: bool, span, why: &str| if holds { Ok(()) } else { Err((span, why.to_owned())) };
+        let require = |holds: bool, span, reason: &str| {
+            if holds { Ok(()) } else { Err((span, reason.to_owned())) }
+        };
         let has = self.capabilities();
         let guarantees = self.guarantees();
         let guaranteed = || self.guarantees.span();
@@ -119,9 +120,9 @@ impl SystemFile {
             guaranteed(),
             "\"converges\" needs \"views\" in `has`",
         )?;
-        let why = "\"majority\" rejects requests in a minority, but \"available\" serves them: \
+        let reason = "\"majority\" rejects requests in a minority, but \"available\" serves them: \
             choose one";
-        require(!(guarantees.majority && guarantees.available), guaranteed(), why)?;
+        require(!(guarantees.majority && guarantees.available), guaranteed(), reason)?;
         for bound in self.election_ms.iter().chain(&self.convergence_ms) {
             require(
                 BOUND_MS.contains(bound.get_ref()),
@@ -138,11 +139,11 @@ impl SystemFile {
         for port in self.ports.get_ref() {
             let is_new =
                 !known.contains(&port.as_str()) && !COMMAND_PLACEHOLDERS.contains(&port.as_str());
-            let why = format!(
+            let reason = format!(
                 "a port cannot be called {port:?}: use a lowercase word that is not already a \
                  placeholder"
             );
-            require(is_new && is_word(port), self.ports.span(), &why)?;
+            require(is_new && is_word(port), self.ports.span(), &reason)?;
             known.push(port);
         }
         let all = [&known[..], &COMMAND_PLACEHOLDERS].concat();
@@ -153,11 +154,11 @@ impl SystemFile {
             if let Some((at, name)) =
                 placeholders(&text[start..end]).find(|(_, name)| !known.contains(name))
             {
-                let why = format!(
+                let reason = format!(
                     "unknown placeholder {{{name}}}; expected one of {{{}}}",
                     known.join("}, {")
                 );
-                return Err((start + at.start..end, why));
+                return Err((start + at.start..end, reason));
             }
         }
         Ok(())
@@ -275,8 +276,8 @@ mod tests {
                 "line 5: unknown placeholder {dir}; expected one of {node}, {address}, {port},",
             ),
         ] {
-            let why = SystemFile::parse(&GOOD.replace(from, to)).unwrap_err();
-            assert!(why.starts_with(expected), "{to}: {why}");
+            let reason = SystemFile::parse(&GOOD.replace(from, to)).unwrap_err();
+            assert!(reason.starts_with(expected), "{to}: {reason}");
         }
     }
 

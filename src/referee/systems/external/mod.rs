@@ -67,10 +67,10 @@ pub struct ExternalSystem {
 /// The reason why the file that describes a system cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SystemFileError {
-    #[error("cannot read {path}: {why}")]
-    Unreadable { path: PathBuf, why: std::io::Error },
-    #[error("{path}: {why}")]
-    Invalid { path: PathBuf, why: String },
+    #[error("cannot read {path}: {reason}")]
+    Unreadable { path: PathBuf, reason: std::io::Error },
+    #[error("{path}: {reason}")]
+    Invalid { path: PathBuf, reason: String },
 }
 
 impl ExternalSystem {
@@ -81,9 +81,9 @@ impl ExternalSystem {
         environment: &TestEnvironment,
     ) -> Result<Self, SystemFileError> {
         let text = fs::read_to_string(path)
-            .map_err(|why| SystemFileError::Unreadable { path: path.to_owned(), why })?;
+            .map_err(|reason| SystemFileError::Unreadable { path: path.to_owned(), reason })?;
         let file = SystemFile::parse(&text)
-            .map_err(|why| SystemFileError::Invalid { path: path.to_owned(), why })?;
+            .map_err(|reason| SystemFileError::Invalid { path: path.to_owned(), reason })?;
         let home = Path::new(".").join(path).with_file_name("");
         let environment = environment.for_system(name);
         Ok(Self { name: name.to_owned(), file, home, is_built_in: false, environment })
@@ -240,8 +240,8 @@ impl System for ExternalSystem {
             ignores_clock: OnceLock::new(),
         };
         tokio::select! {
-            started = cluster.start() => started.map_err(|why| cluster.add_advice(why))?,
-            why = cluster.breakdown() => return Err(why),
+            started = cluster.start() => started.map_err(|error| cluster.add_advice(error))?,
+            error = cluster.breakdown() => return Err(error),
         }
         Ok(Box::new(cluster))
     }
@@ -310,10 +310,10 @@ impl ExternalCluster {
     /// Returns an error if a program has broken the protocol, or has exited without a reason.
     fn check_programs(&self) -> anyhow::Result<()> {
         for node in self.nodes.values() {
-            if let Some(Err(why)) = node.server.as_ref().map(Program::check)
+            if let Some(Err(error)) = node.server.as_ref().map(Program::check)
                 && !self.has_had_disk_fault.load(Ordering::SeqCst)
             {
-                return Err(self.add_advice(why));
+                return Err(self.add_advice(error));
             }
             node.adapter.check()?;
         }
@@ -321,11 +321,11 @@ impl ExternalCluster {
     }
 
     /// Adds a possible cause to the failure of a server.
-    fn add_advice(&self, why: anyhow::Error) -> anyhow::Error {
+    fn add_advice(&self, reason: anyhow::Error) -> anyhow::Error {
         if self.system.environment.clock_library.is_some() {
-            anyhow!("{why:#}\n{FAKETIME_ADVICE}")
+            anyhow!("{reason:#}\n{FAKETIME_ADVICE}")
         } else {
-            why
+            reason
         }
     }
 
@@ -336,7 +336,7 @@ impl ExternalCluster {
     }
 
     /// Returns why the servers would not notice a fault, so that the run must not claim it.
-    fn why_ineffective(&self, action: ActionName) -> Option<String> {
+    fn ineffective_reason(&self, action: ActionName) -> Option<String> {
         match action {
             ActionName::Skew => {
                 let node = self.ignores_clock.get()?;
@@ -366,8 +366,8 @@ impl Running for ExternalCluster {
 
     async fn breakdown(&self) -> anyhow::Error {
         loop {
-            if let Err(why) = self.check_programs() {
-                return why;
+            if let Err(error) = self.check_programs() {
+                return error;
             }
             sleep(POLL_PERIOD).await;
         }
@@ -423,7 +423,7 @@ impl Running for ExternalCluster {
         self.system
             .rules_out(action, self.network().is_ok())
             .or_else(|| self.system.environment.lacks(action))
-            .or_else(|| self.why_ineffective(action))
+            .or_else(|| self.ineffective_reason(action))
     }
 
     fn server_of(&self, node: NodeId) -> NodeId {

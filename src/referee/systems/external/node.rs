@@ -157,14 +157,14 @@ impl ExternalNode {
         loop {
             match request(Instant::now() + RESPONSE_TIMEOUT).await {
                 Ok(response) => return Ok(response),
-                Err(why) if Instant::now() >= deadline => {
-                    let why = format!(
-                        "{kind:?} has failed for {} s. The last error: {why}",
+                Err(error) if Instant::now() >= deadline => {
+                    let error = format!(
+                        "{kind:?} has failed for {} s. The last error: {error}",
                         timeout.as_secs()
                     );
                     let server =
                         self.server.as_ref().map(|server| format!("\n{}", server.log_end()));
-                    bail!("{}{}", self.adapter.error(why), server.unwrap_or_default());
+                    bail!("{}{}", self.adapter.error(error), server.unwrap_or_default());
                 }
                 Err(_) => {}
             }
@@ -243,13 +243,13 @@ impl ExternalNode {
             let began = Instant::now();
             match client.request(json!({"type": "echo"}), began + SETUP_TIMEOUT, Ok).await {
                 Ok(IgnoredAny) | Err(RequestError::Responded { .. }) => times.push(began.elapsed()),
-                Err(why) => {
+                Err(error) => {
                     self.adapter.check()?;
                     let advice = "Respond to unknown requests with error 10, and handle requests \
                         concurrently";
                     return Err(self
                         .adapter
-                        .error(format!("it does not respond to \"echo\" ({why}). {advice}")));
+                        .error(format!("it does not respond to \"echo\" ({error}). {advice}")));
                 }
             }
         }

@@ -29,8 +29,10 @@ impl KvClient {
             let write = json!({"type": "write", "key": TRIAL_KEY, "value": 0});
             match self.0.request(write, Instant::now() + TRIAL_TIMEOUT).await {
                 Ok(IgnoredAny) => return Ok(()),
-                Err(why @ RequestError::Responded { code: NOT_SUPPORTED, .. }) => return Err(why),
-                Err(why) if Instant::now() >= deadline => return Err(why),
+                Err(error @ RequestError::Responded { code: NOT_SUPPORTED, .. }) => {
+                    return Err(error);
+                }
+                Err(error) if Instant::now() >= deadline => return Err(error),
                 Err(_) => sleep(TRIAL_PAUSE).await,
             }
         }
@@ -54,7 +56,7 @@ impl KvClient {
                         Err(RequestError::Responded { code: NO_SUCH_KEY, .. }) => {
                             ReadResult::Missing
                         }
-                        Err(why) => return Err(why.into()),
+                        Err(error) => return Err(error.into()),
                     },
                 );
             }
@@ -73,7 +75,7 @@ impl KvClient {
                     Err(RequestError::Responded { code: OTHER_VALUE | NO_SUCH_KEY, .. }) => {
                         CasResult::Mismatch
                     }
-                    Err(why) => return Err(why.into()),
+                    Err(error) => return Err(error.into()),
                 });
             }
             _ => {

@@ -126,7 +126,7 @@ impl System for Maelstrom {
         };
         let started = tokio::select! {
             started = cluster.start() => started,
-            why = cluster.breakdown() => Err(why),
+            error = cluster.breakdown() => Err(error),
         };
         // The messages are saved after a failure too, because they show why no leader was elected.
         lock(&cluster.router.trace).start_clock();
@@ -212,11 +212,11 @@ impl MaelstromCluster {
 
     async fn wait_until_writable(&self, node: NodeId) -> anyhow::Result<()> {
         self.kv_client(node).wait_until_writable(Instant::now() + START_TIMEOUT).await.map_err(
-            |why| {
+            |reason| {
                 let advice = "A lin-kv node has to support write, read and cas. For a broadcast \
                     node, use maelstrom-broadcast:COMMAND";
                 self.router.nodes[&node]
-                    .error(format!("no node acknowledges a write ({why}). {advice}"))
+                    .error(format!("no node acknowledges a write ({reason}). {advice}"))
             },
         )
     }
@@ -268,15 +268,15 @@ impl Running for MaelstromCluster {
         }
         facts.push(match lock(&self.router.trace).flush() {
             Ok(saved) => ("messages between nodes", saved),
-            Err(why) => (WARNING, why),
+            Err(error) => (WARNING, error),
         });
         for (node, program) in &self.router.nodes {
             program.check()?;
             let silence = self.router.silence(*node);
             if silence >= SILENCE {
-                let why =
+                let error =
                     format!("it has been silent for the last {} s of the run", silence.as_secs());
-                facts.push((WARNING, program.error(why).to_string()));
+                facts.push((WARNING, program.error(error).to_string()));
             }
         }
         Ok(facts.into_iter().map(|(what, value)| (what.to_owned(), value)).collect())

@@ -82,7 +82,7 @@ impl RegistryClient {
         let (id, records) = match (lease.parse::<LeaseId>(), records) {
             (Ok(id), Ok(records)) => (id, records),
             // Nothing was sent.
-            (Err(why), _) | (_, Err(why)) => return Completion::Fail(why.to_string()),
+            (Err(reason), _) | (_, Err(reason)) => return Completion::Fail(reason.to_string()),
         };
         let result = match self
             .caller
@@ -136,7 +136,7 @@ fn misfit(response: impl Serialize) -> String {
 
 fn describe(cause: Cause) -> String {
     match cause {
-        Cause::Garbled(why) => format!("{MISFIT}: {why}"),
+        Cause::Garbled(reason) => format!("{MISFIT}: {reason}"),
         other => other.to_string(),
     }
 }
@@ -194,7 +194,7 @@ impl SystemClient for RegistryClient {
             Ok(Request::Command(action)) => self.command(operation, action, &options).await,
             Ok(Request::Query(query)) => self.query(operation, query, &options).await,
             // Nothing was sent.
-            Err(why) => Completion::Fail(format!("{why:#}")),
+            Err(error) => Completion::Fail(format!("{error:#}")),
         }
     }
 }
@@ -596,7 +596,7 @@ mod tests {
         for other in [register("job", "bob"), register("other", "alice")] {
             assert!(matches!(
                 to_completion(&other, &held),
-                Completion::Info(why) if why.starts_with(MISFIT)
+                Completion::Info(reason) if reason.starts_with(MISFIT)
             ));
         }
         let whereis = |name: &str| Operation::Whereis { name: name.to_owned(), result: None };

@@ -67,7 +67,7 @@ impl Cluster {
                     }
                     return Ok(());
                 }
-                Err(why) => error = anyhow!(cause(why)),
+                Err(reason) => error = anyhow!(cause(reason)),
             }
         }
         Err(error)
@@ -92,7 +92,7 @@ impl Cluster {
                 Err(CommandError::NotApplied(Cause::Rejected { code: Code::NotFound, .. })) => {
                     return Ok(());
                 }
-                Err(why) => error = cause(why),
+                Err(reason) => error = cause(reason),
             }
             sleep(POLL_PERIOD).await;
         }
@@ -106,8 +106,8 @@ impl Cluster {
         if node.process.is_running() {
             node.process.kill()?;
         }
-        while let Err(why) = self.remove_member(id).await {
-            tracing::info!("{why:#}");
+        while let Err(error) = self.remove_member(id).await {
+            tracing::info!("{error:#}");
             sleep(POLL_PERIOD).await;
         }
         let member = self.next_member.fetch_add(1, Ordering::Relaxed);

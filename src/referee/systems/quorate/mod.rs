@@ -165,8 +165,8 @@ impl System for Quorate {
             let cluster = self.start_nodes(nodes)?;
             match cluster.wait_until_ready().await {
                 Ok(()) => return Ok(Box::new(cluster)),
-                Err(why) if starts == STARTS_MAX || !why.to_string().contains("in use") => {
-                    return Err(why);
+                Err(error) if starts == STARTS_MAX || !error.to_string().contains("in use") => {
+                    return Err(error);
                 }
                 Err(_) => drop(cluster),
             }
@@ -205,8 +205,8 @@ impl Cluster {
                 node.process.check_alive()?;
                 match check_ready(node).await {
                     Ok(()) => break,
-                    Err(why) if Instant::now() >= deadline => {
-                        return Err(why.context(format!("node {id} is not ready")));
+                    Err(error) if Instant::now() >= deadline => {
+                        return Err(error.context(format!("node {id} is not ready")));
                     }
                     Err(_) => sleep(POLL_PERIOD).await,
                 }
@@ -439,7 +439,7 @@ impl Running for Cluster {
     async fn empty_disk(&self, node: NodeId) -> anyhow::Result<String> {
         let node = self.node(node)?;
         let last_message = match node.process.check_alive() {
-            Err(why) => format!("{why:#}"),
+            Err(error) => format!("{error:#}"),
             Ok(()) => "it kept running with a full disk".to_owned(),
         };
         node.process.kill()?;

@@ -51,7 +51,7 @@ impl Watcher for RegistryWatcher {
         loop {
             let message = match self.stream.next().await {
                 Ok(message) => message,
-                Err(why) => return (WatcherEvent::Ended { why: why.to_string() }, None),
+                Err(reason) => return (WatcherEvent::Ended { reason: reason.to_string() }, None),
             };
             let revision =
                 message.position.as_ref().and_then(|position| number(&position.revision));

@@ -282,13 +282,13 @@ impl Protocol for CasPaxos {
         for (call, late) in
             self.proposals.extract_if(.., |_, proposal| proposal.age >= PROPOSAL_TIMEOUT_TICKS)
         {
-            let why = "no majority of acceptors responded".to_owned();
+            let reason = "no majority of acceptors responded".to_owned();
             out.respond(
                 call,
                 if late.is_harmless() {
-                    ClientResponse::NotDone(why)
+                    ClientResponse::NotDone(reason)
                 } else {
-                    ClientResponse::Unknown(why)
+                    ClientResponse::Unknown(reason)
                 },
             );
         }

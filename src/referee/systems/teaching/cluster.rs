@@ -334,13 +334,13 @@ impl<M: Send + 'static> SystemClient for NodeClient<M> {
         };
         let (sender, response) = oneshot::channel();
         lock(&self.network).call(self.node, name, change, sender);
-        let unknown = |why: String| {
-            if operation.is_read() { Completion::Fail(why) } else { Completion::Info(why) }
+        let unknown = |reason: String| {
+            if operation.is_read() { Completion::Fail(reason) } else { Completion::Info(reason) }
         };
         match timeout_at(deadline, response).await {
             Ok(Ok(ClientResponse::Done(holder))) => Completion::Ok(with_result(operation, holder)),
-            Ok(Ok(ClientResponse::NotDone(why))) => Completion::Fail(why),
-            Ok(Ok(ClientResponse::Unknown(why))) => unknown(why),
+            Ok(Ok(ClientResponse::NotDone(reason))) => Completion::Fail(reason),
+            Ok(Ok(ClientResponse::Unknown(reason))) => unknown(reason),
             Ok(Err(_)) => unknown("connection lost: the node was killed".to_owned()),
             Err(_) => unknown("timed out".to_owned()),
         }

@@ -365,14 +365,14 @@ fn short(change: &Change) -> String {
     match change {
         Change::Registered { entry, .. } => format!("registered {}", text(entry)),
         Change::Updated { entry, .. } => format!("updated {}", text(entry)),
-        Change::Ended { entry, reason, .. } => format!("ended {} {}", text(entry), why(reason)),
+        Change::Ended { entry, reason, .. } => format!("ended {} {}", text(entry), error(reason)),
         Change::Joined { entry } => format!("joined {}", text(entry)),
-        Change::Left { entry, reason } => format!("left {} {}", text(entry), why(reason)),
+        Change::Left { entry, reason } => format!("left {} {}", text(entry), error(reason)),
         other => format!("{other:?}"),
     }
 }
 
-fn why(reason: &EndReason) -> &'static str {
+fn error(reason: &EndReason) -> &'static str {
     match reason {
         EndReason::Given => "given",
         EndReason::LeaseExpired => "expired",

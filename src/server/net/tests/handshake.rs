@@ -36,7 +36,7 @@ fn the_handshake_has_its_golden_bytes() {
         Accepted => {
             HelloReply::Accepted { incarnation: 300, info, proof: Some([9; 32]), has_start: false }
         },
-        Rejected => HelloReply::Rejected { why: "why".into(), removed: true },
+        Rejected => HelloReply::Rejected { reason: "why".into(), removed: true },
         HasStart => HelloReply::HasStart(500),
     }));
     golden.parts(variants!(Purpose {

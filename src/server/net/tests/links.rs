@@ -74,14 +74,14 @@ async fn incompatible_nodes_reject_each_other_with_a_reason() {
     for (identity, to, expected) in misfits {
         let misfit = links(identity).await;
         match misfit.dial(to, &at, Purpose::Forward).await {
-            Err(DialError::Rejected(why)) => {
-                assert!(why.contains(expected), "{why}");
-                assert!(!why.contains('\n'));
+            Err(DialError::Rejected(reason)) => {
+                assert!(reason.contains(expected), "{reason}");
+                assert!(!reason.contains('\n'));
                 assert!(
-                    !why.contains(&two.identity().cluster),
-                    "an outsider learns the cluster's id: {why}"
+                    !reason.contains(&two.identity().cluster),
+                    "an outsider learns the cluster's id: {reason}"
                 );
-                assert_eq!(misfit.rejections().borrow().of(to), Some(why.as_str()));
+                assert_eq!(misfit.rejections().borrow().of(to), Some(reason.as_str()));
             }
             Err(e) => panic!("{e}"),
             Ok(_) => panic!("node {to} has accepted"),

@@ -126,10 +126,10 @@ async fn rejection(from: &Links, at: &Links) -> String {
         .await
         .unwrap()
     {
-        Err(DialError::Rejected(why)) => {
-            assert!(!why.contains('\n'), "{why}");
-            assert_eq!(from.rejections().borrow().of(to), Some(why.as_str()));
-            why
+        Err(DialError::Rejected(reason)) => {
+            assert!(!reason.contains('\n'), "{reason}");
+            assert_eq!(from.rejections().borrow().of(to), Some(reason.as_str()));
+            reason
         }
         Err(e) => panic!("{e}"),
         Ok(_) => panic!("accepted"),
@@ -156,9 +156,9 @@ async fn a_certificate_must_name_the_node_that_presents_it() {
     let _taken = two.accept(Purpose::Forward);
     // A node claims to be node 1, but presents node 9's certificate.
     let thief = bind(identity(1, 100), Some(security(cluster.tls(9), &key(1)))).await;
-    let why = rejection(&thief, &two).await;
-    assert!(why.contains("node-1.quorate"), "{why}");
-    assert_eq!(two.rejections().borrow().of(1), Some(why.as_str()));
+    let reason = rejection(&thief, &two).await;
+    assert!(reason.contains("node-1.quorate"), "{reason}");
+    assert_eq!(two.rejections().borrow().of(1), Some(reason.as_str()));
     // A node responds as node 2, but presents node 9's certificate.
     let impostor = bind(identity(2, 200), Some(security(cluster.tls(9), &key(1)))).await;
     let _taken = impostor.accept(Purpose::Forward);
@@ -181,14 +181,14 @@ async fn a_node_without_the_cluster_key_is_rejected_in_both_directions() {
     let one = cluster.node(1, 100).await;
     let _taken = one.accept(Purpose::Forward);
     let thief = bind(identity(77, 1), Some(security(cluster.tls(77), &key(2)))).await;
-    let why = rejection(&thief, &one).await;
-    assert!(why.contains("--cluster-key-file"), "{why}");
+    let reason = rejection(&thief, &one).await;
+    assert!(reason.contains("--cluster-key-file"), "{reason}");
     // This node accepts the right key, but creates its own proof with a wrong key.
     let both = format!("{}\n{}", key(2), key(1));
     let impostor = bind(identity(2, 200), Some(security(cluster.tls(2), &both))).await;
     let _taken = impostor.accept(Purpose::Forward);
-    let why = rejection(&one, &impostor).await;
-    assert!(why.contains("--cluster-key-file"), "{why}");
+    let reason = rejection(&one, &impostor).await;
+    assert!(reason.contains("--cluster-key-file"), "{reason}");
 }
 
 #[tokio::test]

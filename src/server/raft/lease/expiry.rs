@@ -161,9 +161,9 @@ impl LeaseExpiry {
             Err(CommandFailure::NotApplied(_)) => self.clock.postpone(leadership, &leases),
             // The leases stay in the expiring state until the entry is applied or the leadership is
             // lost.
-            Err(CommandFailure::Unknown(why)) => {
+            Err(CommandFailure::Unknown(reason)) => {
                 tracing::warn!(
-                    "the outcome of expiring {} leases is unknown: {why:?}",
+                    "the outcome of expiring {} leases is unknown: {reason:?}",
                     leases.len()
                 )
             }

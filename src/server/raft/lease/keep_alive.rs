@@ -142,7 +142,7 @@ impl LeaseRenewer {
             // The majority confirmed another term, so these timers have stopped or soon will.
             Ok(_) | Err(FailureReason::NotLeader { .. }) => Err(NOT_LEADER),
             Err(FailureReason::NoQuorum | FailureReason::NoLeader) => Ok(false),
-            Err(why) => Err(CommandFailure::Unknown(why)),
+            Err(error) => Err(CommandFailure::Unknown(error)),
         }
     }
 

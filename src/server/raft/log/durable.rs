@@ -62,10 +62,10 @@ pub enum RaftStartError {
     )]
     OtherVersion { path: PathBuf, found: String },
     #[error(
-        "the data in {} is damaged: {why}; nothing was changed. To recover, {REPLACE_NODE}",
+        "the data in {} is damaged: {reason}; nothing was changed. To recover, {REPLACE_NODE}",
         path.display()
     )]
-    Damaged { path: PathBuf, why: String },
+    Damaged { path: PathBuf, reason: String },
     #[error("Raft cannot start: {0}")]
     Raft(String),
 }
@@ -107,7 +107,9 @@ impl SledDatabase {
         let db = disk.open_database(path).map_err(|error| match error {
             DatabaseError::InUse => RaftStartError::InUse { path: path.to_owned() },
             DatabaseError::Unusable(source) => unusable(source),
-            DatabaseError::Damaged(why) => RaftStartError::Damaged { path: path.to_owned(), why },
+            DatabaseError::Damaged(reason) => {
+                RaftStartError::Damaged { path: path.to_owned(), reason }
+            }
         })?;
         let file = disk.open(&path.join("db")).map_err(unusable)?;
         let mut database = Self { db, file, barrier, path: path.to_owned() };
@@ -185,7 +187,7 @@ impl DataOwner {
         let mut lines = text.lines();
         let damaged = || RaftStartError::Damaged {
             path: path(),
-            why: format!("its file {OWNER_FILE:?} is unreadable"),
+            reason: format!("its file {OWNER_FILE:?} is unreadable"),
         };
         let mut field = |name: &str| {
             lines

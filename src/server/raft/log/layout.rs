@@ -169,7 +169,7 @@ impl ChunkWriter {
 
 /// Reads the entries of the chunk under the key of `first`.
 pub fn read_chunk(first: u64, bytes: Bytes) -> Result<Vec<LogEntry>, Damage> {
-    let damage = |why: &str| Damage(format!("the log from entry {first} on {why}"));
+    let damage = |reason: &str| Damage(format!("the log from entry {first} on {reason}"));
     if bytes.len() < CHUNK_HEAD_LEN + CRC_LEN {
         return Err(damage("is truncated"));
     }
@@ -302,8 +302,8 @@ impl<R: Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>> ChunkReader<R> {
     /// Joins the pieces of a chunk. Returns `None` if the log ends within the chunk. If that chunk
     /// was acknowledged, either the WAL has it, or the gap check reports the loss.
     fn whole(&mut self, at: RowKey, value: Vec<u8>) -> io::Result<Option<Bytes>> {
-        let damage = |why: String| {
-            io::Error::other(Damage(format!("the log from entry {} on {why}", at.first)))
+        let damage = |reason: String| {
+            io::Error::other(Damage(format!("the log from entry {} on {reason}", at.first)))
         };
         if at.piece != 0 {
             return Err(damage(format!("has no beginning: it starts with piece {}", at.piece)));

@@ -100,7 +100,7 @@ impl LogStore {
     ) -> Result<(Self, CloseSignal), RaftStartError> {
         let files = &*env.disk;
         let cache_bytes_max = limits.cache_bytes;
-        let damaged = |why: String| RaftStartError::Damaged { path: path.to_owned(), why };
+        let damaged = |reason: String| RaftStartError::Damaged { path: path.to_owned(), reason };
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
         if required && !files.exists(&path.join("db")) {
             return Err(damaged("the Raft log is missing".into()));
@@ -119,9 +119,9 @@ impl LogStore {
         });
         let (disk, (cache, unfinished)) = match checked {
             Ok(checked) => checked,
-            Err(RaftStartError::Damaged { path, why }) => {
+            Err(RaftStartError::Damaged { path, reason }) => {
                 before.put_back().map_err(unusable)?;
-                return Err(RaftStartError::Damaged { path, why });
+                return Err(RaftStartError::Damaged { path, reason });
             }
             Err(other) => {
                 before.discard().map_err(unusable)?;

@@ -53,10 +53,12 @@ async fn a_batch_too_large_for_a_log_entry_is_rejected_before_it_is_proposed() {
     let long = (0..1000).map(|at| with_meta(&format!("n{at}"), 16_000)).collect::<Vec<_>>();
     let many = (0..1001).map(|at| register(&format!("n{at}"), "a")).collect();
     let lease = vec![Action::CreateLease { lease: None, ttl_ms: 5_000, credential: None }];
-    for (actions, why) in [(long, "too long"), (many, "more commands"), (lease, "revoke a lease")] {
+    for (actions, reason) in
+        [(long, "too long"), (many, "more commands"), (lease, "revoke a lease")]
+    {
         match node.registry.batch(actions, &command_call(5_000)).await {
             Err(CommandFailure::NotApplied(FailureReason::Internal(line))) => {
-                assert!(line.contains(why), "{line}")
+                assert!(line.contains(reason), "{line}")
             }
             other => panic!("{other:?}"),
         }

@@ -427,7 +427,7 @@ fn add_membership_results(golden: &mut Golden) {
     let rejections = variants!(MembershipRejection {
         Unknown => MembershipRejection::Unknown { node },
         Removed => MembershipRejection::Removed { node },
-        Unfit => MembershipRejection::Unfit { why: "why".to_owned() },
+        Unfit => MembershipRejection::Unfit { reason: "why".to_owned() },
         Behind => MembershipRejection::Behind { node, entries: 2_000 },
         QuorumAtRisk => MembershipRejection::QuorumAtRisk { voters: 4, in_reach: 2 },
         CannotLead => MembershipRejection::CannotLead { node: Some(node) },

@@ -187,8 +187,8 @@ async fn any_missing_piece_is_reported_as_damage() {
         disk.commit().unwrap();
         drop(disk);
         let line = rejection(open_with(&copy, true, Fdatasync));
-        let why = if piece == 0 { "has no beginning" } else { "lacks piece" };
-        assert!(line.contains("the log from entry 1 on") && line.contains(why), "{line}");
+        let reason = if piece == 0 { "has no beginning" } else { "lacks piece" };
+        assert!(line.contains("the log from entry 1 on") && line.contains(reason), "{line}");
     }
 }
 

@@ -315,7 +315,7 @@ async fn a_damaged_or_missing_wal_is_rejected_and_left_unchanged() {
 async fn a_log_with_another_format_or_without_a_wal_generation_is_rejected() {
     let other_format: fn(&SledDatabase) -> io::Result<()> =
         |disk| disk.insert(META, vec![DATA_FORMAT - 1]);
-    for (change, why) in
+    for (change, reason) in
         [(other_format, "another format"), (|disk| disk.remove(WAL_FILE), "beginning")]
     {
         let data = directory();
@@ -324,6 +324,6 @@ async fn a_log_with_another_format_or_without_a_wal_generation_is_rejected() {
         change(&disk).and_then(|()| disk.commit()).unwrap();
         drop(disk);
         let line = rejection(open_with(data.path(), true, Fdatasync));
-        assert!(line.contains(why), "{line}");
+        assert!(line.contains(reason), "{line}");
     }
 }

@@ -379,9 +379,10 @@ fn every_revision_is_sent_once_and_in_order_although_leaders_and_the_readers_nod
 #[test]
 fn the_injected_drop_on_resume_is_detected() {
     simulated(async |_, test| {
-        let why = a_reader_follows_through_leader_deaths(&test, InjectedBug::DropOnResume.into())
-            .await
-            .unwrap_err();
-        assert!(why.contains("was due") || why.contains("received up to"), "{why}");
+        let reason =
+            a_reader_follows_through_leader_deaths(&test, InjectedBug::DropOnResume.into())
+                .await
+                .unwrap_err();
+        assert!(reason.contains("was due") || reason.contains("received up to"), "{reason}");
     });
 }
