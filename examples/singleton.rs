@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_api::{Faults, Mode, PeerFaults, Token};
-use quorate_client::{BootInstant, Call, CallOptions, Caller, Client, Election};
+use quorate_client::{BootInstant, Call, CallOptions, Client, Election, ServerClient};
 use tokio::time::{Instant, sleep};
 
 const JOB: &str = "nightly-job";
@@ -106,7 +106,7 @@ async fn writes_by(resource: &Mutex<Resource>, me: &str, after: usize) -> Result
 }
 
 /// Partitions a server from all its peers, or heals that partition.
-async fn isolate(node: &Caller, partition: bool) -> Result<(), Failure> {
+async fn isolate(node: &ServerClient, partition: bool) -> Result<(), Failure> {
     let mut faults = Faults::default();
     let cluster = node.call(Call::cluster(), &CallOptions::with_timeout(TIMEOUT)).await?;
     for peer in cluster.nodes.iter().filter(|peer| partition && peer.id != cluster.node) {
@@ -124,7 +124,7 @@ async fn isolate(node: &Caller, partition: bool) -> Result<(), Failure> {
 async fn play(endpoints: &[String]) -> Result<(), Failure> {
     let resource = Arc::new(Mutex::new(Resource::default()));
     let client = |urls: &[String]| Client::builder().endpoints(urls).mode(Mode::Cp).build();
-    let node = Caller::new(&endpoints[0])?;
+    let node = ServerClient::new(&endpoints[0])?;
     let alice = tokio::spawn(worker(client(&endpoints[..1])?, "alice", resource.clone()));
     let old = writes_by(&resource, "alice", 0).await?;
     let bob = tokio::spawn(worker(client(&endpoints[1..])?, "bob", resource.clone()));

@@ -12,7 +12,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use quorate_client::Caller;
+use quorate_client::ServerClient;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
@@ -58,13 +58,14 @@ pub(super) fn dev_urls() -> Option<Vec<String>> {
 
 async fn discover() -> Option<Vec<String>> {
     let port = first_port().parse::<u16>().ok()?.checked_sub(PORT_BELOW)?;
-    let control = Caller::new(&format!("http://127.0.0.1:{port}")).ok()?;
+    let control = ServerClient::new(&format!("http://127.0.0.1:{port}")).ok()?;
     let (_, body) = control.get("/nodes", DISCOVERY_TIMEOUT).await.ok()?;
     let mut nodes = serde_json::from_slice::<Vec<NodeBody>>(&body).ok()?;
 
     // Any local user can open the control port. That must not divert requests from a server that
     // requires access tokens.
-    let status = Caller::new(&first_url()).ok()?.status("/v1/credential", DISCOVERY_TIMEOUT).await;
+    let status =
+        ServerClient::new(&first_url()).ok()?.status("/v1/credential", DISCOVERY_TIMEOUT).await;
     if nodes.is_empty() || status == Ok(StatusCode::UNAUTHORIZED.as_u16()) {
         return None;
     }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use quorate_api::{Mode, NodeId};
-use quorate_client::{Call, CallOptions, Caller};
+use quorate_client::{Call, CallOptions, ServerClient};
 use quorate_server::{ConflictPolicy, StoredIdentity, identity, number};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
@@ -229,7 +229,7 @@ impl LocalNode {
 
     /// Waits until the node serves both registries. Returns false if that takes too long.
     async fn wait_until_ready(&self) -> bool {
-        let Ok(caller) = Caller::new(&self.url) else { return false };
+        let Ok(caller) = ServerClient::new(&self.url) else { return false };
         let deadline = Instant::now() + START_MAX;
         while Instant::now() < deadline {
             if caller

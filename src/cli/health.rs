@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_api::{Mode, ProblemBody, ReadyBody};
-use quorate_client::{Access, Caller, Cause, TlsIdentity};
+use quorate_client::{Access, Cause, ServerClient, TlsIdentity};
 use quorate_server::{ServeArgs, number};
 use tokio::time::sleep;
 
@@ -93,7 +93,7 @@ impl HealthArgs {
         self.ask(&caller).await.err().unwrap_or_else(|| STARTING.to_owned())
     }
 
-    fn caller(&self) -> Result<Caller, UsageError> {
+    fn caller(&self) -> Result<ServerClient, UsageError> {
         let read = |file: &Option<PathBuf>| file.as_deref().map(connect::read).transpose();
         let scheme = if self.tls_cert.is_some() { "https" } else { "http" };
         let (certificate, key) = match &self.tls_client_ca {
@@ -103,11 +103,11 @@ impl HealthArgs {
         let identity = certificate.as_ref().zip(key.as_ref());
         let identity = identity.map(|(certificate, key)| TlsIdentity { certificate, key });
         let access = Access::default().any_server(identity)?;
-        Ok(Caller::with_access(&format!("{scheme}://{}", reachable(self.http)), &access)?)
+        Ok(ServerClient::with_access(&format!("{scheme}://{}", reachable(self.http)), &access)?)
     }
 
     /// Returns a line about the node. An error says why the node is not healthy.
-    async fn ask(&self, caller: &Caller) -> Result<String, String> {
+    async fn ask(&self, caller: &ServerClient) -> Result<String, String> {
         let path = match (self.ready, self.mode) {
             (false, _) => "/livez".to_owned(),
             (true, None) => "/readyz?timeout_ms=1500".to_owned(),
@@ -145,7 +145,8 @@ impl HealthArgs {
 
 /// Checks whether the agent with this HTTP address has read its catalog from the servers.
 pub(super) async fn agent_readiness(http: Option<SocketAddr>) -> Readiness {
-    let Some(Ok(caller)) = http.map(|at| Caller::new(&format!("http://{}", reachable(at)))) else {
+    let Some(Ok(caller)) = http.map(|at| ServerClient::new(&format!("http://{}", reachable(at))))
+    else {
         return Readiness::Unknown("the agent has no HTTP port");
     };
     match caller.status("/readyz", RESPONSE_TIMEOUT).await {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use quorate_api::{Faults, LinkFault, NodeId, PeerFaults};
-use quorate_client::{Call, CallOptions, Caller};
+use quorate_client::{Call, CallOptions, ServerClient};
 use quorate_server::number;
 
 use super::Exit;
@@ -119,7 +119,7 @@ impl NodeList {
 async fn leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
     let mut leaders = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.condition == ProcessState::Running) {
-        let status = Caller::new(&node.url)?
+        let status = ServerClient::new(&node.url)?
             .call(Call::cluster(), &CallOptions::with_timeout(RESPONSE_TIME_MAX))
             .await;
         if let Some(status) = status.ok().filter(|status| status.leader == Some(status.node)) {
@@ -205,8 +205,8 @@ impl LocalCluster {
         format!("http://127.0.0.1:{}", self.http_port - PORT_BELOW)
     }
 
-    fn control(&self) -> anyhow::Result<Caller> {
-        Ok(Caller::new(&self.url())?)
+    fn control(&self) -> anyhow::Result<ServerClient> {
+        Ok(ServerClient::new(&self.url())?)
     }
 
     fn unreachable(&self) -> String {
@@ -275,7 +275,7 @@ async fn set_links(
         let cut = |peer| (NodeId::from(peer), PeerFaults { outgoing: dropped, incoming: dropped });
         let faults =
             Faults { peers: peers.map(cut).collect::<BTreeMap<_, _>>(), ..Faults::default() };
-        let set = Caller::new(&node.url)?
+        let set = ServerClient::new(&node.url)?
             .call(Call::set_faults(&faults), &CallOptions::with_timeout(RESPONSE_TIME_MAX))
             .await;
         set.with_context(|| format!("node {} did not accept the change", node.node))?;

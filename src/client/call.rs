@@ -27,7 +27,7 @@ use super::response;
 /// A request that has not been sent yet. It yields a `T`, or fails at a server with an `E`.
 ///
 /// There are two ways to send it. [`Client::call`](crate::Client::call) fails over between servers.
-/// [`Caller::call`](crate::Caller::call) makes one attempt at one server.
+/// [`ServerClient::call`](crate::ServerClient::call) makes one attempt at one server.
 ///
 /// ```no_run
 /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {

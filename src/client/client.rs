@@ -9,13 +9,13 @@ use tokio::time::Instant;
 
 use super::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};
 use super::call::{Call, Resend};
-use super::caller::Caller;
 use super::env::ClientEnv;
 use super::error::{CallError, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::failover::{Attempt, Position, Servers};
 use super::options::CallOptions;
 use super::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
+use super::server_client::ServerClient;
 
 /// A client of one registry. Clones are cheap, and share their connections.
 ///
@@ -175,7 +175,7 @@ impl ClientBuilder {
         let callers = self
             .endpoints
             .iter()
-            .map(|url| Caller::with_access(url, &access))
+            .map(|url| ServerClient::with_access(url, &access))
             .collect::<Result<_, _>>()?;
         let mut options = CallOptions::default();
         if let Some(timeout) = self.timeout {
@@ -316,7 +316,7 @@ impl Client {
     pub(super) async fn ask_servers<T, E: CallError, F: Future<Output = Result<T, E>>>(
         &self,
         resend: Resend,
-        attempt: impl Fn(Arc<Caller>, CallOptions) -> F,
+        attempt: impl Fn(Arc<ServerClient>, CallOptions) -> F,
     ) -> Result<(T, Position), Error> {
         let mut attempts = self.servers.attempts(self.options.timeout, resend, self.once);
         loop {

@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::access::AccessToken;
 use super::call::Resend;
-use super::caller::Caller;
 use super::env::ClientEnv;
 use super::error::{Cause, Causes, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
+use super::server_client::ServerClient;
 
 /// The backoff after every server has been tried once. It doubles with each further round.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -44,9 +44,9 @@ pub(super) struct Servers {
 /// The servers behind one endpoint.
 #[derive(Debug)]
 struct NamedServers {
-    named: Caller,
+    named: ServerClient,
     /// A client of each address that has been used, with its connections.
-    by_address: Mutex<BTreeMap<SocketAddr, Arc<Caller>>>,
+    by_address: Mutex<BTreeMap<SocketAddr, Arc<ServerClient>>>,
 }
 
 /// The index of a server. When a host name's addresses change, the index may refer to a different
@@ -58,7 +58,7 @@ pub(super) struct Position {
 }
 
 impl Servers {
-    pub fn new(callers: Vec<Caller>, events: EventHandler) -> Self {
+    pub fn new(callers: Vec<ServerClient>, events: EventHandler) -> Self {
         assert!(!callers.is_empty(), "a client without a server");
         let endpoints =
             callers.into_iter().map(|named| NamedServers { named, by_address: Mutex::default() });
@@ -86,7 +86,7 @@ impl Servers {
     }
 
     /// Returns a client of each endpoint, in the configured order.
-    pub fn endpoints(&self) -> impl Iterator<Item = &Caller> {
+    pub fn endpoints(&self) -> impl Iterator<Item = &ServerClient> {
         self.endpoints.iter().map(|endpoint| &endpoint.named)
     }
 
@@ -108,7 +108,11 @@ impl Servers {
 
     /// Returns a client of the server at a position. Fails if its host name is not resolved by the
     /// deadline.
-    pub async fn caller(&self, at: Position, deadline: Instant) -> Result<Arc<Caller>, Cause> {
+    pub async fn caller(
+        &self,
+        at: Position,
+        deadline: Instant,
+    ) -> Result<Arc<ServerClient>, Cause> {
         let NamedServers { named, by_address } = &self.endpoints[at.endpoint];
         let found = timeout_at(deadline, named.host().addresses()).await;
         let found = found.unwrap_or_else(|_| Err(IoError::other("the host name lookup timed out")));
@@ -247,7 +251,7 @@ impl Failure {
 /// A server to try, and the timeouts of that attempt.
 #[derive(Clone, Debug)]
 pub(super) struct Attempt {
-    pub caller: Arc<Caller>,
+    pub caller: Arc<ServerClient>,
     pub timeout: Duration,
     pub connect_timeout: Duration,
 }
@@ -415,7 +419,7 @@ mod tests {
 
     fn servers(count: usize) -> Servers {
         let callers =
-            (1..=count).map(|port| Caller::new(&format!("http://127.0.0.1:{port}")).unwrap());
+            (1..=count).map(|port| ServerClient::new(&format!("http://127.0.0.1:{port}")).unwrap());
         Servers::new(callers.collect(), EventHandler::default())
     }
 
@@ -578,7 +582,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let several = Servers::new(
-            [&url, &url].map(|url| Caller::new(url).unwrap()).into(),
+            [&url, &url].map(|url| ServerClient::new(url).unwrap()).into(),
             EventHandler::default(),
         );
         let response = async {

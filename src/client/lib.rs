@@ -27,7 +27,7 @@
 //! | be listed as long as the process lives | [`Group`], or a [`Lease`] for many entries |
 //! | follow changes, or receive messages | [`LocalCopy`], [`Watch`], [`Inbox`] |
 //! | see or change the cluster itself | a [`Call`] |
-//! | ask one server exactly once, as a test does | [`Caller`] |
+//! | ask one server exactly once, as a test does | [`ServerClient`] |
 //!
 //! Every request finishes by its deadline. An [`Error`] says whether the request was rejected, was
 //! certainly not applied, or may have been applied. The client needs a tokio runtime.
@@ -66,11 +66,11 @@ mod view;
 mod access;
 mod addresses;
 mod call;
-mod caller;
 mod connection;
 mod env;
 mod request;
 mod response;
+mod server_client;
 
 // The types that the methods of this crate take and return. The bodies of admin requests are
 // in `quorate-api`.
@@ -86,7 +86,6 @@ pub use crate::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError}
 pub use crate::backup::Download;
 pub use crate::bindings::NameLoss;
 pub use crate::call::Call;
-pub use crate::caller::Caller;
 pub use crate::client::{BuildError, Client, ClientBuilder};
 pub use crate::election::{Election, HeldEntry, HeldEntryLoss};
 pub use crate::entries::{GrantedEntry, IntoIdent, JoinRequest, ListPage, RegisterRequest};
@@ -102,6 +101,7 @@ pub use crate::recipes::config::{ConfigCopy, SharedConfig};
 pub use crate::recipes::error::RecipeError;
 pub use crate::recipes::semaphore::{Permit, PermitLoss, Semaphore, WaitReason};
 pub use crate::recipes::shards::{Shard, Shards};
+pub use crate::server_client::ServerClient;
 pub use crate::stream::ServerWatch;
 pub use crate::survey::ServerReport;
 pub use crate::validity::{BootInstant, LeaseLoss};

@@ -10,7 +10,6 @@ use quorate_api::{Mode, WatchMessage, WatchRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::caller::Caller;
 use super::client::Client;
 use super::connection::{ResponseStart, StreamBody};
 use super::error::{Cause, Causes, IoError};
@@ -20,6 +19,7 @@ use super::options::CallOptions;
 use super::request::{self, PreparedRequest};
 use super::response;
 use super::search::{self, SEARCH_TIMEOUT, Standing};
+use super::server_client::ServerClient;
 
 /// How long a server may be silent on a stream. It sends something every 5 s.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -38,7 +38,7 @@ pub(super) struct EventStream {
     decoder: Decoder,
     last_heard: Instant,
     /// The server, if it is probed while the stream is silent.
-    probed: Option<Arc<Caller>>,
+    probed: Option<Arc<ServerClient>>,
     last_probe: Instant,
     /// The probe in flight. It runs as a task, so that it continues when the reader is cancelled.
     probe: JoinSet<Result<(), Cause>>,
@@ -47,7 +47,7 @@ pub(super) struct EventStream {
 impl EventStream {
     /// Opens a stream. An event longer than `event_len_max` ends the stream.
     async fn open(
-        caller: &Caller,
+        caller: &ServerClient,
         mode: Mode,
         prepared: PreparedRequest,
         timeout: Duration,
@@ -128,7 +128,7 @@ pub struct ServerWatch {
     stream: EventStream,
 }
 
-impl Caller {
+impl ServerClient {
     /// Starts a watch. The timeout applies only to opening the stream.
     pub async fn watch(
         &self,

@@ -8,12 +8,12 @@ use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep_until};
 
 use super::call::Call;
-use super::caller::Caller;
 use super::client::Client;
 use super::connection::Response;
 use super::error::Cause;
 use super::options::CallOptions;
 use super::response;
+use super::server_client::ServerClient;
 
 /// The report of one server to [`Client::survey`].
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ struct ClusterSurvey<'a> {
 }
 
 impl ClusterSurvey<'_> {
-    async fn ask_endpoint(&self, endpoint: &Caller) -> Vec<ServerReport> {
+    async fn ask_endpoint(&self, endpoint: &ServerClient) -> Vec<ServerReport> {
         let url = endpoint.url();
         let lookup = async { endpoint.host().addresses().await.map_err(Cause::Unreachable) };
         let addresses = match self.limit(lookup).await {
@@ -97,7 +97,7 @@ impl ClusterSurvey<'_> {
         join_all(requests).await
     }
 
-    async fn ask_server(&self, caller: Caller, server: String) -> ServerReport {
+    async fn ask_server(&self, caller: ServerClient, server: String) -> ServerReport {
         let Call { request, read, resend, target, token } = Call::cluster();
         let read = Box::new(move |whole: &Response| Ok((response::cluster_id(whole), read(whole))));
         let asking = async {

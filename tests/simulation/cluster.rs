@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Parser;
 use quorate_api::{Mode, NodeId};
-use quorate_client::{Access, Call, CallOptions, Caller, Client};
+use quorate_client::{Access, Call, CallOptions, Client, ServerClient};
 use quorate_referee::BrokenLinks;
 use quorate_server::internals::raft::RaftInsight;
 use quorate_server::{Config, RunningNode, ServeArgs};
@@ -40,7 +40,7 @@ pub struct Cluster {
 /// A slot in the cluster. It keeps its machine when its member is replaced.
 pub struct Node {
     pub machine: Machine,
-    pub caller: Arc<Caller>,
+    pub caller: Arc<ServerClient>,
     state: Arc<Mutex<NodeState>>,
 }
 
@@ -67,7 +67,7 @@ impl Node {
         let machine = simulation.add_machine(&format!("node {id}"));
         let access = Access::in_env(Some(test.client_env()));
         let caller = Arc::new(
-            Caller::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap(),
+            ServerClient::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap(),
         );
         let state = Arc::new(Mutex::new(NodeState { member: id, ..NodeState::default() }));
         let node = Self { machine: machine.clone(), caller, state: state.clone() };

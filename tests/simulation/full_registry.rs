@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures_util::future::try_join_all;
 use quorate_api::{Action, FailureReason, LeaseId, Meta, Mode, Outcome};
-use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, POLL_PERIOD, REQUEST_TIMEOUT};
@@ -48,7 +48,7 @@ fn meta(len: usize) -> Meta {
 }
 
 /// Retries a command until its outcome is known. Returns `None` if the registry is full.
-async fn execute(caller: &Caller, mode: Mode, action: &Action) -> Option<Outcome> {
+async fn execute(caller: &ServerClient, mode: Mode, action: &Action) -> Option<Outcome> {
     loop {
         match caller
             .call(Call::execute(mode, action), &CallOptions::with_timeout(REQUEST_TIMEOUT))
@@ -63,7 +63,7 @@ async fn execute(caller: &Caller, mode: Mode, action: &Action) -> Option<Outcome
 
 /// Registers names without a lease until one is rejected.
 async fn leak(
-    caller: &Caller,
+    caller: &ServerClient,
     mode: Mode,
     writer: usize,
     table_bytes: usize,
@@ -83,7 +83,7 @@ async fn leak(
 }
 
 /// Takes a lock and joins a group under a new lease, and then revokes the lease.
-async fn deploy(caller: &Caller, mode: Mode, version: &str) -> anyhow::Result<()> {
+async fn deploy(caller: &ServerClient, mode: Mode, version: &str) -> anyhow::Result<()> {
     let id: LeaseId = format!("deploy-{version}").parse()?;
     let lease = Some(id.clone());
     let mut actions = vec![

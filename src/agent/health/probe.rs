@@ -13,7 +13,7 @@ use hyper::header::{
 use hyper::{Request, StatusCode};
 use quorate_api::host::split_address;
 use quorate_api::path::unquote;
-use quorate_client::{Access, Caller};
+use quorate_client::{Access, ServerClient};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use url::{Position, Url};
@@ -185,7 +185,7 @@ impl HttpProbe {
         Err(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
-    fn prepare(&self, url: &Url) -> Result<(Caller, Request<Full<Bytes>>), InvalidProbe> {
+    fn prepare(&self, url: &Url) -> Result<(ServerClient, Request<Full<Bytes>>), InvalidProbe> {
         let access = match url.scheme() {
             "https" if self.verifies_certificate => {
                 SYSTEM_ROOTS.clone().map_err(InvalidProbe::Tls)?
@@ -195,7 +195,7 @@ impl HttpProbe {
                 .map_err(|error| InvalidProbe::Tls(error.to_string()))?,
             _ => Access::default(),
         };
-        let caller = Caller::with_access(&url.origin().ascii_serialization(), &access)
+        let caller = ServerClient::with_access(&url.origin().ascii_serialization(), &access)
             .map_err(|error| InvalidProbe::Url(error.to_string()))?;
 
         let path = &url[Position::BeforePath..Position::AfterQuery];

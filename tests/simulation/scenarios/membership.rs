@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use quorate_api::{Mode, NodeId};
 use quorate_check::Budget;
 use quorate_check::models::check_names;
-use quorate_client::Caller;
+use quorate_client::ServerClient;
 use quorate_referee::internals::systems::{ConsistencyOptions, RegistryClient};
 use quorate_referee::internals::{Recorder, formats};
 use quorate_referee::{CheckResult, Completion, Operation, Process, Side, SystemClient};
@@ -20,7 +20,7 @@ use super::simulated;
 /// Clients that operate on a few contended names, and record their history.
 struct Load {
     /// The nodes that receive requests.
-    callers: RefCell<Vec<(NodeId, Arc<Caller>)>>,
+    callers: RefCell<Vec<(NodeId, Arc<ServerClient>)>>,
     recorder: Recorder,
     succeeded: Cell<usize>,
     is_over: Cell<bool>,

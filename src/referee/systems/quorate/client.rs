@@ -13,7 +13,7 @@ use quorate_api::{
     LeaseId, Meta, Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, QueryResult, RecordId,
     Rejection, Reply, Revision, Token,
 };
-use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -35,13 +35,17 @@ pub struct ConsistencyOptions {
 
 /// A client of one node.
 pub struct RegistryClient {
-    caller: Arc<Caller>,
+    caller: Arc<ServerClient>,
     mode: Mode,
     consistency_options: ConsistencyOptions,
 }
 
 impl RegistryClient {
-    pub fn new(caller: Arc<Caller>, mode: Mode, consistency_options: ConsistencyOptions) -> Self {
+    pub fn new(
+        caller: Arc<ServerClient>,
+        mode: Mode,
+        consistency_options: ConsistencyOptions,
+    ) -> Self {
         Self { caller, mode, consistency_options }
     }
 
@@ -403,7 +407,7 @@ fn whole_page(after: Option<String>) -> Page {
 
 /// Reads the local state of one node. This takes several requests, so it is not atomic.
 pub async fn read_view(
-    caller: &Caller,
+    caller: &ServerClient,
     mode: Mode,
     node: NodeId,
     deadline: Instant,
@@ -439,7 +443,10 @@ pub async fn read_view(
 }
 
 /// Reads all conflict records that one node knows.
-pub async fn read_conflicts(caller: &Caller, deadline: Instant) -> anyhow::Result<Vec<Conflict>> {
+pub async fn read_conflicts(
+    caller: &ServerClient,
+    deadline: Instant,
+) -> anyhow::Result<Vec<Conflict>> {
     let mut records = Vec::new();
     let mut after = None;
     loop {
@@ -471,7 +478,7 @@ fn to_conflict(record: ConflictRecord) -> Conflict {
 
 /// Reads whole lists of one node, page by page.
 struct Reader<'a> {
-    caller: &'a Caller,
+    caller: &'a ServerClient,
     mode: Mode,
     deadline: Instant,
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use quorate_api::{Code, NodeId, Role};
-use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
 use tokio::time::sleep;
 
 use super::Cluster;
@@ -79,7 +79,7 @@ impl Cluster {
         let others = self
             .running_except(node)
             .map(|other| other.caller.clone())
-            .collect::<Vec<Arc<Caller>>>();
+            .collect::<Vec<Arc<ServerClient>>>();
         ensure!(!others.is_empty(), "no other node is running");
         let mut error = String::new();
         for other in others.iter().cycle().take(others.len() * REMOVE_TRIES) {

@@ -21,7 +21,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
 use quorate_api::{Consistency, DiskFault, Faults, LinkFault, Mode, NodeId, PeerState};
-use quorate_client::{Call, CallOptions, Caller};
+use quorate_client::{Call, CallOptions, ServerClient};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -224,7 +224,10 @@ impl Cluster {
     }
 
     /// Applies `call` concurrently to all running nodes, and returns the results by node.
-    async fn call_all<T, F>(&self, call: impl Fn(NodeId, Arc<Caller>) -> F) -> Vec<(NodeId, T)>
+    async fn call_all<T, F>(
+        &self,
+        call: impl Fn(NodeId, Arc<ServerClient>) -> F,
+    ) -> Vec<(NodeId, T)>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::Context;
 use quorate_api::NodeId;
-use quorate_client::Caller;
+use quorate_client::ServerClient;
 
 use crate::systems::clock::{self, NodeClock};
 use crate::systems::disk::NodeDisk;
@@ -25,7 +25,7 @@ pub(super) struct Node {
     member: Mutex<NodeId>,
     /// The directory for the data of all members.
     dir: PathBuf,
-    pub caller: Arc<Caller>,
+    pub caller: Arc<ServerClient>,
     pub process: ServerProcess,
     clock: Option<NodeClock>,
     disk: Option<NodeDisk>,
@@ -71,7 +71,7 @@ impl Node {
             peer,
             member: Mutex::new(number),
             dir,
-            caller: Arc::new(Caller::new(&format!("http://{http}"))?),
+            caller: Arc::new(ServerClient::new(&format!("http://{http}"))?),
             process: ServerProcess::new(config),
             clock,
             disk,

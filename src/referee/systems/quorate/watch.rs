@@ -8,7 +8,7 @@ use quorate_api::{
     Change, EndReason, Entry, Filter, Holder, Mode, Position, Revision, WatchEvent, WatchFrom,
     WatchRequest,
 };
-use quorate_client::{Caller, ServerWatch};
+use quorate_client::{ServerClient, ServerWatch};
 use tokio::time::Instant;
 
 use crate::run::system::Watcher;
@@ -17,7 +17,7 @@ use crate::run::watched::{ChangeKind, WatchedChange, WatcherEvent};
 /// Opens a watch of the names and groups with a prefix. It resumes at `after`, or otherwise starts
 /// with the current state.
 pub async fn open(
-    caller: &Arc<Caller>,
+    caller: &Arc<ServerClient>,
     mode: Mode,
     after: Option<&str>,
     prefix: Option<&str>,

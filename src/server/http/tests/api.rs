@@ -8,7 +8,7 @@ use quorate_api::{
     Action, Code, Condition, FailureReason, Meta, Mode, Name, Outcome, Owner, Query, QueryResult,
     Rejection, format_code_table,
 };
-use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
 use test_support::{raw, root};
 
 use super::support::{
@@ -30,7 +30,7 @@ fn register(name: &Name, owner: &str) -> Action {
 #[tokio::test]
 async fn any_name_round_trips_through_a_path() {
     let server = Server::start(reference()).await;
-    let caller = Caller::new(&server.url()).unwrap();
+    let caller = ServerClient::new(&server.url()).unwrap();
     let options = CallOptions::default();
     let longest = "\u{1F600}".repeat(128);
     for name in [
@@ -150,7 +150,7 @@ async fn fault_routes_do_not_exist_unless_faults_are_enabled() {
 async fn a_client_that_disables_forwarding_is_redirected_to_the_leader() {
     let cp = Scripted::new(Mode::Cp);
     let server = Server::start(state(cp.clone(), Scripted::new(Mode::Ap))).await;
-    let caller = Caller::new(&server.url()).unwrap();
+    let caller = ServerClient::new(&server.url()).unwrap();
     let options = CallOptions { forward: false, ..CallOptions::default() };
     let action = register(&"a b".parse().unwrap(), "x");
     for (leader, location) in [
@@ -176,7 +176,7 @@ async fn a_client_that_disables_forwarding_is_redirected_to_the_leader() {
 #[tokio::test]
 async fn two_writers_cannot_silently_overwrite_each_others_metadata() {
     let server = Server::start(reference()).await;
-    let caller = Caller::new(&server.url()).unwrap();
+    let caller = ServerClient::new(&server.url()).unwrap();
     let options = CallOptions::default();
     let name: Name = "a".parse().unwrap();
     let first =
@@ -202,7 +202,7 @@ async fn two_writers_cannot_silently_overwrite_each_others_metadata() {
 async fn the_plain_requests_work() {
     use std::time::Duration;
     let server = Server::start(reference()).await;
-    let caller = Caller::new(&server.url()).unwrap();
+    let caller = ServerClient::new(&server.url()).unwrap();
     let timeout = Duration::from_secs(2);
     assert_eq!(
         caller.call(Call::cluster(), &CallOptions::with_timeout(timeout)).await.unwrap().leader,

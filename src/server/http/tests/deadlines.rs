@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_api::{Action, FailureReason, Mode, Query};
-use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
 use test_support::raw;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -55,7 +55,7 @@ async fn a_stalled_body_times_out() {
 #[tokio::test]
 async fn a_server_that_says_nothing_leaves_a_command_unknown() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let caller = Caller::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    let caller = ServerClient::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let options = CallOptions { timeout: Duration::from_millis(200), ..CallOptions::default() };
     let began = Instant::now();
     let result = caller.call(Call::execute(Mode::Cp, &unregister()), &options).await;
@@ -68,7 +68,7 @@ async fn a_server_that_says_nothing_leaves_a_command_unknown() {
 #[tokio::test]
 async fn a_refused_connection_means_not_applied() {
     let addr = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let caller = Caller::new(&format!("http://{addr}")).unwrap();
+    let caller = ServerClient::new(&format!("http://{addr}")).unwrap();
     let result = caller.call(Call::execute(Mode::Cp, &unregister()), &CallOptions::default()).await;
     assert!(matches!(result, Err(CommandError::NotApplied(Cause::Unreachable(_)))), "{result:?}");
 }
@@ -76,7 +76,7 @@ async fn a_refused_connection_means_not_applied() {
 #[tokio::test]
 async fn a_server_that_dies_during_a_command_leaves_it_unknown() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let caller = Caller::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    let caller = ServerClient::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let options = CallOptions::default();
     // The server dies after reading the request, then in the middle of its response, and then sends
     // garbage.
@@ -104,7 +104,7 @@ async fn a_server_that_dies_during_a_command_leaves_it_unknown() {
 #[tokio::test]
 async fn a_dead_pooled_connection_is_detected_before_anything_is_sent() {
     let server = Server::start(reference()).await;
-    let caller = Caller::new(&server.url()).unwrap();
+    let caller = ServerClient::new(&server.url()).unwrap();
     caller.call(Call::execute(Mode::Cp, &unregister()), &CallOptions::default()).await.unwrap();
     let addr = server.addr;
     drop(server);
@@ -123,7 +123,7 @@ async fn a_dead_pooled_connection_is_detected_before_anything_is_sent() {
 #[tokio::test]
 async fn requests_beyond_the_limit_are_rejected_except_health_checks_and_heals() {
     let server = Server::start(HttpState { max_in_flight: 2, ..silent() }).await;
-    let caller = Caller::new(&server.url()).unwrap();
+    let caller = ServerClient::new(&server.url()).unwrap();
     let options = CallOptions { timeout: Duration::from_millis(500), ..CallOptions::default() };
     let action = unregister();
     let late = async {

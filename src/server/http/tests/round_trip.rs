@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use quorate_api::Mode;
-use quorate_client::{Call, CallOptions, Caller, Cause, CommandError};
+use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
 use tokio::runtime::Runtime;
 
 use super::arbitrary::{command, query};
@@ -14,7 +14,7 @@ struct Pair {
     runtime: Runtime,
     mode: Mode,
     registry: std::sync::Arc<Scripted>,
-    caller: Caller,
+    caller: ServerClient,
     _server: Server,
 }
 
@@ -24,7 +24,7 @@ fn pair(mode: Mode) -> Pair {
     let ap = Scripted::new(Mode::Ap);
     let registry = if mode == Mode::Cp { cp.clone() } else { ap.clone() };
     let server = runtime.block_on(Server::start(state(cp, ap)));
-    let caller = Caller::new(&server.url()).unwrap();
+    let caller = ServerClient::new(&server.url()).unwrap();
     Pair { runtime, mode, registry, caller, _server: server }
 }
 

@@ -8,7 +8,7 @@ use quorate_api::{
     Action, ChangeSet, Consistency, Entry, Filter, KeepAliveReply, LeaseId, Mode, Outcome,
     Position, Query, QueryResult, Rejection, Token, WatchEvent, WatchFrom, WatchRequest,
 };
-use quorate_client::{Call, CallOptions, Caller, Client, Watch as ClientWatch, WatchUpdate};
+use quorate_client::{Call, CallOptions, Client, ServerClient, Watch as ClientWatch, WatchUpdate};
 use tokio::time::{Instant, timeout};
 
 use super::support::{Server, state};
@@ -113,7 +113,7 @@ impl SuiteWatch for DirectWatch {
 
 /// A registry behind a server.
 pub struct Remote {
-    caller: Caller,
+    caller: ServerClient,
     client: Client,
     _server: Server,
 }
@@ -209,5 +209,5 @@ pub async fn remote(registry: Arc<dyn Registry>) -> Remote {
     let mode = registry.mode();
     let server = Server::start(state(registry.clone(), registry)).await;
     let client = Client::builder().endpoints([server.url()]).mode(mode).build().unwrap();
-    Remote { caller: Caller::new(&server.url()).unwrap(), client, _server: server }
+    Remote { caller: ServerClient::new(&server.url()).unwrap(), client, _server: server }
 }

@@ -26,12 +26,12 @@ use super::request::PreparedRequest;
 /// A client of one server. It pools its connections, and supports any number of concurrent
 /// requests.
 #[derive(Debug)]
-pub struct Caller {
+pub struct ServerClient {
     endpoint: Endpoint,
     idle: Mutex<Vec<Connection>>,
 }
 
-impl Caller {
+impl ServerClient {
     /// Creates a client of the server at `http://HOST:PORT`, without a credential or a connection.
     pub fn new(base_url: &str) -> Result<Self, UrlError> {
         Self::with_access(base_url, &Access::default())
@@ -143,7 +143,7 @@ impl Caller {
 
     /// Returns a client of the leader, with the same credential and certificates, if the leader is
     /// reachable at the address that this server reports.
-    async fn leader(&self, here: &ClusterStatus, timeout: Duration) -> Option<Caller> {
+    async fn leader(&self, here: &ClusterStatus, timeout: Duration) -> Option<ServerClient> {
         let leader = here.nodes.iter().find(|node| Some(node.id) == here.leader)?;
         let caller =
             Self { endpoint: self.endpoint.at(leader.http.as_deref()?)?, idle: Mutex::default() };
