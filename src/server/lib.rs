@@ -123,12 +123,12 @@ pub mod internals {
         pub use crate::raft::leadership::Contacts;
         pub use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
         pub use crate::raft::log::store::{CloseSignal, LogLimits, LogStore};
+        pub use crate::raft::log_command::LogCommand;
         pub use crate::raft::message::{AppendResponse, RaftRequest, RaftResponse, SmallRequest};
         pub use crate::raft::node::{RaftInsight, openraft_config};
         pub use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
         pub use crate::raft::snapshot_format::SNAPSHOT_VERSION;
         pub use crate::raft::state_machine::{Raft, StateMachine};
-        pub use crate::raft::step::Step;
         pub use crate::raft::table::Table;
         pub use crate::raft::types::{
             ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,

@@ -27,6 +27,7 @@ const FORMER_NAMES: &[(&str, &str)] = &[
     ("SeedResponse", "SeedAnswer"),
     ("DiskCapacity", "DiskRoom"),
     ("RaftResponse::WithCapacity", "RaftResponse::WithRoom"),
+    ("LogCommand", "Step"),
 ];
 
 /// Compares the golden bytes of one format with this build's encoding of the same cases.

@@ -29,8 +29,8 @@ use quorate_server::internals::net::{
     FaultTable, Hello, Link, Links, NodeIdentity, NodeInfo, Purpose, encode_frame, to_payload,
 };
 use quorate_server::internals::raft::{
-    AppendResponse, ForwardRequest, LogId, Proposal, RaftRequest, RaftResponse, SmallRequest, Step,
-    Vote, forward, rpc,
+    AppendResponse, ForwardRequest, LogCommand, LogId, Proposal, RaftRequest, RaftResponse,
+    SmallRequest, Vote, forward, rpc,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -280,7 +280,7 @@ fn votes_and_forwarded_requests() -> BTreeMap<Purpose, Vec<Bytes>> {
         lease: None,
         condition: Condition::Takeover,
     };
-    let step = Step::Command(Command { action: register, node: LIAR, at: UnixMillis(0) });
+    let step = LogCommand::Command(Command { action: register, node: LIAR, at: UnixMillis(0) });
     let lease = || "1".parse::<LeaseId>().unwrap();
     let requests = [
         ForwardRequest::Command { proposal: Proposal::encode(&step).unwrap() },

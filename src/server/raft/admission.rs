@@ -1,4 +1,4 @@
-//! Admission control at the leader. Before it proposes a step, the leader checks the cluster
+//! Admission control at the leader. Before it proposes a log command, the leader checks the cluster
 //! version, and that there is space in the backlog, in memory and on the disks of a quorum.
 
 use openraft::async_runtime::WatchReceiver;
@@ -85,32 +85,33 @@ impl RaftRegistry {
         }
     }
 
-    /// Rejects a step that does not fit in memory, or on the disks of a quorum. Only the leader
-    /// checks this, before it proposes the step, so replicas never diverge (protocol M2 and S4).
+    /// Rejects a log command that does not fit in memory, or on the disks of a quorum. Only the
+    /// leader checks this, before it proposes the log command, so replicas never diverge (protocol
+    /// M2 and S4).
     fn reserve_room(&self, proposal: &Proposal) -> Result<Option<Reservation>, CommandFailure> {
         let table = &self.view.now().table;
         let capacity = self.disk_capacity();
         let limits = capacity.restrict(TableLimits::of_memory(self.budget.table()));
-        // The step need not be decoded if not even a whole backlog could reach the reserve.
+        // The log command need not be decoded if not even a whole backlog could reach the reserve.
         if table.bytes() + GROWTH_FACTOR_MAX * BACKLOG_BYTES_MAX < limits.unreserved() {
             return Ok(None);
         }
-        let step = proposal
+        let log_command = proposal
             .decode()
             .map_err(|error| CommandFailure::NotApplied(FailureReason::Internal(error)))?;
-        let actions = step.commands().iter().map(|command| &command.action);
+        let actions = log_command.commands().iter().map(|command| &command.action);
         let reserved = match capacity {
             DiskCapacity::Deletes if actions.clone().all(is_delete) => Ok(None),
             DiskCapacity::Full | DiskCapacity::Deletes => Err(FailureReason::Full),
             DiskCapacity::Table(_) => {
-                let growth = Growth::of(actions, step.credential(), table);
+                let growth = Growth::of(actions, log_command.credential(), table);
                 self.admission.reserve(growth, limits, || self.view.now().table.usage()).map(Some)
             }
         };
         reserved.map_err(CommandFailure::NotApplied)
     }
 
-    /// Rejects a step that some member may be unable to apply (protocol V2).
+    /// Rejects a log command that some member may be unable to apply (protocol V2).
     pub(super) fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
         // Use the latest membership in the log: a new leader may not have applied the upgrade yet.
         let allowed =

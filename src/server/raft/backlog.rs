@@ -9,12 +9,12 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::log::cache::ENTRY_OVERHEAD_BYTES;
-use super::types::{Proposal, STEP_LEN_MAX};
+use super::types::{LOG_COMMAND_LEN_MAX, Proposal};
 use crate::quota::Reservation;
 
-/// The size of the backlog. It fits the largest step, or two group commits: one that is being
-/// collected while the other is written.
-pub const BACKLOG_BYTES_MAX: usize = STEP_LEN_MAX;
+/// The size of the backlog. It fits the largest log command, or two group commits: one that is
+/// being collected while the other is written.
+pub const BACKLOG_BYTES_MAX: usize = LOG_COMMAND_LEN_MAX;
 
 /// One node's proposals whose outcome is not known yet.
 pub struct Backlog(Arc<Semaphore>);

@@ -23,7 +23,7 @@ use crate::net::batch_timer::BatchTimer;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError, RpcQueue};
-use crate::raft::step::CommandResult;
+use crate::raft::log_command::CommandResult;
 use crate::registry::{CommandFailure, KeepAlive};
 
 /// Maximum number of queued requests for one peer. Further requests are rejected as overloaded.
@@ -47,7 +47,7 @@ const BATCH_RESULTS_IN_FLIGHT_MAX: usize = 16 * BATCH_RESULTS_WEIGHT_MAX;
 /// A request to the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardRequest {
-    /// Proposes a step: a command or a batch for one log entry.
+    /// Proposes a command or a batch for one log entry.
     Command { proposal: Proposal },
     /// Asks for the read index: the log index that a node must apply to serve a linearizable read.
     ReadIndex,
@@ -64,7 +64,7 @@ pub enum ForwardRequest {
 /// The leader's response to a request that it has executed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardReply {
-    /// The result of each command of a step.
+    /// The result of each client command of a log entry.
     Applied(Vec<CommandResult>),
     Index(u64),
     /// The result of a leadership transfer.

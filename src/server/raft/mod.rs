@@ -5,12 +5,12 @@
 //! - [`registry`]: the interface, and how a request reaches the leader
 //! - [`forward`]: requests from a follower to the leader
 //! - [`batcher`]: combines concurrent requests into batches
-//! - [`admission`]: what the leader checks before it proposes a step
+//! - [`admission`]: what the leader checks before it proposes a log command
 //! - [`backlog`]: limits what is proposed and not applied yet
 //! - [`propose`]: writes commands to the Raft log
 //! - [`log`]: keeps the log in memory and on disk
 //! - [`network`] and [`rpc`]: the sending and the receiving side of Raft's [`message`]s
-//! - [`state_machine`]: applies each log entry's content, a [`step`], to the [`table`]
+//! - [`state_machine`]: applies each log entry's content, a [`log_command`], to the [`table`]
 //!
 //! The other modules:
 //!
@@ -40,6 +40,7 @@ pub mod forward;
 pub mod leadership;
 pub mod lease;
 pub mod log;
+pub mod log_command;
 pub mod members;
 pub mod message;
 pub mod network;
@@ -53,7 +54,6 @@ pub mod snapshot_format;
 pub mod staleness;
 mod startup;
 pub mod state_machine;
-pub mod step;
 pub mod table;
 pub mod trim;
 pub mod types;

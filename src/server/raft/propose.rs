@@ -1,5 +1,5 @@
 //! Writes to the Raft log while this node leads. Commands of many clients are combined into few
-//! entries (protocol C9). The leader also proposes internal steps, such as lease expiries.
+//! entries (protocol C9). The leader also proposes internal log commands, such as lease expiries.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use super::forward::NOT_LEADER;
 use super::leadership::Leadership;
 use super::state_machine::Raft;
 use super::types::{COMMANDS_WEIGHT_MAX, Proposal};
-use crate::raft::step::{CommandResult, Step};
+use crate::raft::log_command::{CommandResult, LogCommand};
 use crate::registry::{CommandFailure, limit_rejected_metas};
 
-/// The results of a step's commands, or one failure for all.
+/// The results of a log entry's commands, or one failure for all.
 type StepResult = Result<Vec<CommandResult>, CommandFailure>;
 
 /// Commands to propose, each with a result of its own.
@@ -33,8 +33,8 @@ pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
             // Hold the permits until the entries are decided, even if all clients have given up.
             let (proposals, _permits): (Vec<_>, Vec<_>) = calls.into_iter().unzip();
             let entries = Proposal::join(&proposals).into_iter();
-            let results = entries.map(|(step, callers)| {
-                let proposed = propose(&raft, &leadership, step);
+            let results = entries.map(|(log_command, callers)| {
+                let proposed = propose(&raft, &leadership, log_command);
                 async move { share(proposed.await, callers) }
             });
             join_all(results).await.into_iter().flatten().collect()
@@ -43,7 +43,7 @@ pub fn proposals(raft: Raft, leadership: Arc<Leadership>) -> Proposals {
 }
 
 /// Proposes one log entry, and waits until it is applied.
-async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepResult {
+async fn propose(raft: &Raft, leadership: &Leadership, log_command: Proposal) -> StepResult {
     let rejected = |reason| match reason {
         // The majority has only just stopped responding and may be back soon, so allow a retry.
         ForwardReason::LeaseExpired if leadership.has_quorum() => NOT_LEADER,
@@ -53,7 +53,7 @@ async fn propose(raft: &Raft, leadership: &Leadership, step: Proposal) -> StepRe
     if !leadership.has_majority() {
         return Err(rejected(ForwardReason::LeaseExpired));
     }
-    match raft.client_write(step).await {
+    match raft.client_write(log_command).await {
         Ok(response) => Ok(response.data),
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
             Err(rejected(forward.reason))
@@ -90,15 +90,15 @@ fn not_appended(reason: ForwardReason) -> CommandFailure {
     }
 }
 
-/// Proposes an internal step, provided that this node still leads in the term `leadership`, and
-/// waits until it is applied.
+/// Proposes an internal log command, provided that this node still leads in the term `leadership`,
+/// and waits until it is applied.
 pub async fn propose_internal(
     raft: &Raft,
     leadership: u64,
-    step: &Step,
+    log_command: &LogCommand,
 ) -> Result<(), CommandFailure> {
     let stopping = || CommandFailure::Unknown(FailureReason::stopping());
-    let proposal = Proposal::encode(step).expect("internal steps are short");
+    let proposal = Proposal::encode(log_command).expect("internal steps are short");
     let (responder, done) = ProgressResponder::complete_only();
     raft.write(proposal)
         .with_leader(leadership)

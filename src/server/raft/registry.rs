@@ -37,7 +37,7 @@ use crate::net::identity::NextVersion;
 use crate::net::links::Links;
 use crate::net::rpc::RpcError;
 use crate::quota::TableAdmission;
-use crate::raft::step::{CommandResult, Step};
+use crate::raft::log_command::{CommandResult, LogCommand};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,
     WatchFailure, WatchStream,
@@ -323,22 +323,22 @@ impl Registry for RaftRegistry {
             _ => None,
         };
         let is_bound = action.lease_bound_to().is_some();
-        let step = match (action, &call.by) {
+        let log_command = match (action, &call.by) {
             (Action::RevokeLease { lease, by }, _) if self.is_long(&lease) => {
-                Step::Revoke { lease, by }
+                LogCommand::Revoke { lease, by }
             }
             (action, Some(by)) if is_bound => {
-                Step::CommandBy { by: by.clone(), command: self.command(action) }
+                LogCommand::CommandBy { by: by.clone(), command: self.command(action) }
             }
             (action, _)
                 if crate::IS_TEST_BUILD
                     && self.view.membership().borrow().version() >= NextVersion::NUMBER =>
             {
-                Step::CommandOfNextVersion(NextVersion, self.command(action))
+                LogCommand::CommandOfNextVersion(NextVersion, self.command(action))
             }
-            (action, _) => Step::Command(self.command(action)),
+            (action, _) => LogCommand::Command(self.command(action)),
         };
-        let Some(proposal) = Proposal::encode(&step) else {
+        let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(CommandFailure::NotApplied(FailureReason::Internal(
                 "the command is too long for the log".into(),
             )));
@@ -351,7 +351,8 @@ impl Registry for RaftRegistry {
             )));
         };
         if let Some(lease) = revoked
-            && (value == Outcome::Ended(EndTime::Before) || matches!(step, Step::Revoke { .. }))
+            && (value == Outcome::Ended(EndTime::Before)
+                || matches!(log_command, LogCommand::Revoke { .. }))
         {
             revision = Box::pin(self.wait_until_released(&lease, revision, call)).await?;
         }
@@ -428,11 +429,11 @@ impl Registry for RaftRegistry {
         let is_bound = actions.iter().any(|action| action.lease_bound_to().is_some());
         let commands =
             actions.into_iter().map(|action| Command { action, node: self.node, at }).collect();
-        let step = match &call.by {
-            Some(by) if is_bound => Step::BatchBy { by: by.clone(), commands },
-            _ => Step::Batch(commands),
+        let log_command = match &call.by {
+            Some(by) if is_bound => LogCommand::BatchBy { by: by.clone(), commands },
+            _ => LogCommand::Batch(commands),
         };
-        let Some(proposal) = Proposal::encode(&step) else {
+        let Some(proposal) = Proposal::encode(&log_command) else {
             return Err(rejected("the batch is too long for the log: send it in parts"));
         };
         let applied = self.execute_step(proposal, call).await?;

@@ -26,7 +26,9 @@ use super::message::{
 use super::snapshot::{DraftPermit, Snapshot, SnapshotDraft, SnapshotStore};
 use super::snapshot_format::PIECE_LEN_MAX;
 use super::state_machine::Raft;
-use super::types::{LogEntry, LogId, RaftMembership, STEP_LEN_MAX, SnapshotMeta, TypeConfig, Vote};
+use super::types::{
+    LOG_COMMAND_LEN_MAX, LogEntry, LogId, RaftMembership, SnapshotMeta, TypeConfig, Vote,
+};
 use crate::net::link::Link;
 use crate::net::links::{Links, choose_history};
 use crate::panics::contained;
@@ -413,7 +415,7 @@ pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), Str
 
 fn check_payload(entry: &LogEntry) -> Result<(), String> {
     match &entry.payload {
-        EntryPayload::Normal(proposal) if proposal.bytes().len() > STEP_LEN_MAX => {
+        EntryPayload::Normal(proposal) if proposal.bytes().len() > LOG_COMMAND_LEN_MAX => {
             Err(format!("entry {} is too long", entry.log_id.index()))
         }
         EntryPayload::Membership(membership) => check_membership(membership),

@@ -23,7 +23,7 @@ use super::snapshot_format::SnapshotContent;
 use super::types::{LogEntry, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::feed::Feed;
 use crate::panics;
-use crate::raft::step::CommandResult;
+use crate::raft::log_command::CommandResult;
 use crate::raft::table::{Events, Table};
 
 /// The handle of openraft, which owns the state machine.
@@ -225,7 +225,9 @@ impl StateMachine {
         events: &mut Events,
     ) -> Result<Vec<CommandResult>, String> {
         let results = match &entry.payload {
-            EntryPayload::Normal(proposal) => self.table.apply_step(&proposal.decode()?, events),
+            EntryPayload::Normal(proposal) => {
+                self.table.apply_log_command(&proposal.decode()?, events)
+            }
             EntryPayload::Blank | EntryPayload::Membership(_) => Vec::new(),
         };
         self.applied = Some(entry.log_id);

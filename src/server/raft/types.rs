@@ -10,19 +10,20 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::cluster::ClusterMember;
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
-use crate::raft::step::{CommandResult, Step};
+use crate::raft::log_command::{CommandResult, LogCommand};
 
-/// Maximum length of an encoded step. A batch from the largest request body (1 MiB) always fits.
-pub const STEP_LEN_MAX: usize = 2 * 1024 * 1024;
-/// The length that most steps with one command do not exceed.
-const STEP_LEN_USUAL: usize = 128;
+/// Maximum length of an encoded log command. A batch from the largest request body (1 MiB) always
+/// fits.
+pub const LOG_COMMAND_LEN_MAX: usize = 2 * 1024 * 1024;
+/// The length that most single commands do not exceed.
+const LOG_COMMAND_LEN_USUAL: usize = 128;
 
 /// The maximum total [`weight`](Proposal::weight) of the commands from different clients that share
 /// a log entry: a thousand commands, or 256 KiB.
 pub const COMMANDS_WEIGHT_MAX: usize = 1_000;
 const BYTES_PER_WEIGHT: usize = 256 * 1024 / COMMANDS_WEIGHT_MAX;
 
-/// The variant tags of steps with one command or a batch, without and with the client's credential.
+/// The variant tags of a single command and of a batch, without and with the client's credential.
 const COMMAND: u8 = 0;
 const BATCH: u8 = 1;
 const COMMAND_BY: u8 = 2;
@@ -30,9 +31,9 @@ const BATCH_BY: u8 = 3;
 /// The lowest variant tag that protocol version 1 does not have.
 const AFTER_VERSION_1: u8 = 7;
 
-/// The version of a step's encoding, which is stored as the first byte. Other versions are
+/// The version of a log command's encoding, which is stored as the first byte. Other versions are
 /// rejected.
-pub const STEP_VERSION: u8 = 4;
+pub const LOG_COMMAND_VERSION: u8 = 4;
 
 openraft::declare_raft_types!(
     /// openraft's type configuration. There is at most one leader per term, as in the Raft paper.
@@ -50,19 +51,19 @@ pub type RaftMembership = openraft::Membership<u64, ClusterMember>;
 pub type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 
-/// A step as the log keeps it, encoded once by the node that received the command. Clones share the
-/// bytes.
+/// A log command as the log keeps it, encoded once by the node that received the command. Clones
+/// share the bytes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal(Bytes);
 
 impl Proposal {
-    /// Encodes a step, or returns none if it is longer than [`STEP_LEN_MAX`].
-    pub fn encode(step: &Step) -> Option<Self> {
-        let mut bytes = Vec::with_capacity(STEP_LEN_USUAL);
-        bytes.push(STEP_VERSION);
-        let bytes =
-            postcard::to_extend(step, bytes).expect("a step has nothing that cannot be encoded");
-        (bytes.len() <= STEP_LEN_MAX).then(|| Self(bytes.into()))
+    /// Encodes a log command, or returns none if it is longer than [`LOG_COMMAND_LEN_MAX`].
+    pub fn encode(log_command: &LogCommand) -> Option<Self> {
+        let mut bytes = Vec::with_capacity(LOG_COMMAND_LEN_USUAL);
+        bytes.push(LOG_COMMAND_VERSION);
+        let bytes = postcard::to_extend(log_command, bytes)
+            .expect("a step has nothing that cannot be encoded");
+        (bytes.len() <= LOG_COMMAND_LEN_MAX).then(|| Self(bytes.into()))
     }
 
     /// Returns how much this proposal counts towards [`COMMANDS_WEIGHT_MAX`].
@@ -70,7 +71,7 @@ impl Proposal {
         1 + self.0.len() / BYTES_PER_WEIGHT
     }
 
-    /// Returns the minimum cluster version that this step requires.
+    /// Returns the minimum cluster version that this log command requires.
     pub fn version(&self) -> u16 {
         if self.0.get(1).is_some_and(|kind| *kind >= AFTER_VERSION_1) {
             NextVersion::NUMBER
@@ -91,21 +92,21 @@ impl Proposal {
         }
     }
 
-    /// Merges adjacent single commands with the same credential into batches. Returns each step
-    /// with the number of proposals that it contains.
+    /// Merges adjacent single commands with the same credential into batches. Returns each log
+    /// command with the number of proposals that it contains.
     pub fn join(proposals: &[Self]) -> Vec<(Self, usize)> {
         let alike = |a: &Self, b: &Self| match (a.single(), b.single()) {
             (Some((a, _)), Some((b, _))) => a == b,
             _ => false,
         };
-        let step = |run: &[Self]| match run {
+        let log_command = |run: &[Self]| match run {
             [one] => one.clone(),
             many => Self::batch(many).expect("all are single commands"),
         };
-        proposals.chunk_by(alike).map(|run| (step(run), run.len())).collect()
+        proposals.chunk_by(alike).map(|run| (log_command(run), run.len())).collect()
     }
 
-    /// Returns the encoded credential and command of a step with a single command.
+    /// Returns the encoded credential and command, if this is a single command.
     fn single(&self) -> Option<(&[u8], &[u8])> {
         let (kind, content) = self.0.get(1..)?.split_first()?;
         let by_len = match *kind {
@@ -122,7 +123,7 @@ impl Proposal {
         let (by, _) = commands.first()?.single()?;
         let len = commands.iter().map(|command| command.0.len()).sum::<usize>();
         let mut bytes = Vec::with_capacity(len);
-        bytes.extend([STEP_VERSION, if by.is_empty() { BATCH } else { BATCH_BY }]);
+        bytes.extend([LOG_COMMAND_VERSION, if by.is_empty() { BATCH } else { BATCH_BY }]);
         bytes.extend(by);
         bytes = postcard::to_extend(&commands.len(), bytes).ok()?;
         for command in commands {
@@ -140,29 +141,29 @@ impl Proposal {
         &self.0
     }
 
-    /// Validates a step from a peer, so that only what a client may request enters the log. A step
-    /// that cannot be applied would permanently stop `cp` on every node.
+    /// Validates a log command from a peer, so that only what a client may request enters the log.
+    /// A log command that cannot be applied would permanently stop `cp` on every node.
     pub fn check_forwarded(&self) -> Result<(), String> {
-        if self.0.len() > STEP_LEN_MAX {
+        if self.0.len() > LOG_COMMAND_LEN_MAX {
             return Err("the step is too long".to_owned());
         }
-        let (step, rest) = self.read()?;
+        let (log_command, rest) = self.read()?;
         if !rest.is_empty() {
             // In a merged batch, trailing bytes would corrupt the commands that follow.
             return Err("the step has trailing bytes".to_owned());
         }
-        match step {
-            Step::Command(_)
-            | Step::CommandBy { .. }
-            | Step::Batch(_)
-            | Step::BatchBy { .. }
-            | Step::Revoke { .. }
-            | Step::CommandOfNextVersion(..) => {}
-            Step::Expire { .. } | Step::Release { .. } => {
+        match log_command {
+            LogCommand::Command(_)
+            | LogCommand::CommandBy { .. }
+            | LogCommand::Batch(_)
+            | LogCommand::BatchBy { .. }
+            | LogCommand::Revoke { .. }
+            | LogCommand::CommandOfNextVersion(..) => {}
+            LogCommand::Expire { .. } | LogCommand::Release { .. } => {
                 return Err("the leader's internal steps cannot be forwarded".to_owned());
             }
         }
-        let commands = step.commands();
+        let commands = log_command.commands();
         if commands.len() > BATCH_LEN_MAX {
             return Err("the batch has too many commands".to_owned());
         }
@@ -179,19 +180,19 @@ impl Proposal {
         }
     }
 
-    /// Decodes the step of a log entry, which was checked before it was proposed. Fails for other
-    /// versions.
-    pub fn decode(&self) -> Result<Step, String> {
-        committed::decode(|| self.read()).map(|(step, _)| step)
+    /// Decodes the log command of a log entry, which was checked before it was proposed. Fails for
+    /// other versions.
+    pub fn decode(&self) -> Result<LogCommand, String> {
+        committed::decode(|| self.read()).map(|(log_command, _)| log_command)
     }
 
-    /// Decodes the step, and returns the bytes after it.
-    fn read(&self) -> Result<(Step, &[u8]), String> {
+    /// Decodes the log command, and returns the bytes after it.
+    fn read(&self) -> Result<(LogCommand, &[u8]), String> {
         match self.0.split_first() {
-            Some((&STEP_VERSION, rest)) => postcard::take_from_bytes(rest)
+            Some((&LOG_COMMAND_VERSION, rest)) => postcard::take_from_bytes(rest)
                 .map_err(|e| format!("a log entry cannot be decoded: {e}")),
             Some((version, _)) => Err(format!(
-                "a log entry has version {version}, but this program reads {STEP_VERSION}"
+                "a log entry has version {version}, but this program reads {LOG_COMMAND_VERSION}"
             )),
             None => Err("a log entry is empty".to_owned()),
         }
@@ -316,12 +317,13 @@ mod tests {
             };
             Command { action, node: 1, at: UnixMillis(at) }
         };
-        let single = |at| Step::Command(command(at));
-        let by = |by: &str, at| Step::CommandBy { by: by.parse().unwrap(), command: command(at) };
+        let single = |at| LogCommand::Command(command(at));
+        let by =
+            |by: &str, at| LogCommand::CommandBy { by: by.parse().unwrap(), command: command(at) };
         let steps = [
             (0..300).map(single).collect::<Vec<_>>(),
             vec![
-                Step::Batch(vec![command(1)]),
+                LogCommand::Batch(vec![command(1)]),
                 single(2),
                 by("a", 3),
                 by("a", 4),
@@ -329,35 +331,56 @@ mod tests {
                 by("b", 6),
             ],
         ];
-        let proposals =
-            steps.concat().iter().map(|step| Proposal::encode(step).unwrap()).collect::<Vec<_>>();
+        let proposals = steps
+            .concat()
+            .iter()
+            .map(|log_command| Proposal::encode(log_command).unwrap())
+            .collect::<Vec<_>>();
         let joined = Proposal::join(&proposals);
-        let batch_by = |by: &str, commands| Step::BatchBy { by: by.parse().unwrap(), commands };
+        let batch_by =
+            |by: &str, commands| LogCommand::BatchBy { by: by.parse().unwrap(), commands };
         let expected = [
-            (Step::Batch((0..300).map(command).collect()), 300),
-            (Step::Batch(vec![command(1)]), 1),
+            (LogCommand::Batch((0..300).map(command).collect()), 300),
+            (LogCommand::Batch(vec![command(1)]), 1),
             (single(2), 1),
             (batch_by("a", vec![command(3), command(4)]), 2),
             (batch_by("b", vec![command(5), command(6)]), 2),
         ];
-        let counts = joined.iter().map(|(step, _)| step.batch_len()).collect::<Vec<_>>();
+        let counts =
+            joined.iter().map(|(log_command, _)| log_command.batch_len()).collect::<Vec<_>>();
         assert_eq!(counts, [Some(300), Some(1), None, Some(2), Some(2)]);
-        assert_eq!(joined, expected.map(|(step, count)| (Proposal::encode(&step).unwrap(), count)));
+        assert_eq!(
+            joined,
+            expected.map(|(log_command, count)| (Proposal::encode(&log_command).unwrap(), count))
+        );
     }
 
     #[test]
     fn only_client_commands_are_forwarded() {
-        let own = [Step::Expire { leases: vec![1] }, Step::Release { lease: 1, entries_max: 1 }];
-        assert!(own.iter().all(|step| Proposal::encode(step).unwrap().check_forwarded().is_err()));
+        let own = [
+            LogCommand::Expire { leases: vec![1] },
+            LogCommand::Release { lease: 1, entries_max: 1 },
+        ];
+        assert!(
+            own.iter().all(|log_command| Proposal::encode(log_command)
+                .unwrap()
+                .check_forwarded()
+                .is_err())
+        );
         let lease = |ttl_ms| {
             let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
-            Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }))
+            Proposal::encode(&LogCommand::Command(Command { action, node: 1, at: UnixMillis(0) }))
                 .unwrap()
         };
         assert_eq!(lease(TTL_MS_MAX).check_forwarded(), Ok(()));
         assert!(lease(u64::MAX).check_forwarded().is_err());
         // The first bytes are valid, but nothing follows.
-        for bytes in [&[][..], &[STEP_VERSION], &[STEP_VERSION, 0], &[STEP_VERSION, 1, 9]] {
+        for bytes in [
+            &[][..],
+            &[LOG_COMMAND_VERSION],
+            &[LOG_COMMAND_VERSION, 0],
+            &[LOG_COMMAND_VERSION, 1, 9],
+        ] {
             assert!(
                 Proposal::from_bytes(Bytes::copy_from_slice(bytes)).check_forwarded().is_err(),
                 "{bytes:?}"

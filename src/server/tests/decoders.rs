@@ -14,8 +14,8 @@ use test_support::golden::Golden;
 
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::net::link::{FRAME_LEN_MAX, read_frame};
+use crate::raft::log_command::LogCommand;
 use crate::raft::message::{self, SmallRequest};
-use crate::raft::step::Step;
 use crate::raft::table::{Events, Table};
 use crate::raft::types::{LogId, Proposal, SnapshotMeta, Vote};
 
@@ -83,7 +83,7 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     assert_eq!(excess(&gossip(), |bytes| drop(black_box(Envelope::decode(bytes)))), None, "gossip");
 
     let entry = |at: u64| {
-        let proposal = Proposal::encode(&Step::Batch(commands(3))).unwrap();
+        let proposal = Proposal::encode(&LogCommand::Batch(commands(3))).unwrap();
         openraft::entry::RaftEntry::new(
             LogId::new_term_index(1, at),
             openraft::EntryPayload::Normal(proposal),
@@ -108,8 +108,8 @@ fn no_decoder_allocates_more_than_the_bytes_of_its_message_allow() {
     };
     assert_eq!(excess(&requests, decode), None, "Raft's answers");
 
-    let steps = [Step::Batch(commands(5)), Step::Expire { leases: vec![3; 40] }];
-    let steps = steps.map(|step| Proposal::encode(&step).unwrap().bytes().to_vec());
+    let steps = [LogCommand::Batch(commands(5)), LogCommand::Expire { leases: vec![3; 40] }];
+    let steps = steps.map(|log_command| Proposal::encode(&log_command).unwrap().bytes().to_vec());
     let decode = |bytes: &[u8]| {
         black_box(Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().is_ok());
     };
@@ -126,7 +126,7 @@ fn tables() -> Vec<Vec<u8>> {
     let mut table = Table::default();
     let mut take = |action| {
         let command = Command { action, node: 1, at: UnixMillis(7) };
-        table.apply_step(&Step::Command(command), &mut Events::default());
+        table.apply_log_command(&LogCommand::Command(command), &mut Events::default());
     };
     for at in 0..20 {
         let lease: LeaseId = format!("lease-{at}").parse().unwrap();

@@ -13,7 +13,7 @@ use quorate_api::{
 use tokio::time::Instant;
 
 use crate::feed::{Feed, Reader};
-use crate::raft::step::Step;
+use crate::raft::log_command::LogCommand;
 use crate::raft::table::{Events, Table};
 use crate::registry::{
     CommandFailure, CommandOptions, KeepAlive, QueryFailure, QueryOptions, Registry, WatchFailure,
@@ -66,11 +66,11 @@ fn carry_out(
     events: &mut Events,
 ) -> Outcome {
     let command = command(action);
-    let step = match call.by.clone() {
-        Some(by) => Step::CommandBy { by, command },
-        None => Step::Command(command),
+    let log_command = match call.by.clone() {
+        Some(by) => LogCommand::CommandBy { by, command },
+        None => LogCommand::Command(command),
     };
-    table.apply_step(&step, events).remove(0).outcome
+    table.apply_log_command(&log_command, events).remove(0).outcome
 }
 
 #[async_trait]

@@ -18,9 +18,9 @@ use crate::env::Env;
 use crate::metrics::Counter;
 use crate::raft::leadership::{Leadership, Timing};
 use crate::raft::log::store::LogStore;
+use crate::raft::log_command::{EXPIRE_RELEASES_MAX, LogCommand};
 use crate::raft::propose::propose_internal;
 use crate::raft::state_machine::{Raft, StateView};
-use crate::raft::step::{EXPIRE_RELEASES_MAX, Step};
 use crate::registry::CommandFailure;
 
 /// The task that expires leases whose TTL has elapsed.
@@ -149,11 +149,11 @@ impl LeaseExpiry {
     }
 
     async fn expire(&self, leadership: u64, leases: Vec<u64>) {
-        let step = match leases[..] {
+        let log_command = match leases[..] {
             [lease] if self.is_long(lease) => release(lease),
-            _ => Step::Expire { leases: leases.clone() },
+            _ => LogCommand::Expire { leases: leases.clone() },
         };
-        match propose_internal(&self.raft, leadership, &step).await {
+        match propose_internal(&self.raft, leadership, &log_command).await {
             // The state machine has already removed the timers of these leases.
             Ok(()) => {
                 self.expired.inc_by(leases.len() as u64);
@@ -189,6 +189,6 @@ impl LeaseExpiry {
     }
 }
 
-fn release(lease: u64) -> Step {
-    Step::Release { lease, entries_max: EXPIRE_RELEASES_MAX }
+fn release(lease: u64) -> LogCommand {
+    LogCommand::Release { lease, entries_max: EXPIRE_RELEASES_MAX }
 }

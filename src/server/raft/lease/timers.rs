@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::raft::step::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX};
+use crate::raft::log_command::{EXPIRE_LEN_MAX, EXPIRE_RELEASES_MAX};
 use crate::raft::table::{LeaseEvent, LeaseFacts};
 
 /// The delay before retrying an expiry that was definitely not proposed.

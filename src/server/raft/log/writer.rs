@@ -26,7 +26,7 @@ use crate::env::Env;
 use crate::env::disk::DiskFile;
 use crate::raft::backlog::BACKLOG_BYTES_MAX;
 use crate::raft::encoding::Encodable;
-use crate::raft::types::{LogEntry, LogId, STEP_LEN_MAX, TypeConfig, Vote};
+use crate::raft::types::{LOG_COMMAND_LEN_MAX, LogEntry, LogId, TypeConfig, Vote};
 
 /// Limits of one group commit: entries, and bytes of entries.
 const GROUP_ENTRIES_MAX: usize = 4096;
@@ -34,7 +34,7 @@ const GROUP_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of keys that a purge deletes between two checkpoints.
 const PURGE_KEYS_MAX: usize = 1024;
 // All pieces of a chunk are deleted together.
-const _: () = assert!(STEP_LEN_MAX / layout::CHUNK_LEN_MAX + 2 < PURGE_KEYS_MAX);
+const _: () = assert!(LOG_COMMAND_LEN_MAX / layout::CHUNK_LEN_MAX + 2 < PURGE_KEYS_MAX);
 /// The maximum time between two checkpoints under load. It ensures that a full disk is noticed
 /// soon, although the WAL never grows, and that a restarted node has a recent commit index.
 const WAL_TIME_MAX: Duration = Duration::from_secs(2);

@@ -36,7 +36,8 @@ impl Charges {
         self.ledger.replace(credential, LeaseUsage::default(), LeaseUsage { leases: 1, bytes });
     }
 
-    /// Removes the charge for a lease and its entries, even if later steps release the entries.
+    /// Removes the charge for a lease and its entries, even if later log commands release the
+    /// entries.
     pub fn remove_lease(&mut self, number: u64, id: &LeaseId, credential: &Option<CredentialName>) {
         let bytes = Table::lease_bytes(Some(id), credential.as_ref())
             + self.entry_bytes.remove(&number).unwrap_or(0);

@@ -2,8 +2,8 @@
 //! expired or was revoked.
 //!
 //! The *number* of a lease is the revision that created it. A lease with very many entries ends
-//! over several steps. The first step hides the lease and its entries from clients, and later steps
-//! release the entries.
+//! over several log commands. The first log command hides the lease and its entries from clients,
+//! and later log commands release the entries.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::packed::{PackedKey, PackedMap};
 use super::{Events, Grant, LeaseEvent, Table};
-use crate::raft::step::EXPIRE_RELEASES_MAX;
+use crate::raft::log_command::EXPIRE_RELEASES_MAX;
 
 /// How many ended leases the table remembers, to tell them from leases that never existed.
 pub const ENDED_KEPT_MAX: usize = 100_000;
@@ -115,7 +115,7 @@ impl EndingLeases {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Release {
     Now,
-    /// In later `Release` steps.
+    /// In later `Release` log commands.
     Later,
 }
 
@@ -131,7 +131,7 @@ pub struct LeaseFacts {
 }
 
 impl LeaseFacts {
-    /// Returns whether the lease has more entries than one step may release.
+    /// Returns whether the lease has more entries than one log command may release.
     pub fn is_long(&self) -> bool {
         self.entries > EXPIRE_RELEASES_MAX
     }
@@ -320,7 +320,7 @@ impl Leases {
     }
 
     /// Returns whether a grant with this lease is visible to clients. If not, the lease has ended,
-    /// and a later step will release the grant.
+    /// and a later log command will release the grant.
     pub fn shows(&self, lease: Option<&LeaseId>, key: impl FnOnce() -> Key) -> bool {
         self.ending.is_empty() || lease.is_none_or(|lease| self.binds(lease, key()))
     }
@@ -443,7 +443,7 @@ impl Table {
         )
     }
 
-    /// Ends a live lease whose entries are released by later steps.
+    /// Ends a live lease whose entries are released by later log commands.
     fn begin_ending(&mut self, number: u64, reason: EndReason, events: &mut Events) -> Vec<Change> {
         let lease = self.leases.id(number).expect("it is live");
         let changes = self.remove_lease(number, &reason, events);

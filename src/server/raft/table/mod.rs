@@ -1,11 +1,11 @@
-//! The replicated table of `cp`. Every replica applies the same steps in the same order, and
+//! The replicated table of `cp`. Every replica applies the same log commands in the same order, and
 //! computes the same outcomes.
 //!
 //! A clone is O(1) and shares memory: a snapshot is a clone, and readers never wait for a writer.
 //! Read in this order:
 //!
-//! - this file: steps, grants, the changes that a step reports, and the validation of a received
-//!   table
+//! - this file: log commands, grants, the changes that a log command reports, and the validation of
+//!   a received table
 //! - [`names`], [`groups`]: registering and joining
 //! - [`leases`]: leases, and the entries that are bound to them
 //! - [`charges`]: the memory that each credential takes
@@ -35,7 +35,7 @@ use quorate_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::step::{CommandResult, Step};
+use super::log_command::{CommandResult, LogCommand};
 
 pub use charges::GROWTH_FACTOR_MAX;
 pub use leases::LeaseFacts;
@@ -48,7 +48,7 @@ const CHECKED_LEN_MAX: usize = 512;
 
 /// Names, groups and leases, and the revision that counts their changes.
 ///
-/// These invariants hold between steps, and debug builds assert them:
+/// These invariants hold between log commands, and debug builds assert them:
 /// - Each revision has exactly one change set. Resuming a watch relies on that.
 /// - For each grant, `token <= changed <= revision`. The next fencing token is therefore greater
 ///   than all earlier ones, which is what fences off a former owner.
@@ -118,7 +118,7 @@ impl Grant {
     }
 }
 
-/// The changes that steps have made, in order.
+/// The changes that log commands have made, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Events {
     /// One set for each revision, without gaps. A set is empty if no entry changed.
@@ -175,21 +175,25 @@ impl Table {
         self.revision = revision;
     }
 
-    /// Applies one step, and returns the results of its commands in order. The leader's internal
-    /// steps have no results.
-    pub fn apply_step(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
+    /// Applies one log command, and returns the results of its commands in order. The leader's
+    /// internal log commands have no results.
+    pub fn apply_log_command(
+        &mut self,
+        log_command: &LogCommand,
+        events: &mut Events,
+    ) -> Vec<CommandResult> {
         let revision = self.revision;
         let change_sets = events.change_sets.len();
-        let results = self.execute_step(step, events);
+        let results = self.execute_step(log_command, events);
         if cfg!(debug_assertions) {
             self.assert_invariants(revision, events.change_sets.len() - change_sets);
         }
         results
     }
 
-    /// Asserts the invariants after a step that started at revision `before` and produced
+    /// Asserts the invariants after a log command that started at revision `before` and produced
     /// `change_sets` change sets. A table of n rows is checked about every n revisions, so that
-    /// steps stay cheap.
+    /// log commands stay cheap.
     fn assert_invariants(&self, before: u64, change_sets: usize) {
         assert_eq!(self.revision - before, change_sets as u64, "each revision has one change set");
         let len = self.names.len() + self.members_len() as usize + self.leases.known_len();
@@ -200,28 +204,36 @@ impl Table {
         }
     }
 
-    fn execute_step(&mut self, step: &Step, events: &mut Events) -> Vec<CommandResult> {
-        match step {
-            Step::Command(command) => {
+    fn execute_step(
+        &mut self,
+        log_command: &LogCommand,
+        events: &mut Events,
+    ) -> Vec<CommandResult> {
+        match log_command {
+            LogCommand::Command(command) => {
                 return self.apply_all(None, slice::from_ref(command), events);
             }
-            Step::CommandOfNextVersion(_, command) => {
+            LogCommand::CommandOfNextVersion(_, command) => {
                 tracing::debug!("a step of the next version is applied");
                 return self.apply_all(None, slice::from_ref(command), events);
             }
-            Step::Batch(commands) => return self.apply_all(None, commands, events),
-            Step::CommandBy { by, command } => {
+            LogCommand::Batch(commands) => return self.apply_all(None, commands, events),
+            LogCommand::CommandBy { by, command } => {
                 return self.apply_all(Some(by), slice::from_ref(command), events);
             }
-            Step::BatchBy { by, commands } => return self.apply_all(Some(by), commands, events),
-            Step::Revoke { lease, by } => {
+            LogCommand::BatchBy { by, commands } => {
+                return self.apply_all(Some(by), commands, events);
+            }
+            LogCommand::Revoke { lease, by } => {
                 let outcome = self.revoke_lease(lease, by.as_ref(), Release::Later, events);
                 return vec![CommandResult { outcome, revision: self.revision }];
             }
-            Step::Expire { leases } => {
+            LogCommand::Expire { leases } => {
                 leases.iter().for_each(|number| self.expire(*number, events))
             }
-            Step::Release { lease, entries_max } => self.release_some(*lease, *entries_max, events),
+            LogCommand::Release { lease, entries_max } => {
+                self.release_some(*lease, *entries_max, events)
+            }
         }
         Vec::new()
     }

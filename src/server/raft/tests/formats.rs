@@ -35,15 +35,15 @@ use crate::raft::log::durable::{DataOwner, Fdatasync, SledDatabase};
 use crate::raft::log::gap_check::{GapCheck, LogEnd};
 use crate::raft::log::layout::{DATA_FORMAT, WAL_FILE};
 use crate::raft::log::wal::Wal;
+use crate::raft::log_command::LogCommand;
 use crate::raft::message::{
     self, AppendResponse, Candidacy, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
-use crate::raft::step::Step;
 use crate::raft::table::{Events, Table};
 use crate::raft::types::{
-    ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta,
+    ClusterMember, LOG_COMMAND_VERSION, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta,
     StoredMembership, Vote,
 };
 use crate::registry::{CommandFailure, KeepAlive};
@@ -79,7 +79,7 @@ fn create_lease(lease: &str) -> Action {
 }
 
 fn proposal() -> Proposal {
-    Proposal::encode(&Step::Command(command(register("billing", "a", None)))).unwrap()
+    Proposal::encode(&LogCommand::Command(command(register("billing", "a", None)))).unwrap()
 }
 
 /// Returns a membership during a change, with a learner.
@@ -133,10 +133,11 @@ fn table() -> Table {
         register("unreleased", "e", Some("w2")),
     ];
     let mut table = Table::default();
-    for step in
-        [Step::Batch(commands.map(command).to_vec()), Step::Revoke { lease: text("w2"), by: None }]
-    {
-        table.apply_step(&step, &mut Events::default());
+    for log_command in [
+        LogCommand::Batch(commands.map(command).to_vec()),
+        LogCommand::Revoke { lease: text("w2"), by: None },
+    ] {
+        table.apply_log_command(&log_command, &mut Events::default());
     }
     assert!(table.revision() == 10 && !table.ending().is_empty());
     table
@@ -155,24 +156,30 @@ fn encode_snapshot(content: &SnapshotContent) -> Vec<u8> {
 
 #[test]
 fn steps_have_their_golden_bytes() {
-    let mut golden = Golden::new("cp/step", "STEP_VERSION", STEP_VERSION);
+    let mut golden = Golden::new("cp/step", "LOG_COMMAND_VERSION", LOG_COMMAND_VERSION);
     let one = || command(join("m", None));
     let other = || command(register("billing", "a", None));
-    let steps = variants!(Step {
-        Command => Step::Command(one()),
-        Batch => Step::Batch(vec![one(), other()]),
-        CommandBy => Step::CommandBy { by: text("team"), command: one() },
-        BatchBy => Step::BatchBy { by: text("team"), commands: vec![one(), other()] },
-        Revoke => Step::Revoke { lease: text("w1"), by: Some(text("team")) },
-        Expire => Step::Expire { leases: vec![5, 300] },
-        Release => Step::Release { lease: 5, entries_max: 10_000 },
-        CommandOfNextVersion => Step::CommandOfNextVersion(NextVersion, one()),
+    let steps = variants!(LogCommand {
+        Command => LogCommand::Command(one()),
+        Batch => LogCommand::Batch(vec![one(), other()]),
+        CommandBy => LogCommand::CommandBy { by: text("team"), command: one() },
+        BatchBy => LogCommand::BatchBy { by: text("team"), commands: vec![one(), other()] },
+        Revoke => LogCommand::Revoke { lease: text("w1"), by: Some(text("team")) },
+        Expire => LogCommand::Expire { leases: vec![5, 300] },
+        Release => LogCommand::Release { lease: 5, entries_max: 10_000 },
+        CommandOfNextVersion => LogCommand::CommandOfNextVersion(NextVersion, one()),
     });
-    let versions =
-        steps.iter().map(|(_, step)| Proposal::encode(step).unwrap().version()).collect::<Vec<_>>();
+    let versions = steps
+        .iter()
+        .map(|(_, log_command)| Proposal::encode(log_command).unwrap().version())
+        .collect::<Vec<_>>();
     assert_eq!(versions, [1, 1, 1, 1, 1, 1, 1, PROTOCOL_VERSION + 1]);
     let decode = |bytes: &[u8]| Proposal::from_bytes(Bytes::copy_from_slice(bytes)).decode().ok();
-    golden.values(steps, |step| Proposal::encode(step).unwrap().bytes().to_vec(), decode);
+    golden.values(
+        steps,
+        |log_command| Proposal::encode(log_command).unwrap().bytes().to_vec(),
+        decode,
+    );
 
     let actions = variants!(Action {
         Register => register("billing", "a", Some("w1")),
@@ -331,8 +338,10 @@ fn add_forwarded_requests(golden: &mut Golden) {
         unconfirmed: vec![Token::Cp(3)],
         lost: vec![lost],
     };
-    let applied =
-        table().apply_step(&Step::Command(command(create_lease("w3"))), &mut Events::default());
+    let applied = table().apply_log_command(
+        &LogCommand::Command(command(create_lease("w3"))),
+        &mut Events::default(),
+    );
     let mut replies = variants!(ForwardReply {
         Applied => ForwardReply::Applied(applied),
         Index => ForwardReply::Index(300),

@@ -13,7 +13,7 @@ use quorate_api::{Action, Command, UnixMillis};
 use tokio::time::Instant;
 
 use crate::raft::lease::timers::{LeaseTimers, TimerState};
-use crate::raft::step::Step;
+use crate::raft::log_command::LogCommand;
 use crate::raft::table::{Events, LeaseEvent, Table};
 
 const TTL_MS: u64 = 5_000;
@@ -82,9 +82,9 @@ impl TestCluster {
         self.began + Duration::from_millis(self.now_ms)
     }
 
-    fn apply(&mut self, step: &Step) {
+    fn apply(&mut self, step: &LogCommand) {
         let mut events = Events::default();
-        self.table.apply_step(step, &mut events);
+        self.table.apply_log_command(step, &mut events);
         for event in &events.leases {
             self.timers.apply(event, self.now());
             match event {
@@ -106,14 +106,14 @@ impl TestCluster {
     fn create(&mut self) {
         let ttl_ms = if self.bugs.hasty { TTL_MS / 2 } else { TTL_MS };
         let action = Action::CreateLease { lease: None, ttl_ms, credential: None };
-        self.apply(&Step::Command(Command { action, node: 1, at: UnixMillis(0) }));
+        self.apply(&LogCommand::Command(Command { action, node: 1, at: UnixMillis(0) }));
     }
 
     /// Passes one tick: commits the last proposal, and proposes the expiry of leases that are due.
     fn tick(&mut self) {
         self.now_ms += TICK_MS;
         if let Some(leases) = self.in_flight.take() {
-            self.apply(&Step::Expire { leases });
+            self.apply(&LogCommand::Expire { leases });
         }
         let now = self.now();
         let due = self.timers.due(now, |_| 0);
@@ -171,7 +171,7 @@ impl TestCluster {
             self.in_flight = inherited;
         } else {
             if let Some(leases) = inherited {
-                self.apply(&Step::Expire { leases });
+                self.apply(&LogCommand::Expire { leases });
             }
             first(self);
         }
@@ -326,8 +326,8 @@ fn leases_with_the_same_deadline_all_expire_within_a_second() {
     let mut table = Table::default();
     for _ in 0..30_000 {
         let action = Action::CreateLease { lease: None, ttl_ms: TTL_MS, credential: None };
-        table.apply_step(
-            &Step::Command(Command { action, node: 1, at: UnixMillis(0) }),
+        table.apply_log_command(
+            &LogCommand::Command(Command { action, node: 1, at: UnixMillis(0) }),
             &mut Events::default(),
         );
     }
@@ -339,7 +339,10 @@ fn leases_with_the_same_deadline_all_expire_within_a_second() {
     while table.leases().next().is_some() {
         let looked = now.max(look);
         let mut events = Events::default();
-        table.apply_step(&Step::Expire { leases: timers.due(looked, |_| 0) }, &mut events);
+        table.apply_log_command(
+            &LogCommand::Expire { leases: timers.due(looked, |_| 0) },
+            &mut events,
+        );
         // Committing takes time.
         now = looked + Duration::from_millis(20);
         events.leases.iter().for_each(|event| timers.apply(event, now));

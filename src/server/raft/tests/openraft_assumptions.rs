@@ -25,12 +25,12 @@ use crate::raft::forward::NOT_LEADER;
 use crate::raft::leadership::{Contacts, watch_role};
 use crate::raft::log::durable::Fdatasync;
 use crate::raft::log::store::{LogLimits, LogStore};
+use crate::raft::log_command::LogCommand;
 use crate::raft::network::NetworkFactory;
 use crate::raft::node::end_node_when_raft_fails;
 use crate::raft::propose::propose_internal;
 use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
 use crate::raft::state_machine::{Raft, StateMachine};
-use crate::raft::step::Step;
 use crate::raft::types::{
     ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,
 };
@@ -113,7 +113,7 @@ async fn an_internal_step_of_an_earlier_term_is_not_appended_in_a_later_term() {
         };
         led.metrics(leads, "it leads anew").await.unwrap().current_term
     };
-    let expiry = Step::Expire { leases: vec![7] };
+    let expiry = LogCommand::Expire { leases: vec![7] };
     let first = lead_after(0).await;
     propose_internal(&raft, first, &expiry).await.unwrap();
     // Another node leads in between.

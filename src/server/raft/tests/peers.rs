@@ -17,7 +17,7 @@ use crate::raft::leadership::Contacts;
 use crate::raft::message::{self, AppendResponse, RaftRequest, RaftResponse, SmallRequest};
 use crate::raft::rpc::{LogProgress, check_append, check_request, check_response};
 use crate::raft::types::{
-    ClusterMember, LogEntry, LogId, Proposal, RaftMembership, STEP_VERSION, SnapshotMeta,
+    ClusterMember, LOG_COMMAND_VERSION, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta,
     StoredMembership, TypeConfig, Vote,
 };
 use crate::registry::{CommandFailure, KeepAlive};
@@ -213,7 +213,7 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     let address = cluster.address(leader);
     let forwarder = Forwarder::new(links.clone(), contacts, move |_| Some(address.clone()));
     // The first bytes are those of a client's command.
-    let proposal = Proposal::from_bytes(vec![STEP_VERSION, 0, 9, 9].into());
+    let proposal = Proposal::from_bytes(vec![LOG_COMMAND_VERSION, 0, 9, 9].into());
     let reply = forwarder
         .ask(leader, &ForwardRequest::Command { proposal }, tokio::time::Instant::now() + SOON)
         .await;

@@ -51,7 +51,7 @@ fn write(file: &Path, table: Table) {
 #[test]
 fn a_backup_with_names_that_are_now_invalid_is_still_read() {
     let mut table = Table::default();
-    table.apply_step(&old_registration().decode().unwrap(), &mut Events::default());
+    table.apply_log_command(&old_registration().decode().unwrap(), &mut Events::default());
     let dir = temporary();
     let file = dir.path().join("backup");
     write(&file, table.clone());

@@ -19,10 +19,10 @@ use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
 use crate::raft::backup::read_survivor;
 use crate::raft::log::durable::{DataOwner, Fdatasync, SledDatabase};
+use crate::raft::log_command::LogCommand;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::snapshot_format::{self, SnapshotContent};
 use crate::raft::state_machine::StateMachine;
-use crate::raft::step::Step;
 use crate::raft::table::Events;
 use crate::raft::types::{LogEntry, LogId, Proposal, SnapshotMeta, Vote};
 use crate::tests::clusters::raft::Cluster;
@@ -256,13 +256,13 @@ fn registration(name: &str) -> Proposal {
         lease: None,
         condition: Condition::Free,
     };
-    Proposal::encode(&Step::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
+    Proposal::encode(&LogCommand::Command(Command { action, node: 1, at: UnixMillis(0) })).unwrap()
 }
 
 /// Returns the registration of a name with a line break, which an earlier release may have allowed.
 pub fn old_registration() -> Proposal {
-    let step = registration("old_name");
-    let bytes = step
+    let log_command = registration("old_name");
+    let bytes = log_command
         .bytes()
         .iter()
         .map(|byte| if *byte == b'_' { b'\n' } else { *byte })

@@ -14,7 +14,7 @@ use quorate_server::internals::clusters::raft_leases::{
     KeepAliveResult, create, execute, id, keep, keep_all, status,
 };
 use quorate_server::internals::raft::{
-    Contacts, ForwardRequest, Forwarder, Proposal, RaftConfig, Step,
+    Contacts, ForwardRequest, Forwarder, LogCommand, Proposal, RaftConfig,
 };
 use quorate_server::internals::{CommandFailure, CommandOptions, KeepAlive, Registry};
 use tokio::time::Instant;
@@ -247,7 +247,10 @@ fn a_forwarded_expiry_is_rejected_and_the_lease_survives() {
         let contacts = Arc::new(Contacts::default());
         let forwarder = Forwarder::new(links, contacts, move |node| addresses.get(&node).cloned());
         let until = Instant::now() + Duration::from_secs(10);
-        for step in [Step::Expire { leases: vec![1] }, Step::Release { lease: 1, entries_max: 1 }] {
+        for step in [
+            LogCommand::Expire { leases: vec![1] },
+            LogCommand::Release { lease: 1, entries_max: 1 },
+        ] {
             let proposal = Proposal::encode(&step).unwrap();
             let reply = forwarder.ask(leader, &ForwardRequest::Command { proposal }, until).await;
             assert!(matches!(reply, Ok(Err(CommandFailure::NotApplied(_)))), "{step:?}: {reply:?}");

@@ -1,4 +1,4 @@
-//! Properties that hold after any sequence of steps.
+//! Properties that hold after any sequence of log commands.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use quorate_api::{
     Rejection, Revision, Token, UnixMillis,
 };
 
+use crate::raft::log_command::LogCommand;
 use crate::raft::snapshot_format::{self, SnapshotContent};
-use crate::raft::step::Step;
 use crate::raft::table::leases::{ENDED_KEPT_MAX, RELEASES_PER_EVENT_MAX};
 use crate::raft::table::{Events, LeaseEvent, Table};
 
@@ -59,9 +59,9 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Generates one step. Leases have no chosen id: each is named by a revision at which a lease may
-/// have begun.
-fn step() -> impl Strategy<Value = Step> {
+/// Generates one log command. Leases have no chosen id: each is named by a revision at which a
+/// lease may have begun.
+fn log_command() -> impl Strategy<Value = LogCommand> {
     let number = || vec(1..40_u64, 1..3);
     let command = || {
         (action(), 1..4_u64, 0..1_000_u64).prop_map(|(action, node, at)| Command {
@@ -71,13 +71,13 @@ fn step() -> impl Strategy<Value = Step> {
         })
     };
     prop_oneof![
-        8 => command().prop_map(Step::Command),
-        1 => vec(command(), 0..4).prop_map(Step::Batch),
-        1 => number().prop_map(|leases| Step::Expire { leases }),
+        8 => command().prop_map(LogCommand::Command),
+        1 => vec(command(), 0..4).prop_map(LogCommand::Batch),
+        1 => number().prop_map(|leases| LogCommand::Expire { leases }),
         1 => prop_oneof![Just("l"), Just("m")]
-            .prop_map(|lease| Step::Revoke { lease: lease.parse().unwrap(), by: None }),
+            .prop_map(|lease| LogCommand::Revoke { lease: lease.parse().unwrap(), by: None }),
         2 => (1..40_u64, 0..3_u64)
-            .prop_map(|(lease, entries_max)| Step::Release { lease, entries_max }),
+            .prop_map(|(lease, entries_max)| LogCommand::Release { lease, entries_max }),
     ]
 }
 
@@ -199,24 +199,24 @@ proptest! {
 
     #[test]
     fn replicas_and_their_decoded_copies_compute_the_same_state(
-        steps in vec(step(), 0..60),
+        steps in vec(log_command(), 0..60),
         split in 0..60_usize,
     ) {
         let mut one = Table::default();
         let mut other = Table::default();
-        for (at, step) in steps.iter().enumerate() {
+        for (at, log_command) in steps.iter().enumerate() {
             if at == split {
                 other = copied(other);
                 prop_assert_eq!(&other, &one);
             }
             prop_assert_eq!(
-                one.apply_step(step, &mut Events::default()),
-                other.apply_step(step, &mut Events::default())
+                one.apply_log_command(log_command, &mut Events::default()),
+                other.apply_log_command(log_command, &mut Events::default())
             );
         }
         prop_assert_eq!(&one, &other);
         let bytes = postcard::to_allocvec(&steps).unwrap();
-        prop_assert_eq!(postcard::from_bytes::<Vec<Step>>(&bytes).unwrap(), steps);
+        prop_assert_eq!(postcard::from_bytes::<Vec<LogCommand>>(&bytes).unwrap(), steps);
     }
 
     #[test]
@@ -248,12 +248,12 @@ proptest! {
     }
 
     #[test]
-    fn each_revision_is_one_event_and_nothing_else_changes(steps in vec(step(), 0..60)) {
+    fn each_revision_is_one_event_and_nothing_else_changes(steps in vec(log_command(), 0..60)) {
         let mut table = Table::default();
-        for step in &steps {
+        for log_command in &steps {
             let before = table.clone();
             let mut events = Events::default();
-            table.apply_step(step, &mut events);
+            table.apply_log_command(log_command, &mut events);
             let counted =
                 events.change_sets.iter().map(|event| event.revision.clone()).collect::<Vec<_>>();
             let made =
@@ -266,12 +266,14 @@ proptest! {
     }
 
     #[test]
-    fn a_lease_lists_exactly_its_entries_and_an_ended_lease_has_none(steps in vec(step(), 0..60)) {
+    fn a_lease_lists_exactly_its_entries_and_an_ended_lease_has_none(
+        steps in vec(log_command(), 0..60)
+    ) {
         let mut table = Table::default();
         let mut live = BTreeSet::new();
-        for step in &steps {
+        for log_command in &steps {
             let mut events = Events::default();
-            table.apply_step(step, &mut events);
+            table.apply_log_command(log_command, &mut events);
             for event in &events.leases {
                 match event {
                     LeaseEvent::Began { number, .. } => prop_assert!(live.insert(*number)),
@@ -367,22 +369,22 @@ fn one_step_can_release_a_large_lease_in_several_revisions() {
     }
     let before = table.revision();
     let mut events = Events::default();
-    table.apply_step(&Step::Expire { leases: vec![1] }, &mut events);
+    table.apply_log_command(&LogCommand::Expire { leases: vec![1] }, &mut events);
     assert_eq!(table.revision(), before + 3);
     let lengths = events.change_sets.iter().map(|event| event.changes.len()).collect::<Vec<_>>();
     assert_eq!(lengths, [RELEASES_PER_EVENT_MAX + 1, RELEASES_PER_EVENT_MAX, 1]);
     assert_eq!(entries(&table), []);
 }
 
-/// Protocol C5: each step is short, but clients never see a partially deleted lease.
+/// Protocol C5: each log command is short, but clients never see a partially deleted lease.
 #[test]
 fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     let mut table = Table::default();
     done(&mut table, create("l"));
     (0..10).for_each(|member| drop(done(&mut table, join(member, "l"))));
-    let release = Step::Release { lease: 1, entries_max: 4 };
+    let release = LogCommand::Release { lease: 1, entries_max: 4 };
     let mut events = Events::default();
-    table.apply_step(&release, &mut events);
+    table.apply_log_command(&release, &mut events);
     assert_eq!(
         (events.leases.clone(), events.change_sets[0].changes.len()),
         (vec![LeaseEvent::Ended { number: 1 }], 5)
@@ -410,7 +412,7 @@ fn a_large_lease_ends_in_the_first_step_and_later_steps_release_its_entries() {
     for left in [4, 1] {
         assert_eq!(table.ending().first(), Some(1));
         let mut events = Events::default();
-        table.apply_step(&release, &mut events);
+        table.apply_log_command(&release, &mut events);
         assert_eq!(events.change_sets[0].changes.len(), left);
     }
     assert!(table.ending().is_empty());

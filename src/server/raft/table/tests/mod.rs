@@ -1,4 +1,5 @@
-//! The replicated table: golden scripts ([`script`]), and properties after any steps ([`laws`]).
+//! The replicated table: golden scripts ([`script`]), and properties after any log commands
+//! ([`laws`]).
 
 mod laws;
 mod script;

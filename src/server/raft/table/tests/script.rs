@@ -10,7 +10,7 @@ use quorate_api::{
     UnixMillis,
 };
 
-use crate::raft::step::Step;
+use crate::raft::log_command::LogCommand;
 use crate::raft::table::{Events, Table};
 
 #[derive(goldenscript::Command)]
@@ -115,7 +115,7 @@ enum ScriptCommand {
         #[arg(key)]
         by: Option<String>,
     },
-    /// The steps that a leader adds.
+    /// The log commands that a leader adds.
     Expire(Vec<String>),
     /// Shows the changes since the last `events`.
     Events,
@@ -239,7 +239,7 @@ impl Script {
             }
             ScriptCommand::Expire(ids) => {
                 let leases = self.numbers(&ids)?;
-                self.step(Step::Expire { leases })
+                self.log_command(LogCommand::Expire { leases })
             }
             ScriptCommand::Events => {
                 let events = std::mem::take(&mut self.events.change_sets);
@@ -258,12 +258,12 @@ impl Script {
             .table
             .apply(&Command { action, node: self.node, at: UnixMillis(0) }, &mut self.events);
         let after = self.table.revision();
-        let step = if before == after { String::new() } else { format!(" [{after}]") };
-        outcome_text(&outcome) + &step
+        let log_command = if before == after { String::new() } else { format!(" [{after}]") };
+        outcome_text(&outcome) + &log_command
     }
 
-    fn step(&mut self, step: Step) -> String {
-        assert_eq!(self.table.apply_step(&step, &mut self.events), []);
+    fn log_command(&mut self, log_command: LogCommand) -> String {
+        assert_eq!(self.table.apply_log_command(&log_command, &mut self.events), []);
         format!("done [{}]", self.table.revision())
     }
 

@@ -1,22 +1,23 @@
-//! Steps. A step is the content of one log entry: an input to the replicated table.
+//! A log command is the content of one log entry: an input to the replicated table.
 
 use quorate_api::{Command, CredentialName, LeaseId, Outcome};
 use serde::{Deserialize, Serialize};
 
 use crate::net::identity::NextVersion;
 
-/// Maximum number of leases that expire in one step.
+/// Maximum number of leases that expire in one log command.
 pub const EXPIRE_LEN_MAX: usize = 1_000;
-/// Maximum number of entries that one step releases. A larger lease takes several steps.
+/// Maximum number of entries that one log command releases. A larger lease takes several log
+/// commands.
 pub const EXPIRE_RELEASES_MAX: u64 = 10_000;
 
-/// The content of one log entry. Commands and revocations come from clients. The other steps come
-/// from the leader, which runs the lease timers.
+/// The content of one log entry. Commands and revocations come from clients. The other log commands
+/// come from the leader, which runs the lease timers.
 ///
-/// The leader's steps identify a lease by its number, which is the revision that created it,
+/// The leader's log commands identify a lease by its number, which is the revision that created it,
 /// because a later lease can reuse the id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum LogCommand {
     Command(Command),
     /// Applies commands in order, each with its own revision. A rejected command does not stop the
     /// rest.
@@ -31,7 +32,7 @@ pub enum Step {
         by: CredentialName,
         commands: Vec<Command>,
     },
-    /// Revokes a lease with very many entries. `Release` steps follow.
+    /// Revokes a lease with very many entries. `Release` log commands follow.
     Revoke {
         lease: LeaseId,
         by: Option<CredentialName>,
@@ -42,7 +43,7 @@ pub enum Step {
         leases: Vec<u64>,
     },
     /// Expires a large lease if it is still live, and releases some of its entries. The leader
-    /// repeats this step until no entry is left.
+    /// repeats this log command until no entry is left.
     Release {
         lease: u64,
         entries_max: u64,
@@ -51,29 +52,31 @@ pub enum Step {
     CommandOfNextVersion(NextVersion, Command),
 }
 
-impl Step {
+impl LogCommand {
     /// Returns the credential whose leases the commands may use, or `None` if they may use any
     /// lease.
     pub fn credential(&self) -> Option<&CredentialName> {
         match self {
-            Step::CommandBy { by, .. } | Step::BatchBy { by, .. } => Some(by),
+            LogCommand::CommandBy { by, .. } | LogCommand::BatchBy { by, .. } => Some(by),
             _ => None,
         }
     }
 
-    /// Returns the commands of clients in this step.
+    /// Returns the client commands that this contains.
     pub fn commands(&self) -> &[Command] {
         match self {
-            Step::Command(command)
-            | Step::CommandBy { command, .. }
-            | Step::CommandOfNextVersion(_, command) => std::slice::from_ref(command),
-            Step::Batch(commands) | Step::BatchBy { commands, .. } => commands,
-            Step::Revoke { .. } | Step::Expire { .. } | Step::Release { .. } => &[],
+            LogCommand::Command(command)
+            | LogCommand::CommandBy { command, .. }
+            | LogCommand::CommandOfNextVersion(_, command) => std::slice::from_ref(command),
+            LogCommand::Batch(commands) | LogCommand::BatchBy { commands, .. } => commands,
+            LogCommand::Revoke { .. } | LogCommand::Expire { .. } | LogCommand::Release { .. } => {
+                &[]
+            }
         }
     }
 }
 
-/// The outcome of one command of a step.
+/// The outcome of one client command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandResult {
     pub outcome: Outcome,
