@@ -434,7 +434,7 @@ fn change<'a, T: DeserializeOwned + 'a>(
 /// only rejects individual items.
 fn not_rejected<T>(result: Result<T, Rejection>) -> Result<T, CommandError> {
     result.map_err(|rejection| {
-        CommandError::Unknown(Cause::Garbled(format!(
+        CommandError::Unknown(Cause::InvalidResponse(format!(
             "a rejection that does not match the request: {rejection:?}"
         )))
     })

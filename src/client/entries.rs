@@ -332,7 +332,9 @@ fn entries(reply: Reply<QueryResult>) -> Result<ListPage<Entry>, Error> {
 pub(super) fn unexpected_result(result: QueryResult) -> Error {
     match result {
         QueryResult::Rejected(rejection) => Error::rejected(rejection),
-        other => Error::NoResponse(garbled(format!("it does not match the query: {other:?}"))),
+        other => {
+            Error::NoResponse(invalid_response(format!("it does not match the query: {other:?}")))
+        }
     }
 }
 
@@ -341,10 +343,12 @@ pub(super) fn unexpected_result(result: QueryResult) -> Error {
 pub(super) fn unexpected_outcome(outcome: Outcome) -> Error {
     match outcome {
         Outcome::Rejected(rejection) => Error::rejected(rejection),
-        other => Error::Unknown(garbled(format!("it does not match the command: {other:?}"))),
+        other => {
+            Error::Unknown(invalid_response(format!("it does not match the command: {other:?}")))
+        }
     }
 }
 
-fn garbled(reason: String) -> Causes {
-    Causes::of("the server", Cause::Garbled(reason))
+fn invalid_response(reason: String) -> Causes {
+    Causes::of("the server", Cause::InvalidResponse(reason))
 }

@@ -199,7 +199,7 @@ pub enum Cause {
     TimedOut,
     /// The response does not conform to the API. It may come from another program.
     #[error("cannot read the response: {0}")]
-    Garbled(String),
+    InvalidResponse(String),
 }
 
 impl Cause {

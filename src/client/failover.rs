@@ -240,7 +240,7 @@ impl Failure {
             Cause::Rejected { .. } if self.cause.is_wrong_cluster() => 0,
             Cause::Rejected { .. } => 5,
             Cause::Server(_) => 4,
-            Cause::Garbled(_) => 3,
+            Cause::InvalidResponse(_) => 3,
             Cause::Lost(_) | Cause::TimedOut => 2,
             Cause::Unreachable(_) => 1,
         };
@@ -366,7 +366,7 @@ pub(super) fn is_temporary(cause: &Cause) -> bool {
         Cause::Unreachable(_)
         | Cause::Lost(_)
         | Cause::TimedOut
-        | Cause::Garbled(_)
+        | Cause::InvalidResponse(_)
         | Cause::Server(_) => true,
         Cause::Rejected { code, .. } => match code.row().kind {
             CodeKind::Deferral | CodeKind::Failure => true,

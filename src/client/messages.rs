@@ -159,7 +159,7 @@ impl Inbox {
             let mode = self.stream.client().mode();
             let event = self.stream.next().await;
             match event.and_then(|event| {
-                read(mode, &event).map_err(|error| Cause::Garbled(error.to_string()))
+                read(mode, &event).map_err(|error| Cause::InvalidResponse(error.to_string()))
             }) {
                 Ok(Some(event)) => {
                     self.stream.reset_backoff();

@@ -28,15 +28,16 @@ pub fn result<T>(
     response: &Response,
     read: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
 ) -> Result<Reply<Result<T, Rejection>>, CommandError> {
-    let garbled = |reason: DecodeError| CommandError::Unknown(unreadable(response, &reason));
+    let invalid_response =
+        |reason: DecodeError| CommandError::Unknown(unreadable(response, &reason));
     if response.status < 300 {
-        let value = read(&response.body).map_err(garbled)?;
+        let value = read(&response.body).map_err(invalid_response)?;
         return reply(mode, response, Ok(value)).map_err(CommandError::Unknown);
     }
-    let problem = read::problem(mode, &response.body).map_err(garbled)?;
-    if let Some(rejection) = read::rejection(mode, &problem).map_err(garbled)? {
+    let problem = read::problem(mode, &response.body).map_err(invalid_response)?;
+    if let Some(rejection) = read::rejection(mode, &problem).map_err(invalid_response)? {
         if problem.code.row().status != response.status {
-            return Err(garbled(DecodeError::Status(response.status)));
+            return Err(invalid_response(DecodeError::Status(response.status)));
         }
         return reply(mode, response, Err(rejection)).map_err(CommandError::Unknown);
     }
@@ -49,13 +50,13 @@ pub fn query_result(
     query: &Query,
     response: &Response,
 ) -> Result<Reply<QueryResult>, Cause> {
-    let garbled = |reason: DecodeError| unreadable(response, &reason);
+    let invalid_response = |reason: DecodeError| unreadable(response, &reason);
     if response.status == 200 {
-        let value = read::query_result(mode, query, &response.body).map_err(garbled)?;
+        let value = read::query_result(mode, query, &response.body).map_err(invalid_response)?;
         return reply(mode, response, value);
     }
-    let problem = read::problem(mode, &response.body).map_err(garbled)?;
-    match read::rejection(mode, &problem).map_err(garbled)? {
+    let problem = read::problem(mode, &response.body).map_err(invalid_response)?;
+    match read::rejection(mode, &problem).map_err(invalid_response)? {
         Some(rejection) => reply(mode, response, QueryResult::Rejected(rejection)),
         None => Err(cause(mode, problem)),
     }
@@ -73,11 +74,12 @@ pub fn plain<T: DeserializeOwned>(response: &Response) -> Result<T, Cause> {
 
 /// Parses the response to a cluster change. A rejection becomes [`Cause::Rejected`].
 pub fn change<T: DeserializeOwned>(response: &Response) -> Result<T, CommandError> {
-    let garbled = |error: DecodeError| CommandError::Unknown(unreadable(response, &error));
+    let invalid_response = |error: DecodeError| CommandError::Unknown(unreadable(response, &error));
     if response.status < 300 {
-        return serde_json::from_slice(&response.body).map_err(|error| garbled(error.into()));
+        return serde_json::from_slice(&response.body)
+            .map_err(|error| invalid_response(error.into()));
     }
-    let problem = read::problem(Mode::Cp, &response.body).map_err(garbled)?;
+    let problem = read::problem(Mode::Cp, &response.body).map_err(invalid_response)?;
     Err(command_error(Mode::Cp, response, problem))
 }
 
@@ -109,7 +111,7 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
         Code::Behind => match problem.applied {
             Some(applied) => FailureReason::Behind { applied },
             None => {
-                return Cause::Garbled(format!(
+                return Cause::InvalidResponse(format!(
                     "{mode}: the server is behind, but did not report its revision"
                 ));
             }
@@ -128,7 +130,9 @@ fn cause(mode: Mode, problem: ReceivedProblem) -> Cause {
 fn reply<T>(mode: Mode, response: &Response, value: T) -> Result<Reply<T>, Cause> {
     let revision = text(&response.headers, header::REVISION)
         .and_then(|text| Revision::parse(mode, text).ok())
-        .ok_or_else(|| Cause::Garbled(format!("status {} without a revision", response.status)))?;
+        .ok_or_else(|| {
+            Cause::InvalidResponse(format!("status {} without a revision", response.status))
+        })?;
     let share = |name| text(&response.headers, name).and_then(header::parse_share);
     let provenance = Provenance {
         peers: share(header::PEERS),
@@ -145,5 +149,5 @@ fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
 }
 
 fn unreadable(response: &Response, reason: &DecodeError) -> Cause {
-    Cause::Garbled(format!("status {}: {reason}", response.status))
+    Cause::InvalidResponse(format!("status {}: {reason}", response.status))
 }

@@ -199,7 +199,7 @@ impl ServerClient {
         timeout: Duration,
     ) -> Result<(u16, Bytes), CommandError> {
         let body = serde_json::to_vec(body)
-            .map_err(|error| CommandError::NotApplied(Cause::Garbled(error.to_string())))?;
+            .map_err(|error| CommandError::NotApplied(Cause::InvalidResponse(error.to_string())))?;
         let prepared = PreparedRequest {
             method: Method::POST,
             path: path.to_owned(),

@@ -73,8 +73,10 @@ impl EventStream {
     /// Returns the next event. An error ends the stream. Cancel-safe.
     async fn next(&mut self) -> Result<SentEvent, Cause> {
         loop {
-            if let Some(event) =
-                self.decoder.next_event().map_err(|error| Cause::Garbled(error.to_string()))?
+            if let Some(event) = self
+                .decoder
+                .next_event()
+                .map_err(|error| Cause::InvalidResponse(error.to_string()))?
             {
                 return Ok(event);
             }
@@ -118,7 +120,7 @@ impl EventStream {
 pub(super) fn watch_message(mode: Mode, event: &SentEvent) -> Result<Option<WatchMessage>, Cause> {
     let id = event.id.as_deref().filter(|_| event.has_id);
     read_message(mode, &event.event, id, &event.data)
-        .map_err(|error| Cause::Garbled(error.to_string()))
+        .map_err(|error| Cause::InvalidResponse(error.to_string()))
 }
 
 /// A watch of one server. It ends when the connection breaks.

@@ -110,7 +110,7 @@ impl ClusterSurvey<'_> {
                 caller.call(Call { request, read, resend, target, token }, self.options).await?;
             match (ready, &status) {
                 (Some(ready), Ok(ClusterStatus { node, .. })) if ready.node != *node => {
-                    Err(Cause::Garbled("different servers respond at this address".into()))
+                    Err(Cause::InvalidResponse("different servers respond at this address".into()))
                 }
                 _ => Ok((header, status)),
             }

@@ -140,7 +140,7 @@ fn misfit(response: impl Serialize) -> String {
 
 fn describe(cause: Cause) -> String {
     match cause {
-        Cause::Garbled(reason) => format!("{MISFIT}: {reason}"),
+        Cause::InvalidResponse(reason) => format!("{MISFIT}: {reason}"),
         other => other.to_string(),
     }
 }

@@ -95,7 +95,10 @@ async fn a_server_that_dies_during_a_command_leaves_it_unknown() {
         };
         let (result, ()) = tokio::join!(call, die);
         assert!(
-            matches!(result, Err(CommandError::Unknown(Cause::Lost(_) | Cause::Garbled(_)))),
+            matches!(
+                result,
+                Err(CommandError::Unknown(Cause::Lost(_) | Cause::InvalidResponse(_)))
+            ),
             "{response:?}: {result:?}"
         );
     }

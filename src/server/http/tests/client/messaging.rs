@@ -149,7 +149,7 @@ async fn gaps_are_reported_and_events_of_later_versions_are_ignored() {
     assert_eq!(text(next(&mut inbox).await), "1");
     assert_eq!(next(&mut inbox).await, InboxUpdate::Gap { lost: Some(3) });
     // A message without a recipient cannot be read, so the stream is opened again.
-    assert!(matches!(next(&mut inbox).await, InboxUpdate::Interrupted(Cause::Garbled(_))));
+    assert!(matches!(next(&mut inbox).await, InboxUpdate::Interrupted(Cause::InvalidResponse(_))));
     assert_eq!(next(&mut inbox).await, InboxUpdate::Gap { lost: None });
     assert_eq!(asked.load(Ordering::Relaxed), 2);
 }
