@@ -61,7 +61,7 @@ pub use crate::model::lease::{
     TokenDigest,
 };
 pub use crate::model::message::{InboxMessage, MESSAGE_LEN_MAX, Recipient};
-pub use crate::model::outcome::{EndTime, HiddenOwner, Outcome, Rejection};
+pub use crate::model::outcome::{DeleteOutcome, HiddenOwner, Outcome, Rejection};
 pub use crate::model::query::{
     GroupCount, PAGE_BYTES_MAX, PAGE_KEYS_MAX, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, Query,
     QueryResult, truncate_page,

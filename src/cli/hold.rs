@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 use quorate_api::{
-    EndTime, Entry, Holder, Member, Meta, Mode, TTL_MS_MAX, TTL_MS_MIN, lease, write,
+    DeleteOutcome, Entry, Holder, Member, Meta, Mode, TTL_MS_MAX, TTL_MS_MIN, lease, write,
 };
 use quorate_client::{Client, ClientEvent, Election, Error, Group, MoveReason};
 use quorate_server::{STDERR, STDOUT};
@@ -183,7 +183,7 @@ fn report(error: &Error) -> Exit {
     exit
 }
 
-fn exit(ended: Result<EndTime, Error>) -> Exit {
+fn exit(ended: Result<DeleteOutcome, Error>) -> Exit {
     match ended {
         Ok(_) => Exit::Yes,
         Err(error) => report(&error),

@@ -2,7 +2,7 @@
 
 use comfy_table::{Table, presets};
 use quorate_api::{
-    Action, EndTime, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query,
+    Action, DeleteOutcome, Entry, Holder, LeaseInfo, Mode, Outcome, Problem, Provenance, Query,
     QueryResult, Rejection, Reply, lease, write,
 };
 
@@ -68,8 +68,8 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
         Outcome::LeaseHeld { lease, ttl_ms } => {
             println!("lease {lease} already exists, {ttl_ms} ms")
         }
-        Outcome::Ended(EndTime::Now) => println!("ended"),
-        Outcome::Ended(EndTime::Before) => println!("already ended; nothing was done"),
+        Outcome::Ended(DeleteOutcome::Now) => println!("ended"),
+        Outcome::Ended(DeleteOutcome::Before) => println!("already ended; nothing was done"),
         Outcome::Rejected(rejection) => {
             let exit =
                 print_rejection_in(mode, rejection, subject(action, rejection), Format::Text);

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, EndTime, Entry, Filter, Holder, Meta, Mode, Name, Owner, Rejection, Token,
+    Action, DeleteOutcome, Entry, Filter, Holder, Meta, Mode, Name, Owner, Rejection, Token,
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -313,7 +313,7 @@ impl HeldEntry {
     }
 
     /// Releases the name, so that the next candidate can acquire it immediately.
-    pub async fn resign(self) -> Result<EndTime, Error> {
+    pub async fn resign(self) -> Result<DeleteOutcome, Error> {
         self.lease.close().await
     }
 }

@@ -5,7 +5,9 @@
 //! former lease is not a reason to move the client.
 
 use futures_util::future::join_all;
-use quorate_api::{Action, EndTime, Holder, LeaseId, Mode, Outcome, Query, QueryResult, Reply};
+use quorate_api::{
+    Action, DeleteOutcome, Holder, LeaseId, Mode, Outcome, Query, QueryResult, Reply,
+};
 use tokio::time::{Instant, sleep};
 
 use super::call::Call;
@@ -18,7 +20,7 @@ use super::search;
 
 /// Revokes a lease on all servers. Retries until at least one responds or the client's timeout
 /// expires.
-pub(super) async fn revoke(client: &Client, lease: &LeaseId) -> Result<EndTime, Error> {
+pub(super) async fn revoke(client: &Client, lease: &LeaseId) -> Result<DeleteOutcome, Error> {
     let deadline = Instant::now() + client.options().timeout;
     let mut backoff = Backoff::default();
     let mut result = revoke_once(client, lease, deadline).await;
@@ -57,7 +59,7 @@ pub(super) async fn end_entry(client: &Client, holder: &Holder, leases: &[LeaseI
         .all()
         .into_iter()
         .map(|at| end_entry_at(client, at, holder, leases, deadline));
-    join_all(ends).await.contains(&Some(EndTime::Now))
+    join_all(ends).await.contains(&Some(DeleteOutcome::Now))
 }
 
 async fn end_entry_at(
@@ -66,7 +68,7 @@ async fn end_entry_at(
     holder: &Holder,
     leases: &[LeaseId],
     deadline: Instant,
-) -> Option<EndTime> {
+) -> Option<DeleteOutcome> {
     let query = match holder.clone() {
         Holder::Owner(name, _) => Query::Whereis { name, token: None },
         Holder::Member(group, member) => Query::Membership { group, member, token: None },
@@ -95,7 +97,7 @@ async fn revoke_once(
     client: &Client,
     lease: &LeaseId,
     deadline: Instant,
-) -> Result<EndTime, Error> {
+) -> Result<DeleteOutcome, Error> {
     let servers = client.servers().all();
     let action = Action::RevokeLease { lease: lease.clone(), by: None };
     let results =
@@ -114,7 +116,10 @@ async fn revoke_once(
             }
         }
     }
-    match responses.into_iter().max_by_key(|result| (result.is_ok(), *result == Ok(EndTime::Now))) {
+    match responses
+        .into_iter()
+        .max_by_key(|result| (result.is_ok(), *result == Ok(DeleteOutcome::Now)))
+    {
         Some(result) => result,
         None if unknown.is_empty() => Err(Error::NotApplied(Causes::of_all(not_applied))),
         None => Err(Error::Unknown(Causes::of_all([unknown, not_applied].concat()))),

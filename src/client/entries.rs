@@ -1,8 +1,8 @@
 //! Names and memberships: registering, joining, looking up, listing and deleting.
 
 use quorate_api::{
-    Action, Code, Condition, EndTime, Entry, Group, GroupCount, HiddenOwner, LeaseId, Member, Meta,
-    Name, Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, QueryResult, RecordId,
+    Action, Code, Condition, DeleteOutcome, Entry, Group, GroupCount, HiddenOwner, LeaseId, Member,
+    Meta, Name, Outcome, Owner, PAGE_LIMIT_MAX, Page, Provenance, Query, QueryResult, RecordId,
     Rejection, Reply, Revision, Token,
 };
 
@@ -84,12 +84,12 @@ impl Client {
     }
 
     /// Deletes a registration. With a fencing token, only that grant is deleted, never a later one.
-    /// [`EndTime::Before`] means that the grant was already gone.
+    /// [`DeleteOutcome::Before`] means that the grant was already gone.
     pub async fn unregister(
         &self,
         name: impl IntoIdent<Name>,
         token: impl Into<Option<Token>>,
-    ) -> Result<EndTime, Error> {
+    ) -> Result<DeleteOutcome, Error> {
         ended(self.execute(&Action::Unregister { name: ident(name)?, token: token.into() }).await?)
     }
 
@@ -148,7 +148,7 @@ impl Client {
         group: impl IntoIdent<Group>,
         member: impl IntoIdent<Member>,
         token: impl Into<Option<Token>>,
-    ) -> Result<EndTime, Error> {
+    ) -> Result<DeleteOutcome, Error> {
         let group = ident(group)?;
         let member = ident(member)?;
         ended(self.execute(&Action::Leave { group, member, token: token.into() }).await?)
@@ -304,7 +304,7 @@ pub(super) fn granted(reply: Reply<Outcome>) -> Result<GrantedEntry, Error> {
     }
 }
 
-pub(super) fn ended(reply: Reply<Outcome>) -> Result<EndTime, Error> {
+pub(super) fn ended(reply: Reply<Outcome>) -> Result<DeleteOutcome, Error> {
     match reply.value {
         Outcome::Ended(end) => Ok(end),
         other => Err(unexpected_outcome(other)),

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_api::{
-    Action, EndTime, Entry, Filter, Group as GroupName, LeaseId, Member, Meta, Mode,
+    Action, DeleteOutcome, Entry, Filter, Group as GroupName, LeaseId, Member, Meta, Mode,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -212,13 +212,13 @@ impl HeldMembership {
     }
 
     /// Leaves the group immediately.
-    pub async fn leave(mut self) -> Result<EndTime, Error> {
+    pub async fn leave(mut self) -> Result<DeleteOutcome, Error> {
         self.task.shutdown().await;
         let publisher =
             Arc::into_inner(self.publisher).expect("the task had the only other reference");
         match publisher.joined.into_inner() {
             Some((lease, _)) => lease.close().await,
-            None => Ok(EndTime::Before),
+            None => Ok(DeleteOutcome::Before),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, EndTime, Entry, Group, Holder, LeaseId, Member, Meta, Mode, Name, Owner,
+    Action, DeleteOutcome, Entry, Group, Holder, LeaseId, Member, Meta, Mode, Name, Owner,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -179,7 +179,7 @@ impl Lease {
 
     /// Deletes an entry that was registered or joined through this lease. In `ap`, it is deleted on
     /// all servers, as with [`Lease::close`].
-    pub async fn release(&self, granted: &GrantedEntry) -> Result<EndTime, Error> {
+    pub async fn release(&self, granted: &GrantedEntry) -> Result<DeleteOutcome, Error> {
         let renewer = &self.renewer;
         let Entry { holder, token, .. } = &granted.entry;
         let Some(state) = renewer.bindings().release(holder) else {
@@ -189,7 +189,7 @@ impl Lease {
             // In `cp`, another process that joins as the same member inherits the fencing token, so
             // a deletion would remove that process.
             if state.status != EntryStatus::Held && matches!(holder, Holder::Member(..)) {
-                return Ok(EndTime::Before);
+                return Ok(DeleteOutcome::Before);
             }
             renewer.end(holder, state.token).await
         };
@@ -198,7 +198,7 @@ impl Lease {
         }
         let leases = renewer.bindings().with_former(&self.id());
         match tokio::join!(end_here, ending::end_entry(&renewer.client, holder, &leases)) {
-            (_, true) => Ok(EndTime::Now),
+            (_, true) => Ok(DeleteOutcome::Now),
             (result, false) => result,
         }
     }
@@ -214,13 +214,13 @@ impl Lease {
     /// In `ap`, this lease and its predecessors are revoked on all servers concurrently, so that
     /// neither side of a partition keeps their entries. A server that hangs delays the result until
     /// the client's timeout.
-    pub async fn close(mut self) -> Result<EndTime, Error> {
+    pub async fn close(mut self) -> Result<DeleteOutcome, Error> {
         let result = self.revoke().await;
         self.revokes_on_drop = false;
         result
     }
 
-    async fn revoke(&self) -> Result<EndTime, Error> {
+    async fn revoke(&self) -> Result<DeleteOutcome, Error> {
         self.task.abort();
         let client = &self.renewer.client;
         let id = self.id();
@@ -230,11 +230,11 @@ impl Lease {
         let result = match client.mode() {
             // No server has been able to create the replacement lease, so a revocation would only
             // time out.
-            Mode::Cp if is_replaced && is_lost => Ok(EndTime::Before),
+            Mode::Cp if is_replaced && is_lost => Ok(DeleteOutcome::Before),
             Mode::Cp => client.revoke_lease(&id).await,
             Mode::Ap if is_lost => {
                 ending::revoke_lost(client, &leases).await;
-                Ok(EndTime::Before)
+                Ok(DeleteOutcome::Before)
             }
             Mode::Ap => {
                 leases.retain(|lease| *lease != id);
@@ -243,7 +243,7 @@ impl Lease {
         };
         match result {
             // The lease is already gone, as the next keep-alive would have discovered.
-            Err(error) if is_replaced && lacks_lease(&error) => Ok(EndTime::Before),
+            Err(error) if is_replaced && lacks_lease(&error) => Ok(DeleteOutcome::Before),
             result => result,
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_api::{
-    Action, EndTime, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome, Page, Query,
+    Action, DeleteOutcome, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Outcome, Page, Query,
     QueryResult, Rejection, Reply, Token,
 };
 
@@ -69,7 +69,10 @@ impl Client {
     }
 
     /// Revokes a lease, and deletes everything bound to it.
-    pub async fn revoke_lease(&self, lease: impl IntoIdent<LeaseId>) -> Result<EndTime, Error> {
+    pub async fn revoke_lease(
+        &self,
+        lease: impl IntoIdent<LeaseId>,
+    ) -> Result<DeleteOutcome, Error> {
         ended(self.execute(&Action::RevokeLease { lease: ident(lease)?, by: None }).await?)
     }
 

@@ -75,11 +75,11 @@ mod server_client;
 // The types that the methods of this crate take and return. The bodies of admin requests are
 // in `quorate-api`.
 pub use quorate_api::{
-    Action, Change, ChangeSet, Code, Condition, ConflictRecord, Consistency, EndReason, EndTime,
-    Entry, FailureReason, Filter, Group as GroupName, GroupCount, HiddenOwner, Holder, IdentError,
-    InboxMessage, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Member, Meta, Mode, Name,
-    Outcome, Owner, Page, Position, Provenance, Query, QueryResult, Recipient, RecordId, Rejection,
-    Reply, Revision, Token, UnixMillis,
+    Action, Change, ChangeSet, Code, Condition, ConflictRecord, Consistency, DeleteOutcome,
+    EndReason, Entry, FailureReason, Filter, Group as GroupName, GroupCount, HiddenOwner, Holder,
+    IdentError, InboxMessage, KeepAliveReply, LeaseId, LeaseInfo, LeaseStatus, Member, Meta, Mode,
+    Name, Outcome, Owner, Page, Position, Provenance, Query, QueryResult, Recipient, RecordId,
+    Rejection, Reply, Revision, Token, UnixMillis,
 };
 
 pub use crate::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};

@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_api::{
-    Action, Condition, EndTime, Entry, FailureReason, Holder, KEEP_ALIVE_LEN_MAX, KeepAliveReply,
-    LeaseId, Mode, Page, Query, QueryResult, Rejection, Reply, Token, TokenDigest,
+    Action, Condition, DeleteOutcome, Entry, FailureReason, Holder, KEEP_ALIVE_LEN_MAX,
+    KeepAliveReply, LeaseId, Mode, Page, Query, QueryResult, Rejection, Reply, Token, TokenDigest,
 };
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -225,7 +225,7 @@ impl LeaseRenewer {
         }
     }
 
-    pub async fn end(&self, holder: &Holder, token: Token) -> Result<EndTime, Error> {
+    pub async fn end(&self, holder: &Holder, token: Token) -> Result<DeleteOutcome, Error> {
         match holder {
             Holder::Owner(name, _) => self.client.unregister(name, token).await,
             Holder::Member(group, member) => self.client.leave(group, member, token).await,

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, ApToken, Condition, CredentialName, EndTime, Entry, HiddenOwner, Holder, LeaseId, Meta,
-    Name, Outcome, Owner, Rejection, Token, UnixMillis,
+    Action, ApToken, Condition, CredentialName, DeleteOutcome, Entry, HiddenOwner, Holder, LeaseId,
+    Meta, Name, Outcome, Owner, Rejection, Token, UnixMillis,
 };
 
 use crate::contacts::Liveness;
@@ -278,7 +278,7 @@ impl CommandHandler<'_> {
             grants: ended,
             reason: RemoveReason::Given,
         });
-        Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(stamp.id) }
+        Executed { outcome: Outcome::Ended(DeleteOutcome::Now), operation: Some(stamp.id) }
     }
 
     /// Removes a grant that this node does not have, because it was already removed or has not
@@ -286,7 +286,7 @@ impl CommandHandler<'_> {
     fn end_absent(&mut self, key: GrantKey, token: &ApToken) -> Executed {
         let id = OpId::of(token);
         if id.number > 0 && self.leases.replica.map.version.covers(id) {
-            return Executed { outcome: Outcome::Ended(EndTime::Before), operation: None };
+            return Executed { outcome: Outcome::Ended(DeleteOutcome::Before), operation: None };
         }
         if !self.may_arrive(id) || self.leases.replica.map.unseen_len() >= UNSEEN_MAX {
             return self.token_stale(&key);
@@ -294,7 +294,7 @@ impl CommandHandler<'_> {
         let stamp = self.leases.replica.next_stamp(self.leases.now);
         let grant = UnseenGrant { id, hlc: token.hlc, key };
         self.leases.replica.commit(Operation::RemoveUnseen { stamp, grant });
-        Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(stamp.id) }
+        Executed { outcome: Outcome::Ended(DeleteOutcome::Now), operation: Some(stamp.id) }
     }
 
     /// Returns whether a peer may have made a grant with this id that has not arrived here.

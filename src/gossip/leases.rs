@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_api::{
-    CredentialName, EndTime, KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseId, LeaseInfo,
-    LeaseStatus, Outcome, Page, QueryResult, Rejection, TTL_MS_MAX, Token, lease, truncate_page,
+    CredentialName, DeleteOutcome, KEEP_ALIVE_LEN_MAX, KeepAlive, KeepAliveReply, LeaseId,
+    LeaseInfo, LeaseStatus, Outcome, Page, QueryResult, Rejection, TTL_MS_MAX, Token, lease,
+    truncate_page,
 };
 
 use crate::clock::Now;
@@ -475,14 +476,19 @@ impl LeaseHandler<'_> {
     pub fn revoke(&mut self, lease: &LeaseId, by: Option<&CredentialName>) -> Executed {
         let Some(terms) = self.view().terms(lease) else {
             return match self.view().has_ended(lease) {
-                true => Executed { outcome: Outcome::Ended(EndTime::Before), operation: None },
+                true => {
+                    Executed { outcome: Outcome::Ended(DeleteOutcome::Before), operation: None }
+                }
                 false => Rejection::LeaseUnknown.into(),
             };
         };
         if !may_act(by, &terms) {
             return Rejection::LeaseForeign.into();
         }
-        Executed { outcome: Outcome::Ended(EndTime::Now), operation: Some(self.revoke_some(lease)) }
+        Executed {
+            outcome: Outcome::Ended(DeleteOutcome::Now),
+            operation: Some(self.revoke_some(lease)),
+        }
     }
 
     /// Ends all timers of a lease, which hides its entries, and removes some of the entries.

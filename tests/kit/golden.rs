@@ -28,6 +28,7 @@ const FORMER_NAMES: &[(&str, &str)] = &[
     ("DiskCapacity", "DiskRoom"),
     ("RaftResponse::WithCapacity", "RaftResponse::WithRoom"),
     ("LogCommand", "Step"),
+    ("DeleteOutcome", "EndTime"),
 ];
 
 /// Compares the golden bytes of one format with this build's encoding of the same cases.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use quorate_api::{Action, Condition, EndTime, Name, Outcome, Rejection};
+use quorate_api::{Action, Condition, DeleteOutcome, Name, Outcome, Rejection};
 use quorate_client::Call;
 use tokio::time::{Instant, sleep};
 
@@ -163,7 +163,7 @@ async fn delete_batch(
     let actions = keys.iter().map(unregister).collect::<Vec<_>>();
     let outcomes =
         registry.call(Call::batch(registry.client.mode(), &actions).at_most_once()).await?.value;
-    let is_deleted = |outcome: &Outcome| *outcome == Outcome::Ended(EndTime::Now);
+    let is_deleted = |outcome: &Outcome| *outcome == Outcome::Ended(DeleteOutcome::Now);
     *deleted += outcomes.iter().filter(|outcome| is_deleted(outcome)).count();
 
     for (key, outcome) in keys.iter().zip(&outcomes) {
@@ -196,7 +196,9 @@ impl KeyWrite {
             };
             match (registry.execute_once(&action).await?, self) {
                 (
-                    Outcome::Granted { .. } | Outcome::Held { .. } | Outcome::Ended(EndTime::Now),
+                    Outcome::Granted { .. }
+                    | Outcome::Held { .. }
+                    | Outcome::Ended(DeleteOutcome::Now),
                     _,
                 ) => return Ok(true),
                 (
@@ -208,7 +210,7 @@ impl KeyWrite {
                 (Outcome::Rejected(Rejection::LeaseForeign), _) => {
                     return Err(sessions::foreign_session());
                 }
-                (Outcome::Rejected(_) | Outcome::Ended(EndTime::Before), _) => {}
+                (Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before), _) => {}
                 (other @ (Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. }), _) => {
                     return Err(ApiError::unexpected(&other));
                 }

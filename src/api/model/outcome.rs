@@ -18,7 +18,7 @@ pub enum Outcome {
         entry: Entry,
     },
     /// A grant was deleted or a lease was revoked.
-    Ended(EndTime),
+    Ended(DeleteOutcome),
     /// A new lease.
     LeaseCreated {
         lease: LeaseId,
@@ -43,7 +43,7 @@ pub struct HiddenOwner {
 /// When a grant or lease was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum EndTime {
+pub enum DeleteOutcome {
     /// This command deleted it.
     Now,
     /// It had already been deleted, so this command did nothing.

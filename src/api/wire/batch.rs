@@ -13,7 +13,7 @@ use super::status::{Certainty, outcome_status};
 use super::write::Problem;
 use crate::model::command::Action;
 use crate::model::ident::{Mode, Revision};
-use crate::model::outcome::{EndTime, Outcome};
+use crate::model::outcome::{DeleteOutcome, Outcome};
 
 /// The request to apply a batch.
 #[derive(Debug, Serialize, Deserialize)]
@@ -88,7 +88,7 @@ pub struct EndedResultBody {
     pub status: u16,
     /// `now` if this command deleted the entry, or `before` if it had already been deleted.
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("now", "before")))]
-    pub ended: EndTime,
+    pub ended: DeleteOutcome,
 }
 
 /// Reads one item of a batch.

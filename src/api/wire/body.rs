@@ -12,7 +12,7 @@ use super::error::DecodeError;
 use super::json::{NumberText, is_false, raw, rfc3339};
 use crate::model::entry::{Entry, Holder, UnixMillis};
 use crate::model::ident::Mode;
-use crate::model::outcome::{EndTime, HiddenOwner};
+use crate::model::outcome::{DeleteOutcome, HiddenOwner};
 
 /// A name with its owner, or a group with one member.
 ///
@@ -149,7 +149,7 @@ impl<'a> EntryBody<'a> {
 pub struct EndedBody {
     /// `now` if this request deleted it, or `before` if it had already been deleted.
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("now", "before")))]
-    pub ended: EndTime,
+    pub ended: DeleteOutcome,
 }
 
 /// One page of names in byte order.

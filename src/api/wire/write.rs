@@ -8,7 +8,7 @@ use super::json::{bytes, raw};
 use super::status::{Certainty, Code, rejection_code};
 use crate::model::entry::Entry;
 use crate::model::ident::{Group, LeaseId, Meta, Mode, NodeId, Owner, Revision};
-use crate::model::outcome::{EndTime, HiddenOwner, Rejection};
+use crate::model::outcome::{DeleteOutcome, HiddenOwner, Rejection};
 use crate::model::query::GroupCount;
 
 /// Writes an entry as the response to a registration, join or lookup.
@@ -17,7 +17,7 @@ pub fn entry(entry: &Entry, hides: Option<&HiddenOwner>) -> Vec<u8> {
 }
 
 /// Writes the response to an unregistration or a leave.
-pub fn ended(ended: EndTime) -> Vec<u8> {
+pub fn ended(ended: DeleteOutcome) -> Vec<u8> {
     bytes(20, &EndedBody { ended })
 }
 

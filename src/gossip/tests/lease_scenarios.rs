@@ -3,7 +3,7 @@
 
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{
-    Action, EndTime, KeepAlive, LeaseId, NodeId, Outcome, Rejection, Token, TokenDigest,
+    Action, DeleteOutcome, KeepAlive, LeaseId, NodeId, Outcome, Rejection, Token, TokenDigest,
 };
 
 use super::cluster::{SimConfig, TestCluster, granted, unregister};
@@ -334,7 +334,7 @@ fn revoked_across(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
     granted(cluster.register(2, "x", "c2"));
     assert_eq!(
         cluster.execute(1, Action::RevokeLease { lease, by: None }),
-        Outcome::Ended(EndTime::Now)
+        Outcome::Ended(DeleteOutcome::Now)
     );
     cluster.heal();
     cluster.run(8_000);
@@ -462,7 +462,7 @@ fn a_removed_member_does_not_block_garbage_collection() {
     assert_eq!(timers(&cluster, 2, &other), Vec::<NodeId>::new());
     assert_eq!(
         cluster.execute(2, Action::RevokeLease { lease: mine, by: None }),
-        Outcome::Ended(EndTime::Before)
+        Outcome::Ended(DeleteOutcome::Before)
     );
 }
 

@@ -1,8 +1,8 @@
 //! Leases under a virtual clock: how long they live, which node times them, and how they end.
 
 use quorate_api::{
-    Action, CredentialName, EndTime, KeepAlive, LeaseId, LeaseStatus, Meta, Outcome, Page, Query,
-    QueryResult, Rejection,
+    Action, CredentialName, DeleteOutcome, KeepAlive, LeaseId, LeaseStatus, Meta, Outcome, Page,
+    Query, QueryResult, Rejection,
 };
 use test_kit::allocations::largest_allocation;
 
@@ -99,12 +99,12 @@ fn revoking_a_lease_deletes_all_its_entries_in_one_operation() {
     assert!(entries.iter().all(|entry| entry.lease.as_ref() == Some(&lease)));
     let made = cluster.made.len();
     let revoke = Action::RevokeLease { lease: lease.clone(), by: None };
-    assert_eq!(cluster.execute(3, revoke.clone()), Outcome::Ended(EndTime::Now));
+    assert_eq!(cluster.execute(3, revoke.clone()), Outcome::Ended(DeleteOutcome::Now));
     assert_eq!(cluster.made.len(), made + 1);
     cluster.run(50);
     assert_eq!((cluster.owners("x"), cluster.owners("y")), (nobody(3), nobody(3)));
     for node in 1..=3 {
-        assert_eq!(cluster.execute(node, revoke.clone()), Outcome::Ended(EndTime::Before));
+        assert_eq!(cluster.execute(node, revoke.clone()), Outcome::Ended(DeleteOutcome::Before));
         assert_eq!(cluster.keep(node, &lease), Err(Rejection::LeaseExpired));
         let QueryResult::Leases { leases, .. } =
             cluster.query(node, &Query::Leases { page: Page::default(), of: None })
@@ -290,7 +290,7 @@ fn only_a_leases_owner_can_renew_or_revoke_it() {
     assert_eq!(list(name("a")), (vec![lease.clone()], None), "other leases are not revealed");
     assert_eq!(list(name("b")), (Vec::new(), None));
     let revoke = Action::RevokeLease { lease, by: name("a") };
-    assert_eq!(cluster.execute(2, revoke), Outcome::Ended(EndTime::Now));
+    assert_eq!(cluster.execute(2, revoke), Outcome::Ended(DeleteOutcome::Now));
 }
 
 #[test]
@@ -317,7 +317,7 @@ fn a_revoked_lease_with_very_many_entries_ends_in_operations_that_fit_a_frame() 
     assert!(matches!(result, QueryResult::Lease(status) if status.entries.len() == 1));
     assert!(allocated < ENTRIES, "{allocated} bytes at once");
     let revoke = Action::RevokeLease { lease: lease.clone(), by: None };
-    assert_eq!(cluster.execute(1, revoke), Outcome::Ended(EndTime::Now));
+    assert_eq!(cluster.execute(1, revoke), Outcome::Ended(DeleteOutcome::Now));
     cluster.run(500);
     let ended = cluster.made.values().filter_map(|operation| match operation {
         Operation::EndTimers { reason: TimerEnd::Revoked { grants }, .. } => Some(grants.len()),

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
-use quorate_api::{EndTime, NodeId, Outcome};
+use quorate_api::{DeleteOutcome, NodeId, Outcome};
 
 use super::cluster::{SimConfig, TestCluster, granted, unregister};
 use crate::crdt::lease_timers::LeaseState;
@@ -101,7 +101,7 @@ fn removed_home(bug: Option<InjectedBug>) -> Result<(), String> {
     }
     assert_eq!(
         cluster.execute(2, unregister("plain", Some(plain.token))),
-        Outcome::Ended(EndTime::Now)
+        Outcome::Ended(DeleteOutcome::Now)
     );
     cluster.run(500);
     cluster.verdict()

@@ -1,7 +1,7 @@
 //! The scenarios of docs/protocol.md. Each one breaks an implementation that lacks its rule.
 
 use quorate_api::{
-    Action, ApToken, Condition, EndTime, Entry, HiddenOwner, Meta, Outcome, Page, Query,
+    Action, ApToken, Condition, DeleteOutcome, Entry, HiddenOwner, Meta, Outcome, Page, Query,
     QueryResult, Rejection, Token,
 };
 
@@ -82,7 +82,10 @@ fn a5_a_deleted_grant_does_not_win_a_conflict() {
     cluster.run(100);
     cluster.partition(&[&[1], &[2]]);
     cluster.run_keeping(4_000, 1, &lease);
-    assert_eq!(cluster.execute(1, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
+    assert_eq!(
+        cluster.execute(1, unregister("x", Some(c1.token))),
+        Outcome::Ended(DeleteOutcome::Now)
+    );
     granted(cluster.register(2, "x", "c2"));
     cluster.heal();
     cluster.run(5_000);
@@ -98,7 +101,10 @@ fn a5_an_absent_homes_grant_is_not_withdrawn_before_earlier_operations_arrive() 
     cluster.run(100);
     cluster.partition(&[&[1, 3], &[2, 4, 5]]);
     cluster.run(100);
-    assert_eq!(cluster.execute(2, unregister("x", Some(c1.token))), Outcome::Ended(EndTime::Now));
+    assert_eq!(
+        cluster.execute(2, unregister("x", Some(c1.token))),
+        Outcome::Ended(DeleteOutcome::Now)
+    );
     cluster.run(100);
     granted(cluster.register(4, "x", "c2"));
     cluster.partition(&[&[1], &[2], &[3], &[4, 5]]);
@@ -202,7 +208,7 @@ fn an_entry_without_a_lease_outlives_its_node_and_a_restart_brings_no_former_own
         member: "old:80".parse().unwrap(),
         token: None,
     };
-    assert_eq!(cluster.execute(1, leave), Outcome::Ended(EndTime::Now));
+    assert_eq!(cluster.execute(1, leave), Outcome::Ended(DeleteOutcome::Now));
     granted(cluster.execute(1, register("db", "new", Condition::Takeover)));
     for node in [2, 3] {
         cluster.restart(node);
@@ -261,13 +267,13 @@ fn a7_the_same_owner_on_both_sides_is_not_a_conflict() {
     }
     assert_eq!(
         cluster.execute(1, unregister("x", Some(right.token))),
-        Outcome::Ended(EndTime::Now)
+        Outcome::Ended(DeleteOutcome::Now)
     );
     cluster.run(100);
     assert_eq!(cluster.owners("x"), [None, None], "any of the tokens ends all");
     assert_eq!(
         cluster.execute(2, unregister("x", Some(left.token))),
-        Outcome::Ended(EndTime::Before)
+        Outcome::Ended(DeleteOutcome::Before)
     );
 }
 
@@ -281,7 +287,7 @@ fn a_remove_that_overtakes_its_add_is_remembered() {
     cluster.run(3_000);
     assert_eq!(
         cluster.execute(2, unregister("x", Some(entry.token))),
-        Outcome::Ended(EndTime::Now)
+        Outcome::Ended(DeleteOutcome::Now)
     );
     cluster.run(2_000);
     assert_eq!(cluster.owner(1, "x").map(|entry| entry.holder_text().to_owned()), Some("a".into()));
@@ -350,7 +356,10 @@ fn t5_a_forged_token_does_not_end_a_grant_in_flight_with_the_same_number() {
     for (name, token) in
         [("x", next_token(&entry)), ("unrelated", next_token(&entry)), ("x", unrelated.token)]
     {
-        assert_eq!(cluster.execute(2, unregister(name, Some(token))), Outcome::Ended(EndTime::Now));
+        assert_eq!(
+            cluster.execute(2, unregister(name, Some(token))),
+            Outcome::Ended(DeleteOutcome::Now)
+        );
     }
     cluster.run(3_000);
     cluster.heal();

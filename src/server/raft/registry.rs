@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
-    Action, BATCH_LEN_MAX, Command, Consistency, EndTime, FailureReason, Filter, Holder,
+    Action, BATCH_LEN_MAX, Command, Consistency, DeleteOutcome, FailureReason, Filter, Holder,
     KeepAliveReply, LeaseId, Mode, Name, NodeId, Outcome, Position, Provenance, Query, QueryResult,
     Rejection, Reply, Revision, Token, UnixMillis, WatchFrom, WatchRequest, injected,
 };
@@ -351,7 +351,7 @@ impl Registry for RaftRegistry {
             )));
         };
         if let Some(lease) = revoked
-            && (value == Outcome::Ended(EndTime::Before)
+            && (value == Outcome::Ended(DeleteOutcome::Before)
                 || matches!(log_command, LogCommand::Revoke { .. }))
         {
             revision = Box::pin(self.wait_until_released(&lease, revision, call)).await?;

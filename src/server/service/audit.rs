@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Condition, CredentialName, DeletePrefixBody, EndTime, Mode, Outcome, PrefixTarget,
+    Action, Condition, CredentialName, DeleteOutcome, DeletePrefixBody, Mode, Outcome, PrefixTarget,
 };
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -122,12 +122,12 @@ impl<'a> AuditedRequest<'a> {
         // Commands that have changed nothing would be a cheap way to flood the log.
         self.is_notable &= !matches!(
             result,
-            Ok(Outcome::Rejected(_) | Outcome::Ended(EndTime::Before))
+            Ok(Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before))
                 | Err(CommandFailure::NotApplied(_))
         );
         self.end(match result {
             Ok(Outcome::Rejected(_)) => "refused",
-            Ok(Outcome::Ended(EndTime::Before)) => "ended before",
+            Ok(Outcome::Ended(DeleteOutcome::Before)) => "ended before",
             Ok(_) => "done",
             Err(failure) => result_of(failure),
         });

@@ -4,9 +4,9 @@
 //! late, after its outcome was reported as unknown, cannot delete a later registration.
 
 use quorate_api::{
-    Action, Consistency, DeletePrefixBody, DeletedPageBody, EndTime, Entry, FailureReason, Group,
-    Holder, Mode, Outcome, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, QueryResult,
-    Reply,
+    Action, Consistency, DeleteOutcome, DeletePrefixBody, DeletedPageBody, Entry, FailureReason,
+    Group, Holder, Mode, Outcome, PAGE_BYTES_MAX, PAGE_LIMIT_MAX, Page, PrefixTarget, Query,
+    QueryResult, Reply,
 };
 
 use super::audit::AuditedRequest;
@@ -70,7 +70,7 @@ impl Service {
                 .value
                 .iter()
                 .zip(leased)
-                .filter(|(outcome, _)| **outcome == Outcome::Ended(EndTime::Now));
+                .filter(|(outcome, _)| **outcome == Outcome::Ended(DeleteOutcome::Now));
             let value = count(deleted.map(|(_, is_leased)| is_leased), next);
             Reply { value, revision: reply.revision, provenance: reply.provenance }
         });

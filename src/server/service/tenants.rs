@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use quorate_api::{
-    Action, Consistency, CredentialName, EndTime, FailureReason, Mode, Outcome, Page, Query,
+    Action, Consistency, CredentialName, DeleteOutcome, FailureReason, Mode, Outcome, Page, Query,
     QueryResult, Reply, RevokedLeasesBody, UsageBody,
 };
 use tokio::time::Instant;
@@ -95,7 +95,7 @@ async fn revoke_page(
     for result in join_all(leases.into_iter().map(|info| revoke(info.lease))).await {
         // Other leases of the page may have been revoked, so no failure is "not applied".
         let reply = result.map_err(|_| CommandFailure::Unknown(FailureReason::Timeout))?;
-        revoked += u64::from(reply.value == Outcome::Ended(EndTime::Now));
+        revoked += u64::from(reply.value == Outcome::Ended(DeleteOutcome::Now));
         revision = reply.revision;
     }
     Ok(Reply { value: RevokedLeasesBody { revoked, next }, revision, provenance })

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{EndTime, Mode, Page, Rejection};
+use quorate_api::{DeleteOutcome, Mode, Page, Rejection};
 use quorate_client::{Call, Cause, Client, Error};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -52,12 +52,15 @@ async fn requests_fail_over_to_the_remaining_servers() {
         assert_eq!(client.is_current("billing", granted.entry.token).await, Ok(true));
         let taken = client.register("billing", "b").takeover().send().await.unwrap();
         assert_eq!(client.is_current("billing", granted.entry.token).await, Ok(false));
-        assert_eq!(client.unregister("billing", granted.entry.token).await, Ok(EndTime::Before));
-        assert_eq!(client.unregister("billing", taken.entry.token).await, Ok(EndTime::Now));
+        assert_eq!(
+            client.unregister("billing", granted.entry.token).await,
+            Ok(DeleteOutcome::Before)
+        );
+        assert_eq!(client.unregister("billing", taken.entry.token).await, Ok(DeleteOutcome::Now));
         assert!(client.join("cameras", "cam-1").send().await.unwrap().new);
         assert_eq!(client.groups(Page::default()).await.unwrap().items[0].count, 1);
         let member = client.all_members("cameras").await.unwrap().remove(0);
-        assert_eq!(client.leave("cameras", "cam-1", member.token).await, Ok(EndTime::Now));
+        assert_eq!(client.leave("cameras", "cam-1", member.token).await, Ok(DeleteOutcome::Now));
         assert!(matches!(client.register("", "a").send().await, Err(Error::Invalid(_))));
         assert_eq!(client.call(Call::cluster()).await.unwrap().nodes.len(), 3);
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{EndTime, Holder, Mode, Page, Rejection};
+use quorate_api::{DeleteOutcome, Holder, Mode, Page, Rejection};
 use quorate_client::{Client, ClientEvent, Election, Group, HeldEntryLoss, LeaseLoss, NameLoss};
 use tokio::time::{sleep, timeout};
 
@@ -37,7 +37,7 @@ fn a_name_has_one_holder_and_the_next_candidate_gets_it_immediately() {
             });
             assert!(first.is_held() && first.remaining() > Duration::ZERO);
             let token = first.token();
-            assert_eq!(first.resign().await, Ok(EndTime::Now));
+            assert_eq!(first.resign().await, Ok(DeleteOutcome::Now));
             // The lease would have lasted longer than this.
             let next = timeout(Duration::from_secs(1), next).await.unwrap().unwrap().unwrap();
             assert!(next.token() > token);
@@ -190,7 +190,7 @@ fn a_lease_keeps_itself_alive_and_revoking_it_deletes_all_entries() {
             assert_eq!(client.whereis("bound").await.unwrap().unwrap().lease, Some(lease.id()));
             let status = client.lease_status(lease.id(), Page::default()).await.unwrap().unwrap();
             assert_eq!(status.entries.len(), 2);
-            assert_eq!(lease.release(&granted).await, Ok(EndTime::Now));
+            assert_eq!(lease.release(&granted).await, Ok(DeleteOutcome::Now));
             let id = lease.id();
             lease.close().await.unwrap();
             assert_eq!(client.whereis("bound").await, Ok(None));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_api::{Change, EndTime, Filter, Mode};
+use quorate_api::{Change, DeleteOutcome, Filter, Mode};
 use quorate_client::{
     Client, ClientEvent, Election, Group, HeldEntryLoss, InboxUpdate, LeaseLoss, MoveReason,
     NameLoss, Watch, WatchUpdate,
@@ -308,13 +308,13 @@ fn release_and_close_delete_the_grants_of_former_leases_but_not_those_of_twins()
         events.so_far();
 
         for granted in &granted[..2] {
-            assert_eq!(lease.release(granted).await, Ok(EndTime::Now));
+            assert_eq!(lease.release(granted).await, Ok(DeleteOutcome::Now));
         }
         for side in [&minority, &majority] {
             assert_eq!(side.whereis("released").await, Ok(None));
             assert!(side.whereis("closed").await.unwrap().is_some());
         }
-        assert_eq!(lease.close().await, Ok(EndTime::Now));
+        assert_eq!(lease.close().await, Ok(DeleteOutcome::Now));
         for side in [&minority, &majority] {
             assert_eq!(side.whereis("closed").await, Ok(None));
         }

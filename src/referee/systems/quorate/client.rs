@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use async_trait::async_trait;
 use quorate_api::{
-    Action, Condition, ConflictRecord, Consistency, Contender, EndTime, Entry, Group, Holder,
+    Action, Condition, ConflictRecord, Consistency, Contender, DeleteOutcome, Entry, Group, Holder,
     LeaseId, Meta, Mode, NodeId, Outcome, PAGE_LIMIT_MAX, Page, Query, QueryResult, RecordId,
     Rejection, Reply, Revision, Token,
 };
@@ -117,7 +117,7 @@ fn to_completion(operation: &Operation, reply: &Reply<Outcome>) -> Completion {
     };
     // Such a command wrote nothing that others could confirm, so it always has one ack.
     let wrote_nothing =
-        matches!(reply.value, Outcome::Rejected(_) | Outcome::Ended(EndTime::Before));
+        matches!(reply.value, Outcome::Rejected(_) | Outcome::Ended(DeleteOutcome::Before));
     match reply.provenance.acks {
         // Too few nodes have the write, but it is not rolled back (protocol A8).
         Some((have, wanted)) if have < wanted && !wrote_nothing => {
@@ -342,8 +342,8 @@ fn registered(outcome: &Outcome) -> Option<RegisterResult> {
 
 fn revoked(outcome: &Outcome) -> Option<EndResult> {
     match outcome {
-        Outcome::Ended(EndTime::Now) => Some(EndResult::Now),
-        Outcome::Ended(EndTime::Before) | Outcome::Rejected(Rejection::LeaseExpired) => {
+        Outcome::Ended(DeleteOutcome::Now) => Some(EndResult::Now),
+        Outcome::Ended(DeleteOutcome::Before) | Outcome::Rejected(Rejection::LeaseExpired) => {
             Some(EndResult::Before)
         }
         Outcome::Rejected(Rejection::LeaseUnknown) => Some(EndResult::Absent),
@@ -357,8 +357,8 @@ fn revoked(outcome: &Outcome) -> Option<EndResult> {
 
 fn ended(outcome: &Outcome) -> Option<EndResult> {
     match outcome {
-        Outcome::Ended(EndTime::Now) => Some(EndResult::Now),
-        Outcome::Ended(EndTime::Before) => Some(EndResult::Before),
+        Outcome::Ended(DeleteOutcome::Now) => Some(EndResult::Now),
+        Outcome::Ended(DeleteOutcome::Before) => Some(EndResult::Before),
         Outcome::Rejected(Rejection::NotFound) => Some(EndResult::Absent),
         Outcome::Rejected(Rejection::TokenStale { .. }) => Some(EndResult::Never),
         Outcome::Rejected(_)
@@ -585,11 +585,11 @@ mod tests {
         let taken = Outcome::Rejected(Rejection::NameTaken { current: entry() });
         assert!(matches!(with_one_ack(register("job", "bob"), taken), Completion::Ok(_)));
         assert!(matches!(
-            with_one_ack(unregister(), Outcome::Ended(EndTime::Before)),
+            with_one_ack(unregister(), Outcome::Ended(DeleteOutcome::Before)),
             Completion::Ok(_)
         ));
         assert!(matches!(
-            with_one_ack(unregister(), Outcome::Ended(EndTime::Now)),
+            with_one_ack(unregister(), Outcome::Ended(DeleteOutcome::Now)),
             Completion::Info(_)
         ));
         let granted = Outcome::Granted { entry: entry(), hides: None };

@@ -4,9 +4,9 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
-    Action, ApToken, Condition, EndTime, Entry, FailureReason, GroupCount, HiddenOwner, Holder,
-    LeaseId, Meta, Mode, Outcome, Page, Provenance, Query, QueryResult, Rejection, Reply, Revision,
-    Token, UnixMillis,
+    Action, ApToken, Condition, DeleteOutcome, Entry, FailureReason, GroupCount, HiddenOwner,
+    Holder, LeaseId, Meta, Mode, Outcome, Page, Provenance, Query, QueryResult, Rejection, Reply,
+    Revision, Token, UnixMillis,
 };
 
 use crate::registry::{CommandFailure, QueryFailure};
@@ -121,8 +121,8 @@ pub fn command(
     };
     let end = move |name: bool| {
         prop_oneof![
-            Just(Outcome::Ended(EndTime::Now)),
-            Just(Outcome::Ended(EndTime::Before)),
+            Just(Outcome::Ended(DeleteOutcome::Now)),
+            Just(Outcome::Ended(DeleteOutcome::Before)),
             rejection(mode, name).prop_map(Outcome::Rejected),
         ]
     };

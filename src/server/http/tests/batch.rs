@@ -3,7 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
-use quorate_api::{Action, BatchBody, EndTime, FailureReason, Mode, Outcome, batch};
+use quorate_api::{Action, BatchBody, DeleteOutcome, FailureReason, Mode, Outcome, batch};
 use test_support::raw;
 
 use super::arbitrary::command;
@@ -113,7 +113,7 @@ fn batches_and_their_results_are_read_back_as_they_were_written() {
                 let said = said.map(|reply: quorate_api::Reply<Outcome>| reply.value);
                 // A generated failure is replaced by an outcome that fits.
                 let outcome = said.ok().unwrap_or(if ended {
-                    Outcome::Ended(EndTime::Now)
+                    Outcome::Ended(DeleteOutcome::Now)
                 } else {
                     Outcome::Rejected(quorate_api::Rejection::LeaseExpired)
                 });

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Change, Condition, EndReason, EndTime, Entry, Filter, Holder, LeaseId, Meta, Mode,
-    Outcome, Page, Query, QueryResult, Rejection, Revision, Token, TokenDigest,
+    Action, Change, Condition, DeleteOutcome, EndReason, Entry, Filter, Holder, LeaseId, Meta,
+    Mode, Outcome, Page, Query, QueryResult, Rejection, Revision, Token, TokenDigest,
 };
 use tokio::time::Instant;
 
@@ -137,7 +137,7 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
     );
     assert_eq!(
         subject.execute(unregister("own", Some(first.token))).await,
-        Outcome::Ended(EndTime::Now),
+        Outcome::Ended(DeleteOutcome::Now),
         "its own grant"
     );
     let second = granted(subject.execute(register("own", "b", None, Condition::Free)).await);
@@ -145,7 +145,7 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
     // A late duplicate of the first unregistration does not touch the successor's grant.
     assert_eq!(
         subject.execute(unregister("own", Some(first.token))).await,
-        Outcome::Ended(EndTime::Before)
+        Outcome::Ended(DeleteOutcome::Before)
     );
     assert_eq!(subject.query(whereis("own", None)).await, QueryResult::Entry(second.clone()));
     match subject.query(whereis("own", Some(first.token))).await {
@@ -158,7 +158,7 @@ async fn a_name_has_one_owner(subject: &dyn Subject) {
         let never = subject.execute(unregister("own", Some(never_issued(Mode::Cp)))).await;
         assert!(matches!(rejected(never), Rejection::TokenStale { .. }));
     }
-    assert_eq!(subject.execute(unregister("own", None)).await, Outcome::Ended(EndTime::Now));
+    assert_eq!(subject.execute(unregister("own", None)).await, Outcome::Ended(DeleteOutcome::Now));
 }
 
 async fn a_write_is_rejected_unless_its_condition_holds(subject: &dyn Subject) {
@@ -231,11 +231,17 @@ async fn a_group_has_its_members(subject: &dyn Subject) {
         member: "b".parse().unwrap(),
         token,
     };
-    assert_eq!(subject.execute(leave(Some(joined.token))).await, Outcome::Ended(EndTime::Now));
+    assert_eq!(
+        subject.execute(leave(Some(joined.token))).await,
+        Outcome::Ended(DeleteOutcome::Now)
+    );
     let again = granted(subject.execute(join("crew", "b", None)).await);
-    assert_eq!(subject.execute(leave(Some(joined.token))).await, Outcome::Ended(EndTime::Before));
+    assert_eq!(
+        subject.execute(leave(Some(joined.token))).await,
+        Outcome::Ended(DeleteOutcome::Before)
+    );
     assert_eq!(texts(subject.query(members()).await), ["a", "b"]);
-    assert_eq!(subject.execute(leave(Some(again.token))).await, Outcome::Ended(EndTime::Now));
+    assert_eq!(subject.execute(leave(Some(again.token))).await, Outcome::Ended(DeleteOutcome::Now));
     assert_eq!(rejected(subject.execute(leave(None)).await), Rejection::NotFound);
 }
 
@@ -280,7 +286,7 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
         other => panic!("{other:?}"),
     }
     let revoke = Action::RevokeLease { lease: own.clone(), by: None };
-    assert_eq!(subject.execute(revoke.clone()).await, Outcome::Ended(EndTime::Now));
+    assert_eq!(subject.execute(revoke.clone()).await, Outcome::Ended(DeleteOutcome::Now));
     assert_eq!(
         subject.query(whereis("bound", None)).await,
         QueryResult::Rejected(Rejection::NotFound)
@@ -292,7 +298,7 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     // An id that the client chose proves nothing to an `ap` node. Other nodes may know the lease,
     // and it may or may not have ended there.
     let (again, gone) = match subject.mode() {
-        Mode::Cp => (Outcome::Ended(EndTime::Before), Rejection::LeaseExpired),
+        Mode::Cp => (Outcome::Ended(DeleteOutcome::Before), Rejection::LeaseExpired),
         Mode::Ap => (Outcome::Rejected(Rejection::LeaseUnknown), Rejection::LeaseUnknown),
     };
     assert_eq!(subject.execute(revoke).await, again, "revoking again does no harm");
@@ -303,7 +309,7 @@ async fn entries_are_deleted_with_their_lease(subject: &dyn Subject) {
     );
     // If the registry chose the id, every mode knows for certain that the lease has ended.
     let revoke = Action::RevokeLease { lease: chosen.clone(), by: None };
-    for ended in [EndTime::Now, EndTime::Before] {
+    for ended in [DeleteOutcome::Now, DeleteOutcome::Before] {
         assert_eq!(subject.execute(revoke.clone()).await, Outcome::Ended(ended));
     }
     assert_eq!(subject.keep_alive(&chosen, vec![]).await, Err(Rejection::LeaseExpired));
@@ -324,7 +330,7 @@ async fn a_batch_is_carried_out_in_order(subject: &dyn Subject) {
     let first = granted(outcomes[0].clone());
     assert_eq!(rejected(outcomes[1].clone()), Rejection::NameTaken { current: first.clone() });
     let second = granted(outcomes[2].clone());
-    assert_eq!(outcomes[3], Outcome::Ended(EndTime::Now));
+    assert_eq!(outcomes[3], Outcome::Ended(DeleteOutcome::Now));
     let third = granted(outcomes[4].clone());
     granted(outcomes[5].clone());
     assert!(
@@ -434,7 +440,7 @@ async fn a_watch_reports_every_change_in_order(subject: &dyn Subject) {
     granted(subject.execute(register("seen/1", "b", None, Condition::Free)).await);
     assert_eq!(
         subject.execute(unregister("seen/1", Some(first.token))).await,
-        Outcome::Ended(EndTime::Before)
+        Outcome::Ended(DeleteOutcome::Before)
     );
     subject.execute(unregister("seen/1", None)).await;
     subject.execute(unregister("seen/0", None)).await;

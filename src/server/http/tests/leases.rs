@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_api::{
-    Action, ConflictRecord, Contender, EndTime, FailureReason, KeepAliveReply, LeaseInfo,
+    Action, ConflictRecord, Contender, DeleteOutcome, FailureReason, KeepAliveReply, LeaseInfo,
     LeaseStatus, Mode, Outcome, Page, Provenance, Query, QueryResult, RecordId, Rejection, Reply,
     Revision, Token, UnixMillis, lease,
 };
@@ -271,7 +271,7 @@ async fn leases_are_read_listed_and_revoked() {
     assert_eq!((result.status, result.code().as_str()), (404, "lease_unknown"));
     assert_eq!(send(&server, "GET", "/v1/cp/leases/l?prefix=x", "").await.status, 400);
 
-    *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Ended(EndTime::Now)));
+    *cp.outcome.lock().unwrap() = Ok(reply(Outcome::Ended(DeleteOutcome::Now)));
     let result = send(&server, "DELETE", "/v1/cp/leases/l", "").await;
     assert_eq!((result.status, result.body.as_str()), (200, r#"{"ended":"now"}"#));
     let revoke = Action::RevokeLease { lease: "l".parse().unwrap(), by: None };

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use quorate_api::{
-    Change, EndReason, EndTime, Entry, Group, Holder, Member, Outcome, Page, Rejection, Token,
+    Change, DeleteOutcome, EndReason, Entry, Group, Holder, Member, Outcome, Page, Rejection, Token,
 };
 use serde::de::{Error, MapAccess, Visitor};
 use serde::ser::SerializeMap;
@@ -190,13 +190,13 @@ impl Table {
     ) -> Outcome {
         let current = self.membership(group, member).map(|grant| grant.token);
         match self.end_time(current, token) {
-            Ok(EndTime::Now) => {
+            Ok(DeleteOutcome::Now) => {
                 let change =
                     self.end_member(group, member, EndReason::Given).expect("it has joined");
                 self.changed(vec![change], events);
-                Outcome::Ended(EndTime::Now)
+                Outcome::Ended(DeleteOutcome::Now)
             }
-            Ok(EndTime::Before) => Outcome::Ended(EndTime::Before),
+            Ok(DeleteOutcome::Before) => Outcome::Ended(DeleteOutcome::Before),
             Err(NeverIssued) => Outcome::Rejected(match token {
                 Some(_) => Rejection::TokenStale { current: self.member(group, member) },
                 None => Rejection::NotFound,

@@ -9,8 +9,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use quorate_api::{
-    Change, CredentialName, EndReason, EndTime, Group, KeepAliveReply, LeaseId, LeaseInfo, Member,
-    Name, Outcome, Page, Rejection, Token, TokenDigest,
+    Change, CredentialName, DeleteOutcome, EndReason, Group, KeepAliveReply, LeaseId, LeaseInfo,
+    Member, Name, Outcome, Page, Rejection, Token, TokenDigest,
 };
 use serde::{Deserialize, Serialize};
 
@@ -396,10 +396,10 @@ impl Table {
                         self.changed(changes, events);
                     }
                 }
-                Outcome::Ended(EndTime::Now)
+                Outcome::Ended(DeleteOutcome::Now)
             }
             // This is probably a retry.
-            None if self.leases.ended.contains_key(lease) => Outcome::Ended(EndTime::Before),
+            None if self.leases.ended.contains_key(lease) => Outcome::Ended(DeleteOutcome::Before),
             None => Outcome::Rejected(Rejection::LeaseUnknown),
         }
     }

@@ -30,8 +30,8 @@ use groups::Groups;
 use leases::{Key, Leases, Release};
 use packed::PackedMap;
 use quorate_api::{
-    Action, Change, ChangeSet, Command, CredentialName, EndTime, Entry, Holder, LeaseId, Meta,
-    Name, NodeId, Outcome, Owner, Page, Revision, TTL_MS_MAX, Token, UnixMillis,
+    Action, Change, ChangeSet, Command, CredentialName, DeleteOutcome, Entry, Holder, LeaseId,
+    Meta, Name, NodeId, Outcome, Owner, Page, Revision, TTL_MS_MAX, Token, UnixMillis,
 };
 use serde::{Deserialize, Serialize};
 
@@ -302,14 +302,18 @@ impl Table {
 
     /// Decides whether a delete with this fencing token removes the current grant, or refers to a
     /// grant that is already gone. Without a token, it refers to the current grant.
-    fn end_time(&self, current: Option<u64>, token: Option<Token>) -> Result<EndTime, NeverIssued> {
+    fn end_time(
+        &self,
+        current: Option<u64>,
+        token: Option<Token>,
+    ) -> Result<DeleteOutcome, NeverIssued> {
         match (current, token) {
-            (Some(_), None) => Ok(EndTime::Now),
+            (Some(_), None) => Ok(DeleteOutcome::Now),
             (None, None) => Err(NeverIssued),
-            (Some(current), Some(Token::Cp(token))) if token == current => Ok(EndTime::Now),
+            (Some(current), Some(Token::Cp(token))) if token == current => Ok(DeleteOutcome::Now),
             // Any past revision may have been the fencing token of a grant.
             (_, Some(Token::Cp(token))) if (1..=self.revision).contains(&token) => {
-                Ok(EndTime::Before)
+                Ok(DeleteOutcome::Before)
             }
             (_, Some(_)) => Err(NeverIssued),
         }

@@ -1,7 +1,7 @@
 //! Registering and unregistering names.
 
 use quorate_api::{
-    Change, Condition, EndReason, EndTime, Entry, Holder, Name, Outcome, Owner, Rejection,
+    Change, Condition, DeleteOutcome, EndReason, Entry, Holder, Name, Outcome, Owner, Rejection,
     Revision, Token,
 };
 
@@ -131,12 +131,12 @@ impl Table {
     ) -> Outcome {
         let current = self.held(name).map(|(_, grant)| grant.token);
         match self.end_time(current, token) {
-            Ok(EndTime::Now) => {
+            Ok(DeleteOutcome::Now) => {
                 let change = self.end_name(name, EndReason::Given).expect("it is held");
                 self.changed(vec![change], events);
-                Outcome::Ended(EndTime::Now)
+                Outcome::Ended(DeleteOutcome::Now)
             }
-            Ok(EndTime::Before) => Outcome::Ended(EndTime::Before),
+            Ok(DeleteOutcome::Before) => Outcome::Ended(DeleteOutcome::Before),
             Err(NeverIssued) => Outcome::Rejected(match token {
                 Some(_) => Rejection::TokenStale { current: self.name(name) },
                 None => Rejection::NotFound,

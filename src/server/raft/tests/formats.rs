@@ -17,9 +17,9 @@ use openraft::raft::{
 };
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use quorate_api::{
-    Action, ApToken, Command, Condition, ConflictRecord, Contender, EndReason, EndTime, Entry,
-    FailureReason, HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Rejection, Revision, Role,
-    Token, UnixMillis,
+    Action, ApToken, Command, Condition, ConflictRecord, Contender, DeleteOutcome, EndReason,
+    Entry, FailureReason, HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Rejection, Revision,
+    Role, Token, UnixMillis,
 };
 use test_support::golden::Golden;
 use test_support::{temporary, text, variants};
@@ -385,7 +385,7 @@ fn add_outcomes(golden: &mut Golden) {
     let outcomes = variants!(Outcome {
         Granted => Outcome::Granted { entry: entry(), hides },
         Held => Outcome::Held { entry: entry() },
-        Ended => Outcome::Ended(EndTime::Before),
+        Ended => Outcome::Ended(DeleteOutcome::Before),
         LeaseCreated => Outcome::LeaseCreated { lease: text("w1"), ttl_ms: 5_000 },
         LeaseHeld => Outcome::LeaseHeld { lease: text("w1"), ttl_ms: 5_000 },
         Rejected => Outcome::Rejected(Rejection::NotFound),
@@ -405,7 +405,9 @@ fn add_outcomes(golden: &mut Golden) {
     golden.parts(rejections);
     let member = Holder::Member(text("workers"), text("m"));
     golden.parts(variants!(Holder { Owner => entry().holder, Member => member }));
-    golden.parts(variants!(EndTime { Now => EndTime::Now, Before => EndTime::Before }));
+    golden.parts(
+        variants!(DeleteOutcome { Now => DeleteOutcome::Now, Before => DeleteOutcome::Before }),
+    );
 }
 
 fn add_failures(golden: &mut Golden) {

@@ -1,6 +1,6 @@
 //! Leases of `cp` over real links and disks: a lease with very many entries.
 
-use quorate_api::{Action, EndTime, Outcome, Revision};
+use quorate_api::{Action, DeleteOutcome, Outcome, Revision};
 
 use crate::registry::Registry;
 use crate::tests::clusters::raft::{Cluster, command_call};
@@ -32,8 +32,8 @@ async fn revoking_a_large_lease_returns_after_its_last_entry_is_released() {
     registry.ready(command_call(20_000).deadline).await.unwrap();
     let revoke = || Action::RevokeLease { lease: id("l"), by: None };
     let reply = registry.execute(revoke(), &command_call(20_000)).await.unwrap();
-    assert_eq!(reply.value, Outcome::Ended(EndTime::Now));
+    assert_eq!(reply.value, Outcome::Ended(DeleteOutcome::Now));
     // One revision for the end of the lease, then 10,000 entries, then 2,000.
     assert_eq!(reply.revision, Revision::Cp(before + 3));
-    assert_eq!(execute(&cluster, node, revoke()).await, Outcome::Ended(EndTime::Before));
+    assert_eq!(execute(&cluster, node, revoke()).await, Outcome::Ended(DeleteOutcome::Before));
 }

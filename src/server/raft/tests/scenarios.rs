@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
-use quorate_api::{Action, Consistency, EndTime, Outcome, Rejection};
+use quorate_api::{Action, Consistency, DeleteOutcome, Outcome, Rejection};
 
 use crate::registry::Registry;
 use crate::tests::clusters::raft::{Cluster, command_call, whereis_in};
@@ -35,7 +35,7 @@ async fn rejections_of_a_lagging_node_are_linearizable(bugs: InjectedBugs) -> Re
             .execute(unregister(&name), &command_call(5_000))
             .await
             .unwrap();
-        assert_eq!(ended.value, Outcome::Ended(EndTime::Now));
+        assert_eq!(ended.value, Outcome::Ended(DeleteOutcome::Now));
         let found = whereis_in(&registry, &name, Consistency::Linearizable).await.unwrap();
         if found.is_some() {
             return Err(format!("{name} was given up, and is found"));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_api::injected_bugs::InjectedBug;
 use quorate_api::{
-    Action, Consistency, EndTime, FailureReason, Holder, Outcome, Page, Query, QueryResult,
+    Action, Consistency, DeleteOutcome, FailureReason, Holder, Outcome, Page, Query, QueryResult,
     Rejection, Revision,
 };
 use quorate_server::internals::clusters::gossip::{
@@ -30,11 +30,11 @@ fn a_name_registered_on_one_node_is_visible_on_all() {
             Outcome::Rejected(Rejection::NameTaken { .. })
         ));
         let reply = cluster.execute(3, unregister("billing", Some(entry.token)), 3).await;
-        assert_eq!(reply.value, Outcome::Ended(EndTime::Now));
+        assert_eq!(reply.value, Outcome::Ended(DeleteOutcome::Now));
         assert_eq!(reply.provenance.acks, Some((3, 3)));
         assert!(cluster.all_say("billing", None).await, "three nodes have it");
         let again = cluster.execute(2, unregister("billing", Some(entry.token)), 1).await;
-        assert_eq!(again.value, Outcome::Ended(EndTime::Before));
+        assert_eq!(again.value, Outcome::Ended(DeleteOutcome::Before));
     });
 }
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_api::{
-    Action, Condition, Consistency, EndTime, FailureReason, Filter, LeaseId, Meta, Outcome, Page,
-    Query, QueryResult, Rejection, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
+    Action, Condition, Consistency, DeleteOutcome, FailureReason, Filter, LeaseId, Meta, Outcome,
+    Page, Query, QueryResult, Rejection, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
 };
 use quorate_server::internals::clusters::gossip::{
     Cluster, create_lease, granted, join, soon, unregister, whereis,
@@ -64,7 +64,7 @@ fn a_batch_is_carried_out_in_order_and_counts_the_nodes_that_have_all_of_it() {
         );
         assert!(matches!(second, Outcome::Granted { .. }), "{second:?}");
         assert_eq!(*absent, Outcome::Rejected(Rejection::NotFound));
-        assert_eq!(*ended, Outcome::Ended(EndTime::Now));
+        assert_eq!(*ended, Outcome::Ended(DeleteOutcome::Now));
         assert!(matches!(last, Outcome::Granted { .. }), "{last:?}");
         assert!(matches!(held, Outcome::Held { .. }), "{held:?}");
         assert_eq!(reply.provenance.acks, Some((3, 3)));
@@ -129,7 +129,7 @@ fn a9_a_grant_from_another_node_is_updated_and_deleted_without_forwarding() {
             "a reply shows the caller's own write"
         );
         let ended = cluster.execute(2, unregister("x", Some(theirs.token)), 1).await;
-        assert_eq!(ended.value, Outcome::Ended(EndTime::Now));
+        assert_eq!(ended.value, Outcome::Ended(DeleteOutcome::Now));
         assert_eq!(cluster.owner(2, "x").await, None);
         cluster.heal();
         cluster.wait("it has ended everywhere", |cluster| cluster.all_say("x", None)).await;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate_api::injected_bugs::InjectedBug;
 use quorate_api::{
-    Action, Condition, Consistency, CredentialName, EndTime, FailureReason, KeepAliveReply, NodeId,
-    Outcome, Rejection, Token,
+    Action, Condition, Consistency, CredentialName, DeleteOutcome, FailureReason, KeepAliveReply,
+    NodeId, Outcome, Rejection, Token,
 };
 use quorate_server::internals::clusters::raft::{Cluster, command_call};
 use quorate_server::internals::clusters::raft_leases::{
@@ -195,9 +195,9 @@ fn a_lease_reports_its_entries_and_remaining_time_and_revoking_it_deletes_the_en
             assert_eq!(status.entries.len(), 1);
         }
         let revoke = || Action::RevokeLease { lease: id("l"), by: None };
-        assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(EndTime::Now));
+        assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(DeleteOutcome::Now));
         assert_eq!(holder(&cluster, 1, "x").await, None);
-        assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(EndTime::Before));
+        assert_eq!(execute(&cluster, 3, revoke()).await, Outcome::Ended(DeleteOutcome::Before));
         assert_eq!(retry_keep_alive(&cluster, 1, "l").await, Err(Rejection::LeaseExpired));
     });
 }

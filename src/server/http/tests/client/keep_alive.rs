@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{
-    Action, ApToken, Condition, ConflictRecord, Contender, EndTime, Entry, FailureReason, Holder,
-    KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, QueryResult,
+    Action, ApToken, Condition, ConflictRecord, Contender, DeleteOutcome, Entry, FailureReason,
+    Holder, KeepAliveReply, LeaseInfo, LeaseStatus, Meta, Mode, Outcome, Provenance, QueryResult,
     Rejection, Reply, Revision, Token, UnixMillis,
 };
 use quorate_client::{Call, Client, Lease, LeaseLoss, NameLoss};
@@ -238,8 +238,8 @@ async fn a_closed_lease_is_revoked() {
     says(&registry, Ok(kept()));
     let lease = lease(&registry, &[&server]).await;
     let id = lease.id();
-    does(&registry, Outcome::Ended(EndTime::Now));
-    assert_eq!(lease.close().await, Ok(EndTime::Now));
+    does(&registry, Outcome::Ended(DeleteOutcome::Now));
+    assert_eq!(lease.close().await, Ok(DeleteOutcome::Now));
     let last = registry.asked.lock().unwrap().clone();
     assert_eq!(last, Some(Asked::Command(Action::RevokeLease { lease: id, by: None })));
 }

@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use quorate_api::{
-    Action, Change, Command, Condition, EndTime, LeaseId, Outcome, Page, Query, QueryResult,
+    Action, Change, Command, Condition, DeleteOutcome, LeaseId, Outcome, Page, Query, QueryResult,
     Rejection, Revision, Token, UnixMillis,
 };
 
@@ -88,10 +88,12 @@ fn commands() -> impl Strategy<Value = Vec<Command>> {
 
 fn changes(outcome: &Outcome, before: &Table, command: &Command) -> bool {
     match outcome {
-        Outcome::Granted { .. } | Outcome::LeaseCreated { .. } | Outcome::Ended(EndTime::Now) => {
-            true
-        }
-        Outcome::Ended(EndTime::Before) | Outcome::LeaseHeld { .. } | Outcome::Rejected(_) => false,
+        Outcome::Granted { .. }
+        | Outcome::LeaseCreated { .. }
+        | Outcome::Ended(DeleteOutcome::Now) => true,
+        Outcome::Ended(DeleteOutcome::Before)
+        | Outcome::LeaseHeld { .. }
+        | Outcome::Rejected(_) => false,
         // `Held` is a change only if the entry differs from before.
         Outcome::Held { entry } => {
             let earlier = match &command.action {
@@ -154,13 +156,13 @@ proptest! {
                 Outcome::Granted { entry, .. } | Outcome::Held { entry } => {
                     prop_assert_eq!(found, Some(entry))
                 }
-                Outcome::Ended(EndTime::Now) | Outcome::Rejected(Rejection::NotFound) => {
+                Outcome::Ended(DeleteOutcome::Now) | Outcome::Rejected(Rejection::NotFound) => {
                     prop_assert_eq!(found, None)
                 }
                 Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
                     prop_assert_eq!(found, None)
                 }
-                Outcome::Ended(EndTime::Before) => {}
+                Outcome::Ended(DeleteOutcome::Before) => {}
                 Outcome::Rejected(_) => {}
             }
         }
@@ -187,7 +189,7 @@ proptest! {
             ) => {
                 prop_assert_eq!(first, second);
             }
-            (Outcome::Ended(_), Outcome::Ended(EndTime::Before)) => {}
+            (Outcome::Ended(_), Outcome::Ended(DeleteOutcome::Before)) => {}
             (
                 Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. },
                 Outcome::LeaseHeld { .. },

@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 
 use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::{
-    Action, Change, ChangeSet, Command, Condition, EndTime, Entry, Holder, LeaseId, Meta, NodeId,
-    Outcome, PAGE_LIMIT_DEFAULT, Page, Query, QueryResult, Rejection, Revision, Token, TokenDigest,
-    UnixMillis,
+    Action, Change, ChangeSet, Command, Condition, DeleteOutcome, Entry, Holder, LeaseId, Meta,
+    NodeId, Outcome, PAGE_LIMIT_DEFAULT, Page, Query, QueryResult, Rejection, Revision, Token,
+    TokenDigest, UnixMillis,
 };
 
 use crate::raft::log_command::LogCommand;
@@ -372,8 +372,8 @@ fn outcome_text(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Granted { entry, .. } => format!("granted to {}", entry_text(entry)),
         Outcome::Held { entry } => format!("held by {}", entry_text(entry)),
-        Outcome::Ended(EndTime::Now) => "ended now".to_owned(),
-        Outcome::Ended(EndTime::Before) => "ended before".to_owned(),
+        Outcome::Ended(DeleteOutcome::Now) => "ended now".to_owned(),
+        Outcome::Ended(DeleteOutcome::Before) => "ended before".to_owned(),
         Outcome::LeaseCreated { lease, ttl_ms } => format!("lease {lease} created, {ttl_ms} ms"),
         Outcome::LeaseHeld { lease, ttl_ms } => format!("lease {lease} lives, {ttl_ms} ms"),
         Outcome::Rejected(rejection) => rejection_text(rejection),
