@@ -29,6 +29,7 @@ const FORMER_NAMES: &[(&str, &str)] = &[
     ("RaftResponse::WithCapacity", "RaftResponse::WithRoom"),
     ("LogCommand", "Step"),
     ("DeleteOutcome", "EndTime"),
+    ("Purpose::Bootstrap", "Purpose::Founding"),
 ];
 
 /// Compares the golden bytes of one format with this build's encoding of the same cases.

@@ -114,7 +114,7 @@ impl Hello {
         let own = &shared.identity;
         let them = describe(self.from.node, &self.info.name);
         let me = shared.describe_me();
-        if self.purpose != Purpose::Founding {
+        if self.purpose != Purpose::Bootstrap {
             // The message does not reveal this cluster's id, because the sender could be anybody.
             if self.from.cluster != own.cluster {
                 return Some(format!(
@@ -353,7 +353,7 @@ async fn accept(
     } else {
         None
     };
-    if mismatch.is_none() && me.cluster.is_empty() && hello.purpose != Purpose::Founding {
+    if mismatch.is_none() && me.cluster.is_empty() && hello.purpose != Purpose::Bootstrap {
         shared.rejections.set_claimed(peer);
         // Hold the connection until this node knows its cluster and restarts its listener. The peer
         // would take a rejection as a statement about its own membership.
@@ -406,7 +406,7 @@ async fn accept(
     let acceptor = waiting.ok().and_then(|acceptors| acceptors.get(&hello.purpose).cloned());
     let Some(acceptor) = acceptor else { return Ok(()) };
     // Anybody may open a bootstrap connection, and could use the disk id to impersonate this node.
-    let is_anybody = hello.purpose == Purpose::Founding;
+    let is_anybody = hello.purpose == Purpose::Bootstrap;
     let mut info = shared.own_info();
     if is_anybody {
         info = NodeInfo { name: info.name, versions: info.versions, ..NodeInfo::default() };

@@ -104,14 +104,14 @@ pub enum Purpose {
     Messages,
     Probe,
     /// Bootstrap and join requests to a seed, mostly from a node with an empty data directory.
-    Founding,
+    Bootstrap,
 }
 
 impl Purpose {
     /// Returns whether all messages are short. Heartbeats are, because they carry no entries.
     pub(super) fn is_brief(self) -> bool {
         match self {
-            Purpose::Heartbeat | Purpose::Election | Purpose::Probe | Purpose::Founding => true,
+            Purpose::Heartbeat | Purpose::Election | Purpose::Probe | Purpose::Bootstrap => true,
             Purpose::Replication
             | Purpose::Forward
             | Purpose::Snapshot

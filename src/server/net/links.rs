@@ -446,7 +446,7 @@ impl Shared {
     /// Returns the incarnation that a peer's data directory must list. Bootstrap connections are
     /// exempt, because anybody may open one.
     pub(super) fn last_start(&self, peer: NodeId, purpose: Purpose) -> Option<u64> {
-        self.rule.get().filter(|_| purpose != Purpose::Founding)?.last_start(peer)
+        self.rule.get().filter(|_| purpose != Purpose::Bootstrap)?.last_start(peer)
     }
 
     /// Looks for an incarnation of a peer at the peer's known address. After an ordinary restart,
@@ -462,7 +462,7 @@ impl Shared {
         // endlessly.
         match timeout(
             INCARNATION_TIMEOUT,
-            handshake::dial(self, NO_ID, &address, stream, Purpose::Founding),
+            handshake::dial(self, NO_ID, &address, stream, Purpose::Bootstrap),
         )
         .await
         {

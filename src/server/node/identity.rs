@@ -456,7 +456,7 @@ impl AdmissionRule for IdentityStore {
     fn admission(&self, peer: NodeId, info: &NodeInfo, purpose: Purpose) -> Admission {
         let identity = self.identity();
         match (identity.members.get(&peer), purpose) {
-            (_, Purpose::Founding) => Admission::Guest,
+            (_, Purpose::Bootstrap) => Admission::Guest,
             _ if peer == NO_ID => {
                 Admission::Rejected("a node without an id may only ask for its cluster".to_owned())
             }

@@ -112,7 +112,7 @@ pub async fn ask(
     question: &SeedQuestion,
 ) -> Result<SeedReply, DialError> {
     let asking = async {
-        let mut link = links.dial(NO_ID, address, Purpose::Founding).await?;
+        let mut link = links.dial(NO_ID, address, Purpose::Bootstrap).await?;
         link.writer.send(&to_payload(question)).await?;
         let response = from_payload(&link.reader.recv().await?)?;
         Ok(SeedReply {

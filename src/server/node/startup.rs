@@ -228,7 +228,7 @@ impl StartingNode {
         links.reject_removed(identity.removed.iter().copied());
         links.set_admission_rule(self.store.clone());
         // Peers use such a handshake to see which incarnation runs here, before they admit it.
-        let seed_requests = links.accept(Purpose::Founding);
+        let seed_requests = links.accept(Purpose::Bootstrap);
         drop(accepting);
 
         self.spawn(self.store.clone().write_in_background());
@@ -472,7 +472,7 @@ fn memory_notice(config: &Config) -> Option<String> {
 
 /// Waits until a node with an empty disk has a cluster, and closes its links.
 async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterRecord {
-    let questions = me.links.accept(Purpose::Founding);
+    let questions = me.links.accept(Purpose::Bootstrap);
     let responding = me.clone();
     let record = tokio::select! {
         biased;

@@ -49,7 +49,7 @@ fn the_handshake_has_its_golden_bytes() {
         Sync => Purpose::Sync,
         Messages => Purpose::Messages,
         Probe => Purpose::Probe,
-        Founding => Purpose::Founding,
+        Bootstrap => Purpose::Bootstrap,
     }));
     let cluster = Some("blue".into());
     let join_at = Some("h:2".into());

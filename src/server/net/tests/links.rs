@@ -280,7 +280,7 @@ async fn only_nodes_of_the_same_cluster_learn_each_others_disks() {
     let two = links(identity(2)).await;
     two.set_own_info(NodeInfo { disk: 7, ..NodeInfo::default() });
     let outsider = links(NodeIdentity { cluster: String::new(), ..identity(1) }).await;
-    for (from, purpose, disk) in [(&outsider, Purpose::Founding, 0), (&one, Purpose::Forward, 7)] {
+    for (from, purpose, disk) in [(&outsider, Purpose::Bootstrap, 0), (&one, Purpose::Forward, 7)] {
         let _accepted = two.accept(purpose);
         from.dial(2, &two.local_addr().to_string(), purpose).await.unwrap();
         assert_eq!(from.node_infos()[&2].disk, disk, "{purpose:?}");

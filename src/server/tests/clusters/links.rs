@@ -49,7 +49,7 @@ pub async fn join_as_learner(links: &Links, seeds: &[String]) {
     let peer = links.local_addr().to_string();
     let name = format!("node-{}", links.identity().node);
     links.set_own_info(NodeInfo { name, disk, peer: peer.clone(), ..NodeInfo::default() });
-    let mut dials = links.accept(Purpose::Founding);
+    let mut dials = links.accept(Purpose::Bootstrap);
     let responding = async {
         let empty = to_payload(&SeedResponse::Empty { disk, seeds: Vec::new(), objection: None });
         while let Some(mut link) = dials.recv().await {
