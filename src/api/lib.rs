@@ -97,7 +97,7 @@ pub use crate::wire::lease::{
 pub use crate::wire::message::{GapBody, InboxMessageBody, MessageBody, SentBody};
 pub use crate::wire::read::ReceivedProblem;
 pub use crate::wire::status::{
-    CODE_TABLE, Certainty, Code, CodeKind, CodeRow, REDIRECT_STATUS, format_code_table,
+    CODE_TABLE, Code, CodeKind, CodeRow, FailureOutcome, REDIRECT_STATUS, format_code_table,
     outcome_status, rejection_code,
 };
 pub use crate::wire::usage::{

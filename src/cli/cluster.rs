@@ -4,8 +4,8 @@ use std::io::{self, IsTerminal};
 
 use clap::{Args, Subcommand};
 use quorate_api::{
-    Certainty, ClusterStatus, Code, DiskStatus, LeaderBody, MemberBody, NodeId, PeerState, Problem,
-    RemovedBody, SnapshotBody, UpgradeBody, without_reserve, write,
+    ClusterStatus, Code, DiskStatus, FailureOutcome, LeaderBody, MemberBody, NodeId, PeerState,
+    Problem, RemovedBody, SnapshotBody, UpgradeBody, without_reserve, write,
 };
 use quorate_client::{Call, Cause, Causes, Client, Error};
 use quorate_server::node_name;
@@ -369,7 +369,7 @@ fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Ex
     match format {
         Format::Text => eprintln!("rejected, {}: {detail}", code.row().text),
         Format::Json => {
-            let mut problem = Problem::of(code, Some(Certainty::NotApplied));
+            let mut problem = Problem::of(code, Some(FailureOutcome::NotApplied));
             problem.detail = Some(detail);
             problem.retryable = code.is_transient();
             print_json(&write::problem(&problem));

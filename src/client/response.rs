@@ -3,7 +3,7 @@
 
 use hyper::HeaderMap;
 use quorate_api::{
-    Action, Certainty, Code, DecodeError, FailureReason, Mode, Outcome, Provenance, Query,
+    Action, Code, DecodeError, FailureOutcome, FailureReason, Mode, Outcome, Provenance, Query,
     QueryResult, ReceivedProblem, Rejection, Reply, Revision, header, read,
 };
 use serde::de::DeserializeOwned;
@@ -97,9 +97,9 @@ pub fn failure(mode: Mode, response: &Response) -> Cause {
 }
 
 fn command_error(mode: Mode, response: &Response, problem: ReceivedProblem) -> CommandError {
-    match problem.code.certainty(response.status, problem.outcome) {
-        Certainty::NotApplied => CommandError::NotApplied(cause(mode, problem)),
-        Certainty::Unknown => CommandError::Unknown(cause(mode, problem)),
+    match problem.code.outcome(response.status, problem.outcome) {
+        FailureOutcome::NotApplied => CommandError::NotApplied(cause(mode, problem)),
+        FailureOutcome::Unknown => CommandError::Unknown(cause(mode, problem)),
     }
 }
 

@@ -9,7 +9,7 @@ use super::command::{CommandBody, InvalidCommand};
 use super::error::DecodeError;
 use super::json::{NumberText, bytes};
 use super::read;
-use super::status::{Certainty, outcome_status};
+use super::status::{FailureOutcome, outcome_status};
 use super::write::Problem;
 use crate::model::command::Action;
 use crate::model::ident::{Mode, Revision};
@@ -136,7 +136,8 @@ impl<'a> BatchResultBody<'a> {
             Outcome::Held { entry } => Self::Granted(GrantedBody { status, entry: entry.into() }),
             Outcome::Ended(ended) => Self::Ended(EndedResultBody { status, ended: *ended }),
             Outcome::Rejected(rejection) => Self::Rejected(
-                (&Problem::rejected(rejection, Some(Certainty::NotApplied)).of_mode(mode)).into(),
+                (&Problem::rejected(rejection, Some(FailureOutcome::NotApplied)).of_mode(mode))
+                    .into(),
             ),
             Outcome::LeaseCreated { .. } | Outcome::LeaseHeld { .. } => {
                 unreachable!("a batch cannot contain lease commands")

@@ -5,7 +5,7 @@ use super::body::{
 };
 use super::error::DecodeError;
 use super::lease::{self, LeaseBody};
-use super::status::{Certainty, Code, code_rejection};
+use super::status::{Code, FailureOutcome, code_rejection};
 use crate::model::command::Action;
 use crate::model::ident::{Mode, NodeId, Revision};
 use crate::model::outcome::{Outcome, Rejection};
@@ -16,7 +16,7 @@ use crate::model::query::{GroupCount, Query, QueryResult};
 pub struct ReceivedProblem<'a> {
     pub code: Code,
     pub detail: Option<String>,
-    pub outcome: Option<Certainty>,
+    pub outcome: Option<FailureOutcome>,
     pub leader: Option<NodeId>,
     pub applied: Option<Revision>,
     current: Option<EntryBody<'a>>,
@@ -34,7 +34,7 @@ pub(super) fn received(
     Ok(ReceivedProblem {
         code: Code::parse(&body.code).ok_or_else(|| DecodeError::Code(body.code.into_owned()))?,
         detail: body.detail.map(Into::into),
-        outcome: body.outcome.as_deref().and_then(Certainty::parse),
+        outcome: body.outcome.as_deref().and_then(FailureOutcome::parse),
         leader: body.leader,
         applied: body.applied.map(|revision| revision.revision(mode)).transpose()?,
         current: body.current,

@@ -56,26 +56,26 @@ pub enum Code {
 
 /// The knowledge of whether a failed command was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Certainty {
+pub enum FailureOutcome {
     /// Not applied, and never will be.
     NotApplied,
     /// May have been applied, or may be applied later.
     Unknown,
 }
 
-impl Certainty {
+impl FailureOutcome {
     /// Returns the `outcome` of a problem body.
     pub fn as_str(self) -> &'static str {
         match self {
-            Certainty::NotApplied => "not_applied",
-            Certainty::Unknown => "unknown",
+            FailureOutcome::NotApplied => "not_applied",
+            FailureOutcome::Unknown => "unknown",
         }
     }
 
     pub fn parse(text: &str) -> Option<Self> {
-        [Certainty::NotApplied, Certainty::Unknown]
+        [FailureOutcome::NotApplied, FailureOutcome::Unknown]
             .into_iter()
-            .find(|certainty| certainty.as_str() == text)
+            .find(|outcome| outcome.as_str() == text)
     }
 }
 
@@ -381,11 +381,11 @@ impl Code {
     }
 
     /// Returns the HTTP status for a command.
-    pub fn status(self, certainty: Certainty) -> u16 {
+    pub fn status(self, outcome: FailureOutcome) -> u16 {
         let row = self.row();
-        match certainty {
-            Certainty::NotApplied => row.status,
-            Certainty::Unknown => row.unknown.unwrap_or(row.status),
+        match outcome {
+            FailureOutcome::NotApplied => row.status,
+            FailureOutcome::Unknown => row.unknown.unwrap_or(row.status),
         }
     }
 
@@ -401,23 +401,23 @@ impl Code {
     /// `outcome` field of its body.
     ///
     /// A response that does not match the table may come from a proxy, and proves nothing.
-    pub fn certainty(self, status: u16, claim: Option<Certainty>) -> Certainty {
+    pub fn outcome(self, status: u16, claim: Option<FailureOutcome>) -> FailureOutcome {
         let row = self.row();
         let fits = match claim {
-            Some(Certainty::NotApplied) => {
+            Some(FailureOutcome::NotApplied) => {
                 row.status == status || (self == Code::NotLeader && status == REDIRECT_STATUS)
             }
-            Some(Certainty::Unknown) | None => false,
+            Some(FailureOutcome::Unknown) | None => false,
         };
-        if fits { Certainty::NotApplied } else { Certainty::Unknown }
+        if fits { FailureOutcome::NotApplied } else { FailureOutcome::Unknown }
     }
 
     /// Returns whether the same request is safe to retry and may succeed.
-    pub fn retryable(self, certainty: Certainty, is_idempotent: bool) -> bool {
-        match (self.row().kind, certainty) {
+    pub fn retryable(self, outcome: FailureOutcome, is_idempotent: bool) -> bool {
+        match (self.row().kind, outcome) {
             (CodeKind::Rejection | CodeKind::RequestError, _) => false,
-            (CodeKind::Deferral, _) | (CodeKind::Failure, Certainty::NotApplied) => true,
-            (CodeKind::Failure, Certainty::Unknown) => is_idempotent,
+            (CodeKind::Deferral, _) | (CodeKind::Failure, FailureOutcome::NotApplied) => true,
+            (CodeKind::Failure, FailureOutcome::Unknown) => is_idempotent,
         }
     }
 }
@@ -544,16 +544,22 @@ mod tests {
     #[test]
     fn a_response_that_is_not_in_the_table_has_an_unknown_outcome() {
         assert_eq!(
-            Code::NoLeader.certainty(503, Some(Certainty::NotApplied)),
-            Certainty::NotApplied
+            Code::NoLeader.outcome(503, Some(FailureOutcome::NotApplied)),
+            FailureOutcome::NotApplied
         );
-        assert_eq!(Code::NoLeader.certainty(502, Some(Certainty::NotApplied)), Certainty::Unknown);
-        assert_eq!(Code::NoLeader.certainty(503, None), Certainty::Unknown);
-        assert_eq!(Code::Timeout.certainty(504, Some(Certainty::NotApplied)), Certainty::Unknown);
         assert_eq!(
-            Code::Internal.certainty(500, Some(Certainty::NotApplied)),
-            Certainty::NotApplied
+            Code::NoLeader.outcome(502, Some(FailureOutcome::NotApplied)),
+            FailureOutcome::Unknown
         );
-        assert_eq!(Code::Internal.certainty(500, None), Certainty::Unknown);
+        assert_eq!(Code::NoLeader.outcome(503, None), FailureOutcome::Unknown);
+        assert_eq!(
+            Code::Timeout.outcome(504, Some(FailureOutcome::NotApplied)),
+            FailureOutcome::Unknown
+        );
+        assert_eq!(
+            Code::Internal.outcome(500, Some(FailureOutcome::NotApplied)),
+            FailureOutcome::NotApplied
+        );
+        assert_eq!(Code::Internal.outcome(500, None), FailureOutcome::Unknown);
     }
 }

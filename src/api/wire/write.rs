@@ -5,7 +5,7 @@ use super::body::{
 };
 use super::command::{JoinBody, RegisterBody};
 use super::json::{bytes, raw};
-use super::status::{Certainty, Code, rejection_code};
+use super::status::{Code, FailureOutcome, rejection_code};
 use crate::model::entry::Entry;
 use crate::model::ident::{Group, LeaseId, Meta, Mode, NodeId, Owner, Revision};
 use crate::model::outcome::{DeleteOutcome, HiddenOwner, Rejection};
@@ -75,7 +75,7 @@ pub struct Problem<'a> {
     /// The reason why this request failed.
     pub detail: Option<&'a str>,
     /// None for queries: they have no outcome.
-    pub outcome: Option<Certainty>,
+    pub outcome: Option<FailureOutcome>,
     pub retryable: bool,
     pub current: Option<&'a Entry>,
     pub leader: Option<NodeId>,
@@ -86,7 +86,7 @@ pub struct Problem<'a> {
 
 impl<'a> Problem<'a> {
     /// Returns a problem that has only a code, with the status for "not applied".
-    pub fn of(code: Code, outcome: Option<Certainty>) -> Self {
+    pub fn of(code: Code, outcome: Option<FailureOutcome>) -> Self {
         Self {
             code,
             status: code.row().status,
@@ -102,7 +102,7 @@ impl<'a> Problem<'a> {
     }
 
     /// Returns the problem that describes a rejection by the registry.
-    pub fn rejected(rejection: &'a Rejection, outcome: Option<Certainty>) -> Self {
+    pub fn rejected(rejection: &'a Rejection, outcome: Option<FailureOutcome>) -> Self {
         let code = rejection_code(rejection);
         let current = match rejection {
             Rejection::NameTaken { current } | Rejection::NameExists { current } => Some(current),
@@ -117,7 +117,7 @@ impl<'a> Problem<'a> {
         };
         Self {
             current,
-            retryable: code.retryable(Certainty::NotApplied, false),
+            retryable: code.retryable(FailureOutcome::NotApplied, false),
             ..Self::of(code, outcome)
         }
     }

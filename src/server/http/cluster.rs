@@ -1,8 +1,8 @@
 //! Routes for the cluster status, the client's permissions, `ap` conflicts, and injected faults.
 
 use quorate_api::{
-    AcknowledgedBody, Certainty, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody,
-    Faults, LinkFault, RecordId, UsageBody, write,
+    AcknowledgedBody, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody,
+    FailureOutcome, Faults, LinkFault, RecordId, UsageBody, write,
 };
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
@@ -134,7 +134,7 @@ async fn acknowledge(request: HttpRequest) -> HandlerResult {
             code: Code::NotFound,
             detail: "this node has no conflict record with that id".into(),
         }),
-        Err(reason) => Ok(request.failure(&reason, Some(Certainty::NotApplied), true)),
+        Err(reason) => Ok(request.failure(&reason, Some(FailureOutcome::NotApplied), true)),
     }
 }
 

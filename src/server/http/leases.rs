@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::http::Response;
 use quorate_api::{
-    Action, Certainty, Code, CreateLeaseBody, EndedBody, ID_LEN_MAX, IdentError,
+    Action, Code, CreateLeaseBody, EndedBody, FailureOutcome, ID_LEN_MAX, IdentError,
     KEEP_ALIVE_LEN_MAX, KeepAliveBody, KeepAliveEachBody, KeepAliveReply, KeptAliveBody,
     KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeasesBody, Outcome, Query, Rejection,
     Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease, write,
@@ -247,7 +247,7 @@ async fn renew_one(
         request.service().keep_alive(request.caller(), request.mode, keep, options).await?;
     Ok(request.respond(result, true, |results, _| match results.first() {
         Some(Ok(kept)) => respond(kept),
-        Some(Err(rejection)) => request.rejected(rejection, Some(Certainty::NotApplied)),
+        Some(Err(rejection)) => request.rejected(rejection, Some(FailureOutcome::NotApplied)),
         None => unreachable!("one result for each lease"),
     }))
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
-    Certainty, Code, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody,
+    Code, FailureOutcome, GapBody, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, MessageBody,
     Recipient, Rejection, SentBody, portable_json, sse, write,
 };
 use serde_json::value::RawValue;
@@ -80,7 +80,7 @@ async fn send_to(
         request.service().send(request.caller(), request.mode, to, text, options.deadline).await?;
     Ok(request.respond(result, false, |receivers, _| match receivers {
         Some(receivers) => json(200, write::bytes(32, &SentBody { receivers: *receivers })),
-        None => request.rejected(&Rejection::NotFound, Some(Certainty::NotApplied)),
+        None => request.rejected(&Rejection::NotFound, Some(FailureOutcome::NotApplied)),
     }))
 }
 

@@ -8,7 +8,7 @@ use axum::http::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use axum::http::{Method, Response};
 use futures_util::stream::{self, StreamExt};
 use quorate_api::{
-    Certainty, Code, LeaderBody, MemberBody, NodeId, RemovedBody, SnapshotBody, TransferBody,
+    Code, FailureOutcome, LeaderBody, MemberBody, NodeId, RemovedBody, SnapshotBody, TransferBody,
     UpgradeBody, header, write,
 };
 use utoipa::openapi::schema::{KnownFormat, SchemaFormat};
@@ -145,7 +145,7 @@ async fn snapshot(request: HttpRequest) -> HandlerResult {
             json(200, write::bytes(64, &SnapshotBody { node: request.context().state.node, index }))
         }
         // The snapshot may still be written, which does no harm.
-        Err(reason) => request.failure(&reason, Some(Certainty::Unknown), true),
+        Err(reason) => request.failure(&reason, Some(FailureOutcome::Unknown), true),
     })
 }
 
@@ -175,17 +175,17 @@ async fn change(
         Method::DELETE => Bytes::new(),
         _ => request.read_body(deadline).await?,
     };
-    let (reason, certainty) = match request
+    let (reason, outcome) = match request
         .service()
         .change_membership(request.caller(), read(&sent)?, deadline)
         .await?
     {
         Ok(Ok(outcome)) => return Ok(outcome_response(outcome)),
         Ok(Err(rejection)) => return Err(rejected(&rejection)),
-        Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
-        Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
+        Err(CommandFailure::NotApplied(reason)) => (reason, FailureOutcome::NotApplied),
+        Err(CommandFailure::Unknown(reason)) => (reason, FailureOutcome::Unknown),
     };
-    Ok(request.failure(&reason, Some(certainty), true))
+    Ok(request.failure(&reason, Some(outcome), true))
 }
 
 fn outcome_response(outcome: MembershipOutcome) -> Response<Body> {

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::body::Bytes;
 use axum::http::Method;
 use quorate_api::{
-    Certainty, ChangesBody, Code, EntryBody, GapBody, InboxMessageBody, MembersBody, NamesBody,
-    PositionBody, ProblemBody, REDIRECT_STATUS, StateBody,
+    ChangesBody, Code, EntryBody, FailureOutcome, GapBody, InboxMessageBody, MembersBody,
+    NamesBody, PositionBody, ProblemBody, REDIRECT_STATUS, StateBody,
 };
 use serde_json::{Value, json};
 use utoipa::openapi::extensions::Extensions;
@@ -196,8 +196,8 @@ fn by_status(codes: &[Code], may_be_unknown: bool) -> BTreeMap<u16, Vec<String>>
     for code in codes {
         let mut statuses = match may_be_unknown {
             true => BTreeSet::from([
-                code.status(Certainty::NotApplied),
-                code.status(Certainty::Unknown),
+                code.status(FailureOutcome::NotApplied),
+                code.status(FailureOutcome::Unknown),
             ]),
             false => BTreeSet::from([code.query_status()]),
         };

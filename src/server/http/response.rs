@@ -14,7 +14,7 @@ use axum::http::header::{
 use axum::http::{Method, Response, StatusCode, Uri};
 use futures_util::stream::{self, Stream, StreamExt};
 use quorate_api::{
-    Certainty, Code, Entry, FailureReason, Group, NodeId, Outcome, Problem, Provenance,
+    Code, Entry, FailureOutcome, FailureReason, Group, NodeId, Outcome, Problem, Provenance,
     QueryResult, REDIRECT_STATUS, Rejection, Reply, Revision, header, lease, outcome_status, write,
 };
 use tokio::sync::Notify;
@@ -51,10 +51,10 @@ const COMMENT: &[u8] = b":\n\n";
 impl RequestError {
     /// Returns the response to a request of this method.
     pub fn respond(&self, method: &Method) -> Response<Body> {
-        let outcome = is_command(method).then_some(Certainty::NotApplied);
+        let outcome = is_command(method).then_some(FailureOutcome::NotApplied);
         let mut response = problem(&Problem {
             detail: Some(&self.detail),
-            retryable: self.code.retryable(Certainty::NotApplied, false),
+            retryable: self.code.retryable(FailureOutcome::NotApplied, false),
             ..Problem::of(self.code, outcome)
         });
         if matches!(self.code, Code::BodyLate | Code::TooLarge) {
@@ -237,7 +237,7 @@ impl HttpRequest {
                     json(status, lease::created(lease, *ttl_ms, *ttl_ms))
                 }
                 Outcome::Rejected(rejection) => {
-                    self.rejected(rejection, Some(Certainty::NotApplied))
+                    self.rejected(rejection, Some(FailureOutcome::NotApplied))
                 }
             }
         })
@@ -250,15 +250,19 @@ impl HttpRequest {
         retry_is_safe: bool,
         write: impl FnOnce(&T, &Revision) -> Response<Body>,
     ) -> Response<Body> {
-        let (reason, certainty) = match result {
+        let (reason, outcome) = match result {
             Ok(reply) => return self.success(&reply, write),
-            Err(CommandFailure::NotApplied(reason)) => (reason, Certainty::NotApplied),
-            Err(CommandFailure::Unknown(reason)) => (reason, Certainty::Unknown),
+            Err(CommandFailure::NotApplied(reason)) => (reason, FailureOutcome::NotApplied),
+            Err(CommandFailure::Unknown(reason)) => (reason, FailureOutcome::Unknown),
         };
-        self.failure(&reason, Some(certainty), retry_is_safe)
+        self.failure(&reason, Some(outcome), retry_is_safe)
     }
 
-    pub fn rejected(&self, rejection: &Rejection, outcome: Option<Certainty>) -> Response<Body> {
+    pub fn rejected(
+        &self,
+        rejection: &Rejection,
+        outcome: Option<FailureOutcome>,
+    ) -> Response<Body> {
         problem(&Problem::rejected(rejection, outcome).of_mode(self.mode))
     }
 
@@ -336,12 +340,12 @@ impl HttpRequest {
     pub fn failure(
         &self,
         reason: &FailureReason,
-        certainty: Option<Certainty>,
+        outcome: Option<FailureOutcome>,
         retry_is_safe: bool,
     ) -> Response<Body> {
         let code = reason_code(reason);
-        let mut status = match certainty {
-            Some(certainty) => code.status(certainty),
+        let mut status = match outcome {
+            Some(outcome) => code.status(outcome),
             None => code.query_status(),
         };
         let mut leader = None;
@@ -359,7 +363,9 @@ impl HttpRequest {
         }
         let leader_http = leader.and_then(|leader| self.url_of(leader));
         let location = match &leader_http {
-            Some(base) if certainty != Some(Certainty::Unknown) => location(base, &self.head.uri),
+            Some(base) if outcome != Some(FailureOutcome::Unknown) => {
+                location(base, &self.head.uri)
+            }
             _ => None,
         };
         if location.is_some() {
@@ -368,11 +374,11 @@ impl HttpRequest {
         let mut response = problem(&Problem {
             status,
             detail: detail(reason),
-            retryable: code.retryable(certainty.unwrap_or(Certainty::NotApplied), retry_is_safe),
+            retryable: code.retryable(outcome.unwrap_or(FailureOutcome::NotApplied), retry_is_safe),
             leader,
             leader_http: leader_http.as_deref(),
             applied,
-            ..Problem::of(code, certainty)
+            ..Problem::of(code, outcome)
         });
         let headers = response.headers_mut();
         if let Some(location) = location {
