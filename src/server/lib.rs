@@ -64,7 +64,7 @@ pub use crate::node::restore::{
     RESTORED_REVISION_MAX, Restored, Source, VerifiedBackup, restore, verify_backup,
 };
 pub use crate::panics::end_process_on_panic;
-pub use crate::raft::backup::{BackupCheck, BackupDefect, BackupError, BackupHead};
+pub use crate::raft::storage::backup::{BackupCheck, BackupDefect, BackupError, BackupHead};
 pub use crate::service::{AUDIT, AUDIT_WRITES, Rights, create_credential};
 
 pub mod identity {
@@ -117,18 +117,20 @@ pub mod internals {
 
     pub mod raft {
         pub use crate::net::identity::PROTOCOL_VERSION;
-        pub use crate::raft::backlog::BACKLOG_BYTES_MAX;
         pub use crate::raft::election::driver::campaign;
-        pub use crate::raft::forward::{ForwardRequest, Forwarder};
-        pub use crate::raft::leadership::Contacts;
-        pub use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
-        pub use crate::raft::log::store::{CloseSignal, LogLimits, LogStore};
+        pub use crate::raft::election::leadership::Contacts;
         pub use crate::raft::log_command::LogCommand;
-        pub use crate::raft::message::{AppendResponse, RaftRequest, RaftResponse, SmallRequest};
         pub use crate::raft::node::{RaftInsight, openraft_config};
-        pub use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
-        pub use crate::raft::snapshot_format::SNAPSHOT_VERSION;
+        pub use crate::raft::replication::message::{
+            AppendResponse, RaftRequest, RaftResponse, SmallRequest,
+        };
+        pub use crate::raft::requests::backlog::BACKLOG_BYTES_MAX;
+        pub use crate::raft::requests::forward::{ForwardRequest, Forwarder};
         pub use crate::raft::state_machine::{Raft, StateMachine};
+        pub use crate::raft::storage::log::durable::{Barrier, Fdatasync, SledDatabase};
+        pub use crate::raft::storage::log::store::{CloseSignal, LogLimits, LogStore};
+        pub use crate::raft::storage::snapshot::{Snapshot, SnapshotData, SnapshotStore};
+        pub use crate::raft::storage::snapshot_format::SNAPSHOT_VERSION;
         pub use crate::raft::table::Table;
         pub use crate::raft::types::{
             ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,
@@ -136,15 +138,15 @@ pub mod internals {
         pub use crate::raft::{RaftConfig, RaftNode, RaftRegistry, RaftStartError, Timing, start};
 
         pub mod backup {
-            pub use crate::raft::backup::read;
+            pub use crate::raft::storage::backup::read;
         }
 
         pub mod forward {
-            pub use crate::raft::forward::encode_requests;
+            pub use crate::raft::requests::forward::encode_requests;
         }
 
         pub mod rpc {
-            pub use crate::raft::message::{
+            pub use crate::raft::replication::message::{
                 decode_request, decode_response, encode_append, encode_response, encode_small,
             };
         }

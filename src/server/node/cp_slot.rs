@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::env::disk::is_disk_full;
 use crate::net::links::Links;
-use crate::raft::disk_budget::{BudgetState, DiskBudget, DiskCapacity, FREE_MIN};
+use crate::raft::storage::disk_budget::{BudgetState, DiskBudget, DiskCapacity, FREE_MIN};
 use crate::raft::{self, RaftConfig, RaftNode, RaftRegistry, RaftStartError};
 use crate::registry::{
     CommandFailure, CommandOptions, HistoryCheck, KeepAlive, QueryFailure, QueryOptions, Registry,

@@ -15,7 +15,7 @@ use super::cluster::NodeView;
 use super::usage::largest_user;
 use crate::cluster::Cluster;
 use crate::metrics::{self, Meter};
-use crate::raft::leadership::DISK_TIMEOUT;
+use crate::raft::election::leadership::DISK_TIMEOUT;
 use crate::service::OpenConnections;
 
 const CHECK_PERIOD: Duration = Duration::from_secs(1);

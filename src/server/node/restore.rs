@@ -20,8 +20,8 @@ use super::identity::{self, IdentityError, StoredIdentity};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::Versions;
 use crate::raft::RaftStartError;
-use crate::raft::backup::{self, BackupError, BackupHead, Survivor};
-use crate::raft::log::durable::DataOwner;
+use crate::raft::storage::backup::{self, BackupError, BackupHead, Survivor};
+use crate::raft::storage::log::durable::DataOwner;
 use crate::raft::table::Table;
 use crate::raft::types::ClusterMember;
 

@@ -38,7 +38,7 @@ use crate::net::fault::FaultTable;
 use crate::net::identity::RELEASE;
 use crate::net::link::Link;
 use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
-use crate::raft::log::store::LogLimits;
+use crate::raft::storage::log::store::LogLimits;
 use crate::raft::{self, RaftConfig, RaftStartError};
 use crate::service::{Backends, CurrentCredentials, OpenConnections, Service, WaitingService};
 

@@ -17,19 +17,19 @@ use quorate_api::{
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::backlog::Backlog;
-use super::disk_budget::{DiskBudget, DiskCapacity};
-use super::forward::{
+use super::election::leadership::{Contacts, KnownLeader, Leadership, Timing};
+use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
+use super::requests::backlog::Backlog;
+use super::requests::forward::{
     ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply,
 };
-use super::leadership::{Contacts, KnownLeader, Leadership, Timing};
-use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
-use super::log::store::LogStore;
-use super::propose::Proposals;
-use super::reads::{Reads, check_disk};
+use super::requests::propose::Proposals;
+use super::requests::reads::{Reads, check_disk};
+use super::requests::watch::{RaftWatch, WatchSource};
 use super::state_machine::{PublishedState, Raft, StateView};
+use super::storage::disk_budget::{DiskBudget, DiskCapacity};
+use super::storage::log::store::LogStore;
 use super::types::Proposal;
-use super::watch::{RaftWatch, WatchSource};
 use crate::budget::Budget;
 use crate::cluster::MembershipChange;
 use crate::env::Env;

@@ -17,9 +17,9 @@ use quorate_api::{ChangeSet, FailureReason};
 use tokio::sync::watch;
 
 use super::lease::timers::LeaseClock;
-use super::log::cache;
-use super::snapshot::{DraftPermit, Snapshot, SnapshotData, SnapshotStore};
-use super::snapshot_format::SnapshotContent;
+use super::storage::log::cache;
+use super::storage::snapshot::{DraftPermit, Snapshot, SnapshotData, SnapshotStore};
+use super::storage::snapshot_format::SnapshotContent;
 use super::types::{LogEntry, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::feed::Feed;
 use crate::panics;

@@ -15,7 +15,7 @@ use test_support::golden::Golden;
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::net::link::{FRAME_LEN_MAX, read_frame};
 use crate::raft::log_command::LogCommand;
-use crate::raft::message::{self, SmallRequest};
+use crate::raft::replication::message::{self, SmallRequest};
 use crate::raft::table::{Events, Table};
 use crate::raft::types::{LogId, Proposal, SnapshotMeta, Vote};
 

@@ -17,16 +17,16 @@ use quorate_api::{NodeId, injected};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::leadership::KnownLeader;
 use super::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     PreVoteDecision, ProbeResult,
 };
 use crate::net::links::{DialError, Purpose};
-use crate::raft::leadership::KnownLeader;
-use crate::raft::log::store::VoteProgress;
-use crate::raft::message::Candidacy;
 use crate::raft::registry::RaftRegistry;
+use crate::raft::replication::message::Candidacy;
 use crate::raft::state_machine::Raft;
+use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{TypeConfig, Vote};
 
 /// The pause before a probe connects again after an error. The leader's process may be exiting.

@@ -39,9 +39,9 @@ use quorate_api::NodeId;
 use tokio::time::Instant;
 
 use super::disk_lag::DiskLag;
-use crate::raft::disk_budget::DiskCapacity;
-use crate::raft::leadership::{DISK_TIMEOUT, ElectedLeader, Timing};
-use crate::raft::log::store::VoteProgress;
+use super::leadership::{DISK_TIMEOUT, ElectedLeader, Timing};
+use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
 /// The facts about a node at one instant. openraft, the log and the network own these facts, and

@@ -9,6 +9,7 @@
 
 mod disk_lag;
 pub mod driver;
+pub mod leadership;
 pub mod machine;
 
 #[cfg(test)]

@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::timers::{LeaseClock, LeaseTimers, RETRY};
 use crate::env::Env;
 use crate::metrics::Counter;
-use crate::raft::leadership::{Leadership, Timing};
-use crate::raft::log::store::LogStore;
+use crate::raft::election::leadership::{Leadership, Timing};
 use crate::raft::log_command::{EXPIRE_RELEASES_MAX, LogCommand};
-use crate::raft::propose::propose_internal;
+use crate::raft::requests::propose::propose_internal;
 use crate::raft::state_machine::{Raft, StateView};
+use crate::raft::storage::log::store::LogStore;
 use crate::registry::CommandFailure;
 
 /// The task that expires leases whose TTL has elapsed.

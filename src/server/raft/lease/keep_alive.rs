@@ -20,12 +20,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::timers::{LeaseClock, TimerState};
 use crate::net::batch_timer::BatchTimer;
-use crate::raft::batcher::{BatchLimits, Batcher};
-use crate::raft::forward::{
+use crate::raft::election::leadership::{KnownLeader, Leadership};
+use crate::raft::requests::batcher::{BatchLimits, Batcher};
+use crate::raft::requests::forward::{
     ForwardReply, ForwardResult, IDS_MAX, KEEP_ALIVE_SPACING_MS, NOT_LEADER, ids_of,
 };
-use crate::raft::leadership::{KnownLeader, Leadership};
-use crate::raft::reads::Reads;
+use crate::raft::requests::reads::Reads;
 use crate::raft::state_machine::StateView;
 use crate::registry::{CommandFailure, KeepAlive};
 

@@ -28,19 +28,19 @@ use super::storage::{all, close, open, open_with};
 use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{NextVersion, PROTOCOL_VERSION};
-use crate::raft::backup::{self, BackupDraft};
-use crate::raft::disk_budget::DiskCapacity;
-use crate::raft::forward::{self, ForwardReply, ForwardRequest};
-use crate::raft::log::durable::{DataOwner, Fdatasync, SledDatabase};
-use crate::raft::log::gap_check::{GapCheck, LogEnd};
-use crate::raft::log::layout::{DATA_FORMAT, WAL_FILE};
-use crate::raft::log::wal::Wal;
 use crate::raft::log_command::LogCommand;
-use crate::raft::message::{
+use crate::raft::replication::message::{
     self, AppendResponse, Candidacy, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
 };
-use crate::raft::snapshot::SnapshotStore;
-use crate::raft::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
+use crate::raft::requests::forward::{self, ForwardReply, ForwardRequest};
+use crate::raft::storage::backup::{self, BackupDraft};
+use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::storage::log::durable::{DataOwner, Fdatasync, SledDatabase};
+use crate::raft::storage::log::gap_check::{GapCheck, LogEnd};
+use crate::raft::storage::log::layout::{DATA_FORMAT, WAL_FILE};
+use crate::raft::storage::log::wal::Wal;
+use crate::raft::storage::snapshot::SnapshotStore;
+use crate::raft::storage::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
 use crate::raft::table::{Events, Table};
 use crate::raft::types::{
     ClusterMember, LOG_COMMAND_VERSION, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta,

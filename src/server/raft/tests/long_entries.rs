@@ -12,11 +12,11 @@ use super::storage::{
     all, as_killed, close, directory, entries, entry, open, open_with, rejection,
 };
 use crate::env::system_disk::SystemDisk;
-use crate::raft::encoding::Encodable;
-use crate::raft::log::durable::{Fdatasync, SledDatabase};
-use crate::raft::log::layout::{PURGED, chunk_key, piece_key};
-use crate::raft::log::store::{LogLimits, LogStore};
-use crate::raft::log::wal;
+use crate::raft::storage::encoding::Encodable;
+use crate::raft::storage::log::durable::{Fdatasync, SledDatabase};
+use crate::raft::storage::log::layout::{PURGED, chunk_key, piece_key};
+use crate::raft::storage::log::store::{LogLimits, LogStore};
+use crate::raft::storage::log::wal;
 use crate::raft::types::{LogEntry, LogId, Proposal};
 use crate::tests::clusters::test_env;
 

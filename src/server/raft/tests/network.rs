@@ -13,9 +13,9 @@ use crate::net::fault::{Direction, InjectedFault};
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 use crate::net::tests::rpc::links;
-use crate::raft::leadership::Contacts;
-use crate::raft::message::{self, AppendResponse, RaftRequest, RaftResponse};
-use crate::raft::network::{NetworkFactory, PeerClient};
+use crate::raft::election::leadership::Contacts;
+use crate::raft::replication::message::{self, AppendResponse, RaftRequest, RaftResponse};
+use crate::raft::replication::network::{NetworkFactory, PeerClient};
 use crate::raft::types::{ClusterMember, LogEntry, LogId, Vote};
 
 const SOON: Duration = Duration::from_secs(20);

@@ -21,16 +21,16 @@ use crate::cluster::MembershipChange;
 use crate::feed::Feed;
 use crate::net::fault::FaultTable;
 use crate::net::links::{Links, NodeIdentity};
-use crate::raft::forward::NOT_LEADER;
-use crate::raft::leadership::{Contacts, watch_role};
-use crate::raft::log::durable::Fdatasync;
-use crate::raft::log::store::{LogLimits, LogStore};
+use crate::raft::election::leadership::{Contacts, watch_role};
 use crate::raft::log_command::LogCommand;
-use crate::raft::network::NetworkFactory;
 use crate::raft::node::end_node_when_raft_fails;
-use crate::raft::propose::propose_internal;
-use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotStore};
+use crate::raft::replication::network::NetworkFactory;
+use crate::raft::requests::forward::NOT_LEADER;
+use crate::raft::requests::propose::propose_internal;
 use crate::raft::state_machine::{Raft, StateMachine};
+use crate::raft::storage::log::durable::Fdatasync;
+use crate::raft::storage::log::store::{LogLimits, LogStore};
+use crate::raft::storage::snapshot::{Snapshot, SnapshotData, SnapshotStore};
 use crate::raft::types::{
     ClusterMember, LogEntry, LogId, Proposal, RaftMembership, TypeConfig, Vote,
 };

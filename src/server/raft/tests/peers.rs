@@ -11,11 +11,13 @@ use quorate_api::{Consistency, LeaseId, NodeId};
 use crate::net::link::FRAME_LEN_MAX;
 use crate::net::links::{Links, Purpose};
 use crate::net::tests::rpc::links;
-use crate::raft::encoding::Encodable;
-use crate::raft::forward::{self, ForwardReply, ForwardRequest, Forwarder};
-use crate::raft::leadership::Contacts;
-use crate::raft::message::{self, AppendResponse, RaftRequest, RaftResponse, SmallRequest};
-use crate::raft::rpc::{LogProgress, check_append, check_request, check_response};
+use crate::raft::election::leadership::Contacts;
+use crate::raft::replication::message::{
+    self, AppendResponse, RaftRequest, RaftResponse, SmallRequest,
+};
+use crate::raft::replication::rpc::{LogProgress, check_append, check_request, check_response};
+use crate::raft::requests::forward::{self, ForwardReply, ForwardRequest, Forwarder};
+use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{
     ClusterMember, LOG_COMMAND_VERSION, LogEntry, LogId, Proposal, RaftMembership, SnapshotMeta,
     StoredMembership, TypeConfig, Vote,

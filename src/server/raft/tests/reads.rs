@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quorate_api::FailureReason;
 use tokio::sync::watch;
 
-use crate::raft::reads::{Rounds, rounds};
+use crate::raft::requests::reads::{Rounds, rounds};
 
 /// Returns rounds that end only when allowed to, and that return the value written when they began.
 /// Also returns the number of rounds begun, the written value, and the number of rounds that may

@@ -9,9 +9,9 @@ use serde_json::json;
 use test_support::temporary;
 
 use super::snapshots::old_registration;
-use crate::raft::backup::{self, BackupDraft, BackupError};
-use crate::raft::log::durable::Fdatasync;
-use crate::raft::snapshot::SnapshotStore;
+use crate::raft::storage::backup::{self, BackupDraft, BackupError};
+use crate::raft::storage::log::durable::Fdatasync;
+use crate::raft::storage::snapshot::SnapshotStore;
 use crate::raft::table::{Events, Table};
 use crate::tests::clusters::test_env;
 use crate::{Source, restore};

@@ -21,11 +21,11 @@ use crate::env::disk::DiskFile;
 use crate::env::system_disk::SystemDisk;
 use crate::feed::Feed;
 use crate::raft::RaftStartError;
-use crate::raft::log::durable::{Barrier, DataOwner, Fdatasync, SledDatabase};
-use crate::raft::log::layout::{ChunkWriter, DATA_FORMAT, chunk_key};
-use crate::raft::log::store::{CloseSignal, LogLimits, LogStore};
-use crate::raft::snapshot::SnapshotStore;
 use crate::raft::state_machine::StateMachine;
+use crate::raft::storage::log::durable::{Barrier, DataOwner, Fdatasync, SledDatabase};
+use crate::raft::storage::log::layout::{ChunkWriter, DATA_FORMAT, chunk_key};
+use crate::raft::storage::log::store::{CloseSignal, LogLimits, LogStore};
+use crate::raft::storage::snapshot::SnapshotStore;
 use crate::raft::types::{LogEntry, LogId, Proposal, TypeConfig, Vote};
 use crate::tests::clusters::test_env;
 

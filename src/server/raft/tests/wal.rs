@@ -19,10 +19,10 @@ use super::storage::{
 };
 use crate::env::disk::DiskFile;
 use crate::env::system_disk::SystemDisk;
-use crate::raft::log::durable::{Barrier, Fdatasync, SledDatabase};
-use crate::raft::log::layout::{DATA_FORMAT, META, WAL_FILE};
-use crate::raft::log::store::LogStore;
-use crate::raft::log::wal;
+use crate::raft::storage::log::durable::{Barrier, Fdatasync, SledDatabase};
+use crate::raft::storage::log::layout::{DATA_FORMAT, META, WAL_FILE};
+use crate::raft::storage::log::store::LogStore;
+use crate::raft::storage::log::wal;
 use crate::raft::types::{LogEntry, LogId, Proposal, Vote};
 
 /// The content of a log.

@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::feed::Feed;
-use crate::raft::leadership::LeaderStatus;
+use crate::raft::election::leadership::LeaderStatus;
+use crate::raft::requests::watch::{RaftWatch, WatchSource};
 use crate::raft::table::Table;
-use crate::raft::watch::{RaftWatch, WatchSource};
 use crate::registry::{WatchFailure, WatchStream};
 
 const CLUSTER: u32 = 7;

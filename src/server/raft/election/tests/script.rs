@@ -9,13 +9,13 @@ use goldenscript::{Command as Line, Context, Runner};
 use quorate_api::NodeId;
 use tokio::time::Instant;
 
-use crate::raft::disk_budget::DiskCapacity;
+use crate::raft::election::leadership::{ElectedLeader, Timing};
 use crate::raft::election::machine::{
     ElectionEffect, ElectionInput, ElectionMachine, ElectionView, LeaderView, PeerProcess,
     ProbeResult,
 };
-use crate::raft::leadership::{ElectedLeader, Timing};
-use crate::raft::log::store::VoteProgress;
+use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::storage::log::store::VoteProgress;
 use crate::raft::types::{LogId, Vote};
 
 const NODE: NodeId = 3;

@@ -11,7 +11,7 @@ use quorate_api::{
 };
 
 use crate::raft::log_command::LogCommand;
-use crate::raft::snapshot_format::{self, SnapshotContent};
+use crate::raft::storage::snapshot_format::{self, SnapshotContent};
 use crate::raft::table::leases::{ENDED_KEPT_MAX, RELEASES_PER_EVENT_MAX};
 use crate::raft::table::{Events, LeaseEvent, Table};
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use postcard::{de_flavors, ser_flavors};
 use serde::{Deserialize, Serialize};
 
-use super::types::RemovedNodes;
 use crate::raft::table::Table;
+use crate::raft::types::RemovedNodes;
 
 /// The version of the encoding, which is stored as the first byte. Other versions are rejected.
 pub const SNAPSHOT_VERSION: u8 = 6;

@@ -14,11 +14,11 @@ use quorate_api::NodeId;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
-use super::disk_budget::DiskCapacity;
-use super::message::LeaderReport;
-use super::staleness::Freshness;
-use super::state_machine::{Raft, StateView};
-use super::types::{LogId, TypeConfig, Vote};
+use crate::raft::replication::message::LeaderReport;
+use crate::raft::replication::staleness::Freshness;
+use crate::raft::state_machine::{Raft, StateView};
+use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::types::{LogId, TypeConfig, Vote};
 
 type ServerMetrics = openraft::alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 type Metrics = openraft::alias::WatchReceiverOf<TypeConfig, openraft::RaftMetrics<TypeConfig>>;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::log::cache::ENTRY_OVERHEAD_BYTES;
-use super::types::{LOG_COMMAND_LEN_MAX, Proposal};
 use crate::quota::Reservation;
+use crate::raft::storage::log::cache::ENTRY_OVERHEAD_BYTES;
+use crate::raft::types::{LOG_COMMAND_LEN_MAX, Proposal};
 
 /// The size of the backlog. It fits the largest log command, or two group commits: one that is
 /// being collected while the other is written.

@@ -12,12 +12,12 @@ use quorate_api::DiskStatus;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::backlog::BACKLOG_BYTES_MAX;
 use super::log::cache::MARK_BYTES;
 use super::log::durable::SLACK_LEN;
 use crate::env::Env;
 use crate::env::disk::{Disk, DiskSpace};
 use crate::quota::TableLimits;
+use crate::raft::requests::backlog::BACKLOG_BYTES_MAX;
 
 const MIB: u64 = 1 << 20;
 /// With less free space than this, a disk counts as full.

@@ -26,8 +26,8 @@ use super::encoding::as_record;
 use super::log::durable::{Barrier, RaftStartError, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
 use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
-use super::types::{SnapshotMeta, TypeConfig};
 use crate::env::Env;
+use crate::raft::types::{SnapshotMeta, TypeConfig};
 
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 

@@ -21,15 +21,15 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::disk_budget::DiskCapacity;
-use super::leadership::{Contacts, DISK_TIMEOUT};
 use super::message::{self, AppendResponse, CAPACITY_SINCE_VERSION, RaftResponse, SmallRequest};
 use super::rpc;
-use super::snapshot::{Snapshot, SnapshotData};
-use super::trim::SlowFollowers;
-use super::types::{ClusterMember, LogId, TypeConfig, Vote};
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose, older_copy};
+use crate::raft::election::leadership::{Contacts, DISK_TIMEOUT};
+use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::storage::snapshot::{Snapshot, SnapshotData};
+use crate::raft::storage::trim::SlowFollowers;
+use crate::raft::types::{ClusterMember, LogId, TypeConfig, Vote};
 
 /// The timeout of AppendEntries. It must outlast a slow `fdatasync`, because a follower responds
 /// only once the entries are on its disk. With a shorter timeout, a slow follower would look dead,

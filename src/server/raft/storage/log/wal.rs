@@ -25,7 +25,7 @@ use bytes::{Buf, BufMut, Bytes};
 use super::layout;
 use crate::env::Env;
 use crate::env::disk::{Disk, DiskFile};
-use crate::raft::encoding::Damage;
+use crate::raft::storage::encoding::Damage;
 use crate::raft::types::LogEntry;
 
 /// The size of the WAL. It is small, so that moving all its entries to sled is quick.

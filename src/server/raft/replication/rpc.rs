@@ -14,24 +14,24 @@ use quorate_api::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::disk_budget::DiskBudget;
-use super::election::driver::Elector;
-use super::election::machine::PeerProcess;
-use super::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
-use super::log::store::LogStore;
 use super::message::{
     AppendResponse, CAPACITY_SINCE_VERSION, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
     decode_request, encode_response,
 };
-use super::snapshot::{DraftPermit, Snapshot, SnapshotDraft, SnapshotStore};
-use super::snapshot_format::PIECE_LEN_MAX;
-use super::state_machine::Raft;
-use super::types::{
-    LOG_COMMAND_LEN_MAX, LogEntry, LogId, RaftMembership, SnapshotMeta, TypeConfig, Vote,
-};
 use crate::net::link::Link;
 use crate::net::links::{Links, choose_history};
 use crate::panics::contained;
+use crate::raft::election::driver::Elector;
+use crate::raft::election::leadership::{Contacts, DISK_TIMEOUT, ElectedLeader, Timing};
+use crate::raft::election::machine::PeerProcess;
+use crate::raft::state_machine::Raft;
+use crate::raft::storage::disk_budget::DiskBudget;
+use crate::raft::storage::log::store::LogStore;
+use crate::raft::storage::snapshot::{DraftPermit, Snapshot, SnapshotDraft, SnapshotStore};
+use crate::raft::storage::snapshot_format::PIECE_LEN_MAX;
+use crate::raft::types::{
+    LOG_COMMAND_LEN_MAX, LogEntry, LogId, RaftMembership, SnapshotMeta, TypeConfig, Vote,
+};
 
 /// How long a heartbeat waits for openraft, which blocks while it saves a vote.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(20);

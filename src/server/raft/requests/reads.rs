@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::batcher::{BatchLimits, Batcher};
 use super::forward::{ForwardReply, ForwardRequest, Forwarder, unexpected_reply};
-use super::leadership::{DISK_TIMEOUT, KnownLeader, Leadership, Timing};
-use super::log::store::LogStore;
-use super::state_machine::{Raft, StateView};
-use super::types::TypeConfig;
 use crate::net::rpc::RpcError;
+use crate::raft::election::leadership::{DISK_TIMEOUT, KnownLeader, Leadership, Timing};
+use crate::raft::state_machine::{Raft, StateView};
+use crate::raft::storage::log::store::LogStore;
+use crate::raft::types::TypeConfig;
 
 /// A leader's commit index and term, confirmed by a quorum after the read arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,8 +17,8 @@ use quorate_api::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::leadership::{LeaderStatus, LeaderStatusReader, StatusChange};
 use crate::feed::{Feed, FeedEvent, FollowError, Gone, Reader, StatePin};
+use crate::raft::election::leadership::{LeaderStatus, LeaderStatusReader, StatusChange};
 use crate::raft::table::Table;
 use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchStream};
 

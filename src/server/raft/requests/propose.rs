@@ -11,10 +11,10 @@ use quorate_api::FailureReason;
 use super::backlog::ProposalPermit;
 use super::batcher::{BatchLimits, Batcher};
 use super::forward::NOT_LEADER;
-use super::leadership::Leadership;
-use super::state_machine::Raft;
-use super::types::{COMMANDS_WEIGHT_MAX, Proposal};
+use crate::raft::election::leadership::Leadership;
 use crate::raft::log_command::{CommandResult, LogCommand};
+use crate::raft::state_machine::Raft;
+use crate::raft::types::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::registry::{CommandFailure, limit_rejected_metas};
 
 /// The results of a log entry's commands, or one failure for all.

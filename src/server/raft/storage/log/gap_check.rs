@@ -18,7 +18,7 @@ use super::durable::SLACK_LEN;
 use super::layout::DATA_FORMAT;
 use crate::env::disk::{Disk, DiskFile, is_disk_full};
 use crate::env::sled::remove_index;
-use crate::raft::encoding::as_record;
+use crate::raft::storage::encoding::as_record;
 use crate::raft::types::{LogId, Vote};
 
 /// Length of the file. It is overwritten in one write, shorter than a sector.

@@ -14,10 +14,10 @@ use openraft::raft::{
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::disk_budget::DiskCapacity;
-use super::encoding::{Damage, as_record};
-use super::log::layout;
-use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::storage::encoding::{Damage, as_record};
+use crate::raft::storage::log::layout;
+use crate::raft::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 
 /// A request from one node's Raft to another's.
 #[derive(Debug)]

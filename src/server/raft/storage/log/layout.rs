@@ -15,7 +15,7 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 
 use crate::env::disk::DatabaseRow;
-use crate::raft::encoding::{Damage, Encodable};
+use crate::raft::storage::encoding::{Damage, Encodable};
 use crate::raft::types::{LogEntry, LogId, Proposal, RaftMembership};
 
 /// The version of everything that `cp` stores in a data directory. Other versions are rejected.

@@ -6,18 +6,18 @@ use quorate_api::{Action, FailureReason};
 use tokio::time::{Instant, sleep};
 
 use super::backlog::{BACKLOG_BYTES_MAX, ProposalPermit};
-use super::disk_budget::DiskCapacity;
 use super::forward::NOT_LEADER;
-use super::leadership::KnownLeader;
-use super::registry::RaftRegistry;
-use super::table::GROWTH_FACTOR_MAX;
-use super::types::{Proposal, version_of};
 use crate::quota::{Growth, Reservation, TableLimits, TableUsage};
+use crate::raft::election::leadership::KnownLeader;
+use crate::raft::registry::RaftRegistry;
+use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::table::GROWTH_FACTOR_MAX;
+use crate::raft::types::{Proposal, version_of};
 use crate::registry::CommandFailure;
 
 impl RaftRegistry {
     /// Admits a proposal to the log, or rejects it as not applied.
-    pub(super) async fn admit_to_log(
+    pub(crate) async fn admit_to_log(
         &self,
         proposal: &Proposal,
         deadline: Instant,
@@ -51,7 +51,7 @@ impl RaftRegistry {
     }
 
     /// Caches the disk capacity of a quorum, so that it is not computed for each command.
-    pub(super) fn refresh_quorum_capacity(&self) {
+    pub(crate) fn refresh_quorum_capacity(&self) {
         let capacity = self.leadership.quorum_capacity(Some(self.disk.state().capacity));
         *self.quorum_capacity.lock().expect("no panic while held") = capacity;
         if self.leadership.leader() != KnownLeader::ThisNode {
@@ -112,7 +112,7 @@ impl RaftRegistry {
     }
 
     /// Rejects a log command that some member may be unable to apply (protocol V2).
-    pub(super) fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
+    pub(crate) fn check_version(&self, proposal: &Proposal) -> Result<(), CommandFailure> {
         // Use the latest membership in the log: a new leader may not have applied the upgrade yet.
         let allowed =
             || version_of(self.raft.server_metrics().borrow_watched().membership_config.nodes());

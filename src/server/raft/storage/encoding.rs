@@ -14,7 +14,9 @@ use quorate_api::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
+use crate::raft::types::{
+    ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote,
+};
 
 /// An error for corrupt data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -19,11 +19,13 @@ use super::log::durable::{DataOwner, Fdatasync, RaftStartError};
 use super::log::store::{LogLimits, LogStore};
 use super::snapshot::SnapshotStore;
 use super::snapshot_format::{self, SNAPSHOT_VERSION, SnapshotContent};
-use super::state_machine::StateMachine;
-use super::types::{ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote};
 use crate::env::Env;
 use crate::feed::Feed;
+use crate::raft::state_machine::StateMachine;
 use crate::raft::table::Table;
+use crate::raft::types::{
+    ClusterMember, LogId, RaftMembership, SnapshotMeta, StoredMembership, Vote,
+};
 
 const MAGIC: &[u8; 8] = b"QRTBKUP1";
 /// The size of the header's length and checksum.

@@ -24,8 +24,8 @@ use super::layout::{self, ChunkReader, ChunkWriter, RowKey};
 use super::wal::Wal;
 use crate::env::Env;
 use crate::env::disk::DiskFile;
-use crate::raft::backlog::BACKLOG_BYTES_MAX;
-use crate::raft::encoding::Encodable;
+use crate::raft::requests::backlog::BACKLOG_BYTES_MAX;
+use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{LOG_COMMAND_LEN_MAX, LogEntry, LogId, TypeConfig, Vote};
 
 /// Limits of one group commit: entries, and bytes of entries.

@@ -17,15 +17,15 @@ use openraft::{ChangeMembers, EntryPayload, Precondition};
 use quorate_api::{Consistency, FailureReason, NodeId, Role};
 use tokio::time::{Instant, timeout_at};
 
-use super::forward::{ForwardReply, ForwardRequest, unexpected_reply};
-use super::leadership::{DISK_TIMEOUT, KnownLeader};
-use super::registry::RaftRegistry;
-use super::state_machine::Raft;
-use super::types::{ClusterMember, Membership, RaftMembership, StoredMembership, TypeConfig};
 use crate::cluster::{
     MembershipChange, MembershipOutcome, MembershipRejection, one_more_raises_quorum,
     promotion_waits,
 };
+use crate::raft::election::leadership::{DISK_TIMEOUT, KnownLeader};
+use crate::raft::registry::RaftRegistry;
+use crate::raft::requests::forward::{ForwardReply, ForwardRequest, unexpected_reply};
+use crate::raft::state_machine::Raft;
+use crate::raft::types::{ClusterMember, Membership, RaftMembership, StoredMembership, TypeConfig};
 use crate::registry::{CommandFailure, CommandOptions, QueryOptions};
 
 /// Maximum number of entries by which a node may lag to become a voter or the leader. Any quorum
@@ -71,7 +71,7 @@ impl RaftRegistry {
     }
 
     /// Makes a change at this node, which is expected to be the leader.
-    pub(super) async fn make_change(
+    pub(crate) async fn make_change(
         &self,
         change: MembershipChange,
         deadline: Instant,
@@ -379,7 +379,7 @@ impl RaftRegistry {
     }
 
     /// Returns how long a node's disk has been busy with one write, if that is unusually long.
-    pub(super) fn disk_stall(&self, node: NodeId) -> Option<Duration> {
+    pub(crate) fn disk_stall(&self, node: NodeId) -> Option<Duration> {
         if node == self.node {
             return Some(self.log.stall()).filter(|stall| *stall >= self.timing.election_max);
         }
@@ -399,7 +399,7 @@ impl RaftRegistry {
     }
 
     /// Returns how many entries a node lacks, as far as this leader knows.
-    pub(super) fn lag(&self, node: NodeId) -> u64 {
+    pub(crate) fn lag(&self, node: NodeId) -> u64 {
         let last = self.raft.metrics().borrow_watched().last_log_index;
         last.map_or(0, |last| last + 1).saturating_sub(self.next_of(node))
     }
@@ -415,7 +415,7 @@ impl RaftRegistry {
     }
 
     /// Returns the voter that would be the best next leader.
-    pub(super) fn best_successor(&self, membership: &Membership) -> Option<NodeId> {
+    pub(crate) fn best_successor(&self, membership: &Membership) -> Option<NodeId> {
         let others = membership
             .voters()
             .into_iter()

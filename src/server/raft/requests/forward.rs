@@ -16,14 +16,14 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::batcher::{BatchLimits, Batcher};
-use super::leadership::Contacts;
-use super::types::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::net::batch_timer::BatchTimer;
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError, RpcQueue};
+use crate::raft::election::leadership::Contacts;
 use crate::raft::log_command::CommandResult;
+use crate::raft::types::{COMMANDS_WEIGHT_MAX, Proposal};
 use crate::registry::{CommandFailure, KeepAlive};
 
 /// Maximum number of queued requests for one peer. Further requests are rejected as overloaded.

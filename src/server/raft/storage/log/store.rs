@@ -23,7 +23,7 @@ use super::writer::{LogOp, LogWriter};
 use crate::budget::Budget;
 use crate::env::Env;
 use crate::env::disk::Disk;
-use crate::raft::encoding::Encodable;
+use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 
 /// Maximum bytes of entries in one AppendEntries request.

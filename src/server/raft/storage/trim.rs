@@ -16,8 +16,8 @@ use super::disk_budget::{BudgetState, DataSizes, DiskBudget, DiskCapacity, LOG_L
 use super::log::store::LogStore;
 use super::snapshot::SnapshotStore;
 use super::snapshot_format::PIECE_LEN_MAX;
-use super::state_machine::{Raft, StateView};
-use super::types::LogId;
+use crate::raft::state_machine::{Raft, StateView};
+use crate::raft::types::LogId;
 
 /// How often the size of an idle log is checked.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
