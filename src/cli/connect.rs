@@ -10,7 +10,7 @@ use quorate_server::number;
 use rand::seq::SliceRandom;
 
 use super::Exit;
-use super::control::{dev_urls, first_url};
+use super::local_cluster::control::{dev_urls, first_url};
 use super::output::Format;
 
 #[derive(Args, Clone, Debug)]

@@ -1,56 +1,24 @@
 //! The command line, in reading order:
 //!
 //! - this file: all commands, their help and exit codes
-//! - [`connect`], [`output`]: sending requests and printing responses
-//! - [`registry`], [`hold`], [`lease`], [`conflicts`], [`batch`], [`watch`], [`messages`]: names,
-//!   groups and what belongs to them
-//! - [`keep_meta`]: registering and joining without erasing metadata
-//! - [`delete_prefix`]: the deletion of many names or members
-//! - [`lock`], [`run`], [`program`]: commands that hold a name or membership while a program runs
-//! - [`run_check`]: the health check of `run`
-//! - [`agent`]: DNS and Consul's API for the programs of one machine
-//! - [`serve`], [`health`], [`cluster`], [`backup`], [`credential`], [`logging`]: servers
-//! - [`survey`], [`can_stop`]: the checks that all endpoints belong to one cluster, and that a
-//!   server may be taken down
-//! - [`tenants`]: who uses the registries, and revoking the leases of a credential
-//! - [`systemd`]: what a server or an agent reports to its service manager
-//! - [`dev`], [`local`], [`control`], [`supervise`]: a local cluster to try things out
-//! - [`completions`]: the completion scripts for shells
+//! - [`connect`], [`output`], [`logging`]: sending requests, and printing responses and logs
+//! - [`entries`], [`names`], [`groups`], [`leases`], [`local_cluster`], [`servers`]: the commands,
+//!   by the sections of `--help`
+//! - [`program`]: supervises the child process of `lock` and `run`
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
-mod agent;
-mod backup;
-mod batch;
-mod can_stop;
-mod cluster;
-mod completions;
-mod conflicts;
 mod connect;
-mod control;
-mod credential;
-mod delete_prefix;
-mod dev;
-mod health;
-mod hold;
-mod keep_meta;
-mod lease;
-mod local;
-mod lock;
+mod entries;
+mod groups;
+mod leases;
+mod local_cluster;
 mod logging;
-mod messages;
+mod names;
 mod output;
 mod program;
 #[cfg(feature = "referee")]
 mod referee;
-mod registry;
-mod run;
-mod run_check;
-mod serve;
-mod supervise;
-mod survey;
-mod systemd;
-mod tenants;
-mod watch;
+mod servers;
 
 use std::process::ExitCode;
 use std::sync::LazyLock;
@@ -58,6 +26,15 @@ use std::sync::LazyLock;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_server::{LogQueue, STDERR, STDOUT};
 use quorate_server::{RELEASE, Versions};
+
+use self::entries::registry;
+use self::groups::{messages, run};
+use self::leases::{batch, lease, watch};
+use self::local_cluster::{dev, faults};
+use self::names::{conflicts, lock};
+use self::servers::{
+    agent, backup, cluster, completions, credential, health, serve, systemd, tenants,
+};
 
 /// The exit codes of all commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,7 +81,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     #[command(flatten)]
-    Local(local::LocalCommand),
+    Local(faults::LocalCommand),
     #[command(flatten)]
     Registry(registry::RegistryCommand),
     /// Lists ap names that had two owners, and which owner lost
@@ -257,7 +234,7 @@ fn run_command(command: Command) -> anyhow::Result<ExitCode> {
         Command::Agent(args) => agent::run(args),
         Command::Health(args) => health::run(args),
         Command::Dev(args) => dev::run(args),
-        Command::Local(command) => local::run(command),
+        Command::Local(command) => faults::run(command),
         Command::Registry(command) => registry::run(command),
         Command::Lease(command) => lease::run(command),
         Command::Watch(args) => watch::run(args),

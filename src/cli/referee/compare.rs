@@ -385,7 +385,7 @@ fn command(args: &CompareArgs, plan: &FaultPlan, choice: &FaultChoice, rate: u32
 fn interrupted() -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
-        crate::cli::serve::stop_signal().await;
+        crate::cli::servers::serve::stop_signal().await;
         let _ = sender.send(true);
         sender.closed().await;
     });

@@ -1,0 +1,191 @@
+//! `register --ttl`, `join --ttl` and `lease hold`: entries and leases that last until the command
+//! ends.
+//!
+//! Nothing here may block on output, because a slow reader would stop the keep-alives.
+
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use jiff::SignedDuration;
+use quorate_api::{
+    DeleteOutcome, Entry, Holder, Member, Meta, Mode, TTL_MS_MAX, TTL_MS_MIN, lease, write,
+};
+use quorate_client::{Client, ClientEvent, Election, Error, Group, MoveReason};
+use quorate_server::{STDERR, STDOUT};
+
+use crate::cli::Exit;
+use crate::cli::connect::{Connect, UsageError, explain, explain_wait};
+use crate::cli::output::{Format, describe, print_rejection};
+use crate::cli::servers::serve::stop_signal;
+
+/// Returns the client for a long-running command. It reports background actions, such as a
+/// failover, on standard error.
+pub(crate) fn reporting_client(connect: &Connect) -> Result<Client, UsageError> {
+    let mode = connect.mode;
+    connect.client_with(move |event| {
+        // In `cp` all servers give the same responses, so a failover is not worth reporting.
+        if mode == Mode::Ap || !matches!(event, ClientEvent::Moved { .. }) {
+            STDERR.line(&format!("quorate: {}", describe_event(&event)));
+        }
+    })
+}
+
+fn describe_event(event: &ClientEvent) -> String {
+    match event {
+        ClientEvent::Moved { from, to, reason } => {
+            let cause = match reason {
+                MoveReason::Unsure => {
+                    "is or was cut off, or has just started, and the new server reaches a majority"
+                }
+                MoveReason::LeaseUnknown => "does not know the lease",
+                _ => "does not respond",
+            };
+            format!("moved to {to}, because {from} {cause}")
+        }
+        ClientEvent::NoMajority { server } => format!(
+            "warning: {server} cannot reach a majority of the cluster, and there is no server to \
+             move to; entries may be missing there and elsewhere; check that --endpoints names all \
+             servers"
+        ),
+        ClientEvent::LeaseLost(cause) => format!("{cause}; creating a new lease"),
+        ClientEvent::LeaseDelayed(error) => {
+            format!("no new lease yet, still trying: {}", explain_wait(error))
+        }
+        ClientEvent::LeaseReplaced(lease) => format!("the new lease is {lease}"),
+        ClientEvent::Missing(Holder::Owner(name, _)) => {
+            format!("the server lacks {name}; registering it again")
+        }
+        ClientEvent::Missing(Holder::Member(group, member)) => {
+            format!("the membership of {member} in {group} was deleted or taken over")
+        }
+        ClientEvent::Twin(Holder::Owner(..)) => {
+            unreachable!("a name that somebody else has is lost")
+        }
+        ClientEvent::Twin(Holder::Member(group, member)) => {
+            format!(
+                "another process has joined {group} as {member}; this command rejoins when that \
+                 process leaves"
+            )
+        }
+        ClientEvent::Restored(entry) => match &entry.holder {
+            Holder::Owner(..) => {
+                format!("{} again, fencing token {}", describe(entry), entry.token)
+            }
+            Holder::Member(group, member) => {
+                format!("{member} has joined {group} again, fencing token {}", entry.token)
+            }
+        },
+        other => format!("{other:?}"),
+    }
+}
+
+/// Parses a lease TTL, such as `10s` or `1m 30s`.
+pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let duration = text
+        .parse::<SignedDuration>()
+        .map_err(|_| "expected a time such as 10s, 5m or 1h".to_owned())?;
+    let bounds = Duration::from_millis(TTL_MS_MIN)..=Duration::from_millis(TTL_MS_MAX);
+    Duration::try_from(duration)
+        .ok()
+        .filter(|ttl| bounds.contains(ttl))
+        .ok_or_else(|| "the TTL must be from 1s to 24h".to_owned())
+}
+
+/// Holds a name until SIGINT or SIGTERM.
+pub(crate) async fn hold_name(election: Election, format: Format) -> Exit {
+    let held = match election.try_now().await {
+        Ok(held) => held,
+        Err(Error::Rejected(rejection)) => {
+            return print_rejection(&rejection, election.name().as_str(), format);
+        }
+        Err(error) => return report(&error),
+    };
+    print_held(&held.granted().entry, format);
+    match until_stopped(held.lost()).await {
+        Ok(()) => exit(held.resign().await),
+        Err(exit) => exit,
+    }
+}
+
+/// Stays in a group until SIGINT or SIGTERM.
+pub(crate) async fn hold_membership(
+    group: Group,
+    member: Member,
+    meta: Meta,
+    ttl: Duration,
+    format: Format,
+) -> Exit {
+    let held = match group.try_join(&member, &meta, ttl).await {
+        Ok(held) => held,
+        Err(error) => return report(&error),
+    };
+    print_held(held.entry().expect("the member has joined"), format);
+    stop_signal().await;
+    exit(held.leave().await)
+}
+
+/// Keeps a lease alive until SIGINT or SIGTERM.
+pub(crate) async fn hold_lease(client: Client, ttl: Duration, format: Format) -> Exit {
+    // Other processes bind entries to the printed id, so a replacement lease would be useless.
+    let lease = match client.single_lease(ttl).await {
+        Ok(lease) => lease,
+        Err(error) => return report(&error),
+    };
+    let id = lease.id();
+    let ttl_ms = lease.ttl().as_millis() as u64;
+    match format {
+        Format::Json => print_json(&lease::created(&id, ttl_ms, ttl_ms)),
+        Format::Text => STDOUT.line(&format!("lease {id}, {ttl_ms} ms")),
+    }
+    match until_stopped(lease.lost()).await {
+        Ok(()) => exit(lease.close().await),
+        Err(exit) => {
+            // A server may still have the lease, and would show its entries for up to one TTL.
+            if client.mode() == Mode::Ap {
+                let _ = lease.close().await;
+            }
+            exit
+        }
+    }
+}
+
+fn print_held(entry: &Entry, format: Format) {
+    match format {
+        Format::Json => print_json(&write::entry(entry, None)),
+        Format::Text => STDOUT.line(&format!(
+            "{}, fencing token {}, until this command ends",
+            describe(entry),
+            entry.token
+        )),
+    }
+}
+
+/// Waits for a signal. Fails if the entry or lease is lost first.
+async fn until_stopped(lost: impl Future<Output: Display>) -> Result<(), Exit> {
+    tokio::select! {
+        reason = lost => {
+            STDERR.last_line(&format!("quorate: {reason}"));
+            Err(Exit::No)
+        }
+        () = stop_signal() => Ok(()),
+    }
+}
+
+fn print_json(json: &[u8]) {
+    STDOUT.line(&String::from_utf8_lossy(json));
+}
+
+fn report(error: &Error) -> Exit {
+    let (reason, exit) = explain(error, "");
+    STDERR.last_line(&format!("quorate: {reason}"));
+    exit
+}
+
+fn exit(ended: Result<DeleteOutcome, Error>) -> Exit {
+    match ended {
+        Ok(_) => Exit::Yes,
+        Err(error) => report(&error),
+    }
+}

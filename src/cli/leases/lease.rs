@@ -1,0 +1,193 @@
+//! `quorate lease`: creates, renews, lists and revokes leases.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use quorate_api::{
+    Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Rejection, lease,
+};
+use quorate_client::Call;
+
+use crate::cli::Exit;
+use crate::cli::connect::{self, Connect, UsageError};
+use crate::cli::entries::hold::{hold_lease, parse_ttl, reporting_client};
+use crate::cli::entries::registry::PartArgs;
+use crate::cli::output::{
+    Format, print_json, print_outcome, print_query_result, print_rejection_in,
+};
+use crate::cli::servers::tenants::{RevokeAllArgs, revoke_all};
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum LeaseCommand {
+    /// Creates a lease, which expires unless it is kept alive
+    Create {
+        /// The time to live (TTL), such as 30s, 5m or 1h
+        #[arg(long, value_parser = parse_ttl, default_value = "30s")]
+        ttl: Duration,
+        /// An id that was never used before [default: chosen by the server]
+        #[arg(long)]
+        id: Option<LeaseId>,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Renews leases for another TTL
+    Keepalive {
+        #[arg(required = true, num_args = 1..=KEEP_ALIVE_LEN_MAX)]
+        leases: Vec<LeaseId>,
+        /// Exit with code 1 unless the lease still holds the entries with these fencing tokens
+        #[arg(long, value_name = "TOKEN,…", value_delimiter = ',')]
+        token: Vec<String>,
+        /// The ids of conflict records to acknowledge
+        #[arg(long, value_name = "ID,…", value_delimiter = ',')]
+        seen: Vec<RecordId>,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Lists live leases
+    List {
+        #[command(flatten)]
+        page: PartArgs,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Shows a lease, and the names and memberships bound to it
+    Get {
+        lease: LeaseId,
+        #[command(flatten)]
+        page: PartArgs,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Revokes a lease, and deletes everything bound to it
+    Revoke {
+        lease: LeaseId,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Revokes all leases of a credential, and everything bound to them (admins only)
+    RevokeAll(RevokeAllArgs),
+    /// Creates a lease, prints its id and keeps it alive until this command ends
+    Hold {
+        /// How long the lease lasts if this command is killed
+        #[arg(long, value_parser = parse_ttl, default_value = "30s")]
+        ttl: Duration,
+        #[command(flatten)]
+        connect: Connect,
+    },
+}
+
+pub(crate) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
+    match command {
+        LeaseCommand::Create { ttl, id, connect } => {
+            let action =
+                Action::CreateLease { lease: id, ttl_ms: ttl.as_millis() as u64, credential: None };
+            execute(&connect, &action)
+        }
+        LeaseCommand::Revoke { lease, connect } => {
+            execute(&connect, &Action::RevokeLease { lease, by: None })
+        }
+        LeaseCommand::RevokeAll(args) => revoke_all(args),
+        LeaseCommand::List { page, connect } => {
+            query(&connect, &Query::Leases { page: page.into(), of: None })
+        }
+        LeaseCommand::Get { lease, page, connect } => {
+            query(&connect, &Query::Lease { lease, page: page.into() })
+        }
+        LeaseCommand::Keepalive { leases, token, seen, connect } if !token.is_empty() => {
+            let [lease] = &leases[..] else {
+                return Ok(crate::cli::usage(
+                    "--token applies to a single lease: pass only one lease id",
+                ));
+            };
+            let parsed = token.iter().filter_map(|text| connect.token(Some(text)).transpose());
+            let tokens = match parsed.collect::<Result<Vec<_>, _>>() {
+                Ok(tokens) => tokens,
+                Err(UsageError(reason)) => {
+                    return Ok(crate::cli::usage(&format!("--token: {reason}")));
+                }
+            };
+            connect.call(
+                async |client| {
+                    client.call(Call::keep_alive(client.mode(), lease, &tokens, &seen)).await
+                },
+                |result, format| print_keep_alive(connect.mode, lease, result, format),
+            )
+        }
+        LeaseCommand::Keepalive { leases, seen, connect, .. } => {
+            let mode = connect.mode;
+            connect.call(
+                async |client| {
+                    client.call(Call::keep_alive_each(client.mode(), &leases, &seen)).await
+                },
+                |results, format| print_keep_alives(mode, &leases, results, format),
+            )
+        }
+        LeaseCommand::Hold { ttl, connect } => {
+            let format = connect.format();
+            connect::run(
+                reporting_client(&connect)
+                    .map(|client| async move { Ok(hold_lease(client, ttl, format).await) }),
+            )
+        }
+    }
+}
+
+fn execute(connect: &Connect, action: &Action) -> anyhow::Result<Exit> {
+    connect.call(
+        async |client| client.execute(action).await,
+        |reply, format| print_outcome(action, reply, format),
+    )
+}
+
+fn query(connect: &Connect, query: &Query) -> anyhow::Result<Exit> {
+    connect.call(
+        async |client| client.query(query).await,
+        |reply, format| print_query_result(query, reply, format),
+    )
+}
+
+/// Prints the result of each keep-alive. Returns [`Exit::No`] if any failed.
+fn print_keep_alives(
+    mode: Mode,
+    leases: &[LeaseId],
+    results: &[Result<KeepAliveReply, Rejection>],
+    format: Format,
+) -> Exit {
+    if format == Format::Json {
+        print_json(&lease::kept_alive_each(mode, leases, results));
+        return if results.iter().all(Result::is_ok) { Exit::Yes } else { Exit::No };
+    }
+    let exits = leases
+        .iter()
+        .zip(results)
+        .map(|(lease, result)| print_keep_alive(mode, lease, result, format));
+    exits.max().unwrap_or(Exit::Yes)
+}
+
+/// Prints the result of one keep-alive. Returns [`Exit::No`] if the lease or one of the checked
+/// entries is gone.
+fn print_keep_alive(
+    mode: Mode,
+    lease: &LeaseId,
+    result: &Result<KeepAliveReply, Rejection>,
+    format: Format,
+) -> Exit {
+    let reply = match result {
+        Ok(reply) => reply,
+        Err(rejection) => return print_rejection_in(mode, rejection, lease.as_str(), format),
+    };
+    if format == Format::Json {
+        print_json(&lease::kept_alive(reply));
+    } else {
+        println!("lease {lease} is valid for another {} ms", reply.expires_in_ms);
+        reply.ended.iter().for_each(|token| println!("ended: token {token}"));
+        reply
+            .unconfirmed
+            .iter()
+            .for_each(|token| println!("not shown at this server: token {token}"));
+        for lost in &reply.lost {
+            println!("lost: {} to {}, record {}", lost.name, lost.winner.owner, lost.id);
+        }
+    }
+    if reply.holds_all() { Exit::Yes } else { Exit::No }
+}

@@ -1,0 +1,9 @@
+//! The commands for leases and changes.
+//!
+//! - [`lease`]: creating, renewing, listing and revoking leases
+//! - [`watch`]: prints changes as they happen
+//! - [`batch`]: many commands in one request
+
+pub mod batch;
+pub mod lease;
+pub mod watch;

@@ -1,0 +1,91 @@
+//! `quorate conflicts`: lists the names that had two owners, or acknowledges a record.
+
+use clap::{Args, Subcommand};
+use quorate_api::{ConflictsBody, RecordId, write};
+use quorate_client::{Call, Error};
+
+use crate::cli::Exit;
+use crate::cli::connect::{self, Connect};
+use crate::cli::entries::registry::PartArgs;
+use crate::cli::output::{Format, print_json, print_list, print_rejection};
+
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct ConflictsArgs {
+    #[command(subcommand)]
+    command: Option<ConflictsCommand>,
+    #[command(flatten)]
+    list: ListArgs,
+}
+
+#[derive(Subcommand, Debug)]
+enum ConflictsCommand {
+    /// Lists conflict records (default)
+    List(ListArgs),
+    /// Acknowledges a conflict record on behalf of the owner that lost the name
+    Ack {
+        id: RecordId,
+        #[command(flatten)]
+        connect: Connect,
+    },
+}
+
+#[derive(Args, Debug)]
+struct ListArgs {
+    #[command(flatten)]
+    page: PartArgs,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+pub(crate) fn run(args: ConflictsArgs) -> anyhow::Result<Exit> {
+    match args.command.unwrap_or(ConflictsCommand::List(args.list)) {
+        ConflictsCommand::List(ListArgs { page, connect }) => connect.call(
+            async |client| client.call(Call::conflicts(page.after.as_deref(), page.limit)).await,
+            print_records,
+        ),
+        ConflictsCommand::Ack { id, connect } => acknowledge(&id, &connect),
+    }
+}
+
+fn print_records(body: &ConflictsBody, format: Format) -> Exit {
+    if format == Format::Json {
+        print_json(&write::bytes(256, body));
+        return Exit::Yes;
+    }
+    let rows = body.conflicts.iter().map(|record| {
+        vec![
+            record.id.clone(),
+            record.name.clone(),
+            record.loser.owner.clone(),
+            record.winner.owner.clone(),
+            record.at.clone(),
+            if record.acknowledged { "yes" } else { "no" }.to_owned(),
+        ]
+    });
+    print_list(&["id", "name", "lost", "kept", "at", "acknowledged"], rows, body.next.as_deref());
+    Exit::Yes
+}
+
+fn acknowledge(id: &RecordId, connect: &Connect) -> anyhow::Result<Exit> {
+    let format = connect.format();
+    connect::run(connect.client().map(|client| async move {
+        Ok(match client.acknowledge_conflict(id).await {
+            Ok(()) => {
+                println!(
+                    "{}",
+                    match format {
+                        Format::Json => "{\"acknowledged\":true}".to_owned(),
+                        Format::Text => format!("{id} acknowledged"),
+                    }
+                );
+                Exit::Yes
+            }
+            Err(Error::Rejected(rejection)) => {
+                let subject = format!("conflict record {id} (quorate conflicts lists them)");
+                print_rejection(&rejection, &subject, format)
+            }
+            Err(error) => connect::report(&error),
+        })
+    }))
+}

@@ -1,0 +1,394 @@
+//! `quorate cluster`: shows the cluster, changes its members, and upgrades it.
+
+use std::io::{self, IsTerminal};
+
+use clap::{Args, Subcommand};
+use quorate_api::{
+    ClusterStatus, Code, DiskStatus, FailureOutcome, LeaderBody, MemberBody, NodeId, PeerState,
+    Problem, RemovedBody, SnapshotBody, UpgradeBody, without_reserve, write,
+};
+use quorate_client::{Call, Cause, Causes, Client, Error};
+use quorate_server::node_name;
+use serde::Serialize;
+
+use super::survey;
+use crate::cli::Exit;
+use crate::cli::connect::{self, Connect};
+use crate::cli::output::{Format, print_json, table};
+
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct ClusterArgs {
+    #[command(subcommand)]
+    command: Option<ClusterCommand>,
+    #[command(flatten)]
+    status: StatusArgs,
+}
+
+#[derive(Subcommand, Debug)]
+enum ClusterCommand {
+    /// Shows the servers, their state and the leader (default)
+    Status(StatusArgs),
+    /// Checks whether a server may be taken down without losing the quorum. The exit code is 0
+    /// only if it may
+    CanStop {
+        /// The server's node name or id [default: any one server]
+        #[arg(value_parser = node)]
+        node: Option<String>,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Promotes a learner to a voter, once it has caught up
+    Promote {
+        /// The server's node name or id
+        #[arg(value_parser = node)]
+        node: String,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Removes a server permanently. With an empty --data directory, it can rejoin under a new id
+    Remove {
+        /// The server's node name or id
+        #[arg(value_parser = node)]
+        node: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Transfers leadership to another server
+    Transfer {
+        /// The node name or id of the new leader [default: the most suitable server]
+        #[arg(value_parser = node)]
+        node: Option<String>,
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Raises the cluster version, once all servers run a new release. After that, you cannot roll
+    /// back to the previous release
+    Upgrade {
+        #[command(flatten)]
+        connect: Connect,
+    },
+    /// Writes the server's cp table to disk now, so that its log can be compacted
+    Snapshot {
+        #[command(flatten)]
+        connect: Connect,
+    },
+}
+
+#[derive(Args, Debug)]
+struct StatusArgs {
+    #[command(flatten)]
+    connect: Connect,
+}
+
+fn node(text: &str) -> Result<String, String> {
+    match text.parse::<NodeId>() {
+        Ok(1..) => Ok(text.to_owned()),
+        _ => node_name(text)
+            .map_err(|_| "expected a node name, or a node id of 1 or more".to_owned()),
+    }
+}
+
+/// Returns the id of the member that has this name or id.
+async fn id_of(client: &Client, node: &str) -> Result<NodeId, Error> {
+    if let Ok(id) = node.parse() {
+        return Ok(id);
+    }
+    let members = client.call(Call::cluster()).await?.nodes;
+    members.iter().find(|member| member.name == node).map(|member| member.id).ok_or_else(|| {
+        let names =
+            members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
+        let detail = format!("there is no node {node}; the members are {names}");
+        Error::NotApplied(Causes::of("", Cause::Rejected { code: Code::NodeUnknown, detail }))
+    })
+}
+
+pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
+    match args.command.unwrap_or(ClusterCommand::Status(args.status)) {
+        ClusterCommand::Status(StatusArgs { connect }) => survey::run(&connect, print_cluster),
+        ClusterCommand::Promote { node, connect } => change(&connect, async |client| {
+            client.call(Call::promote_node(id_of(&client, &node).await?)).await
+        }),
+        ClusterCommand::Remove { node, yes, .. } if !yes && !is_confirmed(&node)? => {
+            eprintln!("quorate: nothing was changed");
+            Ok(Exit::No)
+        }
+        ClusterCommand::Remove { node, connect, .. } => change(&connect, async |client| {
+            client.call(Call::remove_node(id_of(&client, &node).await?)).await
+        }),
+        ClusterCommand::CanStop { node, connect } => {
+            super::can_stop::run(&connect, node.as_deref())
+        }
+        ClusterCommand::Transfer { node, connect } => change(&connect, async |client| {
+            let to = if let Some(node) = &node { Some(id_of(&client, node).await?) } else { None };
+            client.call(Call::transfer_leader(to)).await
+        }),
+        ClusterCommand::Upgrade { connect } => {
+            change(&connect, async |client| client.call(Call::upgrade()).await)
+        }
+        ClusterCommand::Snapshot { connect } => {
+            change(&connect, async |client| client.call(Call::take_snapshot()).await)
+        }
+    }
+}
+
+/// Asks the user at the terminal. Scripts have no terminal, and are not asked.
+fn is_confirmed(node: &str) -> io::Result<bool> {
+    if !io::stdin().is_terminal() {
+        return Ok(true);
+    }
+    eprint!("Remove node {node} permanently? Its data directory can never be used again. [y/N] ");
+    let mut response = String::new();
+    io::stdin().read_line(&mut response)?;
+    Ok(matches!(response.trim().to_lowercase().as_str(), "y" | "yes"))
+}
+
+fn change<T: ChangeResult>(
+    connect: &Connect,
+    call: impl AsyncFnOnce(Client) -> Result<T, Error>,
+) -> anyhow::Result<Exit> {
+    let format = connect.format();
+    connect::run(
+        connect.client().map(|client| async move { Ok(print_change(&call(client).await, format)) }),
+    )
+}
+
+/// Prints the cluster's status. Returns [`Exit::NotDone`] if there is no leader or the server is
+/// suspended, as a request would.
+fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
+    let exit = if status.leader.is_some() && status.suspended.is_none() {
+        Exit::Yes
+    } else {
+        Exit::NotDone
+    };
+    if format == Format::Json {
+        print_json(&write::bytes(512, status));
+        return exit;
+    }
+    let leader = match status.leader {
+        Some(id) => format!("leader {id}"),
+        None if status.quorum => "no leader".to_owned(),
+        None => format!("node {} cannot reach a majority", status.node),
+    };
+    let cluster = &status.cluster;
+    let version = status.cluster_version;
+    println!(
+        "cluster {cluster}, version {version}, seen from node {} ({})",
+        status.node, status.release
+    );
+    if version > 0 && status.nodes.iter().all(|node| node.version > Some(version)) {
+        println!(
+            "all nodes support a newer version: when you no longer need to roll back, run quorate \
+             cluster upgrade"
+        );
+    }
+    if let Some(reason) = &status.suspended {
+        println!("this server is not serving requests: {reason}");
+    }
+    let ClusterStatus { cp, ap, term, applied, committed, .. } = status;
+    if status.disk.full && *term == 0 {
+        println!(
+            "cp: not started on this node, because its disk is full; ask another server about cp"
+        );
+    } else {
+        println!("cp: {leader}, term {term}, applied {applied} of {committed} committed");
+        if let Some(tolerance) = status.failure_tolerance {
+            let voters = status.voters().count();
+            let healthy = status.voters().filter(|voter| voter.is_healthy()).count();
+            println!("cp: {healthy} of {voters} voters are healthy, {tolerance} more may fail");
+        }
+        let log = size(cp.log_bytes);
+        println!("cp: {} names, {} members, {} leases, log {log}", cp.names, cp.members, cp.leases);
+    }
+    println!(
+        "ap: {} names, {} members, {} leases, {} conflict records, digest {}",
+        ap.names, ap.members, ap.leases, ap.conflicts, ap.digest
+    );
+    if let Some(line) = explain_unsure(status) {
+        println!("{line}");
+    }
+    for (mode, table) in [("cp", status.memory.cp_table), ("ap", status.memory.ap_table)] {
+        if table.has_only_reserve() {
+            let used = size(table.used_bytes);
+            println!(
+                "{mode}: full at {used}, except for its reserve: see who uses it with `quorate \
+                 usage`"
+            );
+        }
+    }
+    println!("disk: {}", disk(&status.disk));
+    if status.disk.full {
+        println!("disk: full, so cp has stopped on this node; it resumes when you make room");
+    } else if status.disk.table_limit_bytes == Some(0) {
+        println!("disk: no room for more data in cp on this node: make room on that disk");
+    } else if status
+        .disk
+        .table_limit_bytes
+        .is_some_and(|limit| status.memory.cp_table.used_bytes >= without_reserve(limit))
+    {
+        println!("disk: no room for more data in cp on this node: make room, or delete entries");
+    }
+    let rows = status.nodes.iter().map(|node| {
+        vec![
+            node.id.to_string(),
+            node.name.clone(),
+            node.role.as_str().to_owned(),
+            match node.disk_stalled_ms {
+                Some(ms) => {
+                    format!("{}, disk stalled for {:.1} s", node.state.as_str(), ms as f64 / 1e3)
+                }
+                None => node.state.as_str().to_owned(),
+            },
+            node.sure.map_or("-", |is_sure| if is_sure { "sure" } else { "unsure" }).to_owned(),
+            node.behind.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
+            node.release.clone().unwrap_or_else(|| "-".to_owned()),
+            node.peer.clone(),
+            node.http.clone().unwrap_or_default(),
+            node.rejected.clone().unwrap_or_default(),
+        ]
+    });
+    println!(
+        "{}",
+        table(
+            &[
+                "node", "name", "role", "state", "ap", "behind", "release", "peer", "http",
+                "refused"
+            ],
+            rows,
+        )
+    );
+    exit
+}
+
+/// Returns a line that names the unsure nodes and says why, if there are any.
+fn explain_unsure(status: &ClusterStatus) -> Option<String> {
+    let unsure =
+        status.nodes.iter().filter(|node| node.sure == Some(false)).map(|node| node.id.to_string());
+    let subject = match &unsure.collect::<Vec<_>>()[..] {
+        [] => return None,
+        [one] => format!("node {one} is"),
+        several => format!("nodes {} are", several.join(", ")),
+    };
+    let is_reached = |state| !matches!(state, PeerState::Down | PeerState::Unknown);
+    let reached = status.nodes.iter().filter(|node| is_reached(node.state)).count();
+    let all = status.nodes.len();
+    let reason = match 2 * reached > all {
+        true => "which is normal for 10 s after a start, a pause or a network partition".to_owned(),
+        false => format!("with only {reached} of {all} servers reachable"),
+    };
+    Some(format!(
+        "ap: {subject} unsure, {reason}: responses may lack live entries, and http_sd returns 503"
+    ))
+}
+
+fn disk(disk: &DiskStatus) -> String {
+    let room = format!("{} of {} free", size(disk.free_bytes), size(disk.total_bytes));
+    match (disk.sync_ms, disk.sync_ms_max) {
+        (Some(median), Some(slowest)) => {
+            format!("a log write takes {median:.1} ms, the slowest {slowest:.1} ms; {room}")
+        }
+        _ => format!("no log write in the last 10 seconds; {room}"),
+    }
+}
+
+/// Formats a number of bytes in a suitable unit.
+pub(crate) fn size(bytes: u64) -> String {
+    let units = [("GB", 1e9), ("MB", 1e6), ("kB", 1e3)];
+    let fits = units.into_iter().find(|(_, unit)| bytes as f64 >= *unit);
+    fits.map_or_else(
+        || format!("{bytes} bytes"),
+        |(name, unit)| format!("{:.1} {name}", bytes as f64 / unit),
+    )
+}
+
+/// The result of a cluster change, which is printed as a sentence or as JSON.
+trait ChangeResult: Serialize {
+    fn describe(&self) -> String;
+}
+
+impl ChangeResult for MemberBody {
+    fn describe(&self) -> String {
+        format!("node {} at {} is a {}", self.id, self.peer, self.role)
+    }
+}
+
+impl ChangeResult for RemovedBody {
+    fn describe(&self) -> String {
+        match self.removed.as_str() {
+            "before" => format!("node {} was already removed; nothing was done", self.id),
+            _ => format!("node {} is removed; its id cannot be used again", self.id),
+        }
+    }
+}
+
+impl ChangeResult for UpgradeBody {
+    fn describe(&self) -> String {
+        match self.raised {
+            true => format!("the cluster has version {} now", self.cluster_version),
+            false => format!(
+                "the cluster has version {}, and no node supports a newer one",
+                self.cluster_version
+            ),
+        }
+    }
+}
+
+impl ChangeResult for LeaderBody {
+    fn describe(&self) -> String {
+        format!("node {} is the leader", self.leader)
+    }
+}
+
+impl ChangeResult for SnapshotBody {
+    fn describe(&self) -> String {
+        format!("node {} has written its table to disk, up to log entry {}", self.node, self.index)
+    }
+}
+
+fn print_change(result: &Result<impl ChangeResult, Error>, format: Format) -> Exit {
+    let error = match result {
+        Ok(result) => {
+            match format {
+                Format::Text => println!("{}", result.describe()),
+                Format::Json => print_json(&write::bytes(128, result)),
+            }
+            return Exit::Yes;
+        }
+        Err(error) => error,
+    };
+    let (code, detail) = match error {
+        Error::NotApplied(causes) => match causes.first() {
+            Cause::Rejected { code, detail } if is_rejection(*code) => (*code, detail),
+            _ => return connect::report(error),
+        },
+        _ => return connect::report(error),
+    };
+    match format {
+        Format::Text => eprintln!("rejected, {}: {detail}", code.row().text),
+        Format::Json => {
+            let mut problem = Problem::of(code, Some(FailureOutcome::NotApplied));
+            problem.detail = Some(detail);
+            problem.retryable = code.is_transient();
+            print_json(&write::problem(&problem));
+        }
+    }
+    Exit::No
+}
+
+/// Returns whether the code means that the cluster rejected the change itself, as opposed to one
+/// server failing to handle the request.
+fn is_rejection(code: Code) -> bool {
+    matches!(
+        code,
+        Code::NodeUnknown
+            | Code::NodeRemoved
+            | Code::NodeUnfit
+            | Code::NodeBehind
+            | Code::QuorumAtRisk
+            | Code::CannotLead
+            | Code::ChangeUnderWay
+    )
+}

@@ -1,0 +1,53 @@
+//! `quorate credential`: creates access tokens.
+
+use clap::Subcommand;
+use quorate_api::CredentialName;
+use quorate_server::{Rights, create_credential};
+use serde_json::json;
+
+use crate::cli::Exit;
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum CredentialCommand {
+    /// Creates an access token, and its line for the servers' --credentials file
+    ///
+    /// Prints two lines: the access token, which is not stored anywhere, and the line for the file,
+    /// which contains only the token's hash.
+    New {
+        /// The name of the credential; a lease belongs to the credential that created it
+        name: CredentialName,
+        /// Allow reading names and groups with this prefix (repeat for more; '' matches all)
+        #[arg(long, value_name = "PREFIX")]
+        read: Vec<String>,
+        /// Allow reading and writing names and groups with this prefix (repeat for more; '' matches
+        /// all)
+        #[arg(long, value_name = "PREFIX")]
+        write: Vec<String>,
+        /// Allow everything, including cluster changes, fault injection and access to all leases
+        #[arg(long)]
+        admin: bool,
+        /// Print one JSON object instead
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+pub(crate) fn run(command: CredentialCommand) -> Exit {
+    let CredentialCommand::New { name, read, write, admin, json } = command;
+    if !admin && read.is_empty() && write.is_empty() {
+        eprintln!(
+            "note: this access token allows only /metrics and /v1/cluster; for more, add --read, \
+             --write or --admin"
+        );
+    }
+    let minted = create_credential(&Rights { name, read, write, admin });
+    if json {
+        println!("{}", json!({ "token": minted.token, "line": minted.line }));
+        return Exit::Yes;
+    }
+    eprintln!(
+        "The access token, which is shown only once, and the line for the --credentials file:"
+    );
+    println!("{}\n{}", minted.token, minted.line);
+    Exit::Yes
+}

@@ -1,0 +1,25 @@
+//! The commands that run and operate servers.
+//!
+//! - [`serve`]: one server
+//! - [`agent`]: DNS and Consul's API for the programs of one machine
+//! - [`systemd`]: what a server or an agent reports to its service manager
+//! - [`health`]: whether a server is alive, or ready
+//! - [`cluster`]: the cluster's status and members
+//! - [`survey`]: the check that all endpoints belong to one cluster
+//! - [`can_stop`]: the check that a server may be taken down
+//! - [`tenants`]: who uses the registries, and revoking the leases of a credential
+//! - [`backup`]: backup and restore
+//! - [`credential`]: creates access tokens
+//! - [`completions`]: the completion scripts for shells
+
+pub mod agent;
+pub mod backup;
+pub mod can_stop;
+pub mod cluster;
+pub mod completions;
+pub mod credential;
+pub mod health;
+pub mod serve;
+pub mod survey;
+pub mod systemd;
+pub mod tenants;

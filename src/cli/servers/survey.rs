@@ -1,0 +1,93 @@
+//! Asks all endpoints for the cluster's status, and checks that they belong to one cluster.
+
+use std::collections::BTreeMap;
+
+use quorate_api::ClusterStatus;
+use quorate_client::{Call, Cause, Client, ServerReport};
+
+use crate::cli::Exit;
+use crate::cli::connect::{self, Connect};
+use crate::cli::output::Format;
+
+/// After the first response, the other servers get the timeout divided by this number.
+const GRACE_DIVISOR: u32 = 5;
+
+const SPLIT_ADVICE: &str = "\
+Clients that use these endpoints can be granted the same name or lock once in each cluster.
+If an endpoint is listed by mistake, correct --endpoints or the DNS name.
+If the servers should form one cluster, inspect each with `quorate cluster --endpoints URL`, and \
+    choose the cluster to keep.
+Stop the other servers, and start them with an empty --data, and with the --seeds and --cluster-id \
+    of the cluster that you keep.
+Their entries are not merged, so save what you need first.";
+
+/// Prints the status from the first endpoint that has one, unless [`ask_all`] fails.
+pub(crate) fn run(
+    connect: &Connect,
+    print: impl FnOnce(&ClusterStatus, Format) -> Exit,
+) -> anyhow::Result<Exit> {
+    connect::run(connect.client().map(|client| async move {
+        Ok(match ask_all(&client).await {
+            Ok(statuses) => print(&statuses[0], connect.format()),
+            Err(exit) => exit,
+        })
+    }))
+}
+
+/// Returns the status from each server that responds, in the order of the endpoints. If there is no
+/// status, or the servers belong to different clusters, prints why and returns the exit code.
+pub(crate) async fn ask_all(client: &Client) -> Result<Vec<ClusterStatus>, Exit> {
+    // The survey asks each server only once, whereas an ordinary request waits for a server that is
+    // starting. Both run concurrently so that together they end within one timeout.
+    let retrying = client.clone();
+    let fallback = tokio::spawn(async move { retrying.call(Call::cluster()).await });
+    let reports = client.survey(client.options().timeout / GRACE_DIVISOR).await;
+
+    let mut clusters = BTreeMap::<String, Vec<&str>>::new();
+    for report in &reports {
+        if let Some(id) = &report.cluster_id {
+            clusters.entry(id.clone()).or_default().push(&report.server);
+        }
+    }
+
+    let mut statuses =
+        reports.iter().filter_map(|report| report.status.clone().ok()).collect::<Vec<_>>();
+    if statuses.is_empty() && clusters.len() <= 1 {
+        let status = fallback
+            .await
+            .expect("the request does not panic")
+            .map_err(|error| connect::report(&error))?;
+        clusters.entry(status.cluster.clone()).or_default().push("an endpoint that responded late");
+        statuses.push(status);
+    } else {
+        fallback.abort();
+    }
+
+    if clusters.len() > 1 {
+        eprintln!("quorate: the endpoints belong to {} different clusters:", clusters.len());
+        for (id, servers) in &clusters {
+            eprintln!("  cluster {id}: {}", servers.join(", "));
+        }
+        eprintln!("{SPLIT_ADVICE}");
+        return Err(Exit::No);
+    }
+    if reports.len() > 1 {
+        print_unchecked(&reports);
+    }
+    Ok(statuses)
+}
+
+/// Names the servers whose cluster is unknown, because the check says nothing about them.
+fn print_unchecked(reports: &[ServerReport]) {
+    for report in reports {
+        let (None, Err(cause)) = (&report.cluster_id, &report.status) else { continue };
+        // A name such as localhost often has an IPv6 address at which no server listens.
+        let is_unused_address = matches!(cause, Cause::Unreachable(_))
+            && reports
+                .iter()
+                .any(|other| other.endpoint == report.endpoint && other.cluster_id.is_some());
+        if !is_unused_address {
+            eprintln!("note: could not check the cluster id of {}: {cause}", report.server);
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! What a server or an agent reports to systemd, by the protocol of sd_notify(3).
+//!
+//! `systemctl restart` has to fail if the process does not become ready, because a rolling restart
+//! would otherwise go on to the next machine. But systemd kills a service whose start fails, and a
+//! server without a quorum has to keep running: it serves `ap`, and the others need its vote. So
+//! the process always completes its start, and reports an error number if it is not ready.
+//! `deploy/unit-helper` then cancels the job that `systemctl` waits for, which stops nothing.
+
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
+use std::{env, io};
+
+use clap::Args;
+use quorate_server::number;
+use tokio::time::{Instant, sleep};
+
+use crate::cli::local_cluster::control::PORT_VARIABLE;
+
+const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
+const POLL_PERIOD: Duration = Duration::from_millis(250);
+/// The time that a server gets to shut down after it has drained.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct SystemdArgs {
+    /// Under systemd: how long `systemctl start` and `restart` wait for this process to become
+    /// ready before they fail. The process keeps running in either case
+    #[arg(
+        long,
+        env = "QUORATE_READY_TIMEOUT_MS",
+        value_name = "MS",
+        default_value_t = 10_000,
+        value_parser = number::<u64>(1..=3_600_000)
+    )]
+    ready_timeout_ms: u64,
+}
+
+impl SystemdArgs {
+    pub fn ready_timeout(self) -> Duration {
+        Duration::from_millis(self.ready_timeout_ms)
+    }
+}
+
+/// The result of one readiness check.
+pub(crate) enum Readiness {
+    Ready,
+    /// The process is not ready, for this reason.
+    NotReady(String),
+    /// The configuration does not allow the check, for this reason.
+    Unknown(&'static str),
+}
+
+/// Returns whether a service manager expects reports from this process.
+pub(crate) fn is_supervised() -> bool {
+    env::var_os(SOCKET_VARIABLE).is_some()
+}
+
+/// Repeats a readiness check until it passes, and reports the results. The start is complete when
+/// the check passes or the timeout expires. Does nothing without a service manager.
+pub(crate) async fn report_start(timeout: Duration, check: impl AsyncFn() -> Readiness) {
+    if !is_supervised() {
+        return;
+    }
+    let deadline = Instant::now() + timeout;
+    let mut has_failed = false;
+    loop {
+        let readiness = check().await;
+        let is_late = Instant::now() >= deadline;
+        match readiness {
+            Readiness::Ready => return notify("STATUS=Started successfully\nERRNO=0\nREADY=1"),
+            Readiness::Unknown(reason) => {
+                tracing::warn!("systemctl cannot wait for readiness, because {reason}");
+                return notify(&format!(
+                    "STATUS=Readiness is unknown, because {reason}\nERRNO=0\nREADY=1"
+                ));
+            }
+            Readiness::NotReady(reason) => {
+                // The reason may quote a peer, and each line of a report is an instruction.
+                let reason = reason.replace(char::is_control, " ");
+                notify(&format!("STATUS=Not ready: {reason:.900}"));
+                if is_late && !has_failed {
+                    has_failed = true;
+                    tracing::warn!("not ready after {timeout:?}, but still running: {reason}");
+                    report_failed_start();
+                }
+            }
+        }
+        sleep(POLL_PERIOD).await;
+    }
+}
+
+/// Completes the start of a process that is not ready, so that `systemctl` fails.
+pub(crate) fn report_failed_start() {
+    notify(&format!("ERRNO={}\nREADY=1", libc::EAGAIN));
+}
+
+/// Asks systemd not to kill this process while it drains, regardless of the unit's timeout.
+pub(crate) fn report_stop(drain: Duration) {
+    let needed = drain.saturating_add(STOP_TIMEOUT);
+    notify(&format!("STATUS=Stopping\nEXTEND_TIMEOUT_USEC={}", needed.as_micros()));
+}
+
+/// Checks the names in a service's environment file. A misspelled `QUORATE_SEEDS` would otherwise
+/// bootstrap a second cluster, and a misspelled `QUORATE_CREDENTIALS` would admit everybody.
+///
+/// A variable of another command is only a warning, because a shell may read the same file.
+pub(crate) fn check_variables(program: &clap::Command, command: &str) -> Result<(), String> {
+    let names = env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
+    for name in names.filter(|name| name.starts_with("QUORATE_")) {
+        if program.find_subcommand(command).is_some_and(|command| reads_variable(command, &name)) {
+            continue;
+        }
+        let advice =
+            format!("correct or remove it (`quorate {command} --help` lists the settings)");
+        // On a server, `QUORATE_CREDENTIAL` (a client's access token) is most likely a typo for
+        // `QUORATE_CREDENTIALS`.
+        let is_likely_typo =
+            name == "QUORATE_CREDENTIAL" && env::var_os("QUORATE_CREDENTIALS").is_none();
+        if is_likely_typo || !reads_variable(program, &name) {
+            return Err(format!("{name} is not a setting of `quorate {command}`: {advice}"));
+        }
+        tracing::warn!("{name} has no effect on `quorate {command}`: {advice}");
+    }
+    Ok(())
+}
+
+/// Returns whether a command or one of its subcommands reads an environment variable.
+fn reads_variable(command: &clap::Command, name: &str) -> bool {
+    // These two have no flag, and every command that takes endpoints reads them.
+    let declared = if ["QUORATE_CREDENTIAL", PORT_VARIABLE].contains(&name) {
+        "QUORATE_ENDPOINTS"
+    } else {
+        name
+    };
+    command.get_arguments().any(|argument| argument.get_env() == Some(OsStr::new(declared)))
+        || command.get_subcommands().any(|command| reads_variable(command, name))
+}
+
+fn notify(report: &str) {
+    if let Some(socket) = env::var_os(SOCKET_VARIABLE)
+        && let Err(error) = send(&socket, report)
+    {
+        tracing::warn!("cannot report to systemd at {}: {error}", socket.display());
+    }
+}
+
+fn send(path: &OsStr, report: &str) -> io::Result<()> {
+    let address = match path.as_bytes() {
+        #[cfg(target_os = "linux")]
+        [b'@', name @ ..] => {
+            <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?
+        }
+        _ => SocketAddr::from_pathname(path)?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    // A service manager that does not read must not keep this process from handling signals.
+    socket.set_write_timeout(Some(Duration::from_secs(5)))?;
+    socket.send_to_addr(report.as_bytes(), &address).map(drop)
+}
