@@ -118,7 +118,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} and node {{ $labels.peer }} are rejecting each other's connections"
+          summary: "{{ $labels.instance }} and server {{ $labels.peer }} are rejecting each other's connections"
           description: '"quorate cluster" shows the reason.'
 
       # If one job scrapes several clusters on purpose, add the label that tells them apart to both "by" lists.

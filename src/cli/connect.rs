@@ -284,7 +284,7 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
         Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader)
             if without_majority.is_empty() =>
         {
-            "start its other nodes, or choose a server that reaches them with --endpoints"
+            "start its other servers, or choose a server that reaches them with --endpoints"
         }
         Cause::Server(FailureReason::NoQuorum | FailureReason::NoLeader) => without_majority,
         Cause::Server(FailureReason::Overloaded) => "try again in a moment",

@@ -9,8 +9,8 @@ use quorate_api::{
 use super::Exit;
 
 /// The note that accompanies a response from an unsure node.
-pub(super) const UNSURE_NOTE: &str = "note: entries may be missing: this node is unsure, which is \
-    normal for 10 s after a start, and during and after a network partition";
+pub(super) const UNSURE_NOTE: &str = "note: entries may be missing: this server is unsure, which \
+    is normal for 10 s after a start, and during and after a network partition";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -55,7 +55,7 @@ pub(super) fn print_outcome_text(action: &Action, outcome: &Outcome, mode: Mode)
             println!("{}, fencing token {}", describe(entry), entry.token);
             if let Some(hidden) = hides {
                 println!(
-                    "{} may still own the name on an unreachable node: if so, one of the two \
+                    "{} may still own the name on an unreachable server: if so, one of the two \
                      owners loses it when the partition heals",
                     hidden.owner
                 );
@@ -200,10 +200,10 @@ fn print_next(next: Option<&str>) {
 /// yet.
 pub(super) fn print_provenance(provenance: &Provenance) {
     if let Some((reached, known)) = provenance.peers.filter(|(reached, known)| reached < known) {
-        eprintln!("note: this node reaches {reached} of {known} peers");
+        eprintln!("note: this server reaches {reached} of {known} peers");
     }
     if let Some((have, of)) = provenance.acks.filter(|(have, of)| have < of) {
-        eprintln!("note: {have} of {of} nodes have it so far");
+        eprintln!("note: {have} of {of} servers have it so far");
     }
 }
 
@@ -297,8 +297,8 @@ fn bound_table(entries: &[Entry]) -> String {
 
 fn entry_table(entries: &[&Entry]) -> String {
     let head = match entries.first().map(|entry| &entry.holder) {
-        Some(Holder::Member(..)) => ["group", "member", "token", "node", "joined", "meta"],
-        _ => ["name", "owner", "token", "node", "registered", "meta"],
+        Some(Holder::Member(..)) => ["group", "member", "token", "server", "joined", "meta"],
+        _ => ["name", "owner", "token", "server", "registered", "meta"],
     };
     let rows = entries.iter().map(|entry| {
         let (key, holder) = match &entry.holder {

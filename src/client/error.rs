@@ -228,7 +228,7 @@ fn describe(reason: &FailureReason) -> String {
         FailureReason::Full => Code::Full.row().title.to_owned(),
         FailureReason::Timeout => Code::Timeout.row().title.to_owned(),
         FailureReason::NotLeader { leader: Some(leader) } => {
-            format!("The leader is node {leader}.")
+            format!("The leader is server {leader}.")
         }
         FailureReason::NotLeader { leader: None } => Code::NotLeader.row().title.to_owned(),
         FailureReason::Internal(what) => format!("{} {what}", Code::Internal.row().title),

@@ -167,8 +167,8 @@ pub fn one_more_raises_quorum(voters: usize) -> bool {
 /// Returns the message for a learner that is not promoted while a voter is down (protocol T12).
 pub fn promotion_waits(learner: NodeId, down: NodeId, down_name: &str) -> String {
     format!(
-        "node {learner} stays a learner, because its vote would raise the quorum while node {down} \
-         ({down_name}) is down: bring that node back or, if it is gone permanently, run `quorate \
-         cluster remove {down}`"
+        "server {learner} stays a learner, because its vote would raise the quorum while server \
+         {down} ({down_name}) is down: bring that server back or, if it is gone permanently, run \
+         `quorate cluster remove {down}`"
     )
 }

@@ -50,7 +50,7 @@ pub fn end_process_on_panic() {
         }
         STDERR.last_line(&report);
         end_process(
-            "this is a bug, please report the lines above; this node is stopping and needs a \
+            "this is a bug, please report the lines above; this server is stopping and needs a \
              restart",
         );
     }));

@@ -149,7 +149,7 @@ fn a_request_tries_the_next_address_of_a_dns_name_after_any_failure_of_the_first
     let failed = stderr(&resolver.run(&url, &["whereis", "a", "--timeout-ms", "1000"]));
     assert!(
         failed.contains("at 127.0.0.5: no connection")
-            && failed.contains("at 127.0.0.4: This node"),
+            && failed.contains("at 127.0.0.4: This server"),
         "{failed}"
     );
 

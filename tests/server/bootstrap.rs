@@ -24,12 +24,17 @@ fn owner(nodes: &Nodes, at: usize, name: &str, level: &str) -> u16 {
 
 /// Waits until a node reports that it is not ready for this reason.
 fn waits(nodes: &Nodes, at: usize, reason: &str) {
-    until(&format!("node {} does not say {reason:?}; its log:\n{}", at + 1, nodes.log(at)), || {
-        http(nodes.http_port(at), "GET", "/readyz", "").is_ok_and(|response| {
-            response.status == 503
-                && response.json()["detail"].as_str().is_some_and(|detail| detail.contains(reason))
-        })
-    });
+    until(
+        &format!("server {} does not say {reason:?}; its log:\n{}", at + 1, nodes.log(at)),
+        || {
+            http(nodes.http_port(at), "GET", "/readyz", "").is_ok_and(|response| {
+                response.status == 503
+                    && response.json()["detail"]
+                        .as_str()
+                        .is_some_and(|detail| detail.contains(reason))
+            })
+        },
+    );
 }
 
 fn lose_disk(nodes: &mut Nodes, at: usize) {
@@ -49,7 +54,7 @@ fn a_rolling_replacement_of_disks_halts_at_the_first_node_and_loses_nothing() {
         http(nodes.http_port(2), "PUT", "/v1/ap/names/ghost", r#"{"owner":"o"}"#).unwrap().status,
         503
     );
-    let reason = "node node-3 has come back with an empty disk";
+    let reason = "server node-3 has come back with an empty disk";
     until("every log says why", || (0..3).all(|at| nodes.log(at).contains(reason)));
     let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
     assert!(
@@ -162,7 +167,7 @@ fn a_cluster_restored_from_one_survivor_has_all_acknowledged_writes() {
         &format!("{}-2", data.display()),
     ]);
     assert_eq!(done.status.code(), Some(3));
-    assert!(stderr(&done).contains("is in use: stop its node first"), "{}", stderr(&done));
+    assert!(stderr(&done).contains("is in use: stop its server first"), "{}", stderr(&done));
 
     // The error for a damaged survivor must not suggest the command that has just failed.
     for (at, file) in [(0, "identity.json"), (2, "cp.owner")] {

@@ -143,7 +143,7 @@ fn an_error_has_a_line_for_each_server_and_the_most_important_comes_first() {
     let cluster = run(nodes.http_port(0), &["cluster"]);
     assert_eq!(cluster.status.code(), Some(3));
     assert!(
-        stdout(&cluster).contains("cp: node 1 cannot reach a majority"),
+        stdout(&cluster).contains("cp: server 1 cannot reach a majority"),
         "{}",
         stdout(&cluster)
     );
@@ -160,7 +160,7 @@ fn errors_say_what_the_user_can_do() {
     let ca = Authority::new().file(nodes.dir.path(), "ca");
     let ca = ca.to_str().unwrap();
     for (args, code, text) in [
-        (&["whereis", "x", "--endpoints", &at_peer][..], 3, "this port is for other nodes"),
+        (&["whereis", "x", "--endpoints", &at_peer][..], 3, "this port is for other servers"),
         (
             &["register", "x", "--owner", "y", "--endpoints", &at_peer],
             3,

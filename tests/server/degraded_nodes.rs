@@ -83,7 +83,7 @@ fn c15_a_leader_whose_disk_hangs_resigns_and_still_forwards_writes_and_keep_aliv
     assert_ne!(leader(&nodes, ill, Some(ill)), ill);
 
     until("the disk is reported", || {
-        nodes.log(well).contains(&format!("the disk of node {} hangs", ill + 1))
+        nodes.log(well).contains(&format!("the disk of server {} hangs", ill + 1))
     });
     for at in 0..3 {
         assert!(cluster_command(&nodes, at, &["status"]).contains("disk stalled for"));
@@ -106,7 +106,7 @@ fn c15_a_leader_whose_disk_hangs_resigns_and_still_forwards_writes_and_keep_aliv
 
     set_faults(&nodes, ill, json!({}));
     let path = format!("/v1/cp/names/through-{ill}");
-    until("the node has caught up", || call(&nodes, ill, "GET", &path, "").status == 200);
+    until("the server has caught up", || call(&nodes, ill, "GET", &path, "").status == 200);
     until("the disk is not reported any more", || {
         !cluster_command(&nodes, well, &["status"]).contains("stalled")
     });

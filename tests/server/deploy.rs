@@ -157,7 +157,7 @@ impl Project {
             }
             assert!(
                 begun.elapsed() < SOON,
-                "node {node}, {args:?}: {code}, {said}\n{}",
+                "server {node}, {args:?}: {code}, {said}\n{}",
                 self.logs(node)
             );
             sleep(Duration::from_millis(200));
@@ -258,7 +258,7 @@ fn five_containers_survive_a_partition_made_by_the_engine() {
     for node in [1, 2] {
         let (code, said) =
             project.at(node, &["register", "minority", "--owner", "n", "--timeout-ms", "3000"]);
-        assert!(code == 2 || code == 3, "node {node} did not reject the write: {code}, {said}");
+        assert!(code == 2 || code == 3, "server {node} did not reject the write: {code}, {said}");
         surely_not &= code == 3;
         project.until(node, &["whereis", "before", "--consistency", "stale"], "o");
         project.until(

@@ -58,7 +58,7 @@ impl Dev {
         self.says("Ctrl-C stops the cluster");
         let said = self.said();
         let line =
-            said.lines().find(|line| line.starts_with(&format!("node {node} serves"))).unwrap();
+            said.lines().find(|line| line.starts_with(&format!("server {node} serves"))).unwrap();
         Pid::from_raw(line.rsplit(' ').next().unwrap().parse().unwrap()).unwrap()
     }
 
@@ -109,11 +109,13 @@ fn a_killed_node_is_restarted_and_all_nodes_exit_with_dev() {
     let nodes = [1, 2, 3].map(|node| dev.process(node));
     expect(port, &["register", "x", "--owner", "y"], 0, "x is owned by y");
     kill_process(nodes[1], Signal::KILL).unwrap();
-    dev.says("node 2 has exited (signal: 9 (SIGKILL)) and is being restarted");
-    until("node 2 serves again", || run(port + 1, &["whereis", "x"]).status.code() == Some(0));
+    dev.says("server 2 has exited (signal: 9 (SIGKILL)) and is being restarted");
+    until("server 2 serves again", || run(port + 1, &["whereis", "x"]).status.code() == Some(0));
     assert_eq!(dev.end(), Some(0));
     until("its nodes have ended", || !runs(nodes[0]) && !runs(nodes[2]));
-    until("the new node 2 has ended", || run(port + 1, &["whereis", "x"]).status.code() == Some(3));
+    until("the new server 2 has ended", || {
+        run(port + 1, &["whereis", "x"]).status.code() == Some(3)
+    });
     // The nodes also exit if `quorate dev` is killed.
     let dev = Dev::start(&dir, port, &["--nodes", "3"]);
     let nodes = [1, 2, 3].map(|node| dev.process(node));
@@ -127,14 +129,14 @@ fn dev_starts_without_a_removed_node_and_can_add_another() {
     let dev = Dev::start(&dir, free_ports(), &["--nodes", "3"]);
     dev.says("Ctrl-C stops the cluster");
     expect(dev.port, &["register", "x", "--owner", "y"], 0, "x is owned by y");
-    expect(dev.port, &["cluster", "remove", "3"], 0, "node 3 is removed");
-    dev.says("the others continue without node 3");
+    expect(dev.port, &["cluster", "remove", "3"], 0, "server 3 is removed");
+    dev.says("the others continue without server 3");
     let port = dev.port;
     assert_eq!(dev.end(), Some(0));
 
     let dev = Dev::start(&dir, port, &["--nodes", "3"]);
-    dev.says("node 3 was removed from this cluster permanently");
-    dev.says("to add a new node: quorate dev --nodes 4");
+    dev.says("server 3 was removed from this cluster permanently");
+    dev.says("to add a new server: quorate dev --nodes 4");
     dev.says("Ctrl-C stops the cluster");
     expect(port + 1, &["whereis", "x"], 0, "y");
     assert_eq!(dev.end(), Some(0));
@@ -163,37 +165,40 @@ fn a_local_cluster_is_partitioned_healed_killed_paused_and_restarted_by_command(
     let register = |node: u16, name: &str, mode: &str| {
         run(port + node - 1, &["register", name, "--owner", "me", "--mode", mode]).status.code()
     };
-    assert_eq!(local(&["cut", "1"], 0), "cut node 1 from nodes 2, 3; heal it with: quorate heal\n");
-    until("node 1 has no majority", || register(1, "x", "cp") == Some(3));
+    assert_eq!(
+        local(&["cut", "1"], 0),
+        "cut server 1 from servers 2, 3; heal it with: quorate heal\n"
+    );
+    until("server 1 has no majority", || register(1, "x", "cp") == Some(3));
     assert_eq!((register(1, "leader", "ap"), register(2, "leader", "ap")), (Some(0), Some(0)));
     local(&["heal"], 0);
-    until("node 1 has one again", || register(1, "x", "cp") == Some(0));
+    until("server 1 has one again", || register(1, "x", "cp") == Some(0));
 
     // A killed node stays down, a paused node does not respond, and both can be brought back.
     local(&["kill", "2"], 0);
     sleep(Duration::from_millis(1_500));
     assert_eq!(run(port + 1, &["whereis", "x"]).status.code(), Some(3));
-    expect(port, &["pause", "2", "--http-port", &first], 3, "node 2 is down; start it with");
-    expect(port, &["resume", "all", "--http-port", &first], 3, "node 3 is running again");
+    expect(port, &["pause", "2", "--http-port", &first], 3, "server 2 is down; start it with");
+    expect(port, &["resume", "all", "--http-port", &first], 3, "server 3 is running again");
     local(&["restart", "2"], 0);
-    until("node 2 serves again", || run(port + 1, &["whereis", "x"]).status.code() == Some(0));
+    until("server 2 serves again", || run(port + 1, &["whereis", "x"]).status.code() == Some(0));
     local(&["pause", "2"], 0);
     assert_eq!(run(port + 1, &["whereis", "x", "--timeout-ms", "300"]).status.code(), Some(3));
     // The links of a paused node cannot be changed.
-    expect(port, &["heal", "--http-port", &first], 3, "node 2 is paused; resume it first");
+    expect(port, &["heal", "--http-port", &first], 3, "server 2 is paused; resume it first");
     local(&["resume", "2"], 0);
     until("node 2 goes on", || run(port + 1, &["whereis", "x"]).status.code() == Some(0));
     let process = dev.process(3);
     local(&["restart", "3"], 0);
-    until("node 3 is another process", || !runs(process));
-    until("node 3 serves again", || run(port + 2, &["whereis", "x"]).status.code() == Some(0));
+    until("server 3 is another process", || !runs(process));
+    until("server 3 serves again", || run(port + 2, &["whereis", "x"]).status.code() == Some(0));
 
     // Nodes can be named by their role, and several at once.
     assert!(local(&["pause", "leader"], 0).contains("is paused"));
     assert_eq!(local(&["resume", "all"], 0).lines().count(), 3);
     assert_eq!(
         local(&["resume", "1", "3"], 0),
-        "node 1 is running again\nnode 3 is running again\n"
+        "server 1 is running again\nserver 3 is running again\n"
     );
     expect(port, &["kill", "first", "--http-port", &first], 64, "or `leader`, or `all`");
     // `QUORATE_DEV_PORT` also changes the default endpoints of client commands.

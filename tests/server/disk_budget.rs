@@ -135,7 +135,7 @@ pub fn assert_survives_a_full_disk(program: &Path) {
         (0..table.batches).any(|round| table.write(nodes, round, 500).status == 504)
     });
     let nodes = &mut attempt.as_mut().unwrap().0;
-    until("it says why", || nodes.log(0).contains("is full: cp has stopped on this node"));
+    until("it says why", || nodes.log(0).contains("is full: cp has stopped on this server"));
     until("writes are rejected", || {
         call(nodes, 0, "DELETE", "/v1/cp/names/none?timeout_ms=200", "").status == 507
     });

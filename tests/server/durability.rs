@@ -37,7 +37,7 @@ fn kill_9_of_all_nodes_loses_no_acknowledged_registration() {
 }
 
 #[test]
-#[ignore = "long: 20 restarts of all nodes"]
+#[ignore = "long: 20 restarts of all servers"]
 fn kill_9_of_all_nodes_in_a_loop_of_20_loses_no_acknowledged_registration() {
     kill_all_repeatedly(20);
 }
@@ -92,7 +92,7 @@ fn kill_all_repeatedly(rounds: usize) {
         }
     }
     println!(
-        "{} acknowledged registrations survived {rounds} kills of all nodes",
+        "{} acknowledged registrations survived {rounds} kills of all servers",
         acknowledged.lock().unwrap().len()
     );
 }

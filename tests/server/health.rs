@@ -38,7 +38,7 @@ fn another_program_on_the_port_is_not_mistaken_for_a_node() {
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").unwrap();
     });
     let (code, printed) = health(&[], &[("QUORATE_HTTP", &at)]);
-    assert!(code == 1 && printed.contains("not a Quorate node"), "{printed}");
+    assert!(code == 1 && printed.contains("not a Quorate server"), "{printed}");
     server.join().unwrap();
 }
 
@@ -94,8 +94,8 @@ fn a_node_without_a_majority_is_live_and_serves_only_ap() {
     }
     let (code, printed) = asked(&["--ready", "--mode", "cp"]);
     assert!(code == 1 && printed.contains("is not ready"), "{printed}");
-    assert_eq!(asked(&["--ready", "--mode", "ap"]), (0, "node 1 is ready\n".to_owned()));
-    assert_eq!(asked(&[]), (0, "node 1 is alive\n".to_owned()));
+    assert_eq!(asked(&["--ready", "--mode", "ap"]), (0, "server 1 is ready\n".to_owned()));
+    assert_eq!(asked(&[]), (0, "server 1 is alive\n".to_owned()));
     // The result is the same after the node restarts without reaching any peer.
     nodes.kill(0);
     nodes.restart(0);
@@ -172,7 +172,7 @@ fn t6_a_log_entry_that_cannot_be_applied_stops_only_cp_also_after_a_restart() {
         let lines = nodes
             .log(0)
             .lines()
-            .filter(|line| line.contains("cp has stopped on this node"))
+            .filter(|line| line.contains("cp has stopped on this server"))
             .count();
         assert_eq!(lines, start, "{}", nodes.log(0));
         for (method, path) in

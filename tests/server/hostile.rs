@@ -544,7 +544,7 @@ fn no_hostile_client_outsider_or_member_crashes_or_stalls_a_node() {
 
     let ended = Instant::now();
     for at in 0..3 {
-        assert!(!nodes.has_ended(at), "node {} has ended; its log:\n{}", at + 1, nodes.log(at));
+        assert!(!nodes.has_ended(at), "server {} has ended; its log:\n{}", at + 1, nodes.log(at));
         assert!(!nodes.log(at).contains("panicked"), "{}", nodes.log(at));
     }
     for (at, port) in http.iter().enumerate() {
@@ -559,7 +559,7 @@ fn no_hostile_client_outsider_or_member_crashes_or_stalls_a_node() {
             });
             assert!(
                 ended.elapsed() < SOON,
-                "node {} does not serve {open:?}; its log:\n{}",
+                "server {} does not serve {open:?}; its log:\n{}",
                 at + 1,
                 nodes.log(at)
             );

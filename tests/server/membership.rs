@@ -19,7 +19,7 @@ fn roles(nodes: &Nodes, at: usize) -> Vec<(u64, String, String)> {
 /// Waits until every node in `at` sees exactly these voters, and sees all of them as alive.
 fn agree_on(nodes: &Nodes, at: &[usize], voters: &[u64]) {
     for observer in at {
-        until(&format!("node {} does not see {voters:?}", observer + 1), || {
+        until(&format!("server {} does not see {voters:?}", observer + 1), || {
             let seen = roles(nodes, *observer);
             seen.iter().map(|(id, ..)| *id).eq(voters.iter().copied())
                 && seen.iter().all(|(_, role, state)| {
@@ -31,7 +31,7 @@ fn agree_on(nodes: &Nodes, at: &[usize], voters: &[u64]) {
 
 /// Removes a node through another one. Retries while the result is unknown.
 fn remove(nodes: &Nodes, through: usize, id: u64) {
-    until(&format!("node {id} is not removed"), || {
+    until(&format!("server {id} is not removed"), || {
         // The leader may just have been killed.
         let path = format!("/v1/cluster/nodes/{id}?timeout_ms=5000");
         let Ok(response) = nodes.change(through, "DELETE", &path, "") else { return false };
@@ -75,7 +75,7 @@ fn a_node_joins_both_registries_and_its_removal_is_permanent() {
     let ended = nodes.wait_ended(four);
     assert_eq!(ended.code(), Some(4), "{}", nodes.log(four));
     assert!(
-        nodes.log(four).contains("node 4 was removed from this cluster permanently"),
+        nodes.log(four).contains("server 4 was removed from this cluster permanently"),
         "{}",
         nodes.log(four)
     );
@@ -88,7 +88,11 @@ fn a_node_joins_both_registries_and_its_removal_is_permanent() {
     // The removed node cannot restart. With an empty disk, it joins as a new node of the same name.
     nodes.restart(four);
     assert_eq!(nodes.wait_ended(four).code(), Some(4));
-    assert!(nodes.log(four).contains("node 4 was removed from its cluster"), "{}", nodes.log(four));
+    assert!(
+        nodes.log(four).contains("server 4 was removed from its cluster"),
+        "{}",
+        nodes.log(four)
+    );
     std::fs::remove_dir_all(nodes.data(four)).unwrap();
     nodes.restart(four);
     nodes.wait_ready(four);
@@ -103,7 +107,7 @@ fn a_node_removed_while_down_is_rejected_by_every_node_and_both_sides_log_it() {
     agree_on(&nodes, &[0, 1], &[1, 2]);
     nodes.restart(2);
     assert_eq!(nodes.wait_ended(2).code(), Some(4), "{}", nodes.log(2));
-    let line = "node 3 was removed from this cluster permanently";
+    let line = "server 3 was removed from this cluster permanently";
     assert!(nodes.log(2).contains(line), "{}", nodes.log(2));
     assert!(
         nodes.log(0).contains(line) || nodes.log(1).contains(line),
@@ -133,7 +137,7 @@ fn a_learner_is_ready_without_a_vote_and_gets_one_only_from_an_admin() {
     let promote = |name| quorate(&["cluster", "promote", name, "--endpoints", &endpoint]);
     assert!(
         stderr(&promote("nobody"))
-            .contains("there is no node nobody; the members are node-1, node-2, node-3")
+            .contains("there is no server nobody; the members are node-1, node-2, node-3")
     );
     until("it is promoted", || promote("node-2").status.success());
     agree_on(&nodes, &[0], &[1, 2, 3]);
@@ -143,7 +147,7 @@ fn a_learner_is_ready_without_a_vote_and_gets_one_only_from_an_admin() {
 fn a_node_that_the_leader_cannot_dial_is_not_added_and_says_why() {
     let mut nodes = Nodes::start(1, &[]);
     let two = nodes.join(0, &["--advertise-peer", &format!("127.0.0.1:{}", free_port())]);
-    until("it says why", || nodes.log(two).contains("the leader does not reach node node-2 at"));
+    until("it says why", || nodes.log(two).contains("the leader does not reach server node-2 at"));
     assert_eq!(roles(&nodes, 0).len(), 1);
 }
 
@@ -155,7 +159,7 @@ fn a_removed_node_can_stay_idle_for_a_supervisor_that_would_restart_it() {
     remove(&nodes, 0, 2);
     for starts in 1..=2 {
         until("it says why", || {
-            nodes.log(two).matches("quorate: node 2 was removed").count() == starts
+            nodes.log(two).matches("quorate: server 2 was removed").count() == starts
         });
         sleep(Duration::from_millis(300));
         assert!(!nodes.has_ended(two) && http(nodes.http_port(two), "GET", "/livez", "").is_err());

@@ -188,7 +188,7 @@ fn members_are_removed_through_any_server_whether_or_not_the_client_reaches_the_
         let asked = (leader + 1) % 3;
         let removed = ((leader + 2) % 3 + 1).to_string();
         let remove = ["cluster", "remove", &removed, "--timeout-ms", "20000"];
-        expect(nodes.http_port(asked), &remove, 0, &format!("node {removed} is removed"));
+        expect(nodes.http_port(asked), &remove, 0, &format!("server {removed} is removed"));
     }
 }
 
@@ -202,9 +202,9 @@ fn the_cluster_is_changed_from_the_command_line() {
     for name in ["x", "y"] {
         expect(port, &["register", name, "--owner", "a"], 0, "");
         let snapshot = ["cluster", "snapshot", "--timeout-ms", "6000"];
-        expect(port, &snapshot, 0, "node 1 has written its table to disk, up to log entry ");
+        expect(port, &snapshot, 0, "server 1 has written its table to disk, up to log entry ");
     }
-    expect(port, &change(&["promote", "2"]), 1, "rejected, node_unknown: there is no node 2");
+    expect(port, &change(&["promote", "2"]), 1, "rejected, node_unknown: there is no server 2");
 
     let problem = expect(port, &change(&["promote", "node-2", "--json"]), 1, "");
     let problem = serde_json::from_str::<serde_json::Value>(&problem).unwrap();
@@ -216,7 +216,7 @@ fn the_cluster_is_changed_from_the_command_line() {
     let two = nodes.join(0, &["--learner"]);
     until_roles(port, &[(1, "leader"), (2, "learner")]);
     // The server rejects the promotion until the learner has caught up.
-    until("node 2 is not promoted", || {
+    until("server 2 is not promoted", || {
         let output = run(port, &change(&["promote", "2"]));
         output.status.code() == Some(0) && stdout(&output).ends_with("is a voter\n")
     });
@@ -227,8 +227,8 @@ fn the_cluster_is_changed_from_the_command_line() {
     let led = expect(port, &change(&["transfer", "2", "--json"]), 0, "");
     assert_eq!(led, "{\"leader\":2}\n");
     until_roles(port, &[(1, "voter"), (2, "leader"), (3, "voter")]);
-    expect(port, &change(&["remove", "3"]), 0, "node 3 is removed; its id cannot be used again");
-    expect(port, &change(&["remove", "3"]), 0, "node 3 was already removed; nothing was done");
+    expect(port, &change(&["remove", "3"]), 0, "server 3 is removed; its id cannot be used again");
+    expect(port, &change(&["remove", "3"]), 0, "server 3 was already removed; nothing was done");
     expect(port, &change(&["promote", "3"]), 1, "rejected, node_removed");
     nodes.wait_ended(three);
     // Without the other voter nothing can be changed.

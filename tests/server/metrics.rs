@@ -286,7 +286,7 @@ fn a_slow_disk_on_the_leader_shows_in_the_metrics_and_the_log() {
         assert_eq!(
             share < 0.5,
             at == leader,
-            "node {}: {share} of its log writes were fast\n{}",
+            "server {}: {share} of its log writes were fast\n{}",
             at + 1,
             now.0
         );
@@ -338,12 +338,12 @@ fn the_log_has_one_line_for_each_event_and_none_while_all_is_well() {
 
     nodes.kill(1);
     nodes.kill(2);
-    wait(&nodes, "node 2 does not respond", 1);
-    wait(&nodes, "node 3 does not respond", 1);
+    wait(&nodes, "server 2 does not respond", 1);
+    wait(&nodes, "server 3 does not respond", 1);
     wait(&nodes, "cannot reach a majority", 1);
     nodes.restart(1);
     nodes.restart(2);
-    wait(&nodes, "node 2 responds again", 1);
+    wait(&nodes, "server 2 responds again", 1);
     wait(&nodes, "reaches a majority of the cluster again", 1);
     nodes.wait_ready(0);
     assert_eq!(http(nodes.http_port(0), "POST", "/v1/cluster/snapshot", "").unwrap().status, 200);

@@ -68,7 +68,7 @@ fn wait_registered(nodes: &Nodes, at: usize, name: &str, owner: &str) {
 /// Waits until two nodes report and log that they reject each other.
 fn wait_rejected(nodes: &Nodes, one: usize, other: usize, reason: &str) {
     for (at, peer) in [(one, other), (other, one)] {
-        until(&format!("node {} says {reason:?} of node {}", at + 1, peer + 1), || {
+        until(&format!("node {} says {reason:?} of server {}", at + 1, peer + 1), || {
             let is_shown = status(nodes, at)["nodes"][peer]["refused"]
                 .as_str()
                 .is_some_and(|line| line.contains(reason));
@@ -112,7 +112,7 @@ fn t9_a_copy_from_before_the_last_start_elects_no_leader_and_the_advice_works() 
     crash_loop(&mut nodes, b, 10);
     nodes.restart(b);
     nodes.restart(c);
-    wait_rejected(&nodes, b, c, &format!("node 2 {OLDER_COPY}"));
+    wait_rejected(&nodes, b, c, &format!("server 2 {OLDER_COPY}"));
     wait_unready(&nodes, b, OLDER_COPY);
     for at in [b, c] {
         assert_eq!(register(&nodes, at, "lock", "bob"), 503);
@@ -147,7 +147,7 @@ fn t9_a_node_does_not_follow_a_leader_that_lacks_committed_writes() {
     nodes.restart(c);
     wait_registered(&nodes, b, "lock", "bob");
     nodes.restart(a);
-    let reason = format!("was elected without writes that node {} knows to be committed", a + 1);
+    let reason = format!("was elected without writes that server {} knows to be committed", a + 1);
     wait_unready(&nodes, a, &reason);
     assert!(nodes.log(a).contains(&reason), "{}", nodes.log(a));
     until("the leader says so too", || [b, c].iter().any(|at| nodes.log(*at).contains(&reason)));
@@ -208,7 +208,7 @@ fn t9_neither_a_crash_loop_nor_a_second_process_gets_an_honest_node_rejected() {
     put_back(&mut twin, 1, &old);
     twin.restart(1);
     assert!(!twin.wait_ended(1).success());
-    assert!(twin.log(1).contains("node 2 is still running at"), "{}", twin.log(1));
+    assert!(twin.log(1).contains("server 2 is still running at"), "{}", twin.log(1));
     until("the rejection is over", || {
         [0, 2].iter().all(|at| status(&nodes, *at)["nodes"][1]["refused"].is_null())
     });

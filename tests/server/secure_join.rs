@@ -120,7 +120,7 @@ fn a_node_joins_with_its_certificate_and_a_backup_needs_an_admins_access_token()
     let secured = SecuredCluster::new();
     let one = secured.node(1, &[]);
     let at = url(&one);
-    until("the node does not serve", || {
+    until("the server does not serve", || {
         secured.by("boss", &at, &["register", "x", "--owner", "a"]).status.code() == Some(0)
     });
 
@@ -129,7 +129,7 @@ fn a_node_joins_with_its_certificate_and_a_backup_needs_an_admins_access_token()
     let seeds = ["--seeds", &format!("127.0.0.1:{},{}", free_port(), one.peer)];
     let two = secured.node(2, &seeds);
     let there = url(&two);
-    until("the node has not joined", || {
+    until("the server has not joined", || {
         let status = secured.by("boss", &at, &["cluster", "--json"]);
         let status =
             serde_json::from_slice::<serde_json::Value>(&status.stdout).unwrap_or_default();

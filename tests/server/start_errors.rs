@@ -83,7 +83,7 @@ fn a_directory_of_another_node_cluster_or_layout_is_rejected_and_left_unchanged(
     let before = listing(&nodes.data(0));
     let (code, line) = rejected(&["--data", &data, "--name", "other"]);
     assert_eq!(code, 3);
-    assert!(line.contains("belongs to node node-1"), "{line}");
+    assert!(line.contains("belongs to server node-1"), "{line}");
     assert_eq!(listing(&nodes.data(0)), before);
 
     let identity = nodes.data(0).join("identity.json");

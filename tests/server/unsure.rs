@@ -64,29 +64,29 @@ async fn an_isolated_node_responds_and_reports_everywhere_that_it_is_unsure() {
     }
     assert_eq!(get(0, "/readyz?mode=ap").status, 200);
     assert!(get(0, "/metrics").body.contains("\nquorate_ap_is_sure 0"));
-    until("the log says so", || nodes.log(0).contains("this node is unsure in ap"));
+    until("the log says so", || nodes.log(0).contains("this server is unsure in ap"));
     let cluster_says = |at: usize, code: i32, text: &str| {
         let output = run(nodes.http_port(at), &["cluster"]);
         output.status.code() == Some(code) && String::from_utf8_lossy(&output.stdout).contains(text)
     };
     until("it says why", || {
-        cluster_says(0, 3, "ap: node 1 is unsure, with only 1 of 3 servers reachable")
+        cluster_says(0, 3, "ap: server 1 is unsure, with only 1 of 3 servers reachable")
     });
     until("the others respond", || get(1, TARGETS).status == 200);
 
     // The peers see that the node is still unsure, which is not an error.
     nodes.heal(0);
     until("a peer says so", || {
-        cluster_says(1, 0, "ap: node 1 is unsure, which is normal for 10 s")
+        cluster_says(1, 0, "ap: server 1 is unsure, which is normal for 10 s")
     });
     nodes.wait_sure(0);
     assert_eq!(next_event(&mut watch).await, "sure");
     assert_eq!(get(0, TARGETS).status, 200);
-    until("the log says so", || nodes.log(0).contains("this node is sure in ap again"));
+    until("the log says so", || nodes.log(0).contains("this server is sure in ap again"));
 
     // This line repeats within a minute, but must be logged, or the log would end with "sure".
     nodes.isolate(0);
     let is_logged =
-        |line: &&str| line.contains("this node is unsure in ap") && !line.contains("repeated");
+        |line: &&str| line.contains("this server is unsure in ap") && !line.contains("repeated");
     until("the log says so again", || nodes.log(0).lines().filter(is_logged).count() >= 2);
 }

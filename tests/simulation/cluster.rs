@@ -64,7 +64,7 @@ impl Node {
         id: NodeId,
         safety: &Arc<Mutex<RaftSafety>>,
     ) -> Self {
-        let machine = simulation.add_machine(&format!("node {id}"));
+        let machine = simulation.add_machine(&format!("server {id}"));
         let access = Access::in_env(Some(test.client_env()));
         let caller = Arc::new(
             ServerClient::with_access(&format!("http://{}:7401", machine.ip()), &access).unwrap(),
@@ -177,7 +177,7 @@ impl Cluster {
         for (id, node) in &self.nodes {
             node.wait_until_ready(None)
                 .await
-                .with_context(|| format!("node {id} does not serve"))?;
+                .with_context(|| format!("server {id} does not serve"))?;
             let status = || async {
                 node.caller.call(Call::cluster(), &CallOptions::with_timeout(REQUEST_TIMEOUT)).await
             };

@@ -104,8 +104,10 @@ async fn serves_within(
         timeout(bound, keep_alive(cluster, id, lease))
     ) {
         (Ok(()), Ok(())) => Ok(()),
-        (Err(_), _) => bail!("no progress: no write has succeeded at node {id} in {bound:?}"),
-        (_, Err(_)) => bail!("no progress: no keep-alive has succeeded at node {id} in {bound:?}"),
+        (Err(_), _) => bail!("no progress: no write has succeeded at server {id} in {bound:?}"),
+        (_, Err(_)) => {
+            bail!("no progress: no keep-alive has succeeded at server {id} in {bound:?}")
+        }
     }
 }
 

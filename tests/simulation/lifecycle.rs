@@ -270,7 +270,8 @@ impl Operator {
             self.servers[EXPECTED..].iter().for_each(|id| self.nodes.kill(*id));
             sleep(Duration::from_secs(3)).await;
             for id in &self.servers[..EXPECTED] {
-                if self.nodes.reports_unready(*id, "restart this node with an empty --data").await {
+                if self.nodes.reports_unready(*id, "restart this server with an empty --data").await
+                {
                     self.nodes.wipe(*id);
                     self.start(*id);
                 }

@@ -50,7 +50,7 @@ impl RaftSafety {
         }
         if applied < applied_before {
             return Err(format!(
-                "node {member} has gone back from {applied_before:?} to {applied:?}"
+                "server {member} has gone back from {applied_before:?} to {applied:?}"
             ));
         }
         if let Some(applied) = applied.filter(|_| applied != applied_before) {
@@ -64,9 +64,11 @@ impl RaftSafety {
             }
         }
         match self.last_applied.get(&member) {
-            Some(committed) if last.is_none_or(|last| last.index() < committed.index()) => Err(
-                format!("node {member} has applied {committed}, and now its log ends at {last:?}"),
-            ),
+            Some(committed) if last.is_none_or(|last| last.index() < committed.index()) => {
+                Err(format!(
+                    "server {member} has applied {committed}, and now its log ends at {last:?}"
+                ))
+            }
             Some(_) | None => Ok(()),
         }
     }
@@ -108,7 +110,7 @@ impl RaftSafety {
                 let (other_id, other_table, other) = known.get();
                 if *other_id != applied {
                     return Err(format!(
-                        "node {member} has applied {applied}, and node {other} {other_id}"
+                        "server {member} has applied {applied}, and server {other} {other_id}"
                     ));
                 }
                 if *other_table != table {

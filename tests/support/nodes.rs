@@ -238,7 +238,7 @@ impl Nodes {
             }
             assert!(
                 begun.elapsed() < SOON,
-                "node {} does not end; its log:\n{}",
+                "server {} does not end; its log:\n{}",
                 at + 1,
                 self.log(at)
             );
@@ -327,7 +327,7 @@ impl Nodes {
             }
             assert!(
                 begun.elapsed() < SOON,
-                "node {} is not ready; its log:\n{}",
+                "server {} is not ready; its log:\n{}",
                 at + 1,
                 self.log(at)
             );
@@ -337,7 +337,7 @@ impl Nodes {
 
     /// Waits until a node is sure in `ap`. In a fresh cluster that takes 10 s.
     pub fn wait_sure(&self, at: usize) {
-        until(&format!("node {} is sure", at + 1), || {
+        until(&format!("server {} is sure", at + 1), || {
             http(self.http_port(at), "GET", "/v1/cluster", "")
                 .is_ok_and(|response| response.json()["ap"]["sure"] == true)
         });

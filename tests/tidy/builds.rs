@@ -5,8 +5,8 @@ use std::process::Command;
 
 use super::root;
 
-/// Returns one line for each crate that these arguments of `cargo tree` select: its name, its version
-/// and its features.
+/// Returns one line for each crate that these arguments of `cargo tree` select: its name, its
+/// version and its features.
 pub fn crates(selection: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--frozen", "--prefix=none", "--format={p} {f}"])

@@ -46,7 +46,7 @@ defmodule AvailabilityTest do
     pid = start_service(client, name, name)
     watch(watcher, name, 1)
     until(fn -> owner(3, name) && members(3, name) != [] end)
-    assert Cluster.quorate(["cut", "1"]) =~ "cut node 1"
+    assert Cluster.quorate(["cut", "1"]) =~ "cut server 1"
 
     # The lease expires at the old server, while the other servers keep listing the service.
     until(fn ->

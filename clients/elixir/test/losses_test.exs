@@ -53,7 +53,7 @@ defmodule LossesTest do
     {:ok, 201, %{"lease" => lease}} =
       Quorate.Client.call(config, "POST", "/leases?w=5&", %{ttl_ms: 10_000})
 
-    assert Cluster.quorate(["cut", "1"]) =~ "cut node 1"
+    assert Cluster.quorate(["cut", "1"]) =~ "cut server 1"
     {:ok, entry} = Quorate.Entry.claim(config, %{entry | lease: lease})
     assert Quorate.owner(at_second) == nil
     Wire.cut(hd(wires))
@@ -79,7 +79,7 @@ defmodule LossesTest do
 
     # Without a connection, the loser would see the winner as a string instead of a pid.
     true = :erpc.call(left, Node, :connect, [right])
-    assert Cluster.quorate(["cut", "1"]) =~ "cut node 1"
+    assert Cluster.quorate(["cut", "1"]) =~ "cut server 1"
 
     start = fn node, client ->
       try do

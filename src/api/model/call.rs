@@ -95,7 +95,7 @@ pub enum FailureReason {
 impl FailureReason {
     /// Returns the reason that a node reports while it shuts down.
     pub fn stopping() -> Self {
-        Self::Internal("the node is stopping".into())
+        Self::Internal("the server is stopping".into())
     }
 }
 

@@ -177,7 +177,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Rejection,
             404,
             None,
-            "The cluster has no node with that id.",
+            "The cluster has no server with that id.",
         ),
         row(
             NodeRemoved,
@@ -185,7 +185,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Rejection,
             410,
             None,
-            "That node was removed. Its id cannot be used again.",
+            "That server was removed. Its id cannot be used again.",
         ),
         row(
             NodeUnfit,
@@ -193,7 +193,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Rejection,
             409,
             None,
-            "A node does not meet the requirements for this change.",
+            "A server does not meet the requirements for this change.",
         ),
         row(
             NodeBehind,
@@ -241,7 +241,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Deferral,
             503,
             None,
-            "This node is not sure that it knows all live entries.",
+            "This server is not sure that it knows all live entries.",
         ),
         row(
             Full,
@@ -318,7 +318,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Failure,
             429,
             Some(504),
-            "This node has too many requests in progress.",
+            "This server has too many requests in progress.",
         ),
         row(
             NoLeader,
@@ -334,7 +334,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Failure,
             503,
             Some(504),
-            "This node cannot reach a majority of the cluster.",
+            "This server cannot reach a majority of the cluster.",
         ),
         row(
             Starting,
@@ -342,7 +342,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Failure,
             503,
             Some(504),
-            "This node is starting and does not serve requests yet.",
+            "This server is starting and does not serve requests yet.",
         ),
         row(
             Behind,
@@ -350,9 +350,9 @@ pub static CODE_TABLE: &[CodeRow] = {
             Failure,
             503,
             Some(504),
-            "This node has not applied that revision yet.",
+            "This server has not applied that revision yet.",
         ),
-        row(NotLeader, "not_leader", Failure, 503, Some(504), "Another node is the leader."),
+        row(NotLeader, "not_leader", Failure, 503, Some(504), "Another server is the leader."),
         row(Timeout, "timeout", Failure, 503, Some(504), "Timed out before the result was known."),
         row(
             Internal,
@@ -360,7 +360,7 @@ pub static CODE_TABLE: &[CodeRow] = {
             Failure,
             500,
             Some(500),
-            "Internal error: a bug, or a node that is failing.",
+            "Internal error: a bug, or a server that is failing.",
         ),
     ]
 };

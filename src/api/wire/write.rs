@@ -126,8 +126,8 @@ impl<'a> Problem<'a> {
     pub fn of_mode(self, mode: Mode) -> Self {
         // In `ap`, the node may learn of the lease a moment later.
         if mode == Mode::Ap && self.code == Code::LeaseUnknown {
-            let detail =
-                "the lease has expired or was revoked, or has not been replicated to this node yet";
+            let detail = "the lease has expired or was revoked, or has not been replicated to this \
+                server yet";
             return Self { retryable: true, detail: self.detail.or(Some(detail)), ..self };
         }
         self

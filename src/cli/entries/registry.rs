@@ -290,8 +290,8 @@ async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exi
         ParsedCommand::Hold(hold) => hold.await,
         ParsedCommand::Query(query, options) => {
             let without_majority = match options.consistency {
-                Some(Consistency::Quorum(_)) => "ask fewer nodes with a smaller --r",
-                _ => "read what this node has with --consistency stale",
+                Some(Consistency::Quorum(_)) => "ask fewer servers with a smaller --r",
+                _ => "read what this server has with --consistency stale",
             };
             match client.with_options(options).query(&query).await {
                 Ok(reply) => print_query_result(&query, &reply, format),

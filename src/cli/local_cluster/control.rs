@@ -107,13 +107,13 @@ impl NodeAction {
     pub fn describe_result(self, node: u16) -> String {
         match self {
             NodeAction::Kill => {
-                format!("node {node} was killed; start it again with: quorate restart {node}")
+                format!("server {node} was killed; start it again with: quorate restart {node}")
             }
             NodeAction::Pause => {
-                format!("node {node} is paused; resume it with: quorate resume {node}")
+                format!("server {node} is paused; resume it with: quorate resume {node}")
             }
-            NodeAction::Resume => format!("node {node} is running again"),
-            NodeAction::Restart => format!("node {node} is being started again"),
+            NodeAction::Resume => format!("server {node} is running again"),
+            NodeAction::Restart => format!("server {node} is being started again"),
         }
     }
 }
@@ -150,11 +150,11 @@ async fn act(
     Path((id, action)): Path<(u16, NodeAction)>,
 ) -> Response {
     let Some(node) = nodes.get(&id) else {
-        return (StatusCode::NOT_FOUND, format!("this cluster has no node {id}")).into_response();
+        return (StatusCode::NOT_FOUND, format!("this cluster has no server {id}")).into_response();
     };
     let needs_process = matches!(action, NodeAction::Pause | NodeAction::Resume);
     if needs_process && node.process.condition() == ProcessState::Down {
-        let advice = format!("node {id} is down; start it with: quorate restart {id}");
+        let advice = format!("server {id} is down; start it with: quorate restart {id}");
         return (StatusCode::CONFLICT, advice).into_response();
     }
     match action {

@@ -66,18 +66,18 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<Exit> {
         all.into_iter().partition(|id| removed.contains(&NodeId::from(*id)));
     for id in &removed {
         println!(
-            "node {id} was removed from this cluster permanently: the others continue without it"
+            "server {id} was removed from this cluster permanently: the others continue without it"
         );
     }
     if ids.len() < usize::from(args.nodes)
         && let Some(next) =
             ids.iter().chain(&removed).max().map(|last| last + 1).filter(|next| *next <= NODES_MAX)
     {
-        println!("to add a new node: quorate dev --nodes {next}");
+        println!("to add a new server: quorate dev --nodes {next}");
     }
     ensure!(
         !ids.is_empty(),
-        "no node of this cluster is left: choose a --data directory other than {}",
+        "no server of this cluster is left: choose a --data directory other than {}",
         args.data.display()
     );
     let control = args.control();
@@ -124,13 +124,13 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<Exit> {
         for (id, node) in running.iter() {
             let pid = node.process.pid().map_or_else(String::new, |pid| format!(", process {pid}"));
             let serves = if waiting.contains(id) { "is not ready yet:" } else { "serves" };
-            println!("node {id} {serves} {}{pid}", node.url);
+            println!("server {id} {serves} {}{pid}", node.url);
         }
         args.suggest(&ids);
         tokio::select! {
             () = stop => (Exit::Yes, running.clone()),
             Err(error) = control::serve(listener, running.clone()) => {
-                eprintln!("quorate: nodes cannot be controlled at port {control}: {error}");
+                eprintln!("quorate: servers cannot be controlled at port {control}: {error}");
                 (Exit::NotDone, running)
             }
         }
@@ -167,9 +167,9 @@ impl DevArgs {
             } else {
                 format!(" --http-port {}", self.http_port)
             };
-            println!("\nCut node {first} off from the others, and heal the partition:");
+            println!("\nCut server {first} off from the others, and heal the partition:");
             println!("  quorate cut {first}{port}\n  quorate heal{port}");
-            println!("\nKill a node, and start it again:");
+            println!("\nKill a server, and start it again:");
             println!("  quorate kill {last}{port}\n  quorate restart {last}{port}");
         }
         println!("\nCtrl-C stops the cluster; its data stays in {}.", self.data.display());
@@ -266,18 +266,18 @@ impl Program for LocalNode {
     }
 
     fn on_stderr_line(&self, line: &str) {
-        eprintln!("node {}: {}", self.id, line.strip_prefix("quorate: ").unwrap_or(line));
+        eprintln!("server {}: {}", self.id, line.strip_prefix("quorate: ").unwrap_or(line));
     }
 
     fn on_exit(&self, how: &str) -> bool {
         if is_removed(&self.data, self.id) {
-            println!("the others continue without node {}", self.id);
+            println!("the others continue without server {}", self.id);
             return false;
         }
         if self.failed.send(()).is_ok() {
             return false;
         }
-        println!("node {} has exited ({how}) and is being restarted", self.id);
+        println!("server {} has exited ({how}) and is being restarted", self.id);
         true
     }
 }

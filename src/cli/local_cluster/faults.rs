@@ -105,7 +105,7 @@ impl NodeList {
         let all = nodes.iter().map(|node| node.node).collect::<BTreeSet<_>>();
         match self {
             Self::Ids(ids) => match ids.difference(&all).next() {
-                Some(node) => bail!("there is no node {node}: this cluster has {}", listed(&all)),
+                Some(node) => bail!("there is no server {node}: this cluster has {}", listed(&all)),
                 None => Ok(ids.clone()),
             },
             Self::Leader => Ok([leader(nodes).await?].into()),
@@ -129,7 +129,7 @@ async fn leader(nodes: &[NodeBody]) -> anyhow::Result<u16> {
     leaders
         .into_values()
         .next_back()
-        .context("no running node is the leader: pass a node id, which `quorate cluster` lists")
+        .context("no running server is the leader: pass a node id, which `quorate cluster` lists")
 }
 
 pub fn run(command: LocalCommand) -> anyhow::Result<Exit> {
@@ -168,7 +168,7 @@ async fn cut(args: CutArgs) -> anyhow::Result<String> {
 
 async fn heal(cluster: &LocalCluster) -> anyhow::Result<String> {
     set_links(&cluster.nodes().await?, |_| BTreeSet::new()).await?;
-    Ok("all nodes reach each other again".to_owned())
+    Ok("all servers reach each other again".to_owned())
 }
 
 /// Applies an action to the processes of the selected nodes.
@@ -241,11 +241,11 @@ fn complete_sides(
     let all = nodes.iter().map(|node| node.node).collect::<BTreeSet<_>>();
     let mut seen = BTreeSet::new();
     for node in sides.iter().flatten() {
-        ensure!(seen.insert(*node), "node {node} cannot be on two sides");
+        ensure!(seen.insert(*node), "server {node} cannot be on two sides");
     }
     if sides.len() == 1 {
         let rest = all.difference(&seen).copied().collect::<BTreeSet<_>>();
-        ensure!(!rest.is_empty(), "name fewer nodes: no node is left on the other side");
+        ensure!(!rest.is_empty(), "name fewer servers: no server is left on the other side");
         sides.push(rest);
     }
     Ok(sides)
@@ -253,7 +253,7 @@ fn complete_sides(
 
 fn listed(nodes: &BTreeSet<u16>) -> String {
     let ids = nodes.iter().map(u16::to_string).collect::<Vec<_>>();
-    format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
+    format!("server{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
 }
 
 /// Tells every node to drop traffic to and from the nodes that it is cut off from. Both ends of a
@@ -266,7 +266,7 @@ async fn set_links(
         nodes.iter().find(|node| node.condition == ProcessState::Paused)
     {
         // A paused node cannot receive the change, and would resume with its old link faults.
-        bail!("node {node} is paused; resume it first with: quorate resume {node}");
+        bail!("server {node} is paused; resume it first with: quorate resume {node}");
     }
     let dropped = LinkFault { drop: true, ..LinkFault::default() };
     let mut reached = 0;
@@ -278,11 +278,11 @@ async fn set_links(
         let set = ServerClient::new(&node.url)?
             .call(Call::set_faults(&faults), &CallOptions::with_timeout(RESPONSE_TIME_MAX))
             .await;
-        set.with_context(|| format!("node {} did not accept the change", node.node))?;
+        set.with_context(|| format!("server {} did not accept the change", node.node))?;
         reached += 1;
     }
     if reached == 0 {
-        bail!("no node is running: start one with quorate restart 1");
+        bail!("no server is running: start one with quorate restart 1");
     }
     Ok(())
 }

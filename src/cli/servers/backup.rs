@@ -218,7 +218,7 @@ pub(crate) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
     let Restored { cluster, from: (old, old_revision), revision, longest_leases, leases } =
         crate::cli::runtime()?.block_on(restore(source, &data, name, &peer, revision_above))?;
     println!(
-        "{} has the data of cluster {old} at revision {old_revision}; it is node 1 of the new \
+        "{} has the data of cluster {old} at revision {old_revision}; it is server 1 of the new \
          cluster {cluster}, whose revisions continue from {revision}",
         data.display(),
     );
@@ -232,7 +232,7 @@ pub(crate) fn run_restore(args: RestoreArgs) -> anyhow::Result<Exit> {
         .first()
         .map(|lease| format!(" ({} s in this table)", lease.info.ttl_ms.div_ceil(1_000)));
     println!(
-        "first stop all nodes of the old cluster, and wait for the longest TTL of its leases{}: \
+        "first stop all servers of the old cluster, and wait for the longest TTL of its leases{}: \
          until then, their holders may still be working",
         longest.unwrap_or_default()
     );

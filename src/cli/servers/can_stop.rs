@@ -54,7 +54,7 @@ async fn check(connect: &Connect, client: &Client, node: Option<&str>) -> Exit {
     match (node, target) {
         (Some(node), None) => {
             let names = latest.nodes.iter().map(|member| member.name.as_str()).collect::<Vec<_>>();
-            eprintln!("quorate: there is no node {node}; the members are {}", names.join(", "));
+            eprintln!("quorate: there is no server {node}; the members are {}", names.join(", "));
             return Exit::No;
         }
         (_, Some(target)) => drop(ready.remove(&target.id)),
@@ -109,7 +109,7 @@ fn find_problem(
         let reason =
             seen.rejected.as_deref().unwrap_or("check its disk, and the network between the two");
         (!seen.is_healthy() || seen.sure.is_none())
-            .then(|| format!("node {} cannot rely on {name}: {reason}", observer.node))
+            .then(|| format!("server {} cannot rely on {name}: {reason}", observer.node))
     })
 }
 

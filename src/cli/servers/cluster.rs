@@ -101,7 +101,7 @@ async fn id_of(client: &Client, node: &str) -> Result<NodeId, Error> {
     members.iter().find(|member| member.name == node).map(|member| member.id).ok_or_else(|| {
         let names =
             members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
-        let detail = format!("there is no node {node}; the members are {names}");
+        let detail = format!("there is no server {node}; the members are {names}");
         Error::NotApplied(Causes::of("", Cause::Rejected { code: Code::NodeUnknown, detail }))
     })
 }
@@ -140,7 +140,7 @@ fn is_confirmed(node: &str) -> io::Result<bool> {
     if !io::stdin().is_terminal() {
         return Ok(true);
     }
-    eprint!("Remove node {node} permanently? Its data directory can never be used again. [y/N] ");
+    eprint!("Remove server {node} permanently? Its data directory can never be used again. [y/N] ");
     let mut response = String::new();
     io::stdin().read_line(&mut response)?;
     Ok(matches!(response.trim().to_lowercase().as_str(), "y" | "yes"))
@@ -171,18 +171,18 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     let leader = match status.leader {
         Some(id) => format!("leader {id}"),
         None if status.quorum => "no leader".to_owned(),
-        None => format!("node {} cannot reach a majority", status.node),
+        None => format!("server {} cannot reach a majority", status.node),
     };
     let cluster = &status.cluster;
     let version = status.cluster_version;
     println!(
-        "cluster {cluster}, version {version}, seen from node {} ({})",
+        "cluster {cluster}, version {version}, seen from server {} ({})",
         status.node, status.release
     );
     if version > 0 && status.nodes.iter().all(|node| node.version > Some(version)) {
         println!(
-            "all nodes support a newer version: when you no longer need to roll back, run quorate \
-             cluster upgrade"
+            "all servers support a newer version: when you no longer need to roll back, run \
+             quorate cluster upgrade"
         );
     }
     if let Some(reason) = &status.suspended {
@@ -191,7 +191,7 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     let ClusterStatus { cp, ap, term, applied, committed, .. } = status;
     if status.disk.full && *term == 0 {
         println!(
-            "cp: not started on this node, because its disk is full; ask another server about cp"
+            "cp: not started on this server, because its disk is full; ask another server about cp"
         );
     } else {
         println!("cp: {leader}, term {term}, applied {applied} of {committed} committed");
@@ -221,15 +221,15 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
     }
     println!("disk: {}", disk(&status.disk));
     if status.disk.full {
-        println!("disk: full, so cp has stopped on this node; it resumes when you make room");
+        println!("disk: full, so cp has stopped on this server; it resumes when you make room");
     } else if status.disk.table_limit_bytes == Some(0) {
-        println!("disk: no room for more data in cp on this node: make room on that disk");
+        println!("disk: no room for more data in cp on this server: make room on that disk");
     } else if status
         .disk
         .table_limit_bytes
         .is_some_and(|limit| status.memory.cp_table.used_bytes >= without_reserve(limit))
     {
-        println!("disk: no room for more data in cp on this node: make room, or delete entries");
+        println!("disk: no room for more data in cp on this server: make room, or delete entries");
     }
     let rows = status.nodes.iter().map(|node| {
         vec![
@@ -254,8 +254,8 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
         "{}",
         table(
             &[
-                "node", "name", "role", "state", "ap", "behind", "release", "peer", "http",
-                "refused"
+                "server", "name", "role", "state", "ap", "behind", "release", "peer", "http",
+                "rejected"
             ],
             rows,
         )
@@ -269,8 +269,8 @@ fn explain_unsure(status: &ClusterStatus) -> Option<String> {
         status.nodes.iter().filter(|node| node.sure == Some(false)).map(|node| node.id.to_string());
     let subject = match &unsure.collect::<Vec<_>>()[..] {
         [] => return None,
-        [one] => format!("node {one} is"),
-        several => format!("nodes {} are", several.join(", ")),
+        [one] => format!("server {one} is"),
+        several => format!("servers {} are", several.join(", ")),
     };
     let is_reached = |state| !matches!(state, PeerState::Down | PeerState::Unknown);
     let reached = status.nodes.iter().filter(|node| is_reached(node.state)).count();
@@ -311,15 +311,15 @@ trait ChangeResult: Serialize {
 
 impl ChangeResult for MemberBody {
     fn describe(&self) -> String {
-        format!("node {} at {} is a {}", self.id, self.peer, self.role)
+        format!("server {} at {} is a {}", self.id, self.peer, self.role)
     }
 }
 
 impl ChangeResult for RemovedBody {
     fn describe(&self) -> String {
         match self.removed.as_str() {
-            "before" => format!("node {} was already removed; nothing was done", self.id),
-            _ => format!("node {} is removed; its id cannot be used again", self.id),
+            "before" => format!("server {} was already removed; nothing was done", self.id),
+            _ => format!("server {} is removed; its id cannot be used again", self.id),
         }
     }
 }
@@ -329,7 +329,7 @@ impl ChangeResult for UpgradeBody {
         match self.raised {
             true => format!("the cluster has version {} now", self.cluster_version),
             false => format!(
-                "the cluster has version {}, and no node supports a newer one",
+                "the cluster has version {}, and no server supports a newer one",
                 self.cluster_version
             ),
         }
@@ -338,13 +338,16 @@ impl ChangeResult for UpgradeBody {
 
 impl ChangeResult for LeaderBody {
     fn describe(&self) -> String {
-        format!("node {} is the leader", self.leader)
+        format!("server {} is the leader", self.leader)
     }
 }
 
 impl ChangeResult for SnapshotBody {
     fn describe(&self) -> String {
-        format!("node {} has written its table to disk, up to log entry {}", self.node, self.index)
+        format!(
+            "server {} has written its table to disk, up to log entry {}",
+            self.node, self.index
+        )
     }
 }
 

@@ -84,7 +84,7 @@ impl HealthArgs {
 
     /// Returns what a node that has not started yet is waiting for.
     pub async fn waiting_reason(&self) -> String {
-        const STARTING: &str = "this node is starting; its log says what it is waiting for";
+        const STARTING: &str = "this server is starting; its log says what it is waiting for";
         // The node may not accept its own certificate from a client.
         let Some(caller) = self.caller().ok().filter(|_| self.tls_client_ca.is_none()) else {
             return STARTING.to_owned();
@@ -119,27 +119,32 @@ impl HealthArgs {
             // The node rejected the certificate during the TLS handshake, so it is alive.
             Err(Cause::Lost(_)) if self.tls_client_ca.is_some() && !self.ready => {
                 return Ok(format!(
-                    "the node at {at} is alive; it does not accept its own certificate as a client \
-                     certificate"
+                    "the server at {at} is alive; it does not accept its own certificate as a \
+                     client certificate"
                 ));
             }
-            Err(error) => return Err(format!("the node at {at} does not respond: {error}")),
+            Err(error) => return Err(format!("the server at {at} does not respond: {error}")),
         };
         let foreign = |_| {
             format!(
-                "the server at {at} responds with status {status}, but it is not a Quorate node"
+                "the server at {at} responds with status {status}, but it is not a Quorate server"
             )
         };
         if status == 200 {
             let ReadyBody { node, .. } = serde_json::from_slice(&body).map_err(foreign)?;
             if node == 0 {
-                return Ok(format!("the node at {at} is alive, but has not joined a cluster yet"));
+                return Ok(format!(
+                    "the server at {at} is alive, but has not joined a cluster yet"
+                ));
             }
-            return Ok(format!("node {node} {}", if self.ready { "is ready" } else { "is alive" }));
+            return Ok(format!(
+                "server {node} {}",
+                if self.ready { "is ready" } else { "is alive" }
+            ));
         }
         let ProblemBody { title, detail, .. } = serde_json::from_slice(&body).map_err(foreign)?;
         let reason = [title, detail.unwrap_or_default()].join(" ");
-        Err(format!("the node at {at} is not ready: {}", reason.trim()))
+        Err(format!("the server at {at} is not ready: {}", reason.trim()))
     }
 }
 

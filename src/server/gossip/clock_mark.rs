@@ -30,7 +30,8 @@ pub enum ClockMarkError {
     #[error("{path} is not a clock mark of this version: {REPLACE_NODE}")]
     Malformed { path: PathBuf },
     #[error(
-        "{path} belongs to node {found}; this is node {node}: give each node its own data directory"
+        "{path} belongs to server {found}; this is server {node}: give each server its own data \
+         directory"
     )]
     OtherNode { path: PathBuf, found: NodeId, node: NodeId },
     #[error(

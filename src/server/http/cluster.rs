@@ -25,7 +25,7 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "cluster",
                 "cluster_status",
-                "Returns the status of the cluster as this node sees it.",
+                "Returns the status of the cluster as this server sees it.",
             )
             .params(&[TIMEOUT])
             .json_response::<ClusterStatus>(200, "The cluster."),
@@ -54,7 +54,8 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "conflicts",
                 "list_conflicts",
-                "Lists the conflict records that this node knows, oldest first, a page at a time.",
+                "Lists the conflict records that this server knows, oldest first, a page at a \
+                 time.",
             )
             .params(&[AFTER, LIMIT, TIMEOUT])
             .json_response::<ConflictsBody>(200, "One page.")
@@ -69,18 +70,18 @@ pub fn routes() -> Vec<Route> {
             .json_response::<AcknowledgedBody>(200, "Acknowledged.")
             .problems(&[&[Code::Starting, Code::NotFound]]),
         Route::get("/v1/faults", faults)
-            .named("faults", "get_faults", "Returns the faults that are active at this node.")
+            .named("faults", "get_faults", "Returns the faults that are active at this server.")
             .params(&[TIMEOUT])
             .json_response::<Faults>(200, "The active faults.")
             .problems(&[&[Code::NoSuchRoute]]),
         Route::put("/v1/faults", set_faults)
-            .named("faults", "set_faults", "Replaces the active faults at this node.")
+            .named("faults", "set_faults", "Replaces the active faults at this server.")
             .params(&[TIMEOUT])
             .body::<Faults>()
             .json_response::<Faults>(200, "The faults that are now active.")
             .problems(&[&[Code::NoSuchRoute]]),
         Route::delete("/v1/faults", clear_faults)
-            .named("faults", "clear_faults", "Heals all faults at this node.")
+            .named("faults", "clear_faults", "Heals all faults at this server.")
             .params(&[TIMEOUT])
             .json_response::<Faults>(200, "No faults are active now.")
             .problems(&[&[Code::NoSuchRoute]]),
@@ -132,7 +133,7 @@ async fn acknowledge(request: HttpRequest) -> HandlerResult {
         Ok(true) => Ok(json(200, write::bytes(32, &AcknowledgedBody { acknowledged: true }))),
         Ok(false) => Err(RequestError {
             code: Code::NotFound,
-            detail: "this node has no conflict record with that id".into(),
+            detail: "this server has no conflict record with that id".into(),
         }),
         Err(reason) => Ok(request.failure(&reason, Some(FailureOutcome::NotApplied), true)),
     }

@@ -17,9 +17,9 @@ use crate::service::WaitingService;
 const MODE: Param = Param::query(
     "mode",
     Kind::Text,
-    "cp: this node has joined, reaches a majority and has applied what was committed. ap: this \
-     node has loaded its state, and is not rejected by a majority of its peers; it may be unsure. \
-     Default: both modes.",
+    "cp: this server has joined, reaches a majority and has applied what was committed. ap: this \
+     server has loaded its state, and is not rejected by a majority of its peers; it may be \
+     unsure. Default: both modes.",
 );
 
 pub fn routes() -> Vec<Route> {
@@ -38,14 +38,14 @@ pub fn routes() -> Vec<Route> {
                 "Reports whether this server is ready to serve both modes, or the given mode.",
             )
             .description(
-                "Before you restart or replace the next machine, wait until this node is ready in \
-                 both modes.",
+                "Before you restart or replace the next machine, wait until this server is ready \
+                 in both modes.",
             )
             .params(&[MODE, TIMEOUT])
             .json_response::<ReadyBody>(200, "The server is ready.")
             .problems(&[NODE_FAILURES]),
         Route::get("/metrics", metrics)
-            .named("health", "metrics", "Returns this node's metrics in Prometheus' text format.")
+            .named("health", "metrics", "Returns this server's metrics in Prometheus' text format.")
             .description(
                 "Any valid credential is enough, because the metrics contain no names, groups or \
                  owners.",

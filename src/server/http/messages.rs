@@ -23,7 +23,7 @@ const OWNER: Param = Param::path(
     "The owner or member: 1 to 512 bytes without control characters, percent-encoded.",
 );
 const DELIVERY: &str =
-    "The message is delivered at most once, to the inboxes that are currently open on any node.";
+    "The message is delivered at most once, to the inboxes that are currently open on any server.";
 
 pub fn routes() -> Vec<Route> {
     vec![

@@ -12,11 +12,11 @@ use axum::response::Response;
 use quorate_api::{Code, header};
 
 use super::admission::{self, Permit, Resource};
+use super::auth;
 use super::endpoint::{Admitted, Endpoint, RequestSource};
 use super::request_error::RequestError;
 use super::response::is_command;
 use super::unread_body::UnreadBody;
-use super::{ApiContext, auth};
 use crate::service::Principal;
 
 const MODE: HeaderName = HeaderName::from_static(header::MODE);
@@ -103,7 +103,7 @@ impl Endpoint {
         let taken = match from.is_none_or(|from| from.ticket.admit(&caller)) {
             true => permit.take_or_reject(Resource::Requests, 1),
             false => Err(RequestError::overloaded(
-                "this node has reached its connection limit; the request was not processed",
+                "this server has reached its connection limit; the request was not processed",
             )),
         };
         if let Err(error) = taken

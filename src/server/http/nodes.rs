@@ -21,7 +21,7 @@ use super::route::{HandlerResult, NODE_FAILURES, Route, response, text_header, t
 use crate::cluster::{Backup, MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::registry::CommandFailure;
 
-const NODE: Param = Param::path("id", Kind::Number { max: u64::MAX }, "The node's id.");
+const NODE: Param = Param::path("id", Kind::Number { max: u64::MAX }, "The server's id.");
 const BINARY: &str = "application/octet-stream";
 /// Reasons why the cluster cannot be changed right now, or not through this node.
 const CHANGE_REJECTIONS: &[Code] = &[Code::ChangeUnderWay, Code::QuorumAtRisk, Code::NotLeader];
@@ -58,7 +58,7 @@ pub fn routes() -> Vec<Route> {
         )
         .params(&[NODE, TIMEOUT])
         .reads_body()
-        .json_response::<MemberBody>(200, "The node is a voter.")
+        .json_response::<MemberBody>(200, "The server is a voter.")
         .command_problems(&[
             NODE_FAILURES,
             CHANGE_REJECTIONS,
@@ -69,14 +69,14 @@ pub fn routes() -> Vec<Route> {
         .named(
             "cluster",
             "remove_node",
-            "Removes a node permanently. Its id is never reused. Idempotent.",
+            "Removes a server permanently. Its id is never reused. Idempotent.",
         )
         .description(
             "A leader transfers its leadership first. The request is rejected if too few of the \
              remaining voters are reachable.",
         )
         .params(&[NODE, TIMEOUT])
-        .json_response::<RemovedBody>(200, "The node has been removed.")
+        .json_response::<RemovedBody>(200, "The server has been removed.")
         .command_problems(&[
             NODE_FAILURES,
             CHANGE_REJECTIONS,
@@ -101,7 +101,7 @@ pub fn routes() -> Vec<Route> {
             .named(
                 "cluster",
                 "snapshot",
-                "Takes a snapshot of this node's `cp` table, so that its log can be compacted.",
+                "Takes a snapshot of this server's `cp` table, so that its log can be compacted.",
             )
             .params(&[TIMEOUT])
             .json_response::<SnapshotBody>(200, "The snapshot is on disk.")
@@ -210,26 +210,26 @@ fn outcome_response(outcome: MembershipOutcome) -> Response<Body> {
 fn rejected(rejection: &MembershipRejection) -> RequestError {
     let (code, detail): (_, Cow<'static, str>) = match rejection {
         MembershipRejection::Unknown { node } => {
-            (Code::NodeUnknown, format!("there is no node {node}").into())
+            (Code::NodeUnknown, format!("there is no server {node}").into())
         }
         MembershipRejection::Removed { node } => {
-            (Code::NodeRemoved, format!("node {node} was removed").into())
+            (Code::NodeRemoved, format!("server {node} was removed").into())
         }
         MembershipRejection::Unfit { reason } => (Code::NodeUnfit, reason.clone().into()),
         MembershipRejection::Behind { node, entries } => (
             Code::NodeBehind,
-            format!("node {node} is {entries} log entries behind, or is unreachable").into(),
+            format!("server {node} is {entries} log entries behind, or is unreachable").into(),
         ),
         MembershipRejection::QuorumAtRisk { voters, in_reach } => {
             let detail = format!(
                 "only {in_reach} of {voters} voters would be reachable, which is not a majority: \
-                 first bring the other nodes back, or remove those that are gone"
+                 first bring the other servers back, or remove those that are gone"
             );
             (Code::QuorumAtRisk, detail.into())
         }
         MembershipRejection::CannotLead { node: Some(node) } => (
             Code::CannotLead,
-            format!("node {node} is not a voter, is unreachable, or is behind").into(),
+            format!("server {node} is not a voter, is unreachable, or is behind").into(),
         ),
         MembershipRejection::CannotLead { node: None } => {
             (Code::CannotLead, "there is no other voter to take over".into())

@@ -127,7 +127,7 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
         let is_reply = has_mode && status.starts_with('2');
         let headers = [
             (true, "Quorate-Cluster-Id", "The id of the server's cluster."),
-            (true, "Quorate-Node", "The id of the responding node."),
+            (true, "Quorate-Node", "The id of the responding server."),
             (status == "429" || status == "503", "Retry-After", "In seconds."),
             (status == "307", "Location", "The URL of the same request on the leader."),
             (has_mode, "Quorate-Mode", "The mode that handled the request."),
@@ -153,7 +153,7 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
             (
                 is_reply,
                 "Quorate-Staleness-Ms",
-                "`ap`: milliseconds since this node heard from all peers. `stale`: since it had \
+                "`ap`: milliseconds since this server heard from all peers. `stale`: since it had \
                  everything that was committed, or 2147483647 if it has not caught up since its \
                  start.",
             ),

@@ -103,7 +103,7 @@ pub const FORWARD: Param = Param::query(
      request.",
 );
 pub const MIN_REVISION: Param =
-    Param::query("min_revision", Kind::Text, "Wait until this node has applied that revision.");
+    Param::query("min_revision", Kind::Text, "Wait until this server has applied that revision.");
 const ACKS: Param = Param::query(
     "w",
     NODE_COUNT,
@@ -301,7 +301,7 @@ impl<'q> Params<'q> {
             (Mode::Ap, Some("quorum"), Some(nodes)) => Ok(Consistency::Quorum(nodes)),
             (Mode::Cp, _, Some(_)) => Err(RequestError::malformed("r= is only valid in ap")),
             (Mode::Ap, Some("quorum"), None) => Err(RequestError::malformed(
-                "consistency=quorum needs r=, the number of nodes to ask",
+                "consistency=quorum needs r=, the number of servers to ask",
             )),
             (Mode::Ap, None | Some("local"), Some(_)) => {
                 Err(RequestError::malformed("r= needs consistency=quorum"))

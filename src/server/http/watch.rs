@@ -62,9 +62,9 @@ pub fn routes() -> Vec<Route> {
             .description(
                 "Watches everything unless names, groups or prefixes are given. One `change` is \
                  one revision with all its changes. You can resume from any `id` with \
-                 `Last-Event-ID` or `after=`: in `cp` at any node, in `ap` at the same process. In \
-                 `ap` a stream begins with `sure` or `unsure`, after `resync` if there is one, and \
-                 sends another when that changes. A reader that falls behind gets `resync`. A \
+                 `Last-Event-ID` or `after=`: in `cp` at any server, in `ap` at the same process. \
+                 In `ap` a stream begins with `sure` or `unsure`, after `resync` if there is one, \
+                 and sends another when that changes. A reader that falls behind gets `resync`. A \
                  reader that is too slow to read the state or the history that it requested gets \
                  `overflow` and is disconnected. A reader that reads nothing for 30 s is \
                  disconnected without an event.",

@@ -59,17 +59,21 @@ impl Scrape {
         let leads = status.leader == Some(status.node);
         // The label is not called `cluster`, because many installations give targets that label.
         let id = [([("cluster_id", status.cluster.as_str())], 1)];
-        page.gauges("quorate_cluster_info", "The id of the cluster that this node belongs to", id)?;
+        page.gauges(
+            "quorate_cluster_info",
+            "The id of the cluster that this server belongs to",
+            id,
+        )?;
         overview(page, &status.release, status.quorum)?;
         page.gauge(
             "quorate_cp_has_leader",
-            "1 while this node knows a leader",
+            "1 while this server knows a leader",
             status.leader.is_some(),
         )?;
-        page.gauge("quorate_cp_is_leader", "1 while this node is the leader", leads)?;
+        page.gauge("quorate_cp_is_leader", "1 while this server is the leader", leads)?;
         page.gauge("quorate_cp_voters", "Number of voters", status.voters().count())?;
         let help =
-            "How many more voters may fail before cp loses its quorum, as this node sees them";
+            "How many more voters may fail before cp loses its quorum, as this server sees them";
         page.gauges(
             "quorate_cp_failure_tolerance",
             help,
@@ -78,11 +82,15 @@ impl Scrape {
         page.gauge("quorate_cp_term", "The current Raft term", status.term)?;
         page.counter(
             "quorate_cp_leader_changes",
-            "New leaders that this node has seen",
+            "New leaders that this server has seen",
             meter.leader_changes.get(),
         )?;
         let at = "quorate_cp_leader_changed_timestamp_seconds";
-        page.timestamp(at, "When this node last saw a new leader", meter.leader_changed_at.get())?;
+        page.timestamp(
+            at,
+            "When this server last saw a new leader",
+            meter.leader_changed_at.get(),
+        )?;
         page.gauge(
             "quorate_cp_committed_index",
             "The last log entry that is known to be committed",
@@ -90,14 +98,14 @@ impl Scrape {
         )?;
         page.gauge(
             "quorate_cp_applied_index",
-            "The last log entry that this node has applied",
+            "The last log entry that this server has applied",
             status.applied,
         )?;
         let behind =
             status.nodes.iter().filter_map(|node| Some(([("peer", node.id)], node.behind?)));
         page.gauges(
             "quorate_cp_behind_entries",
-            "Log entries by which a node lags; reported only by the leader",
+            "Log entries by which a server lags; reported only by the leader",
             behind,
         )?;
         let peers = || status.nodes.iter().filter(|node| node.state != PeerState::Me);
@@ -112,18 +120,18 @@ impl Scrape {
         });
         page.gauges(
             "quorate_peer_state",
-            "1 for the state in which this node sees a peer",
+            "1 for the state in which this server sees a peer",
             states,
         )?;
         let rejected = peers().map(|node| ([("peer", node.id)], node.rejected.is_some()));
         page.gauges(
             "quorate_peer_refused",
-            "1 while this node and a peer reject each other's connections",
+            "1 while this server and a peer reject each other's connections",
             rejected,
         )?;
         let rejected = &status.rejected;
         let name = "quorate_peer_connections_rejected";
-        let help = "Connections to the peer port that did not come from a known node";
+        let help = "Connections to the peer port that did not come from a known server";
         page.counter(name, help, rejected.connections)
     }
 
@@ -133,11 +141,11 @@ impl Scrape {
         page.gauges("quorate_names", "Registered names", both(cp.names, ap.names))?;
         page.gauges("quorate_members", "Members of all groups", both(cp.members, ap.members))?;
         page.gauges("quorate_leases", "Live leases", both(cp.leases, ap.leases))?;
-        let help = "Leases that expired while this node was the leader";
+        let help = "Leases that expired while this server was the leader";
         page.counter("quorate_cp_leases_expired", help, meter.leases_expired.get())?;
         page.gauge(
             "quorate_ap_is_sure",
-            "0 while this node may be missing live entries, and rejects http_sd requests",
+            "0 while this server may be missing live entries, and rejects http_sd requests",
             ap.sure,
         )?;
         page.gauge("quorate_ap_conflicts", "Records of names that had two owners", ap.conflicts)?;
@@ -340,10 +348,10 @@ fn text_of(collector: impl Collector) -> String {
 }
 
 fn overview(page: &mut Page, version: &str, has_quorum: bool) -> fmt::Result {
-    page.gauges("quorate_build_info", "The version of this node", [([("version", version)], 1)])?;
+    page.gauges("quorate_build_info", "The version of this server", [([("version", version)], 1)])?;
     page.gauge(
         "quorate_cp_has_quorum",
-        "1 while this node reaches a majority of the voters",
+        "1 while this server reaches a majority of the voters",
         has_quorum,
     )
 }

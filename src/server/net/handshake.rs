@@ -45,8 +45,8 @@ const HTTP_METHODS: [&[u8]; 5] = [b"GET ", b"HEAD", b"PUT ", b"POST", b"DELE"];
 /// The response to a client that has mistaken this port for the HTTP port.
 const WRONG_PORT: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\n\
     Connection: close\r\n\r\n\
-    {\"title\":\"This port is for nodes.\",\"status\":400,\"code\":\"malformed\",\"detail\":\"this \
-    port is for other nodes (--peer): clients use the HTTP port \
+    {\"title\":\"This port is for servers.\",\"status\":400,\"code\":\"malformed\",\
+    \"detail\":\"this port is for other servers (--peer): clients use the HTTP port \
     (--http)\",\"outcome\":\"not_applied\",\"retryable\":false}\n";
 
 /// The first frame on a connection, sent by the dialling node. This frame and its reply have the
@@ -104,7 +104,7 @@ impl Hello {
 
     fn decode(payload: &[u8]) -> io::Result<Self> {
         if !payload.starts_with(&MAGIC) {
-            return Err(invalid("this is not a Quorate node's handshake".to_owned()));
+            return Err(invalid("this is not a Quorate server's handshake".to_owned()));
         }
         from_payload(payload)
     }
@@ -123,13 +123,13 @@ impl Hello {
             }
             if self.to != own.node {
                 return Some(format!(
-                    "{them} expected node {} at this address, but {me} listens here",
+                    "{them} expected server {} at this address, but {me} listens here",
                     self.to
                 ));
             }
             if self.from.node == own.node {
                 return Some(format!(
-                    "{them} has dialled a node with its own id: ids have to be unique"
+                    "{them} has dialled a server with its own id: ids have to be unique"
                 ));
             }
         }
@@ -137,8 +137,8 @@ impl Hello {
             let p = &self.from.policy;
             let q = &own.policy;
             return Some(format!(
-                "{them} resolves conflicts by {p}, but {me} by {q}: start all nodes with the same \
-                 --conflicts"
+                "{them} resolves conflicts by {p}, but {me} by {q}: start all servers with the \
+                 same --conflicts"
             ));
         }
         None
@@ -235,7 +235,7 @@ async fn dial_tls(
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
             let reason = format!(
                 "{them} did not complete the TLS handshake: unless it has just stopped, start all \
-                 nodes with --peer-cert, or none"
+                 servers with --peer-cert, or none"
             );
             shared.rejections.add_by_me(to, &reason);
             Err(DialError::Rejected(reason))
@@ -270,8 +270,8 @@ fn certificate_mismatch(
     }
     let name = certificate_name(&name.escape_debug().to_string());
     Some(format!(
-        "{them} presented a certificate that does not have the DNS name {name}: give each node its \
-         own certificate"
+        "{them} presented a certificate that does not have the DNS name {name}: give each server \
+         its own certificate"
     ))
 }
 
@@ -328,7 +328,7 @@ async fn accept(
         Ok(payload) => payload,
         Err(e) => {
             if shared.tls.is_none() && buffer.starts_with(&TLS_HANDSHAKE) {
-                let error = "it uses TLS, but this node does not: start all nodes with \
+                let error = "it uses TLS, but this server does not: start all servers with \
                     --peer-cert, or none";
                 shared.rejected.add(from, error);
             }
@@ -481,7 +481,7 @@ async fn reject_without_tls(
     mut writer: WriteHalf,
     from: SocketAddr,
 ) -> io::Result<()> {
-    shared.rejected.add(from, "it does not use TLS: start all nodes with --peer-cert, or none");
+    shared.rejected.add(from, "it does not use TLS: start all servers with --peer-cert, or none");
     // Read the whole frame. Closing a connection with unread bytes resets it, which could lose the
     // response.
     let mut buffer = BytesMut::new();
@@ -490,7 +490,7 @@ async fn reject_without_tls(
     }
     let me = shared.describe_me();
     let reason =
-        format!("{me} requires TLS from its peers: start all nodes with --peer-cert, or none");
+        format!("{me} requires TLS from its peers: start all servers with --peer-cert, or none");
     reject(&mut writer, reason, false).await
 }
 

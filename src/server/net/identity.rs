@@ -69,7 +69,7 @@ impl TryFrom<()> for NextVersion {
 
 /// Describes a node for use in a message: by its id, or by its name if it has no id yet.
 pub fn describe(node: NodeId, name: &str) -> String {
-    if node == NO_ID { format!("node {}", name.escape_debug()) } else { format!("node {node}") }
+    if node == NO_ID { format!("server {}", name.escape_debug()) } else { format!("server {node}") }
 }
 
 /// The identity of a node's process. Two nodes talk only if they have the same cluster and policy.

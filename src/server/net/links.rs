@@ -35,8 +35,8 @@ pub use super::peers::LEAVE_TIMEOUT;
 /// The advice for a node whose data directory is lost or damaged. Restoring an earlier copy of the
 /// directory does not help: the node would forget writes that it has acknowledged since, and those
 /// writes could be lost.
-pub const REPLACE_NODE: &str = "start the node with an empty --data, with --replace, and with \
-    other nodes as --seeds. If no majority of the nodes is left, see `quorate restore --help`";
+pub const REPLACE_NODE: &str = "start the server with an empty --data, with --replace, and with \
+    other servers as --seeds. If no majority of the servers is left, see `quorate restore --help`";
 
 /// Maximum number of accepted connections that wait for their receiver. More wait in the kernel.
 const ACCEPTED_MAX: usize = 64;
@@ -423,7 +423,7 @@ impl Shared {
         (!is_proved).then(|| {
             let me = self.describe_me();
             format!(
-                "{peer} and {me} have different cluster keys: give all nodes the same \
+                "{peer} and {me} have different cluster keys: give all servers the same \
                  --cluster-key-file"
             )
         })
@@ -494,9 +494,9 @@ impl Shared {
             }
             IncarnationState::Unresponsive(address) => {
                 Err(DialError::Unreachable(io::Error::other(format!(
-                    "a new process of node {peer} has to wait, because the former one may be \
-                     paused: {address} accepts connections, but does not respond. If the node has \
-                     moved, stop whatever listens there"
+                    "a new process of server {peer} has to wait, because the former one may be \
+                     paused: {address} accepts connections, but does not respond. If the server \
+                     has moved, stop whatever listens there"
                 ))))
             }
         }
@@ -532,7 +532,7 @@ impl Shared {
         // admitted.
         if !rule.note_start(peer, known, start) {
             return Err(io::Error::other(format!(
-                "another process has connected as node {peer} in the meantime"
+                "another process has connected as server {peer} in the meantime"
             )));
         }
         if known.is_some_and(|known| known != start) {
@@ -605,16 +605,16 @@ impl IncomingLinks {
 /// Returns the message for the operator of a node that was removed.
 pub fn removed_from_cluster(node: NodeId) -> String {
     format!(
-        "node {node} was removed from this cluster permanently: start it with an empty --data to \
-         join as a new node"
+        "server {node} was removed from this cluster permanently: start it with an empty --data to \
+         join as a new server"
     )
 }
 
 /// Returns the message for the operator of a node whose data directory was rolled back.
 pub fn older_copy(node: NodeId) -> String {
     format!(
-        "node {node} runs on an older copy of its data directory, or has run on one, and may have \
-         lost writes that it acknowledged: {REPLACE_NODE}"
+        "server {node} runs on an older copy of its data directory, or has run on one, and may \
+         have lost writes that it acknowledged: {REPLACE_NODE}"
     )
 }
 
@@ -622,9 +622,9 @@ pub fn older_copy(node: NodeId) -> String {
 /// leader. Wiping that node would cost the serving nodes their quorum.
 fn older_copy_may_lead(node: NodeId, me: NodeId) -> String {
     format!(
-        "node {node} runs on an older copy of its data directory, and node {me} has no leader \
+        "server {node} runs on an older copy of its data directory, and server {me} has no leader \
          without it, so acknowledged writes may be lost. Keep all data directories, and start the \
-         nodes that are down. If this message remains, you have to choose. {}",
+         servers that are down. If this message remains, you have to choose. {}",
         choose_history(me)
     )
 }
@@ -632,18 +632,18 @@ fn older_copy_may_lead(node: NodeId, me: NodeId) -> String {
 /// Returns the advice for a cluster whose leader may lack writes that the node `me` has.
 pub fn choose_history(me: NodeId) -> String {
     format!(
-        "To keep the writes that node {me} has, stop all nodes and use `quorate restore --from` \
-         with the directory of node {me}. To keep the writes of the nodes that still serve \
-         instead, run `quorate cluster remove {me}` at one of them, and restart node {me} with an \
-         empty --data"
+        "To keep the writes that server {me} has, stop all servers and use `quorate restore \
+         --from` with the directory of server {me}. To keep the writes of the servers that still \
+         serve instead, run `quorate cluster remove {me}` at one of them, and restart server {me} \
+         with an empty --data"
     )
 }
 
 /// Returns the message about a process that runs on a copy of a running node's data directory.
 pub fn running_twice(node: NodeId, address: &str) -> String {
     format!(
-        "node {node} is still running at {address}, so a second process on a copy of its data \
-         directory is rejected: stop the copy, and leave the running node as it is. For a drill, \
+        "server {node} is still running at {address}, so a second process on a copy of its data \
+         directory is rejected: stop the copy, and leave the running server as it is. For a drill, \
          turn the copy into a separate cluster with `quorate restore --from`"
     )
 }

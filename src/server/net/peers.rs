@@ -203,7 +203,7 @@ impl RemovedNodes {
             false => Ok(()),
             true => Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
-                format!("node {node} was removed"),
+                format!("server {node} was removed"),
             )),
         }
     }
@@ -228,7 +228,7 @@ impl LinkGuard {
             false => self.removed.check(peer),
             true => Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
-                format!("node {peer} has to dial again"),
+                format!("server {peer} has to dial again"),
             )),
         }
     }

@@ -153,17 +153,17 @@ impl Newcomer {
             self.links.rejections().borrow().claimed.filter(|(_, at)| at.elapsed() < CLAIM_TIMEOUT);
         match (&self.config.cluster_id, claimed) {
             (_, Some((peer, _))) => Some(format!(
-                "node {peer} considers node {name} a member of a running cluster, but the disk of \
-                 node {name} is empty: add nodes of that cluster to --seeds. {RESTORE}"
+                "server {peer} considers server {name} a member of a running cluster, but the disk \
+                 of server {name} is empty: add servers of that cluster to --seeds. {RESTORE}"
             )),
             (Some(id), None) => Some(format!(
-                "no seed is in a cluster, and node {name} will not bootstrap one, because it has \
-                 --cluster-id {id}: add a node of that cluster to --seeds, or restore a backup \
+                "no seed is in a cluster, and server {name} will not bootstrap one, because it has \
+                 --cluster-id {id}: add a server of that cluster to --seeds, or restore a backup \
                  (`quorate restore --help`). For a new, empty cluster, leave --cluster-id out"
             )),
             (None, None) => self.config.expected_nodes().is_none().then(|| {
                 format!(
-                    "node {name} has a single seed, so it only joins, and that seed is not in a \
+                    "server {name} has a single seed, so it only joins, and that seed is not in a \
                      cluster yet. To bootstrap a new cluster, start all of its servers with \
                      --bootstrap-expect and their number"
                 )
@@ -184,7 +184,7 @@ impl Newcomer {
             };
             waiting.send_replace(reason.clone());
             if reason != logged && began.elapsed() > LOG_AFTER {
-                tracing::warn!("this node does not serve yet: {reason}");
+                tracing::warn!("this server does not serve yet: {reason}");
                 logged = reason;
             }
             sleep(pause).await;
@@ -306,7 +306,9 @@ impl Newcomer {
         // The members of a cluster that has grown may not be seeds, but they dial the nodes that
         // they know about once a second.
         if began.elapsed() < self.config.found_after {
-            return Err(Delay::brief("this node is looking for an existing cluster that knows it"));
+            return Err(Delay::brief(
+                "this server is looking for an existing cluster that knows it",
+            ));
         }
         self.bootstrap(&initial_members).await
     }
@@ -324,7 +326,7 @@ impl Newcomer {
                 others.iter().zip(replies).find(|(_, reply)| reply.is_err())
             {
                 let error = format!(
-                    "this node will join once it also reaches the member at {member} ({error})"
+                    "this server will join once it also reaches the member at {member} ({error})"
                 );
                 return Err(Delay::rejected(error));
             }
@@ -351,7 +353,7 @@ impl Newcomer {
     ) -> Result<(), Delay> {
         if !round.silent_seeds.is_empty() {
             return Err(Delay::brief(format!(
-                "no response from {} of --seeds yet: start those nodes, or check that the seeds \
+                "no response from {} of --seeds yet: start those servers, or check that the seeds \
                  resolve to their --peer addresses",
                 round.silent_seeds.join(", ")
             )));
@@ -367,17 +369,17 @@ impl Newcomer {
             } else if state.seeds != self.config.seeds {
                 let theirs = state.seeds.join(",");
                 format!(
-                    "node {me} and node {name} have different --seeds: make them equal ({name}: \
-                     {theirs})"
+                    "server {me} and server {name} have different --seeds: make them equal \
+                     ({name}: {theirs})"
                 )
             } else if state.expected != self.config.expected_nodes() {
                 format!(
-                    "node {me} and node {name} expect different numbers of servers: make \
+                    "server {me} and server {name} expect different numbers of servers: make \
                      --bootstrap-expect equal"
                 )
             } else if let Some(other) = addresses.insert(name, addr) {
                 format!(
-                    "the seeds {other} and {addr} are both node {name}: give each node its own \
+                    "the seeds {other} and {addr} are both server {name}: give each server its own \
                      --name"
                 )
             } else {
@@ -414,15 +416,16 @@ impl Newcomer {
         }
         if initial_members.iter().all(|initial_member| initial_member.member.disk != self.disk) {
             return Err(Delay::brief(
-                "this node is not among its seeds, and joins once they have bootstrapped a cluster",
+                "this server is not among its seeds, and joins once they have bootstrapped a \
+                 cluster",
             ));
         }
         if let Some(commitment) = self.identity.current().commitment {
             if !is_abandoned(&commitment, initial_members) {
                 return Err(Delay::brief(format!(
-                    "this node has agreed to bootstrap a cluster of {}, and waits for the first of \
-                     them. If that node is gone permanently and none of the others is in a \
-                     cluster, restart this node with an empty --data",
+                    "this server has agreed to bootstrap a cluster of {}, and waits for the first \
+                     of them. If that server is gone permanently and none of the others is in a \
+                     cluster, restart this server with an empty --data",
                     list_names(&commitment.members)
                 )));
             }
@@ -439,7 +442,7 @@ impl Newcomer {
         }
         let first = &coordinator.member.name;
         Err(Delay::brief(format!(
-            "node {first} has yet to bootstrap the cluster: its log says what it waits for"
+            "server {first} has yet to bootstrap the cluster: its log says what it waits for"
         )))
     }
 
@@ -468,7 +471,7 @@ impl Newcomer {
             && !injected!(self.config.bugs, BootstrapUncommitted)
         {
             return Err(Delay::brief(format!(
-                "node {} has not agreed yet to bootstrap a cluster of {}: its log says what it \
+                "server {} has not agreed yet to bootstrap a cluster of {}: its log says what it \
                  waits for",
                 undecided.member.name,
                 list_names(&members)
@@ -490,7 +493,7 @@ impl Newcomer {
     async fn commit_to(&self, proposal: Option<BootstrapProposal>) -> Result<(), Delay> {
         match self.identity.on_disk(|identity| identity.set_commitment(proposal)).await {
             Some(stored) => stored.map_err(|error| Delay::rejected(error.to_string())),
-            None => Err(Delay::rejected("this node is about to stop")),
+            None => Err(Delay::rejected("this server is about to stop")),
         }
     }
 
@@ -525,7 +528,7 @@ fn check_unreachable(round: &Round, observations: &Observations) -> Result<(), D
         .map(|(address, observation)| format!("{} at {address}", observation.name));
     Err(Delay::rejected(format!(
         "there may be a cluster already, among servers that no longer respond ({}): bring them \
-         back. If they are gone permanently and you want a new, empty cluster, restart this node",
+         back. If they are gone permanently and you want a new, empty cluster, restart this server",
         nodes.collect::<Vec<_>>().join(", ")
     )))
 }

@@ -179,7 +179,7 @@ impl Cluster for NodeView {
 
     fn joining(&self) -> Option<String> {
         const CATCHING_UP: &str =
-            "this node has not joined its cluster yet: it becomes a voter once it has caught up";
+            "this server has not joined its cluster yet: it becomes a voter once it has caught up";
         let rejection = || self.status().nodes.into_iter().find_map(|node| node.rejected);
         self.is_joining().then(|| {
             self.promotion_obstacle().or_else(rejection).unwrap_or_else(|| CATCHING_UP.to_owned())

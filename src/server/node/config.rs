@@ -303,7 +303,7 @@ impl TryFrom<ServeArgs> for Config {
     fn try_from(args: ServeArgs) -> Result<Self, ConfigError> {
         let mut seen = BTreeSet::new();
         if let Some(twice) = args.seeds.iter().find(|seed| !seen.insert(*seed)) {
-            return Err(ConfigError(format!("--seeds has {twice} twice: give each node once")));
+            return Err(ConfigError(format!("--seeds has {twice} twice: give each server once")));
         }
         match (args.bootstrap_expect, args.seeds.len()) {
             (Some(expected @ 2..), 0) => {
@@ -314,7 +314,7 @@ impl TryFrom<ServeArgs> for Config {
             }
             (Some(expected), listed) if expected < listed => {
                 return Err(ConfigError(format!(
-                    "--bootstrap-expect is {expected}, but --seeds lists {listed} nodes: leave \
+                    "--bootstrap-expect is {expected}, but --seeds lists {listed} servers: leave \
                      --bootstrap-expect out"
                 )));
             }

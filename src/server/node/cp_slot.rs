@@ -182,7 +182,7 @@ impl Registry for CpSlot {
     }
 
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
-        let reason = "this node's disk is full: cp starts when you make room on it";
+        let reason = "this server's disk is full: cp starts when you make room on it";
         self.registry()
             .map_err(|_| FailureReason::Internal(reason.to_owned()))?
             .ready(deadline)

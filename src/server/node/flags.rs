@@ -77,8 +77,10 @@ pub fn peer_address(text: &str) -> Result<String, String> {
     let is_plain = text.bytes().all(|b| b.is_ascii_graphic() && !b",=/@".contains(&b));
     match matches!(port, Some(Ok(1..))) && is_plain && text.len() <= ADDRESS_LEN_MAX {
         true => Ok(text.to_owned()),
-        false => Err("expected HOST:PORT, with the port of a node's --peer, such as 10.0.0.1:7501"
-            .to_owned()),
+        false => {
+            Err("expected HOST:PORT, with the port of a server's --peer, such as 10.0.0.1:7501"
+                .to_owned())
+        }
     }
 }
 

@@ -125,8 +125,8 @@ pub enum IdentityError {
     #[error("{dir} is a file, not a directory: choose another --data")]
     File { dir: String },
     #[error(
-        "{dir} belongs to node {theirs}, this is node {ours}: give each node its own --data, or \
-         start with --name {theirs}"
+        "{dir} belongs to server {theirs}, this is server {ours}: give each server its own --data, \
+         or start with --name {theirs}"
     )]
     AnotherNode { dir: String, theirs: String, ours: String },
     #[error(
@@ -152,12 +152,12 @@ pub enum IdentityError {
     #[error("{dir}/{FILE} is unreadable ({reason}): {REPLACE_NODE}")]
     Damaged { dir: String, reason: String },
     #[error(
-        "node {node} was removed from its cluster permanently: to join as a new node, start it \
+        "server {node} was removed from its cluster permanently: to join as a new server, start it \
          with an empty --data instead of {dir}"
     )]
     Removed { dir: String, node: NodeId },
     #[error(
-        "{dir} holds a node's data but no {FILE}. If it is the wrong directory, choose another \
+        "{dir} holds a server's data but no {FILE}. If it is the wrong directory, choose another \
          --data; otherwise {REPLACE_NODE}"
     )]
     Missing { dir: String },
@@ -457,14 +457,14 @@ impl AdmissionRule for IdentityStore {
         let identity = self.identity();
         match (identity.members.get(&peer), purpose) {
             (_, Purpose::Bootstrap) => Admission::Guest,
-            _ if peer == NO_ID => {
-                Admission::Rejected("a node without an id may only ask for its cluster".to_owned())
-            }
+            _ if peer == NO_ID => Admission::Rejected(
+                "a server without an id may only ask for its cluster".to_owned(),
+            ),
             // The certificate proves the name, and the name determines the id.
             (Some(known), _) if known.name != info.name || known.disk != info.disk => {
                 Admission::Rejected(format!(
-                    "a node with another name or disk claims to be node {peer}: find that process, \
-                     and stop it"
+                    "a server with another name or disk claims to be server {peer}: find that \
+                     process, and stop it"
                 ))
             }
             _ if identity.rejected.contains_key(&peer) => {

@@ -338,42 +338,42 @@ impl Event {
         use tracing::{info, warn};
         let data = data.display();
         match self {
-            Event::NewLeader { node, term } => info!(term, "node {node} is the cp leader"),
+            Event::NewLeader { node, term } => info!(term, "server {node} is the cp leader"),
             Event::NoLeader => {
                 warn!(
                     "cp has no leader, although a majority is reachable: look for errors in the \
-                     logs of all nodes"
+                     logs of all servers"
                 );
             }
             // Gossip finds the silent nodes only later, and each then gets its own line.
             Event::QuorumLost => warn!(
-                "this node cannot reach a majority of the cluster: it rejects cp requests, and \
-                 still serves ap; check the other nodes, their disks, and the network"
+                "this server cannot reach a majority of the cluster: it rejects cp requests, and \
+                 still serves ap; check the other servers, their disks, and the network"
             ),
             Event::QuorumBack { seconds } => {
-                info!(seconds, "this node reaches a majority of the cluster again")
+                info!(seconds, "this server reaches a majority of the cluster again")
             }
             Event::Unsure => warn!(
-                "this node is unsure in ap: it reaches at most half of the servers, or was paused. \
-                 Its responses may be missing live entries, and http_sd returns 503; see which \
-                 nodes it reaches: quorate cluster"
+                "this server is unsure in ap: it reaches at most half of the servers, or was \
+                 paused. Its responses may be missing live entries, and http_sd returns 503; see \
+                 which servers it reaches: quorate cluster"
             ),
-            Event::Sure { seconds } => info!(seconds, "this node is sure in ap again"),
+            Event::Sure { seconds } => info!(seconds, "this server is sure in ap again"),
             Event::Down { node, peer } => {
                 let own =
                     status.nodes.iter().find(|me| me.id == status.node).map_or("", |me| &me.peer);
                 warn!(
-                    "node {node} does not respond: check that it is running, that {peer} is \
-                     reachable over TCP from here, and that it can reach this node at {own} (set \
+                    "server {node} does not respond: check that it is running, that {peer} is \
+                     reachable over TCP from here, and that it can reach this server at {own} (set \
                      with --advertise-peer)"
                 );
             }
-            Event::Up { node, seconds } => info!(seconds, "node {node} responds again"),
+            Event::Up { node, seconds } => info!(seconds, "server {node} responds again"),
             Event::SlowDisk { ms, slowest_ms } => warn!(
                 ms,
                 slowest_ms,
-                "the disk of {data} is slow: cp writes wait for it while this node is the leader; \
-                 check the disk, or transfer leadership: quorate cluster transfer"
+                "the disk of {data} is slow: cp writes wait for it while this server is the \
+                 leader; check the disk, or transfer leadership: quorate cluster transfer"
             ),
             Event::FastDisk => info!("the disk of {data} is fast again"),
             Event::DiskSpace(SpaceLevel::Enough) => info!("the disk of {data} has room again"),
@@ -382,20 +382,20 @@ impl Event {
                 table_limit_bytes = status.disk.table_limit_bytes,
                 largest_user,
                 "the disk of {data} has no room for more data: cp rejects commands that add data \
-                 if it needs this node for a majority; make room on that disk, or delete entries \
+                 if it needs this server for a majority; make room on that disk, or delete entries \
                  if the limit is above 0"
             ),
             Event::DiskSpace(SpaceLevel::Full) => warn!(
                 free_bytes = status.disk.free_bytes,
-                "the disk of {data} is full: cp has stopped on this node, and ap keeps running; cp \
-                 resumes when you make room on that disk"
+                "the disk of {data} is full: cp has stopped on this server, and ap keeps running; \
+                 cp resumes when you make room on that disk"
             ),
             Event::HangingDisk { node } => warn!(
-                "the disk of node {node} hangs or is full: that node cannot store cp writes, and \
-                 does not count towards a majority; check the disk, or replace the node: quorate \
-                 cluster remove {node}"
+                "the disk of server {node} hangs or is full: that server cannot store cp writes, \
+                 and does not count towards a majority; check the disk, or replace the server: \
+                 quorate cluster remove {node}"
             ),
-            Event::DiskBack { node } => info!("the disk of node {node} responds again"),
+            Event::DiskBack { node } => info!("the disk of server {node} responds again"),
             Event::Snapshot { entry, bytes } => {
                 info!(target: SNAPSHOTS, entry, bytes, "a snapshot of the cp table is on disk");
             }
@@ -410,7 +410,7 @@ impl Event {
             Event::Overload { count } => warn!(
                 rejected = count,
                 holders = connections.describe_largest(),
-                "this node has rejected requests with 429 or evicted connections because of \
+                "this server has rejected requests with 429 or evicted connections because of \
                  overload; /metrics shows which limit was reached"
             ),
         }

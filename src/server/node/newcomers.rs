@@ -100,7 +100,8 @@ impl Seed {
         let Some((id, leader)) = status.leader.and_then(|id| status.members.get_key_value(&id))
         else {
             return Err(format!(
-                "node {name} has an empty disk, and its cluster has no leader to add it. {RESTORE}"
+                "server {name} has an empty disk, and its cluster has no leader to add it. \
+                 {RESTORE}"
             ));
         };
         let Some(address) = join_at.filter(|_| *id == me.node) else {
@@ -146,11 +147,11 @@ impl Seed {
             {
                 return Ok(());
             }
-            Ok(_) => "another node responds at that address".to_owned(),
+            Ok(_) => "another server responds at that address".to_owned(),
             Err(error) => error.to_string(),
         };
         Err(format!(
-            "the leader does not reach node {name} at {addr} ({error}): pass --advertise-peer"
+            "the leader does not reach server {name} at {addr} ({error}): pass --advertise-peer"
         ))
     }
 }
@@ -171,14 +172,14 @@ async fn remove_predecessor(
     };
     if former.addr != *addr {
         return Err(format!(
-            "the member {name} is at {}, and this node at {addr}: give this node its own --name \
-             or, if that member is gone, remove it with `quorate cluster remove {id}`",
+            "the member {name} is at {}, and this server at {addr}: give this server its own \
+             --name or, if that member is gone, remove it with `quorate cluster remove {id}`",
             former.addr
         ));
     }
     if raft.registry.silence(*id) < REPLACE_AFTER {
         return Err(format!(
-            "node {name} will replace the member with the same name once that member has been \
+            "server {name} will replace the member with the same name once that member has been \
              unreachable for {REPLACE_AFTER:?}"
         ));
     }
@@ -224,8 +225,8 @@ fn audit(call: &str, by: &ClusterMember, node: NodeId) {
 /// replacement.
 fn empty_disk(id: NodeId, name: &str) -> String {
     format!(
-        "node {name} has come back with an empty disk and no longer knows what it has \
+        "server {name} has come back with an empty disk and no longer knows what it has \
          acknowledged: start it with --replace, or remove the member with `quorate cluster remove \
-         {id}`. If it is another node, give it its own --name. {RESTORE}"
+         {id}`. If it is another server, give it its own --name. {RESTORE}"
     )
 }

@@ -83,7 +83,7 @@ impl RunningNode {
             return pending().await;
         };
         format!(
-            "node {} has joined the cluster as a {}",
+            "server {} has joined the cluster as a {}",
             self.id,
             if votes { "voter" } else { "learner" }
         )
@@ -94,7 +94,7 @@ impl RunningNode {
         let mut lines =
             self.notices.iter().map(|notice| format!("note: {notice}\n")).collect::<String>();
         lines += &format!(
-            "node {} serves {}://{} ({} unless a path says otherwise), peers at {}",
+            "server {} serves {}://{} ({} unless a path says otherwise), peers at {}",
             self.id, self.scheme, self.http, self.mode, self.peer
         );
         lines
@@ -114,7 +114,7 @@ impl RunningNode {
     /// Starts failing `/readyz` with 503, transfers leadership, and keeps serving for this long.
     /// Each response closes its connection.
     pub async fn drain(&self, time: Duration) {
-        self.waiting.send_replace("this node is about to stop".to_owned());
+        self.waiting.send_replace("this server is about to stop".to_owned());
         if !time.is_zero() {
             tokio::join!(sleep(time), self.resign());
         }

@@ -84,15 +84,15 @@ pub enum RestoreError {
     Backup(#[from] BackupError),
     #[error(
         "{dir} is not empty: restore into an empty directory, which becomes the data directory of \
-         a new cluster's first node"
+         a new cluster's first server"
     )]
     NotEmpty { dir: String },
     #[error("cannot use the directory {dir}: {source}; choose another with --data")]
     Unusable { dir: String, source: io::Error },
-    #[error("{dir} is in use: stop its node first, or choose another survivor with --from")]
+    #[error("{dir} is in use: stop its server first, or choose another survivor with --from")]
     SurvivorRuns { dir: String },
     #[error(
-        "cannot restore from {dir} ({reason}): choose another node's directory with --from, or \
+        "cannot restore from {dir} ({reason}): choose another server's directory with --from, or \
          restore a backup"
     )]
     SurvivorUnreadable { dir: String, reason: String },
@@ -235,7 +235,7 @@ async fn read_survivor(
             other => other.into(),
         })?;
     if cluster.is_empty() {
-        return Err(unreadable("its node has never been in a cluster".to_owned()));
+        return Err(unreadable("its server has never been in a cluster".to_owned()));
     }
     identity::check_version(data, version, Versions::default())?;
     let owner = DataOwner { cluster: cluster.clone(), node };
@@ -256,7 +256,7 @@ async fn read_survivor(
         }
         RaftStartError::Unusable { source, .. } => unreadable(source.to_string()),
         RaftStartError::OtherNode { .. } | RaftStartError::OtherCluster { .. } => {
-            unreadable("its files belong to different nodes".to_owned())
+            unreadable("its files belong to different servers".to_owned())
         }
         other @ (RaftStartError::OtherVersion { .. } | RaftStartError::Raft(_)) => other.into(),
     })?;

@@ -118,8 +118,8 @@ impl TryFrom<SecurityArgs> for Security {
             (None, None, None, None) => None,
             (Some(_), Some(_), Some(_), None) => {
                 return Err(
-                    "TLS between nodes also needs --cluster-key-file: write the file with \
-                            `openssl rand -hex 32` and copy it to every node"
+                    "TLS between servers also needs --cluster-key-file: write the file with \
+                            `openssl rand -hex 32` and copy it to every server"
                         .to_owned(),
                 );
             }
@@ -129,7 +129,7 @@ impl TryFrom<SecurityArgs> for Security {
             }
             _ => {
                 return Err(
-                    "TLS between nodes needs all three of --peer-cert, --peer-key and --peer-ca"
+                    "TLS between servers needs all three of --peer-cert, --peer-key and --peer-ca"
                         .to_owned(),
                 );
             }
@@ -172,12 +172,12 @@ impl Security {
         warn(
             self.peers.is_none(),
             peer,
-            &format!("anyone who reaches it can join the cluster or pose as a node: {advice}"),
+            &format!("anyone who reaches it can join the cluster or pose as a server: {advice}"),
         );
         if self.peers.is_none() && self.credentials.is_some() && peer.ip().is_loopback() {
             warnings.push(format!(
-                "every user of this machine can join the cluster or pose as a node at {peer}, and \
-                 so bypass --credentials: {advice}"
+                "every user of this machine can join the cluster or pose as a server at {peer}, \
+                 and so bypass --credentials: {advice}"
             ));
         }
         warnings
@@ -205,7 +205,7 @@ impl Security {
             let keys = text.and_then(|text| ClusterKeys::parse(&text).map_err(|e| e.to_string()));
             keys.map_err(|error| format!("--cluster-key-file {}: {error}", cluster_key.display()))
         });
-        let tls = tls.map_err(|e| format!("TLS between nodes: {e}"))?;
+        let tls = tls.map_err(|e| format!("TLS between servers: {e}"))?;
         Ok(Some(PeerSecurity { tls, keys: keys? }))
     }
 

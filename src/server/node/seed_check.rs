@@ -72,7 +72,7 @@ impl SeedCheck {
         if check.may_be_stray() && check.has_other_seeds() {
             check
                 .suspension
-                .send_replace(Some("this node is asking its seeds for their cluster".to_owned()));
+                .send_replace(Some("this server is asking its seeds for their cluster".to_owned()));
         }
         check
     }
@@ -196,9 +196,9 @@ impl SeedCheck {
         let before = self.suspension.send_replace(reason.clone());
         match reason {
             _ if reason == before => {}
-            Some(reason) => tracing::warn!("this node does not serve: {reason}"),
+            Some(reason) => tracing::warn!("this server does not serve: {reason}"),
             None => tracing::info!(
-                "this node serves, because it has found no other cluster among its seeds"
+                "this server serves, because it has found no other cluster among its seeds"
             ),
         }
     }
@@ -234,9 +234,9 @@ impl SeedCheck {
 
         let StoredIdentity { name, cluster, .. } = &self.at_start;
         Some(format!(
-            "node {name} is a cluster of one, and {cause}. To join the cluster of its seeds, \
-             restart node {name} with an empty --data, which discards its entries. Only if its own \
-             cluster is the one to keep, and no other cluster is in use, restart it with \
+            "server {name} is a cluster of one, and {cause}. To join the cluster of its seeds, \
+             restart server {name} with an empty --data, which discards its entries. Only if its \
+             own cluster is the one to keep, and no other cluster is in use, restart it with \
              --cluster-id {cluster}"
         ))
     }
@@ -261,8 +261,8 @@ impl SeedCheck {
         };
         if has_moved {
             tracing::info!(
-                "this node now advertises {found} instead of {advertised}, because its seeds lead \
-                 there"
+                "this server now advertises {found} instead of {advertised}, because its seeds \
+                 lead there"
             );
             let versions = self.links.own_info().versions;
             self.links.set_own_info(NodeInfo { versions, ..(self.info_at)(found.to_owned()) });

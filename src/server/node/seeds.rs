@@ -24,7 +24,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 pub const PROPOSALS_SINCE_VERSION: u16 = 2;
 
 /// Last-resort advice, appended to error messages.
-pub const RESTORE: &str = "If no majority of the nodes is left, see `quorate restore --help`";
+pub const RESTORE: &str = "If no majority of the servers is left, see `quorate restore --help`";
 
 /// The request of a node with an empty disk. The node's name comes from the handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

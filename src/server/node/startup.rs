@@ -150,7 +150,7 @@ impl StartingNode {
         let http = listener.address().map_err(http_error)?;
         let peer_port = env.network.bind(config.peer).await.map_err(peer_error)?;
 
-        let (waiting, waiting_seen) = watch::channel("this node is starting".to_owned());
+        let (waiting, waiting_seen) = watch::channel("this server is starting".to_owned());
         let connections = OpenConnections::new(meter.clone());
         let service = WaitingService::new(meter.clone(), credentials.clone());
         let api_slot = ApiSlot::new(identity.node, waiting_seen, service, connections.clone());
@@ -466,7 +466,7 @@ fn memory_notice(config: &Config) -> Option<String> {
     let has = config.memory >> 20;
     let needs = BUDGET_MIN >> 20;
     (config.memory < BUDGET_MIN).then(|| {
-        format!("this node may be killed: its cgroup has {has} MiB; give it {needs} MiB or more")
+        format!("this server may be killed: its cgroup has {has} MiB; give it {needs} MiB or more")
     })
 }
 
@@ -540,7 +540,7 @@ async fn waiting_for_disk<T>(
         return done;
     }
     let reason = format!(
-        "this node is still reading or writing {}: unless it holds a lot of data, check whether \
+        "this server is still reading or writing {}: unless it holds a lot of data, check whether \
          that disk hangs",
         data.display()
     );

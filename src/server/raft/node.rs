@@ -216,9 +216,9 @@ pub async fn end_node_when_raft_fails(
     while role_changes.changed().await.is_ok() {}
     match raft.metrics().borrow_watched().running_state.clone() {
         Err(RaftFatal::Stopped) => {}
-        Err(e) => fatal(&format!("Raft has failed: {e}; this node stops")),
+        Err(e) => fatal(&format!("Raft has failed: {e}; this server stops")),
         // The task exited without recording an error.
-        Ok(()) => fatal("Raft has crashed because of a bug (see the log above); this node stops"),
+        Ok(()) => fatal("Raft has crashed because of a bug (see the log above); this server stops"),
     }
 }
 
@@ -226,7 +226,7 @@ pub async fn end_node_when_raft_fails(
 pub(super) async fn stop_on_failure(raft: Raft, view: StateView, leadership: Arc<Leadership>) {
     view.wait_for_failure().await;
     if let Some(reason) = view.failure() {
-        tracing::error!("cp has stopped on this node, but ap keeps running: {reason}");
+        tracing::error!("cp has stopped on this server, but ap keeps running: {reason}");
         leadership.stop();
         shut_down(raft).await;
     }
@@ -360,7 +360,7 @@ impl RaftNode {
         };
         if !self.registry.disk.state().capacity.fits_snapshot() {
             return Err(internal(
-                &"this node's disk has no room for a snapshot: free up disk space",
+                &"this server's disk has no room for a snapshot: free up disk space",
             ));
         }
         let is_new = |snapshot: Option<LogId>| {

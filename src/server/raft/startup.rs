@@ -312,7 +312,7 @@ async fn bootstrap(raft: Raft, config: RaftConfig) {
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         Err(RaftError::Fatal(_)) => {}
         Err(RaftError::APIError(e)) => {
-            (config.env.fatal)(&format!("this node cannot bootstrap with its members: {e}"));
+            (config.env.fatal)(&format!("this server cannot bootstrap with its members: {e}"));
         }
     }
 }

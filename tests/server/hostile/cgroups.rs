@@ -32,7 +32,9 @@ impl ConfinedNodes {
                     fs::write(group.join("cgroup.procs"), confined.nodes.pid(at).to_string())
                         .unwrap()
                 }
-                None => skipped("no cgroup can be created, so the memory of a node is not limited"),
+                None => {
+                    skipped("no cgroup can be created, so the memory of a server is not limited")
+                }
             }
         }
         (0..3).for_each(|at| confined.nodes.wait_ready(at));

@@ -269,7 +269,7 @@ fn greedy_clients_cannot_starve_an_honest_tenant() {
     println!("connections of each flood: {opened:?}; leaks rejected as full: {rejected:?}");
 
     for at in 0..ports.len() {
-        assert!(!nodes.has_ended(at), "node {} has ended; its log:\n{}", at + 1, nodes.log(at));
+        assert!(!nodes.has_ended(at), "server {} has ended; its log:\n{}", at + 1, nodes.log(at));
         assert!(!nodes.log(at).contains("panicked"), "{}", nodes.log(at));
         println!(
             "node {} took at most {} MiB",

@@ -104,7 +104,9 @@ impl Cluster {
             let ended = (0..count).find(|at| nodes.has_ended(*at));
             nodes.kill_all();
             match ended {
-                Some(at) => Err(format!("node {} has exited: {}", at + 1, nodes.last_log_line(at))),
+                Some(at) => {
+                    Err(format!("server {} has exited: {}", at + 1, nodes.last_log_line(at)))
+                }
                 None => Ok(writer.join().unwrap()),
             }
         })?;

@@ -109,7 +109,7 @@ impl Workload {
             }
             if nodes.has_ended(at) || began.elapsed() > START_TIMEOUT {
                 return Err(format!(
-                    "node {} did not start again: {}",
+                    "server {} did not start again: {}",
                     at + 1,
                     nodes.last_log_line(at)
                 ));
@@ -123,7 +123,7 @@ impl Workload {
         let last = table.values().copied().max().unwrap_or(0);
         if last < acknowledged {
             return Err(format!(
-                "node {} has batch {last}, but batch {acknowledged} was acknowledged",
+                "server {} has batch {last}, but batch {acknowledged} was acknowledged",
                 at + 1
             ));
         }
@@ -133,7 +133,7 @@ impl Workload {
         }
         if table != expected {
             return Err(format!(
-                "the table of node {} is not the table after batch {last}",
+                "the table of server {} is not the table after batch {last}",
                 at + 1
             ));
         }

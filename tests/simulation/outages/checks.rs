@@ -112,7 +112,7 @@ pub async fn watch_limits(
         sleep(POLL_PERIOD).await;
         let health = health.borrow()[&id].clone();
         if !health.is_down && !node.machine.is_alive() {
-            return anyhow!("a node has exited: node {id}: {}", node.machine.exit_message());
+            return anyhow!("a node has exited: server {id}: {}", node.machine.exit_message());
         }
         if !health.disk_is_filled && node.machine.disk_space().free < 1 << 20 {
             return anyhow!("a node has filled its own disk: node {id}");
@@ -122,7 +122,7 @@ pub async fn watch_limits(
         let table = insight.table.bytes();
         if log > log_max || table > table_max {
             return anyhow!(
-                "a node is above its memory budget: node {id} has a log of {log} and a table of \
+                "a node is above its memory budget: server {id} has a log of {log} and a table of \
                  {table} bytes"
             );
         }

@@ -107,7 +107,7 @@ async fn grown_cluster(simulation: &Simulation, test: &Process, initial_members:
     register_kept(&nodes).await;
     for id in later {
         nodes.wait_ready(id).await;
-        until("the later nodes have it", async || {
+        until("the later servers have it", async || {
             nodes.call(id, "GET", KEPT, "").await.status == 200
         })
         .await;
@@ -130,7 +130,7 @@ fn a_cluster_bootstraps_when_all_seeds_are_up_and_agree_on_the_list() {
                 |config| config.cluster_id = Some("blue".into()),
                 "will not bootstrap one, because it has --cluster-id blue",
             ),
-            (|config| config.name = Some("node-2".into()), "are both node node-2"),
+            (|config| config.name = Some("node-2".into()), "are both server node-2"),
         ];
         for (misfit, reason) in misfits {
             nodes.start_with(3, misfit);
@@ -246,7 +246,7 @@ async fn cluster_of(nodes: &Nodes) -> String {
 fn one_peer_cannot_convince_a_node_that_it_was_removed() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
-        let nine = simulation.add_machine("node 9");
+        let nine = simulation.add_machine("server 9");
         let cluster = cluster_of(&nodes).await;
         // Node 9 behaves correctly until it has become a member.
         let seeds =
@@ -260,10 +260,10 @@ fn one_peer_cannot_convince_a_node_that_it_was_removed() {
             std::future::pending().await
         });
         let at = SocketAddr::new(nine.ip(), 7501);
-        until("node 9 is added", async || nodes.status(1).await["nodes"][3]["id"] == 9).await;
+        until("server 9 is added", async || nodes.status(1).await["nodes"][3]["id"] == 9).await;
         nine.kill();
         nine.start(move |process| lie(process, at));
-        until("node 9 has said that they were removed", async || {
+        until("server 9 has said that they were removed", async || {
             nodes.status(1).await["nodes"][3]["refused"]
                 .as_str()
                 .is_some_and(|reason| reason.contains("removed"))

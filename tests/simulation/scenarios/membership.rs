@@ -86,7 +86,7 @@ async fn agree_on(nodes: &Nodes, voters: &[NodeId]) {
 /// Removes a node through another one. Retries while the result is unknown.
 async fn remove(nodes: &Nodes, through: NodeId, id: NodeId) {
     let path = format!("/v1/cluster/nodes/{id}?timeout_ms=5000");
-    until(&format!("node {id} is removed"), async || {
+    until(&format!("server {id} is removed"), async || {
         // The leader may just have been killed.
         let Some(response) = nodes.change(through, "DELETE", &path, "").await else { return false };
         assert!(matches!(response.status, 200 | 409 | 503 | 504), "{response:?}");
@@ -116,7 +116,7 @@ fn a_cluster_grows_from_3_to_5_and_shrinks_to_3_under_load_and_its_history_is_li
             nodes.kill(1);
             remove(&nodes, 3, 1).await;
             remove(&nodes, 5, 2).await;
-            until("node 2 has ended", async || !nodes.machine(2).is_alive()).await;
+            until("server 2 has ended", async || !nodes.machine(2).is_alive()).await;
             load.send_to(&nodes, &[3, 4, 5]);
             agree_on(&nodes, &[3, 4, 5]).await;
             load.wait_for_more().await;

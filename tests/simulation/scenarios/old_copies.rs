@@ -132,7 +132,7 @@ fn t9_peers_reject_a_copy_while_the_original_responds_and_store_nothing() {
         nodes.start_with(copy, |config| config.name = None);
         sleep(Duration::from_secs(6)).await;
         nodes.machine(2).set_paused(false);
-        nodes.wait_unready(copy, "node 2 is still running at").await;
+        nodes.wait_unready(copy, "server 2 is still running at").await;
         sleep(Duration::from_secs(5)).await;
         // The copy must not take over while the original restarts.
         nodes.kill(2);

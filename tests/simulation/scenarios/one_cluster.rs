@@ -104,7 +104,7 @@ fn t4_a_commitment_survives_a_power_failure_and_keeps_a_node_out_of_a_second_clu
         (3..=5).for_each(|id| nodes.start(id));
         sleep(A_WHILE).await;
         assert!(nodes.reports_unready(3, "a cluster of node-1, node-2, node-3").await);
-        assert!(nodes.reports_unready(4, "node node-3 has yet to bootstrap").await);
+        assert!(nodes.reports_unready(4, "server node-3 has yet to bootstrap").await);
     });
 }
 

@@ -79,7 +79,7 @@ fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
         // The old version cannot join with an empty disk either.
         nodes.replace_disk(3, None);
         nodes.start(3);
-        nodes.wait_unready(3, "start node node-3 with a newer release").await;
+        nodes.wait_unready(3, "start server node-3 with a newer release").await;
     });
 }
 

@@ -51,7 +51,7 @@ impl Cluster {
     /// Makes a node the leader, and waits until it leads.
     pub(super) async fn transfer_leader(&self, to: NodeId) -> anyhow::Result<()> {
         let member = self.node(to)?.member_id();
-        let mut error = anyhow!("no other node is running");
+        let mut error = anyhow!("no other server is running");
         for node in self.running_except(to) {
             match node
                 .caller
@@ -80,7 +80,7 @@ impl Cluster {
             .running_except(node)
             .map(|other| other.caller.clone())
             .collect::<Vec<Arc<ServerClient>>>();
-        ensure!(!others.is_empty(), "no other node is running");
+        ensure!(!others.is_empty(), "no other server is running");
         let mut error = String::new();
         for other in others.iter().cycle().take(others.len() * REMOVE_TRIES) {
             match other
@@ -96,7 +96,7 @@ impl Cluster {
             }
             sleep(POLL_PERIOD).await;
         }
-        bail!("node {member} could not be removed: {error}")
+        bail!("server {member} could not be removed: {error}")
     }
 
     /// Replaces the member at a node with a new one, and waits until the new member votes and

@@ -189,7 +189,7 @@ struct Cluster {
 
 impl Cluster {
     fn node(&self, node: NodeId) -> anyhow::Result<&Node> {
-        self.nodes.get(&node).ok_or_else(|| anyhow!("there is no node {node}"))
+        self.nodes.get(&node).ok_or_else(|| anyhow!("there is no server {node}"))
     }
 
     /// Returns the node that a member runs at.
@@ -206,7 +206,7 @@ impl Cluster {
                 match check_ready(node).await {
                     Ok(()) => break,
                     Err(error) if Instant::now() >= deadline => {
-                        return Err(error.context(format!("node {id} is not ready")));
+                        return Err(error.context(format!("server {id} is not ready")));
                     }
                     Err(_) => sleep(POLL_PERIOD).await,
                 }
@@ -286,7 +286,7 @@ async fn check_ready(node: &Node) -> anyhow::Result<()> {
         .iter()
         .find(|other| !matches!(other.state, PeerState::Me | PeerState::Alive))
     {
-        Some(other) => bail!("node {} is {}", other.id, other.state.as_str()),
+        Some(other) => bail!("server {} is {}", other.id, other.state.as_str()),
         None if cluster.leader.is_none() => bail!("there is no leader"),
         None => Ok(()),
     }
@@ -344,10 +344,10 @@ impl Running for Cluster {
             }
         });
         for (node, (reply, wanted)) in replies.await {
-            let in_force =
-                reply.with_context(|| format!("node {node} did not accept its fault settings"))?;
+            let in_force = reply
+                .with_context(|| format!("server {node} did not accept its fault settings"))?;
             if in_force != wanted {
-                bail!("node {node} applied {in_force:?} instead of {wanted:?}");
+                bail!("server {node} applied {in_force:?} instead of {wanted:?}");
             }
         }
         Ok(())
@@ -517,7 +517,7 @@ impl Running for Cluster {
             tokio::task::spawn_blocking(move || stop_all(&mut children, STOP_TIMEOUT)).await?;
         if !in_time {
             bail!(
-                "a node did not exit within {} s of SIGTERM and was killed",
+                "a server did not exit within {} s of SIGTERM and was killed",
                 STOP_TIMEOUT.as_secs()
             );
         }

@@ -68,7 +68,7 @@ async fn incompatible_nodes_reject_each_other_with_a_reason() {
     let misfits = [
         (NodeIdentity { cluster: "other".into(), ..identity(1) }, 2, "different clusters"),
         (NodeIdentity { policy: "newest".into(), ..identity(1) }, 2, "--conflicts"),
-        (identity(1), 3, "node 2 listens here"),
+        (identity(1), 3, "server 2 listens here"),
         (identity(2), 2, "ids have to be unique"),
     ];
     for (identity, to, expected) in misfits {
@@ -84,7 +84,7 @@ async fn incompatible_nodes_reject_each_other_with_a_reason() {
                 assert_eq!(misfit.rejections().borrow().of(to), Some(reason.as_str()));
             }
             Err(e) => panic!("{e}"),
-            Ok(_) => panic!("node {to} has accepted"),
+            Ok(_) => panic!("server {to} has accepted"),
         }
     }
     assert!(!two.rejections().borrow().by_me.is_empty());
@@ -112,7 +112,7 @@ async fn a_link_has_the_highest_common_version_and_without_one_the_older_node_is
             .unwrap()
             .to_string();
         assert!(
-            rejected.ends_with(&format!("start node {older} with a newer release")),
+            rejected.ends_with(&format!("start server {older} with a newer release")),
             "{rejected}"
         );
     }

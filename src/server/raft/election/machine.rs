@@ -505,11 +505,11 @@ impl ElectionMachine {
             return None;
         }
         let (successor, problem) = if disk_lag >= self.timing.election_min * 2 {
-            (leading.best_successor, "is far behind the other nodes' disks")
+            (leading.best_successor, "is far behind the other servers' disks")
         } else {
             (Some(successor_with_better_disk(leading)?), "hangs or is short of space")
         };
-        tracing::warn!("this node's disk {problem}: it tries to transfer the leadership of cp");
+        tracing::warn!("this server's disk {problem}: it tries to transfer the leadership of cp");
 
         let successor = successor?;
         assert_ne!(successor, self.node);

@@ -319,8 +319,8 @@ impl RaftRegistry {
             {
                 last_successor = Some(*newcomer);
                 tracing::warn!(
-                    "node {dead} is removed, because it has been down for longer than \
-                     --remove-dead-after-ms and node {newcomer} takes its place"
+                    "server {dead} is removed, because it has been down for longer than \
+                     --remove-dead-after-ms and server {newcomer} takes its place"
                 );
             } else if may_promote {
                 let _ =
@@ -503,7 +503,7 @@ fn plan_addition(new: &ClusterMember, membership: &Membership, leader: &RaftRegi
         let peer = known.addr.clone();
         if known.disk != new.disk {
             return unfit(format!(
-                "node {node} at {peer} has the name {name}: give each node its own --name"
+                "server {node} at {peer} has the name {name}: give each server its own --name"
             ));
         }
         return Plan::Respond(Ok(MembershipOutcome::Member {
@@ -516,13 +516,13 @@ fn plan_addition(new: &ClusterMember, membership: &Membership, leader: &RaftRegi
     if let Some((id, known)) = members.iter().find(|(_, known)| known.addr == *addr) {
         let other = &known.name;
         return unfit(format!(
-            "{addr} is the address of the member {other}: if that node is gone, remove it with \
+            "{addr} is the address of the member {other}: if that server is gone, remove it with \
              `quorate cluster remove {id}`"
         ));
     }
     if new.version < version {
         return unfit(format!(
-            "the cluster has version {version}: start node {name} with a newer release"
+            "the cluster has version {version}: start server {name} with a newer release"
         ));
     }
     let node = membership.unused_id(name);
@@ -628,13 +628,13 @@ fn plan_upgrade(speaks: &BTreeMap<NodeId, Option<u16>>, membership: &Membership)
         }
         (Some(_), name) => reject(MembershipRejection::Unfit {
             reason: format!(
-                "node {name} supports no version above {present}: start it with the new release \
+                "server {name} supports no version above {present}: start it with the new release \
                  first"
             ),
         }),
         (None, name) => reject(MembershipRejection::Unfit {
             reason: format!(
-                "node {name} does not respond: start it with the new release first, or remove it"
+                "server {name} does not respond: start it with the new release first, or remove it"
             ),
         }),
     }

@@ -117,7 +117,7 @@ impl PeerConnection {
             biased;
             result = timeout(time_limit, exchange) => result,
             // A replication task holds the log open, so it would delay the end of the node.
-            _ = running.changed() => return Err(failed("this node is stopping")),
+            _ = running.changed() => return Err(failed("this server is stopping")),
         };
         match result {
             Ok(Ok(RaftResponse::Rejected(error))) => Err(failed(error)),

@@ -151,7 +151,7 @@ impl RpcServer {
         if !has_room {
             tracing::warn!(
                 bytes,
-                "this node cannot catch up in cp: make room on its disk for the leader's snapshot"
+                "this server cannot catch up in cp: make room on its disk for the leader's snapshot"
             );
         }
         !has_room
@@ -169,7 +169,7 @@ impl RpcServer {
             // Otherwise each request would hold its connection and its entries until the disk
             // recovers.
             _ if self.log.sync_times().stall() >= DISK_TIMEOUT => {
-                rejected(&"this node's disk hangs")
+                rejected(&"this server's disk hangs")
             }
             RaftRequest::Append(request) => {
                 if self.later_vote(&request.vote).is_none() {
@@ -179,7 +179,7 @@ impl RpcServer {
                     && !self.disk.may_append()
                     && timeout(DISK_TIMEOUT / 2, self.disk.wait_to_append()).await.is_err()
                 {
-                    return Some(rejected(&"this node's disk has no room for more entries"));
+                    return Some(rejected(&"this server's disk has no room for more entries"));
                 }
                 self.raft
                     .append_entries(request)
@@ -316,8 +316,8 @@ fn contradicts(entry: LogId, committed: LogId) -> bool {
 /// Returns the message that both nodes log when a leader lacks committed entries.
 fn lost_writes(leader: NodeId, me: NodeId) -> String {
     format!(
-        "node {leader} was elected without writes that node {me} knows to be committed, so some \
-         node runs on an older copy of its data directory. {}",
+        "server {leader} was elected without writes that server {me} knows to be committed, so \
+         some server runs on an older copy of its data directory. {}",
         choose_history(me)
     )
 }

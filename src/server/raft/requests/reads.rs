@@ -180,6 +180,6 @@ pub fn check_disk(log: &LogStore) -> Result<(), FailureReason> {
         return Ok(());
     }
     Err(FailureReason::Internal(
-        "this node's disk hangs or is full: use another server, and check the disk".into(),
+        "this server's disk hangs or is full: use another server, and check the disk".into(),
     ))
 }

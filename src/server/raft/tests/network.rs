@@ -133,7 +133,7 @@ async fn a_request_to_a_silent_peer_fails_when_openraft_stops() {
 
     drop(factory);
     let error = appending.await.unwrap().unwrap_err().to_string();
-    assert!(error.contains("this node is stopping"), "{error}");
+    assert!(error.contains("this server is stopping"), "{error}");
 }
 
 #[tokio::test]

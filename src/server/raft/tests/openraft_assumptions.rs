@@ -396,5 +396,5 @@ async fn a_panic_in_openrafts_task_stops_the_node() {
         .await
         .unwrap()
         .unwrap();
-    assert!(line.contains("this node stops") && !line.contains('\n'), "{line}");
+    assert!(line.contains("this server stops") && !line.contains('\n'), "{line}");
 }

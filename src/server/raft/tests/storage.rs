@@ -575,7 +575,7 @@ fn a_directory_of_another_node_cluster_or_version_is_rejected_with_advice() {
     assert!(owner.check(&SystemDisk, data.path()).unwrap());
     let line = |owner: DataOwner| owner.check(&SystemDisk, data.path()).unwrap_err().to_string();
     let other = line(DataOwner { cluster: "blue".into(), node: 2 });
-    assert!(other.contains("belongs to node 1, not to node 2"), "{other}");
+    assert!(other.contains("belongs to server 1, not to server 2"), "{other}");
     let other = line(DataOwner { cluster: "green".into(), node: 1 });
     assert!(other.contains("belongs to the cluster \"blue\""), "{other}");
     let file = data.path().join("cp.owner");

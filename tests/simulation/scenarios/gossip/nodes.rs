@@ -32,7 +32,7 @@ fn a_name_registered_on_one_node_is_visible_on_all() {
         let reply = cluster.execute(3, unregister("billing", Some(entry.token)), 3).await;
         assert_eq!(reply.value, Outcome::Ended(DeleteOutcome::Now));
         assert_eq!(reply.provenance.acks, Some((3, 3)));
-        assert!(cluster.all_say("billing", None).await, "three nodes have it");
+        assert!(cluster.all_say("billing", None).await, "three servers have it");
         let again = cluster.execute(2, unregister("billing", Some(entry.token)), 1).await;
         assert_eq!(again.value, Outcome::Ended(DeleteOutcome::Before));
     });
@@ -54,7 +54,7 @@ fn a13_a_slow_dial_does_not_make_a_node_serve_without_state() {
         );
         cluster.heal();
         cluster
-            .wait("node 2 has it", |cluster| async {
+            .wait("server 2 has it", |cluster| async {
                 cluster.nodes[&2].gossip.registry.ready(soon()).await.is_ok()
                     && cluster.owner(2, "x").await.is_some()
             })
@@ -190,7 +190,7 @@ fn a_node_that_stops_replicates_its_writes_first() {
         cluster.nodes[&1].gossip.stop().await;
         let gone = cluster.nodes.remove(&1).unwrap();
         cluster
-            .wait("the node is marked as down", |cluster| async {
+            .wait("the server is marked as down", |cluster| async {
                 cluster.all_down(2, &[1]) && cluster.all_down(3, &[1])
             })
             .await;

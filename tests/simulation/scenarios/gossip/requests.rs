@@ -88,7 +88,7 @@ fn a8_a_write_with_too_few_acks_has_the_same_outcome_and_reports_the_count() {
         let cluster = Cluster::start_in(env_of(&test), 3).await;
         cluster.partition(&[1, 2]);
         cluster
-            .wait("node 3 is marked as down", |cluster| async { cluster.all_down(1, &[3]) })
+            .wait("server 3 is marked as down", |cluster| async { cluster.all_down(1, &[3]) })
             .await;
         let reply = cluster.execute(1, register("x", "o"), 3).await;
         assert!(matches!(reply.value, Outcome::Granted { .. }), "{reply:?}");

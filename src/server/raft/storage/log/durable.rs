@@ -44,8 +44,8 @@ pub enum RaftStartError {
     )]
     InUse { path: PathBuf },
     #[error(
-        "the data directory {} belongs to node {found}, not to node {wanted}; it contains files \
-         from different nodes: {REPLACE_NODE}",
+        "the data directory {} belongs to server {found}, not to server {wanted}; it contains \
+         files from different servers: {REPLACE_NODE}",
         path.display()
     )]
     OtherNode { path: PathBuf, found: NodeId, wanted: NodeId },

@@ -537,9 +537,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if committed > last_log_id.map(|last| last.index()) {
             // This may be the last copy of those entries (protocol T9).
             return Err(io::Error::other(
-                "the leader lacks committed entries, so some node runs on an older copy of its \
-                 data directory. To keep the entries, stop all nodes and use `quorate restore \
-                 --from` with this node's directory",
+                "the leader lacks committed entries, so some server runs on an older copy of its \
+                 data directory. To keep the entries, stop all servers and use `quorate restore \
+                 --from` with this server's directory",
             ));
         }
         self.cache().truncate_after(last_log_id);

@@ -154,7 +154,7 @@ impl LogWriter {
             self.sync_times.set_busy(false);
             if let Err(e) = result {
                 (self.env.fatal)(&format!(
-                    "cannot write the Raft log in {}: {e}; this node stops, because it can no \
+                    "cannot write the Raft log in {}: {e}; this server stops, because it can no \
                      longer guarantee durability",
                     self.disk.path().display()
                 ));
