@@ -136,6 +136,10 @@ impl Encodable for RaftMembership {
 
     /// Fails for an empty set of voters, and for a voter that is not a member.
     fn from_record(MembershipRecord { voters, members }: MembershipRecord) -> Result<Self, Damage> {
+        // An empty set has no majority, and openraft accepts one from a log or from a leader.
+        if voters.iter().any(BTreeSet::is_empty) {
+            return Err(Damage("a membership has an empty set of voters".to_owned()));
+        }
         Self::new(voters, members).map_err(|e| Damage(e.to_string()))
     }
 }
