@@ -12,12 +12,12 @@ use super::spec::{FaultSpec, FaultStep, FaultSteps};
 use super::{clock, disk, links, membership, mixed, partition, process};
 
 macro_rules! fault_kinds {
-    ($($kind:ident: $spec:expr,)*) => {
+    ($($(#[$attribute:meta])* $kind:ident: $spec:expr,)*) => {
         /// A kind of fault.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum FaultKind {
-            $($kind,)*
+            $($(#[$attribute])* $kind,)*
         }
 
         impl FaultKind {
@@ -41,6 +41,7 @@ fault_kinds! {
     Flap: partition::FLAP,
     Kill: process::KILL,
     KillAll: process::KILL_ALL,
+    #[serde(rename = "power-cut")]
     PowerFailure: disk::POWER_FAILURE,
     Pause: process::PAUSE,
     Skew: clock::SKEW,
