@@ -1,9 +1,9 @@
 //! The `quorate` command.
 
-// Commands print with these macros. Unlike the standard ones, they do not panic when the reader of
-// a pipe has exited, as `head` does, so a command finishes its work and keeps its exit code. Only a
-// command that must never block, because it serves or holds a lease, uses `LogQueue` instead.
-#[macro_use(eprint, eprintln, println)]
+// Commands print with these macros and with the `println!` of `cli::stdout`. Unlike the standard
+// ones, they do not panic when the reader of a pipe has exited, as `head` does. Only a command that
+// must never block, because it serves or holds a lease, uses `LogQueue` instead.
+#[macro_use(eprint, eprintln)]
 extern crate anstream;
 
 mod cli;

@@ -7,6 +7,9 @@
 //! - [`program`]: supervises the child process of `lock` and `run`
 //! - `referee`: `compare` and the other commands of the referee, which a build may leave out
 
+#[macro_use]
+mod stdout;
+
 mod connect;
 mod entries;
 mod groups;
@@ -50,6 +53,8 @@ pub enum Exit {
     /// The node was removed from its cluster, so it should not be restarted.
     Removed = 4,
     Usage = 64,
+    /// The output could not be written. The request may have been applied.
+    OutputFailed = 74,
 }
 
 impl From<Exit> for ExitCode {
@@ -195,7 +200,7 @@ pub fn main() -> ExitCode {
             return if wanted { Exit::Yes } else { Exit::Usage }.into();
         }
     };
-    // By default, the macros strip control characters from piped output, which would alter
+    // By default, anstream strips control characters from piped output, which would alter
     // metadata. clap has printed its help by now, and nothing else uses colours.
     anstream::ColorChoice::AlwaysAnsi.write_global();
     if let Command::Serve(_) = cli.command {
@@ -206,10 +211,17 @@ pub fn main() -> ExitCode {
         Command::Agent(args) => Some(args.log_format),
         _ => None,
     });
-    let code = run_command(cli.command).unwrap_or_else(|e| {
+    let mut code = run_command(cli.command).unwrap_or_else(|e| {
         STDERR.last_line(&format!("quorate: {}", in_one_line(&e)));
         Exit::NotDone.into()
     });
+    if let Some(error) = stdout::write_error() {
+        STDERR.last_line(&format!(
+            "quorate: cannot write to standard output: {error}; the output is incomplete, and \
+             the command's changes were not undone"
+        ));
+        code = Exit::OutputFailed.into();
+    }
     // The flushes time out, because a script or supervisor waits for this process to exit even if
     // the reader of its output is stuck.
     STDOUT.flush(LogQueue::EXIT_TIMEOUT);

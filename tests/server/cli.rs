@@ -195,6 +195,33 @@ fn a_batch_may_be_a_bare_list() {
 
 #[cfg(target_os = "linux")]
 #[test]
+fn output_to_a_full_disk_is_exit_74_and_output_to_a_closed_pipe_is_no_error() {
+    let nodes = Nodes::start(1, &[]);
+    let endpoint = format!("http://127.0.0.1:{}", nodes.http_port(0));
+    let run = |args: &[&str], stdout: Stdio| {
+        let mut command = Command::new(quorate_path());
+        command.args(args).env("QUORATE_ENDPOINTS", &endpoint).stdout(stdout).output().unwrap()
+    };
+    for args in [
+        &["register", "a", "--owner", "b"][..],
+        &["names", "--json"],
+        &["watch", "--initial"],
+        &["completions", "bash"],
+    ] {
+        let full_disk = std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let output = run(args, full_disk.into());
+        let error = stderr(&output);
+        assert_eq!(output.status.code(), Some(74), "{args:?}: {error}");
+        assert!(error.contains("quorate: cannot write to standard output: No space"), "{error}");
+
+        let (_, closed_pipe) = std::io::pipe().unwrap();
+        let output = run(args, closed_pipe.into());
+        assert_eq!(output.status.code(), Some(0), "{args:?}: {}", stderr(&output));
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
 fn a_backup_is_not_written_to_a_terminal() {
     let terminal = std::fs::File::options().read(true).write(true).open("/dev/ptmx").unwrap();
     let output = Command::new(quorate_path())

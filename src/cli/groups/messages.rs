@@ -1,7 +1,5 @@
 //! `quorate send` and `publish` send messages to names and groups; `quorate inbox` prints them.
 
-use std::io::{self, Write};
-
 use clap::Args;
 use quorate_api::{Group, InboxMessage, InboxMessageBody, Name, Owner, Recipient, SentBody, write};
 use quorate_client::{Error, Inbox, InboxUpdate};
@@ -14,6 +12,7 @@ use crate::cli::connect::{self, Connect, UsageError};
 use crate::cli::entries::hold::reporting_client;
 use crate::cli::leases::watch::interruption;
 use crate::cli::output::{Format, print_json, print_rejection_in};
+use crate::cli::stdout::write_line;
 
 #[derive(Args, Debug)]
 pub(crate) struct SendArgs {
@@ -145,9 +144,8 @@ async fn print_inbox(mut inbox: Inbox, format: Format, count: Option<u64>) -> Ex
             }
             _ => continue,
         };
-        let mut out = io::stdout().lock();
         // Stop when the reader closes the pipe.
-        if line.is_some_and(|line| writeln!(out, "{line}").and_then(|()| out.flush()).is_err()) {
+        if line.is_some_and(|line| write_line(line).is_err()) {
             return Exit::Yes;
         }
         printed += 1;

@@ -1,6 +1,5 @@
 //! `quorate watch`: prints changes as they happen.
 
-use std::io::{self, Write};
 use std::sync::Arc;
 
 use clap::Args;
@@ -17,6 +16,7 @@ use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, UsageError};
 use crate::cli::entries::hold::reporting_client;
 use crate::cli::output::{Format, UNSURE_NOTE};
+use crate::cli::stdout::write_line;
 
 const REREAD_NOTE: &str = "note: changes may have been missed, so the state was read again; \
                            only its differences were printed, and their reasons are guesses";
@@ -113,10 +113,9 @@ async fn print_updates(
             Format::Json => json_lines(&update, watch.position()),
             Format::Text => text_lines(&update),
         };
-        let mut out = io::stdout().lock();
         for line in lines {
             // Stop when the reader closes the pipe.
-            if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
+            if write_line(line).is_err() {
                 return Exit::Yes;
             }
             printed += 1;

@@ -1,7 +1,5 @@
 //! `quorate completions`: prints a shell completion script for commands, flags and values.
 
-use std::io::Write;
-
 use clap::builder::PossibleValuesParser;
 use clap::{Arg, Args, Command, ValueHint};
 use clap_complete::Shell;
@@ -18,8 +16,7 @@ pub(crate) struct CompletionsArgs {
 pub(crate) fn run(args: &CompletionsArgs, command: Command) -> Exit {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut with_hints(command), "quorate", &mut script);
-    // A closed pipe is not an error.
-    let _ = std::io::stdout().lock().write_all(&script);
+    println!("{}", String::from_utf8_lossy(&script).trim_end());
     Exit::Yes
 }
 

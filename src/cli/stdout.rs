@@ -1,0 +1,32 @@
+//! Writes the output of commands. A failed write does not interrupt a command, whose request may
+//! already have been applied or whose servers must still be stopped.
+
+use std::fmt::Display;
+use std::io::{self, ErrorKind, Write};
+use std::sync::OnceLock;
+
+/// The first error other than a closed pipe. A reader such as `head` may exit at any time.
+static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
+
+/// Replaces the standard macro, which panics if the write fails.
+macro_rules! println {
+    ($($argument:tt)*) => {{
+        let _ = $crate::cli::stdout::write_line(format_args!($($argument)*));
+    }};
+}
+
+/// Writes one line. A command that prints an endless stream stops when this fails.
+pub(super) fn write_line(line: impl Display) -> Result<(), ErrorKind> {
+    writeln!(io::stdout(), "{line}").map_err(|error| {
+        let kind = error.kind();
+        if kind != ErrorKind::BrokenPipe {
+            WRITE_ERROR.get_or_init(|| error);
+        }
+        kind
+    })
+}
+
+/// Returns the reason why the output is incomplete, if it is.
+pub(super) fn write_error() -> Option<&'static io::Error> {
+    WRITE_ERROR.get()
+}
