@@ -95,7 +95,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.peer }} is {{ $value }} log entries behind the leader"
+          summary: "Server {{ $labels.peer }} is {{ $value }} log entries behind the leader"
           description: Check the server's disk, CPU and network. It cannot become the leader until it catches up.
 
       - alert: QuorateSlowWrites

@@ -193,7 +193,7 @@ pub(crate) struct ConditionArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AcksArg {
     /// ap only: wait until this many servers have stored the write
-    #[arg(long = "w", value_name = "NODES", value_parser = number::<usize>(1..=u64::MAX))]
+    #[arg(long = "w", value_name = "SERVERS", value_parser = number::<usize>(1..=u64::MAX))]
     pub acks: Option<usize>,
 }
 
@@ -204,7 +204,7 @@ pub(crate) struct ConsistencyArgs {
     #[arg(long, value_name = "LEVEL", value_parser = ["linearizable", "stale"])]
     consistency: Option<String>,
     /// ap only: merge the responses of this many servers
-    #[arg(long = "r", value_name = "NODES", value_parser = number::<usize>(1..=u64::MAX))]
+    #[arg(long = "r", value_name = "SERVERS", value_parser = number::<usize>(1..=u64::MAX))]
     quorum: Option<usize>,
 }
 

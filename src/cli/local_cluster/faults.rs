@@ -54,7 +54,7 @@ pub struct LocalCluster {
 pub struct CutArgs {
     /// The sides of the partition, as lists of node ids: `1,2 3,4,5`. A single list is cut off from
     /// all other servers
-    #[arg(required = true, value_name = "NODES")]
+    #[arg(required = true, value_name = "SERVERS")]
     sides: Vec<NodeList>,
     #[command(flatten)]
     cluster: LocalCluster,
@@ -69,7 +69,7 @@ pub struct HealArgs {
 #[derive(Args)]
 pub struct NodeArgs {
     /// The servers: node ids, `leader` or `all`
-    #[arg(required = true, value_name = "NODES")]
+    #[arg(required = true, value_name = "SERVERS")]
     nodes: Vec<NodeList>,
     #[command(flatten)]
     cluster: LocalCluster,

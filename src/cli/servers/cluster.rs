@@ -33,7 +33,7 @@ enum ClusterCommand {
     /// only if it may
     CanStop {
         /// The server's node name or id [default: any one server]
-        #[arg(value_parser = node)]
+        #[arg(value_name = "SERVER", value_parser = node)]
         node: Option<String>,
         #[command(flatten)]
         connect: Connect,
@@ -41,7 +41,7 @@ enum ClusterCommand {
     /// Promotes a learner to a voter, once it has caught up
     Promote {
         /// The server's node name or id
-        #[arg(value_parser = node)]
+        #[arg(value_name = "SERVER", value_parser = node)]
         node: String,
         #[command(flatten)]
         connect: Connect,
@@ -49,7 +49,7 @@ enum ClusterCommand {
     /// Removes a server permanently. With an empty --data directory, it can rejoin under a new id
     Remove {
         /// The server's node name or id
-        #[arg(value_parser = node)]
+        #[arg(value_name = "SERVER", value_parser = node)]
         node: String,
         /// Do not ask for confirmation
         #[arg(long)]
@@ -60,7 +60,7 @@ enum ClusterCommand {
     /// Transfers leadership to another server
     Transfer {
         /// The node name or id of the new leader [default: the most suitable server]
-        #[arg(value_parser = node)]
+        #[arg(value_name = "SERVER", value_parser = node)]
         node: Option<String>,
         #[command(flatten)]
         connect: Connect,

@@ -35,7 +35,7 @@ export function setAccessToken(token) {
   accessToken = token;
 }
 
-/** Returns why a request failed. The API says "node" where this page says "server". */
+/** Returns why a request failed. Servers up to 0.3.0 say "node" where this page says "server". */
 export const reasonOf = ({ title }) => title?.replace(/\bnode(s?)\b/g, "server$1");
 
 /** Sends a request to one node. The status is 0 if there was no response. */
