@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
+use axum::http::Uri;
 use axum::routing::{MethodRouter, any, get, put};
 use quorate_api::Mode;
 
@@ -96,12 +97,16 @@ fn only(allowed: &'static str, endpoint: Endpoint) -> Endpoint {
     })
 }
 
-async fn not_implemented(State(api): State<Arc<ConsulApi>>, request: ConsulRequest) -> ApiError {
+async fn not_implemented(
+    State(api): State<Arc<ConsulApi>>,
+    uri: Uri,
+    request: ConsulRequest,
+) -> ApiError {
     let path = request.path.strip_prefix("/v1/").unwrap_or_default();
     let advice = advice(&path.split('/').collect::<Vec<_>>(), api.client.mode());
     ApiError::new(
         501,
-        format!("Quorate's agent does not support {} {:?}: {advice}", request.method, request.path),
+        format!("Quorate's agent does not support {} {:?}: {advice}", request.method, uri.path()),
     )
 }
 
