@@ -1,5 +1,5 @@
 //! The test helpers that need no server and no runtime, so that the tests of `quorate-gossip`
-//! build quickly. All other tests get them through `test-support`.
+//! build quickly.
 
 pub mod allocations;
 pub mod golden;

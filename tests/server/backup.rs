@@ -170,7 +170,7 @@ fn a_backup_is_verified_without_a_server_and_stays_unchanged() {
     assert_eq!(verify().status.code(), Some(3), "the file is missing");
 
     let golden =
-        test_support::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
+        test_kit::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
     std::fs::copy(&golden, &file).unwrap();
     let verified = verify();
     let printed = String::from_utf8_lossy(&verified.stdout);
@@ -424,8 +424,7 @@ fn a_backup_may_be_larger_than_the_memory_of_its_sender_and_receiver() {
 #[test]
 fn the_golden_backup_is_restored() {
     let mut nodes = Nodes::unstarted("127.0.0.1", vec![(free_port(), free_port())], &[]);
-    let file =
-        test_support::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
+    let file = test_kit::root().join(format!("tests/golden/cp/snapshot-{SNAPSHOT_VERSION}.backup"));
     let done =
         restore(&file, &nodes.data(0), &["--peer", &format!("127.0.0.1:{}", nodes.ports[0].1)]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));

@@ -18,8 +18,9 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use test_kit::root;
 use test_support::nodes::{free_port, http, quorate_path};
-use test_support::{root, skipped, temporary};
+use test_support::{skipped, temporary};
 
 use super::dev::{Dev, free_ports};
 

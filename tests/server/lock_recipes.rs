@@ -5,8 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use test_kit::root;
 use test_support::nodes::{Nodes, quorate_path};
-use test_support::{root, temporary, until};
+use test_support::{temporary, until};
 
 use super::bad_day::{Job, Network};
 

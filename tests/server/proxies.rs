@@ -7,8 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use test_kit::root;
 use test_support::nodes::{Nodes, free_port, http, quorate_path};
-use test_support::{root, skipped, temporary, until};
+use test_support::{skipped, temporary, until};
 
 use super::cli::expect;
 

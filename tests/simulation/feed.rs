@@ -6,7 +6,7 @@
 use futures_util::FutureExt;
 use quorate_api::{Change, ChangeSet, Entry, Filter, Holder, Meta, Revision, Token, UnixMillis};
 use quorate_server::internals::Feed;
-use test_support::text;
+use test_kit::text;
 use tokio::time::Instant;
 
 fn publish(feed: &Feed<ChangeSet>, name: &str) {

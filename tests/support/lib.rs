@@ -2,6 +2,7 @@
 //!
 //! This crate must not depend on the server: the server's unit tests use it, and would see a second
 //! copy of the server's types. Shared helpers that need the server are in `src/server/tests/`.
+//! Nor may it depend on `test-kit`, because `cargo package` cannot resolve an unpublished crate.
 
 #[cfg(feature = "browser")]
 pub mod browser;
@@ -20,7 +21,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-pub use test_kit::{allocations, golden, root, text, variants, view};
 
 /// The timeout of [`until`]. It is generous because tests run in parallel, even on two cores.
 const SOON: Duration = Duration::from_secs(40);

@@ -9,8 +9,8 @@ use quorate_api::{Action, Command, Condition, LeaseId, Meta, UnixMillis};
 use quorate_gossip::Envelope;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use test_support::allocations::{LARGEST, Recording, largest_allocation};
-use test_support::golden::Golden;
+use test_kit::allocations::{LARGEST, Recording, largest_allocation};
+use test_kit::golden::Golden;
 
 use crate::net::identity::PROTOCOL_VERSION;
 use crate::net::link::{FRAME_LEN_MAX, read_frame};

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use test_support::golden::Golden;
-use test_support::root;
+use test_kit::golden::Golden;
+use test_kit::root;
 
 use crate::net::identity::PROTOCOL_VERSION;
 

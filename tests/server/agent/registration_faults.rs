@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use test_kit::root;
 use test_support::nodes::{Nodes, free_port, quorate_path, stderr};
-use test_support::{root, temporary, until};
+use test_support::{temporary, until};
 
 use super::relay::{Relay, RelayFault};
 use super::support::{

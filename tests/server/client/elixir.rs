@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use test_kit::root;
 use test_support::browser::BROWSERS;
 use test_support::nodes::{free_port, quorate_path, stderr};
-use test_support::{root, skipped, temporary};
+use test_support::{skipped, temporary};
 
 use crate::dev::{Dev, free_ports};
 

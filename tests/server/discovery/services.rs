@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use test_kit::root;
 use test_support::nodes::quorate_path;
-use test_support::root;
 
 use crate::bad_day::Job;
 use crate::client::elixir;

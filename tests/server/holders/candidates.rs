@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_client::{Client, Election, Semaphore, Shard, Shards, Token};
+use test_kit::root;
 use test_support::nodes::quorate_path;
-use test_support::root;
 
 use crate::bad_day::{Job, LogPipe, Network};
 use crate::client::elixir;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_api::{Action, Condition, Consistency, Meta, Mode};
 use quorate_client::{Cause, Error};
-use test_support::text;
+use test_kit::text;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
 

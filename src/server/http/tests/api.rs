@@ -9,7 +9,8 @@ use quorate_api::{
     Rejection, format_code_table,
 };
 use quorate_client::{Call, CallOptions, Cause, CommandError, ServerClient};
-use test_support::{raw, root};
+use test_kit::root;
+use test_support::raw;
 
 use super::support::{
     FixedCluster, Scripted, Server, reference, reference_backends, state, state_of,

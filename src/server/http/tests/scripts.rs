@@ -3,7 +3,8 @@
 use std::error::Error;
 
 use goldenscript::{Command, Context, Runner};
-use test_support::{raw, root};
+use test_kit::root;
+use test_support::raw;
 use tokio::runtime::Runtime;
 
 use super::support::{Server, reference};

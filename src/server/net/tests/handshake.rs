@@ -1,8 +1,8 @@
 //! Compares the encoding of the handshake, a seed's responses and a frame with `tests/golden/net/`.
 
 use bytes::BytesMut;
-use test_support::golden::Golden;
-use test_support::variants;
+use test_kit::golden::Golden;
+use test_kit::variants;
 
 use crate::Versions;
 use crate::net::handshake::{Hello, HelloReply};

@@ -21,8 +21,9 @@ use quorate_api::{
     Entry, FailureReason, HiddenOwner, Holder, KeepAliveReply, Meta, Outcome, Rejection, Revision,
     Role, Token, UnixMillis,
 };
-use test_support::golden::Golden;
-use test_support::{temporary, text, variants};
+use test_kit::golden::Golden;
+use test_kit::{text, variants};
+use test_support::temporary;
 
 use super::storage::{all, close, open, open_with};
 use crate::cluster::{MembershipOutcome, MembershipRejection};

@@ -12,7 +12,7 @@ use quorate_server::internals::clusters::gossip::{
 use quorate_server::internals::clusters::register;
 use quorate_server::internals::net::{Direction, InjectedFault};
 use quorate_server::internals::{CommandOptions, QueryFailure, QueryOptions, Registry};
-use test_support::{text, variants};
+use test_kit::{text, variants};
 use tokio::time::Instant;
 
 use crate::scenarios::{env_of, simulated};

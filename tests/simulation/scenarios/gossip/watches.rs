@@ -15,8 +15,8 @@ use quorate_server::internals::clusters::gossip::{
 use quorate_server::internals::clusters::register;
 use quorate_server::internals::injected_bugs::BuggyRegistry;
 use quorate_server::internals::{CommandOptions, Registry, WatchFailure, WatchStream};
-use test_support::text;
-use test_support::view::{View, kind};
+use test_kit::text;
+use test_kit::view::{View, kind};
 use tokio::time::Instant;
 
 use crate::machines::Process;

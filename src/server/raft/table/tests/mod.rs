@@ -6,7 +6,7 @@ mod script;
 
 use quorate_api::{Action, Command, Group, Meta, Page, Query, QueryResult, UnixMillis};
 use script::Script;
-use test_support::root;
+use test_kit::root;
 
 use crate::raft::table::{Events, Table};
 
