@@ -1,4 +1,4 @@
-//! What the connection, the router and the middleware know about a request before its handler runs.
+//! The data that the connection, the router and the middleware attach to a request for its handler.
 
 use std::net::IpAddr;
 use std::sync::Arc;
