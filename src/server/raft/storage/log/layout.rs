@@ -37,7 +37,7 @@ pub const PURGED: &[u8] = b"M:purged";
 pub const COMMITTED: &[u8] = b"M:committed";
 /// Key of the [`DATA_FORMAT`].
 pub const META: &[u8] = b"M:meta";
-/// The key of the valid [WAL](super::journal) generation.
+/// The key of the valid [WAL](super::wal) generation.
 pub const WAL_FILE: &[u8] = b"M:journal";
 
 const KIND_BLANK: u8 = 0;

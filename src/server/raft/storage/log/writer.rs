@@ -4,7 +4,7 @@
 //! the callbacks in order. No timer is needed, because the next group accumulates during the
 //! `fdatasync`.
 //!
-//! Entries become durable in the [write-ahead log](super::journal) (WAL). They are also written to
+//! Entries become durable in the [write-ahead log](super::wal) (WAL). They are also written to
 //! sled in large chunks, and sled is synced at a *checkpoint*. A checkpoint happens when the WAL is
 //! full or old, when something other than an entry must become durable, and when the log is idle. A
 //! storage error is fatal, and is reported once.
