@@ -279,6 +279,18 @@ impl Operator {
             self.nodes.wait_ready(1).await;
             self.servers.iter().for_each(|id| self.start(*id));
         }
+        // A voter that was down for long enough has lost its place to a spare server.
+        for id in self.servers.iter().filter(|_| self.removes_dead_voters) {
+            let machine = self.nodes.machine(*id);
+            if !machine.is_alive() && machine.exit_message().contains("was removed from") {
+                assert!(
+                    self.servers.len() > EXPECTED,
+                    "machine {id} was removed without a successor"
+                );
+                self.nodes.wipe(*id);
+                self.start(*id);
+            }
+        }
         self.wait_until_all_are_ready().await;
     }
 
