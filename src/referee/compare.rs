@@ -14,6 +14,7 @@ use super::formats::own;
 use crate::run::faults::plan::FaultPlan;
 use crate::run::faults::schedule::Schedule;
 use crate::run::finished::{Bounds, Fact, FinishedRun, RunSet, SkippedSystem};
+use crate::run::history::{HistoryEvent, Operation};
 use crate::run::runner::{self, RunRecord, RunnerError};
 use crate::run::system::{Pace, System, WARNING};
 use crate::run::workload::context::Settings;
@@ -21,6 +22,8 @@ use crate::saved::{self, HISTORY_FILE};
 
 /// Minimum length of a fault during which the majority must elect a leader and make progress.
 const SHORTEST_CHECKED: Duration = Duration::from_millis(2_000);
+/// A step of a scenario that begins later than planned by this much gets a warning.
+const LATE: Duration = Duration::from_millis(500);
 
 pub struct Comparison {
     /// Systems in the order of the report.
@@ -118,6 +121,12 @@ async fn run_all(
         let pace = entrant.system.pace();
         settings.timeout = pace.timeout.unwrap_or(settings.timeout);
         settings.clients_per_node = pace.clients_per_node.unwrap_or(settings.clients_per_node);
+        if let Some(deployment) = &plan.deployment {
+            settings.timeout += distance_allowance(&plan);
+            // A scenario may start a server long before the others that it needs.
+            settings.restart_within += plan.length();
+            settings.application_ttl = Some(Duration::from_millis(deployment.ttl_ms));
+        }
         // A failure to converge can only be proved by views taken after the convergence deadline.
         let convergence = pace.convergence.unwrap_or_default();
         settings.agree_within = settings.agree_within.max(convergence + Duration::from_secs(2));
@@ -167,6 +176,7 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
     ] {
         facts.extend(bound.map(|bound| Fact::new(what, format!("{} s", bound.as_secs_f64()))));
     }
+    facts.extend(late_steps(plan, &recorded.events).map(|late| Fact::new(WARNING, late)));
     facts.extend(recorded.warnings.into_iter().map(|warning| Fact::new(WARNING, warning)));
     FinishedRun {
         header: recorded.header,
@@ -180,19 +190,44 @@ fn finished_run(entrant: &Entrant, plan: &FaultPlan, recorded: RunRecord) -> Fin
     }
 }
 
+/// Describes each step of a scenario that began late, for example after a slow restart.
+fn late_steps(plan: &FaultPlan, events: &[HistoryEvent]) -> impl Iterator<Item = String> {
+    let steps = plan.faults.iter().filter(|_| plan.deployment.is_some());
+    steps.filter_map(|step| {
+        let is_step = |event: &&HistoryEvent| {
+            matches!(&event.operation, Operation::Fault(fault) if fault.id == step.id)
+        };
+        let began = Duration::from_nanos(events.iter().find(is_step)?.time);
+        (began > step.at() + LATE).then(|| {
+            let began = began.as_secs_f64();
+            format!("the step \"{}\" had to wait until {began:.1}s", step.as_step())
+        })
+    })
+}
+
+/// Returns the time that the distance between regions adds to each limit. A request or an election
+/// takes a few round trips.
+fn distance_allowance(plan: &FaultPlan) -> Duration {
+    4 * plan.regions().longest_round_trip()
+}
+
 /// Returns the time limits of a run. In a short run, the time allowed for an election is reduced so
-/// that part of each fault remains to be checked, unless the system declares its own limit.
+/// that part of each fault remains to be checked, unless the system declares its own limit or a
+/// scenario has chosen the lengths of the faults.
 fn bounds(plan: &FaultPlan, pace: Pace) -> Bounds {
     let usual = Bounds::default();
     let spans = plan.faults.iter().filter_map(|fault| Some(fault.until()? - fault.at()));
     // Progress is not checked during shorter faults.
     let shortest = spans.filter(|span| *span >= SHORTEST_CHECKED).min();
-    let checked = shortest.map(|span| span - Duration::from_millis(500));
+    let checked = shortest
+        .filter(|_| plan.deployment.is_none())
+        .map(|span| span - Duration::from_millis(500));
     let shortened = checked.map_or(usual.election, |checked| checked.min(usual.election));
+    let allowance = distance_allowance(plan);
     Bounds {
-        election: pace.election.unwrap_or(shortened),
-        convergence: pace.convergence.unwrap_or(usual.convergence),
-        confirmation: pace.convergence.unwrap_or(usual.confirmation),
+        election: pace.election.unwrap_or(shortened) + allowance,
+        convergence: pace.convergence.unwrap_or(usual.convergence) + allowance,
+        confirmation: pace.convergence.unwrap_or(usual.confirmation) + allowance,
     }
 }
 

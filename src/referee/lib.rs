@@ -60,6 +60,7 @@ mod systems;
 pub use quorate_check::jepsen::{CheckedHistory, HistoryModel, InitialValue, JepsenHistory};
 pub use quorate_check::{CheckResult, export};
 
+pub use crate::analysis::impact::{Downtime, LatencyChange, LostWrites, PlaceImpact};
 pub use crate::analysis::words::plural;
 pub use crate::check::{
     CheckError, CheckOptions, ComparedResult, ResultCount, ResultKind, check_file, compare_results,
@@ -70,6 +71,7 @@ pub use crate::formats::{History, read_history};
 pub use crate::guarantees::{CheckedGuarantee, Verdict, Violation};
 pub use crate::machine::{is_in_memory, machine_facts};
 pub use crate::report::{CheckedRuns, Findings, analyse, check_runs, terminal_table, write_report};
+pub use crate::run::deployment::{Deployment, Region, Regions};
 pub use crate::run::faults::actions::{ActionName, NodeEffect};
 pub use crate::run::faults::active::BrokenLinks;
 pub use crate::run::faults::kinds::{FaultChoice, FaultKind, FaultKinds, ParseFaultsError};
@@ -83,6 +85,7 @@ pub use crate::run::history::{
 };
 pub use crate::run::registers::{CasResult, ReadResult, RegisterKey};
 pub use crate::run::runner::{RunRecord, RunnerError, run};
+pub use crate::run::scenario::{SCENARIOS, ScenarioError, unknown_word};
 pub use crate::run::system::{
     Capabilities, Completion, CorruptionOutcome, Guarantees, Pace, Reach, Running, StartFailure,
     System, SystemClient, WARNING, Watcher,
@@ -105,7 +108,6 @@ pub mod internals {
     pub use crate::saved::write_history;
 
     pub mod analysis {
-        pub use crate::analysis::availability::Period;
         pub use crate::analysis::interrupted::InterruptionOutcome;
     }
 

@@ -168,6 +168,13 @@ export function createTimeline(container, data) {
       row("below", "", "", ...below),
     );
     container.setAttribute("aria-label", state.label);
+    // The columns grow with their longest label, which would otherwise overprint the tracks.
+    for (const column of ["side", "name"]) {
+      container.style.removeProperty(`--${column}`);
+      const labels = [...container.querySelectorAll(`.tl-${column}`)].filter((label) => label.scrollWidth > label.clientWidth);
+      const widest = Math.max(...labels.map((label) => label.scrollWidth));
+      if (labels.length) container.style.setProperty(`--${column}`, `${widest + LABEL_GAP}px`);
+    }
     // All tracks are measured before any label moves, so that the browser lays them out once.
     const fit = (track) => (track.matches(".bars > *") ? fitBarLabels(track) : fitLabels(track));
     for (const move of [...container.querySelectorAll(".tl-track")].map(fit)) move();

@@ -62,7 +62,7 @@ fn an_anomaly_is_reproduced_by_the_command_that_the_page_gives() {
             // No anomaly in these runs violates a guarantee that its system claims.
             assert!(matches!(done.status.code(), Some(0 | 2)), "{command}: {out}{reason}");
             assert!(
-                reason.contains("ap: one-owner: violated (not claimed): "),
+                reason.contains("ap: one-owner: violated, not claimed: "),
                 "{command}: {reason}"
             );
             continue;

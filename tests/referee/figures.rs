@@ -1,14 +1,18 @@
-//! Recomputes every figure of the report from the raw JSON of the histories in `tests/runs`.
+//! Recomputes the figures of the report from the raw JSON of the histories in `tests/runs`.
+//! `recount.py` does that for outages and lost writes.
 //!
 //! This code is independent of the referee's analysis, and is not optimised. It assumes that faults
 //! do not overlap, which holds for these runs. A figure that is not recomputed here fails the test.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use quorate_referee::terminal_table;
+use quorate_referee::write_report;
 use serde_json::{Value, json};
+use test_support::temporary;
 
-use crate::report::{RUNS, checked, data_in, page_and_json};
+use crate::report::{RUNS, checked, data_in, page_and_json, terminal_words};
+use crate::scenarios::assert_recounted;
 
 const MS: f64 = 1e6;
 
@@ -126,14 +130,6 @@ impl History {
         self.calls.iter().filter(|call| self.period(call) == period).collect()
     }
 
-    /// Returns the latency of each operation that has a definite result.
-    fn latency(&self, in_faults: bool) -> Vec<u64> {
-        let calls = self.calls.iter().filter(|call| {
-            (self.period(call) != "no fault") == in_faults && self.period(call) != "not counted"
-        });
-        calls.filter(|call| call.end == "answered").map(|call| call.to - call.from).collect()
-    }
-
     fn of_kind(&self, f: &str) -> Vec<&Value> {
         self.events.iter().filter(|event| event["f"] == f && event["type"] != "invoke").collect()
     }
@@ -152,15 +148,6 @@ impl History {
         self.calls
             .iter()
             .filter(|call| call.f == "register" && call.value["result"]["granted"].is_object())
-    }
-
-    fn longest_pause(&self) -> u64 {
-        let writes = self.calls.iter().filter(|call| is_write(call) && call.end == "answered");
-        let acks: Vec<u64> = writes.map(|call| call.to).collect();
-        let in_fault = |pair: &&[u64]| {
-            self.faults.iter().any(|f| pair[1] > f.times[0] && pair[0] < f.times[3])
-        };
-        acks.windows(2).filter(in_fault).map(|pair| pair[1] - pair[0]).max().expect("writes")
     }
 
     fn name_delays(&self) -> Vec<u64> {
@@ -313,28 +300,7 @@ impl History {
     /// Returns the value and the note of a figure.
     fn figure(&self, title: &str) -> Option<(String, String)> {
         let alone = |value: String| Some((value, String::new()));
-        if let Some(period) = title.strip_prefix("Requests served, ") {
-            return outcomes(self.calls_of(period));
-        }
-        if let Some(period) = title.strip_prefix("Writes acknowledged, ") {
-            let writes: Vec<&Call> =
-                self.calls_of(period).into_iter().filter(|call| is_write(call)).collect();
-            let has_acked = |Fault { times, minority, .. }: &Fault| {
-                let inside =
-                    writes.iter().filter(|call| times[1] <= call.from && call.to <= times[2]);
-                inside.map(|call| call.end == "answered").max().filter(|_| !minority.is_empty())
-            };
-            let partitions: Vec<bool> = self.faults.iter().filter_map(has_acked).collect();
-            let (value, note) = outcomes(writes)?;
-            return Some(match partitions.iter().filter(|has_acked| !**has_acked).count() {
-                none if none == 0 || none == partitions.len() => (value, note),
-                none => {
-                    (value, format!("none in {none} of {} partitions; {note}", partitions.len()))
-                }
-            });
-        }
         match title {
-            "Requests not counted" => alone(self.calls_of("not counted").len().to_string()),
             "Names with two owners" => match self.two_owners() {
                 Some((names, longest)) => {
                     Some((names.to_string(), format!("for up to {}", time(longest))))
@@ -342,21 +308,9 @@ impl History {
                 None => alone("none".to_owned()),
             },
             "Replica divergence" => {
-                let reads: Vec<&Call> = self
-                    .calls_of("minority")
-                    .into_iter()
-                    .filter(|call| call.f == "members")
-                    .collect();
-                let note = match reads.iter().filter(|call| call.end == "answered").count() {
-                    _ if self.report["system"] == "cp" => "never visible to clients".to_owned(),
-                    0 => "the minority served no reads".to_owned(),
-                    served => format!(
-                        "the minority served {served} of {} read{}",
-                        reads.len(),
-                        if reads.len() == 1 { "" } else { "s" }
-                    ),
-                };
-                Some((format!("up to {}", time(self.longest_disagreement()?)), note))
+                let note =
+                    if self.report["system"] == "cp" { "never visible to clients" } else { "" };
+                Some((format!("up to {}", time(self.longest_disagreement()?)), note.to_owned()))
             }
             // The mutations of the guarantee `fresh-reads` test which reads are stale.
             "Stale reads" => {
@@ -374,11 +328,6 @@ impl History {
                     stale => Some((format!("{stale} of {responded}"), format!("up to {age} old"))),
                 }
             }
-            "Median latency, no fault" => {
-                let times = self.latency(false);
-                Some((percentile(&times, 50), format!("of {} requests", times.len())))
-            }
-            "Longest write outage" => alone(time(self.longest_pause() as f64 / MS)),
             "Conflict records" => {
                 let reports = self.of_kind("conflicts");
                 let records: Vec<&Value> =
@@ -395,8 +344,6 @@ impl History {
                     )),
                 }
             }
-            "Latency, no fault" => quantiles(&self.latency(false), "request"),
-            "Latency, during faults" => quantiles(&self.latency(true), "request"),
             "Watch delay, new name" => quantiles(&self.name_delays(), "event"),
             "Watch delay, lease expiry" => quantiles(&self.expiry_delays(), "lease"),
             "Stalls of the test machine" => {
@@ -410,27 +357,6 @@ impl History {
             _ => panic!("the figure “{title}” is not recomputed: add it to this match"),
         }
     }
-}
-
-fn is_write(call: &Call) -> bool {
-    let result = &call.value["result"];
-    match call.f.as_str() {
-        "create-lease" | "revoke" => true,
-        "register" | "unregister" | "join" | "leave" => {
-            call.end != "answered"
-                || result["granted"].is_object()
-                || result == "now"
-                || (result["new"] == true && result["no_lease"] != true)
-        }
-        _ => false,
-    }
-}
-
-fn outcomes(calls: Vec<&Call>) -> Option<(String, String)> {
-    let count = |end: &str| calls.iter().filter(|call| call.end == end).count();
-    let failures = ["rejected", "unknown", "no response"].into_iter().filter(|end| count(end) > 0);
-    let note = failures.map(|end| format!("{} {end}", count(end))).collect::<Vec<_>>().join(", ");
-    (!calls.is_empty()).then(|| (format!("{} of {}", count("answered"), calls.len()), note))
 }
 
 /// Returns the nearest-rank percentile of the times.
@@ -466,80 +392,65 @@ fn page_and_histories() -> (Value, Vec<History>) {
 }
 
 #[test]
-fn every_figure_of_the_page_and_the_terminal_matches_the_history() {
+fn every_further_figure_of_the_page_matches_the_history() {
     let (page, histories) = page_and_histories();
-    let terminal = terminal_table(checked(), 250);
-    let cells: Vec<Vec<&str>> =
-        terminal.lines().map(|line| line.split(['│', '┆']).map(str::trim).collect()).collect();
-    assert!(
-        list(&page["first_figures"]).len() == 6 && list(&page["figures"]).len() >= 12,
-        "a figure is missing"
-    );
-    for row in list(&page["first_figures"]).iter().chain(list(&page["figures"])) {
+    assert!(list(&page["figures"]).len() >= 6, "a figure is missing");
+    for row in list(&page["figures"]) {
         let title = text(&row["title"]);
         for (at, history) in histories.iter().enumerate() {
             let counted =
                 history.figure(title).map(|(value, note)| json!({ "value": value, "note": note }));
             assert_eq!(row["values"][at], json!(counted), "{title}, {}", history.report["system"]);
-            if list(&page["first_figures"]).contains(row) {
-                let line = cells
-                    .iter()
-                    .position(|line| line.get(1) == Some(&title))
-                    .expect("the terminal has it");
-                let cell = |line: usize| cells[line].get(2 + at).copied().unwrap_or_default();
-                assert_eq!(
-                    json!({ "value": cell(line), "note": cell(line + 1) }),
-                    json!(counted),
-                    "{terminal}"
-                );
-            }
         }
     }
 }
 
 #[test]
-fn the_summary_matches_the_history() {
-    let (_, report) = page_and_json(checked());
-    let [cp, ap] = &list(&report["systems"]).iter().map(History::read).collect::<Vec<_>>()[..]
-    else {
-        panic!("two")
-    };
-    for history in [cp, ap] {
-        let kinds: Vec<bool> = history.faults.iter().map(|fault| fault.killed.is_empty()).collect();
-        assert_eq!((kinds, list(&history.report["nodes"]).len()), (vec![true, false, true], 3));
-    }
-    assert!(
-        cp.calls_of("minority").iter().all(|call| call.end != "answered")
-            && cp.two_owners().is_none()
-    );
-    assert!(ap.calls.iter().all(|call| call.end == "answered" || ap.period(call) == "not counted"));
-    for Fault { times, .. } in cp.faults.iter().filter(|fault| fault.killed.is_empty()) {
-        let mut writes = cp.calls_of("majority").into_iter().filter(|call| is_write(call));
-        assert!(
-            writes.any(|call| call.end == "answered" && (times[1]..times[2]).contains(&call.to))
-        );
-    }
-    let (names, longest) = ap.two_owners().expect("both sides granted names");
-    let opening = format!(
-        "Three servers, partitioned twice, and a minority killed. cp kept working where it had a \
-         majority, served no request on the minority side, and no name had two owners. ap served \
-         every request to servers that were up, {names} names had two owners for up to {}, and \
-         servers disagreed about group members for up to {}.",
-        time(longest),
-        time(ap.longest_disagreement().expect("both sides took members"))
-    );
-    assert_eq!(report["summary"], opening);
-    let terminal = terminal_table(checked(), 100);
-    assert!(terminal.replace('\n', " ").starts_with(&format!("{opening}  Use cp for ")));
-    let row = terminal.lines().find(|line| line.contains("This run was")).expect("a row");
-    assert_eq!(
-        row.split(['│', '┆']).map(str::trim).collect::<Vec<_>>()[2..4],
-        ["linearizable", "not linearizable"]
-    );
+fn the_outages_and_the_lost_writes_match_the_history() {
+    let out = temporary();
+    write_report(checked(), out.path()).expect("it is written");
+    assert_recounted(Path::new(RUNS), &out.path().join("report.json"));
 }
 
 #[test]
-fn the_operations_of_all_periods_and_of_all_seconds_add_up() {
+fn the_summary_the_page_and_the_terminal_show_the_figures_of_report_json() {
+    let (page, histories) = page_and_histories();
+    let [cp, ap] = &histories[..] else { panic!("two") };
+    let outage = |place: usize, field: &str| {
+        time(cp.report["impact"][place]["no_writes"][field].as_f64().unwrap())
+    };
+    let lost =
+        list(&ap.report["impact"]).iter().map(|place| number(&place["lost_writes"]["count"]));
+    let (names, longest) = ap.two_owners().expect("both sides granted names");
+    let opening = format!(
+        "Three servers, with a partition that cut off the leader, a kill of the leader, and a \
+         partition into 2 and 1. cp had write outages of up to {} in the majority and {} in the \
+         minority, and lost no acknowledged write. ap had no write outage, lost {} acknowledged \
+         writes, and gave {names} names two owners for up to {}.",
+        outage(0, "longest_ms"),
+        outage(1, "longest_ms"),
+        lost.sum::<u64>(),
+        time(longest),
+    );
+    assert_eq!(page_and_json(checked()).1["summary"], opening);
+
+    let note = format!("longest {}", outage(1, "longest_ms"));
+    let cell = &page["systems"][0]["impact"][1]["cells"][0];
+    assert_eq!(*cell, json!({ "value": outage(1, "total_ms"), "note": note }));
+    let terminal = terminal_words(checked());
+    for words in [
+        &opening,
+        &format!("minority: {} ({note})", outage(1, "total_ms")),
+        "This run was ┆ linearizable ┆ not linearizable",
+        // These histories are older than the applications.
+        "Two leaders ┆ not measured ┆ not measured",
+    ] {
+        assert!(terminal.contains(words), "{words} is not in {terminal}");
+    }
+}
+
+#[test]
+fn the_operations_of_all_seconds_add_up() {
     let (page, histories) = page_and_histories();
     for (system, history) in list(&page["systems"]).iter().zip(&histories) {
         assert_eq!(history.report["operations"], history.calls.len());

@@ -11,19 +11,22 @@ use std::path::Path;
 
 use quorate_referee::Side::{Majority, Minority, Whole};
 use quorate_referee::internals::MODEL;
-use quorate_referee::{EventKind, Fact, FinishedRun, RunSet, check_runs, terminal_table};
+use quorate_referee::{
+    EventKind, Fact, FinishedRun, Process, Regions, RunSet, check_runs, terminal_table,
+};
 use serde_json::json;
 use test_support::browser::Browser;
 use test_support::temporary;
 
 use crate::history_builder::{CP, Log, register, whereis};
+use crate::impact::region;
 use crate::page::{default_report, report_files};
 use crate::report::comparison;
 
 /// Checks that the first sentence, two timelines and the figures can be seen without scrolling.
 async fn assert_first_screen_fits(browser: &Browser) {
     let ends = "[...document.querySelectorAll('#opening, #owners .timeline, \
-        #first-figures')].map((e) => e.getBoundingClientRect().bottom)";
+        #impact')].map((e) => e.getBoundingClientRect().bottom)";
     let ends = browser.eval(ends).await;
     let ends = ends.as_array().expect("a list");
     assert!(ends.len() == 4 && ends.iter().all(|end| end.as_f64() <= Some(800.0)), "{ends:?}");
@@ -63,29 +66,18 @@ async fn the_first_screen_has_the_summary_and_a_timeline_for_each_system() {
     let ap = text("ap").await;
     assert!(cp.contains("needs a majority") && cp.contains("no connection"), "{cp}");
     assert!(!cp.contains("two owners,") && ap.contains("two owners,"), "{cp}\n{ap}");
-    assert!(cp.contains("no client got a stale list"), "{cp}");
-    let advice = browser.eval("document.getElementById('advice').innerText").await.to_string();
-    assert!(advice.contains("Use cp for ") && advice.contains("Use ap where "), "{advice}");
-    // Servers disagree about members in both modes, but only clients of `ap` see that.
-    let lists = async |system: &str| {
-        let bars =
-            format!("[...document.querySelectorAll('#owners [data-system=\"{system}\"] .differ')]");
-        browser.eval(&format!("{bars}.map((bar) => bar.title)")).await.to_string()
-    };
-    let cp = lists("cp").await;
-    let ap = lists("ap").await;
-    assert_eq!(cp, "[]");
-    assert!(ap.contains("lists differ for ") && !ap.contains(';'), "{ap}");
     // In the view of the whole run, rows are labelled with sides only if all partitions have the
     // same sides.
     browser
-        .eval("report.systems[0].faults.findLast((fault) => fault.cut.length).small_side = [3]")
+        .eval(
+            "report.systems[0].faults.findLast((fault) => fault.cut.length).sides = [[3], [1, 2]]",
+        )
         .await;
-    browser.eval("report.systems[0].faults[0].small_side = [2]").await;
+    browser.eval("report.systems[0].faults[0].sides = [[2], [1, 3]]").await;
     browser
         .eval(
             "report.systems[1].faults.filter((fault) => fault.cut.length).map((cut) => \
-             (cut.small_side = [1]))",
+             (cut.sides = [[1], [2, 3]]))",
         )
         .await;
     browser.click("#all-time").await;
@@ -104,8 +96,8 @@ async fn systems_with_the_same_result_share_a_clause_of_the_summary() {
     let files = report_files(&check_runs(set));
     let summary = files.json["summary"].as_str().expect("a text");
     assert!(
-        summary.contains(" cp and etcd kept working ")
-            && summary.contains(" ap served every request "),
+        summary.contains(" cp and etcd had write outages ")
+            && summary.contains(" ap had no write outage"),
         "{summary}"
     );
 }
@@ -145,9 +137,10 @@ async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_g
     let files = report_files(&checked);
     assert_eq!(
         files.json["summary"],
-        "3pc returned data that no accepted request can have written. Five servers, partitioned. \
-         2pc blocked new writes on both sides, and no name had two owners. 3pc blocked new writes \
-         on both sides, and 1 name or group still differed between servers at the end."
+        "3pc returned data that no accepted request can have written. Inconclusive for 2pc. Five \
+         servers, with a partition into 3 and 2. 2pc had write outages of up to 120 ms at server \
+         4 and 120 ms at server 1. 3pc had write outages of up to 120 ms at server 4 and 120 ms at \
+         server 1, and ended with servers that differed on 1 key."
     );
     let terminal = terminal_table(&checked, 120);
     assert_eq!(terminal.matches("teaching model").count(), 2, "{terminal}");
@@ -163,30 +156,29 @@ async fn models_that_reject_every_write_are_distinguished_and_show_that_nobody_g
     browser.close().await;
 }
 
-#[test]
-fn a_side_that_acknowledged_nothing_in_one_of_two_partitions_is_named() {
-    let mut log = Log::default();
-    log.partition(1_000.0, 2_000.0);
-    log.call(
-        4,
-        4,
-        Majority,
-        1_500.0,
-        register("scheduler", "bob", ""),
-        Some((1_600.0, EventKind::Fail)),
-    );
-    log.partition(3_000.0, 4_000.0);
-    log.ok(4, 4, Majority, 3_500.0, 3_501.0, register("scheduler", "bob", "1"));
-    let terminal = terminal_table(
-        &check_runs(RunSet { runs: vec![log.run("database", CP)], ..comparison() }),
-        120,
-    );
-    for words in [
-        "acknowledged no write on the majority side in 1 of 2 partitions",
-        "none in 1 of 2 partitions; 1 rejected",
-    ] {
-        assert!(terminal.replace('\n', " ").contains(words), "{terminal}");
+#[tokio::test]
+async fn servers_are_grouped_by_region_and_a_gap_in_their_views_is_marked() {
+    let mut set = comparison();
+    set.runs.truncate(1);
+    set.runs[0].header.regions =
+        Regions(vec![region("australia-southeast-1", vec![1, 3]), region("west", vec![2])]);
+    set.runs[0].events.retain(|event| {
+        event.process != Process::Observer || !(17..20).contains(&(event.time / 1_000_000_000))
+    });
+    let files = report_files(&check_runs(set));
+    let Some(browser) = Browser::open(&files.index, &[]).await else { return };
+    browser.click("#all-time").await;
+    for width in [390, 1_280] {
+        browser.set_width(width).await;
+        assert_eq!(browser.broken_labels().await, Vec::<String>::new(), "at {width} pixels");
     }
+    let labels = "[...document.querySelectorAll('#owners .bars > :is(.tl-side, .tl-name)')]\
+        .map((label) => label.textContent).filter(Boolean).join()";
+    let expected = "partition,australia-southeast-1,server 1,server 3,west,server 2";
+    assert_eq!(browser.eval(labels).await, expected);
+    let text = browser.eval("document.getElementById('owners').innerText").await.to_string();
+    assert_eq!(text.matches("not observed").count(), 3, "{text}");
+    browser.close().await;
 }
 
 #[tokio::test]

@@ -228,6 +228,7 @@ impl Log {
                 system: system.to_owned(),
                 seed: 7,
                 nodes: vec![1, 2, 3, 4, 5],
+                regions: Default::default(),
                 schedule: "made by hand".to_owned(),
                 concurrency: 10,
             },

@@ -130,6 +130,7 @@ fn ndjson<O, R>(
         system: "toy".to_owned(),
         seed: 0,
         nodes: vec![1],
+        regions: Default::default(),
         schedule: String::new(),
         concurrency: 4,
     };

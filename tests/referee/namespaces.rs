@@ -57,6 +57,16 @@ fn a_link_passes_nothing_in_its_blocked_direction() {
         assert_eq!(reached(1).await, (set(&[3]), set(&[3])));
         assert_eq!(reached(2).await, (set(&[3]), set(&[1, 3])));
         assert_eq!(reached(3).await, (set(&[1, 2]), set(&[1, 2])));
+        // A slow link is slow, and a partition still blocks it.
+        let latency = [((1, 2), 150), ((2, 1), 150), ((1, 3), 150), ((3, 1), 150)].into();
+        let partition = [(1, 3), (3, 1)].into();
+        let slow = BrokenLinks { latency, ..BrokenLinks::default() };
+        net.set(&slow).await.unwrap();
+        let began = Instant::now();
+        assert_eq!(reached(2).await, (set(&[1, 3]), set(&[1, 3])));
+        assert!(began.elapsed() >= Duration::from_millis(300));
+        net.set(&BrokenLinks { partition, ..slow }).await.unwrap();
+        assert_eq!(reached(1).await, (set(&[2]), set(&[2])));
         net.set(&BrokenLinks::default()).await.unwrap();
         assert_eq!(reached(1).await, (set(&[2, 3]), set(&[2, 3])));
     });

@@ -283,7 +283,7 @@ fn a_single_server_holds_through_a_kill_unless_its_data_is_in_memory() {
     // first, so that this does not depend on how long the server takes to restart.
     let flags = "--faults pause,kill --seconds-per-system 12 --rate 100";
     let (printed, _) = example.compare("my-system.toml", flags, 0);
-    assert!(printed.contains("its adapter adds"), "{printed}");
+    assert!(printed.contains("Its adapter adds"), "{printed}");
     let (printed, found) =
         example.edit("my-system.toml", "{data}/db", ":memory:").compare("my-system.toml", flags, 1);
     assert_eq!(verdict(&found, "nothing-lost"), "violated", "{printed}");

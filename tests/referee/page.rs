@@ -441,7 +441,7 @@ async fn eleven_systems_fit_side_by_side() {
     browser.click("#promises td[data-system='ap'][data-promise='one-owner'] button").await;
     browser.wait_until("!document.getElementById('detail').hidden").await;
     let detail = browser.eval("document.getElementById('detail').textContent").await;
-    assert!(detail.as_str().unwrap().contains("not claimed, and did not hold"), "{detail}");
+    assert!(detail.as_str().unwrap().contains("violated, not claimed"), "{detail}");
     // Charts of a system can be hidden.
     let rows = "[...document.querySelectorAll('#p-latency .row')].filter((r) => !r.hidden).length";
     assert_eq!(browser.eval(rows).await, json!(11));

@@ -1,17 +1,16 @@
-//! Sides of a partition, figures over time, and runs that prove nothing.
+//! Sides of a partition, and runs that prove nothing.
 
 use std::time::Duration;
 
 use quorate_referee::FaultState::{Indeterminate, Installed, Skipped};
 use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
 use quorate_referee::Verdict::{Holds, Unknown, Violated};
-use quorate_referee::internals::analysis::Period;
-use quorate_referee::{Capabilities, EventKind, FinishedRun, analyse};
+use quorate_referee::{Capabilities, EventKind, FinishedRun, RunSet, analyse, check_runs};
+use serde_json::json;
 
 use crate::analysis::{ap, cp, verdict};
-use crate::history_builder::{
-    CP, Log, PLAIN, between, join, members, register, taken, unregister, whereis,
-};
+use crate::history_builder::{CP, Log, PLAIN, join, members, register, taken, unregister, whereis};
+use crate::report::{comparison, data_in, page_and_json};
 
 // --- sides of a partition
 
@@ -108,30 +107,6 @@ fn a_node_that_is_up_and_does_not_respond_breaks_availability_a_stopped_one_does
     assert_eq!(verdict(&caught, "all-answer"), Holds, "it was paused before it could respond");
     let silent = ap(history(Minority, 4_000.0));
     assert_eq!(verdict(&silent, "all-answer"), Violated);
-    let small = silent.availability.of(Period::SmallSide).calls;
-    assert_eq!((small.responded, small.unknown), (2, 1), "“taken” is a definite result");
-}
-
-#[test]
-fn a_side_has_only_the_operations_that_lie_entirely_within_the_partition() {
-    let mut log = Log::default();
-    // The partition is being installed from 1,000 to 1,001 ms.
-    log.partition(1_000.0, 5_000.0);
-    log.ok(0, 1, Minority, 1_000.2, 1_000.6, register("early", "a", "1"));
-    log.call(0, 1, Minority, 2_000.0, register("x", "a", "2"), Some((2_001.0, EventKind::Fail)));
-    log.ok(0, 1, Minority, 4_900.0, 5_100.0, register("late", "a", "3"));
-    let found = cp(log).availability;
-    let small = found.of(Period::SmallSide).writes;
-    let changing = found.of(Period::Changing).writes;
-    assert_eq!((small.responded, small.all(), changing.responded), (0, 1, 2));
-}
-
-#[test]
-fn a_fault_that_leaves_every_node_a_majority_has_no_majority_side() {
-    let mut log = Log::default();
-    log.fault("bridge", 1_000.0, 5_000.0, between(&[1, 2], &[4, 5]), Vec::new(), Installed);
-    log.ok(0, 1, Majority, 2_000.0, 2_001.0, register("x", "a", "1"));
-    assert_eq!(cp(log).availability.periods.into_keys().collect::<Vec<_>>(), [Period::OtherFault]);
 }
 
 #[test]
@@ -148,8 +123,11 @@ fn an_operation_that_timed_out_is_not_rejected_and_a_read_is_never_unknown() {
         log.call(process, 1, Minority, 2_000.0, operation, Some((3_000.0, kind)));
         log.set_error(error);
     }
-    let small = cp(log).availability.of(Period::SmallSide).calls;
-    assert_eq!((small.responded, small.rejected, small.no_response, small.unknown), (0, 2, 2, 1));
+    let checked = check_runs(RunSet { runs: vec![log.run("cp", CP)], ..comparison() });
+    assert_eq!(
+        data_in(&page_and_json(&checked).0)["systems"][0]["availability"][2]["small_side"],
+        json!({ "answered": 0, "refused": 2, "no_answer": 2, "unknown": 1 })
+    );
 }
 
 #[test]
@@ -172,32 +150,6 @@ fn servers_disagree_about_members_only_while_their_views_keep_differing() {
         found.iter().map(|period| (period.from_ms, period.to_ms)).collect::<Vec<_>>(),
         [(1_001.0, 1_750.0)]
     );
-}
-
-#[test]
-fn the_pause_of_writes_around_a_fault_is_measured() {
-    let mut log = Log::default();
-    log.partition(1_000.0, 9_000.0);
-    for at in [900.0, 2_400.0, 2_500.0, 9_500.0] {
-        log.ok(1, 3, Majority, at - 5.0, at, register(&format!("n{at}"), "b", &at.to_string()));
-    }
-    log.ok(1, 3, Majority, 5_000.0, 5_010.0, register("late", "b", "5010"));
-    let gaps = cp(log).availability.write_gaps;
-    assert_eq!((gaps[0].gap_ms, gaps[0].from_ms), (4_490.0, 5_010.0));
-}
-
-#[test]
-fn the_latency_without_faults_covers_all_operations_outside_faults() {
-    let mut log = Log::default();
-    log.ok(0, 1, Whole, 0.0, 600.0, register("x", "a", "1"));
-    log.partition(1_000.0, 2_000.0);
-    log.ok(0, 3, Whole, 990.0, 1_030.0, whereis("x", Some(("a", "1"))));
-    log.ok(0, 3, Whole, 2_100.0, 2_104.0, whereis("x", Some(("a", "1"))));
-    log.ok(0, 3, Whole, 2_200.0, 2_204.0, whereis("x", Some(("a", "1"))));
-    let latency = cp(log).latency;
-    assert_eq!(latency.no_fault.map(|times| (times.count, times.p50_ms)), Some((3, 4.0)));
-    assert_eq!(latency.in_faults.map(|times| (times.count, times.p50_ms)), Some((1, 40.0)));
-    assert_eq!(latency.seconds.len(), 3);
 }
 
 // --- a run that checked nothing proves nothing

@@ -100,7 +100,6 @@ fn an_independent_outage_stays_visible_after_the_safety_violation() {
             && text.contains("✗ Also, db failed writes although a majority"),
         "{text}"
     );
-    assert!(!text.contains("kept working"), "{text}");
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn the_histories_alone_make_the_same_page_and_report_as_the_comparison() {
 fn the_build_that_checks_a_saved_run_adds_no_caveat_about_its_latencies() {
     let run = temporary();
     let (_, printed) = check(&[&copy(run.path(), "ap", |_| {})]);
-    assert!(printed.contains("Median latency") && !printed.contains(CAVEAT), "{printed}");
+    assert!(printed.contains("Write latency") && !printed.contains(CAVEAT), "{printed}");
 }
 
 #[test]

@@ -146,12 +146,9 @@ fn models_are_shown_beside_cp_and_ap_and_do_not_affect_the_exit_code() {
     // In the terminal, lines can break between any two words.
     let words = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     for wanted in [
-        " caspaxos kept working where it had a majority, served no request on the minority side, \
-         and no name had two owners.",
-        " ap served every request, ",
-        " 2pc blocked new writes on both sides, and no name had two owners.",
-        " 3pc blocked new writes on both sides, ",
-        " still differed between servers at the end.",
+        ", and lost no acknowledged write. ap had no write outage, lost ",
+        " 2pc had write outages of up to ",
+        " ended with servers that differed on ",
         " 2pc: A partition left the registration of ",
         "✗ 3pc had a split brain: ",
         " after message 2, so message 3 (pre-commit) did not cross it.",

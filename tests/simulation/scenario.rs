@@ -162,7 +162,7 @@ pub fn plan(kinds: Vec<FaultKind>, nodes: usize, seed: u64, speed: u64) -> Fault
 /// replaced, and could permanently destroy the majority.
 fn lengthen_corruptions(plan: &mut FaultPlan) {
     let extra_ms = 2 * HANDSHAKE_TIME.as_millis() as u64;
-    let corruptions = plan.faults.iter().filter(|fault| fault.kind == FaultKind::Corrupt);
+    let corruptions = plan.faults.iter().filter(|fault| fault.kind == "corrupt");
     let begins = corruptions.map(|fault| fault.at_ms).collect::<Vec<_>>();
     let delayed =
         |ms: u64| ms + extra_ms * begins.iter().filter(|begin| **begin < ms).count() as u64;

@@ -107,7 +107,8 @@ fn seeds_keep_every_guarantee() {
 #[test]
 fn a_node_with_an_old_disk_is_replaced_before_only_a_core_is_left() {
     let scenario = Scenario::draw(2002);
-    let has = |kind| scenario.plan.faults.iter().any(|fault| fault.kind == kind);
+    let has =
+        |kind: FaultKind| scenario.plan.faults.iter().any(|fault| fault.kind == kind.as_str());
     assert!(has(FaultKind::Corrupt) && has(FaultKind::CoreOnly), "choose another seed: {scenario}");
     assert_eq!(Run::of(&scenario).failure, None);
 }

@@ -17,11 +17,14 @@
     if (element === timeline) return isOutside;
     return (isOutside && getComputedStyle(element).overflowX !== "visible") || isCutOffBy(element.parentElement, box);
   };
-  return labels.flatMap(({ text, element, box }, at) => [
+  const headings = [...track.parentElement.querySelectorAll(".tl-side, .tl-name")];
+  const tooWide = headings.filter((heading) => heading.scrollWidth > heading.clientWidth + 1);
+  const problems = labels.flatMap(({ text, element, box }, at) => [
     ...(isCutOffBy(element, box) ? [`"${text}" is cut off`] : []),
     ...labels
       .slice(0, at)
       .filter((other) => other.box.left < box.right - 1 && box.left < other.box.right - 1)
       .map((other) => `"${text}" covers "${other.text}"`),
   ]);
+  return [...problems, ...tooWide.map((heading) => `"${heading.textContent}" is wider than its column`)];
 })

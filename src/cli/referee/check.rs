@@ -123,7 +123,7 @@ fn recheck(dir: &Path, out: &Path, explain: bool) -> Exit {
     for found in checked.findings.iter().filter(|_| explain) {
         for guarantee in &found.guarantees {
             let verdict = guarantee.verdict.as_str();
-            let not = if guarantee.guaranteed { "" } else { " (not claimed)" };
+            let not = if guarantee.guaranteed { "" } else { ", not claimed" };
             eprintln!("{}: {}: {verdict}{not}: {}", found.system, guarantee.id, guarantee.detail);
             guarantee
                 .evidence()

@@ -14,10 +14,10 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use jiff::Timestamp;
 use quorate_referee::{
-    CheckedRuns, CompareError, Comparison, Entrant, Fact, FaultChoice, FaultKind, FaultKinds,
-    FaultPlan, Pace, RunnerError, Schedule, Settings, TestEnvironment, Verdict, WARNING,
-    check_runs, compare, decides, is_in_memory, leftovers, machine_facts, network, plural,
-    shell_word, system_named, terminal_table, write_report,
+    ActionName, CheckedRuns, CompareError, Comparison, Entrant, Fact, FaultChoice, FaultKind,
+    FaultKinds, FaultPlan, Pace, RunnerError, SCENARIOS, Schedule, Settings, TestEnvironment,
+    Verdict, WARNING, check_runs, compare, decides, is_in_memory, leftovers, machine_facts,
+    network, plural, shell_word, system_named, terminal_table, unknown_word, write_report,
 };
 use quorate_server::number;
 use tokio::sync::watch;
@@ -48,6 +48,20 @@ pub struct CompareArgs {
     pub seed: Option<u64>,
     #[arg(long, value_name = "LIST", help = faults_help())]
     pub faults: Option<FaultChoice>,
+    #[arg(
+        long,
+        value_name = "NAME|FILE",
+        help = format!(
+            "Run a scenario with regions and timed steps, from a TOML file (see docs/scenarios.md) \
+             or a built-in one: {}",
+            scenario_names().join(", ")
+        ),
+        conflicts_with_all = ["faults", "nodes", "seconds_per_system", "schedule"]
+    )]
+    pub scenario: Option<String>,
+    /// Print a built-in scenario, as a starting point for your own
+    #[arg(long, value_name = "NAME", value_parser = scenario_names(), exclusive = true)]
+    pub print_scenario: Option<String>,
     /// Repeat the exact faults of another run, from its schedule.json
     #[arg(
         long,
@@ -81,6 +95,21 @@ fn faults_help() -> String {
     )
 }
 
+fn scenario_names() -> [&'static str; SCENARIOS.len()] {
+    SCENARIOS.map(|(name, _)| name)
+}
+
+/// Returns the text of a built-in scenario, or else of a file.
+fn read_scenario(name: &str) -> Result<String, String> {
+    if let Some((_, text)) = SCENARIOS.iter().find(|(known, _)| *known == name) {
+        return Ok((*text).to_owned());
+    }
+    fs::read_to_string(name).map_err(|error| match name.contains(['.', '/']) {
+        true => format!("cannot read {name}: {error}"),
+        false => unknown_word("scenario", name, &scenario_names()),
+    })
+}
+
 /// The mechanism that creates network partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Net {
@@ -106,6 +135,10 @@ fn parse_net(text: &str) -> Result<Net, String> {
 
 /// Runs the comparison, prints the table and the page's path.
 pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
+    if let Some(name) = &args.print_scenario {
+        print!("{}", read_scenario(name).map_err(anyhow::Error::msg)?);
+        return Ok(Exit::Yes);
+    }
     let plan = match describe(&args.systems).and_then(|systems| plan(&args, &systems)) {
         Ok(plan) => plan,
         Err(error) => return Ok(usage(&error)),
@@ -118,8 +151,7 @@ pub fn run(args: CompareArgs) -> anyhow::Result<Exit> {
     if let Some(error) = network::missing().filter(|_| args.net == Net::Netns) {
         return Ok(usage(&error));
     }
-    let kinds = plan.faults.iter().map(|fault| fault.kind).collect::<Vec<_>>();
-    let place = place(&out)?.prepare(&kinds, args.net == Net::Netns, plan.nodes)?;
+    let place = place(&out)?.prepare(&plan.actions(), args.net == Net::Netns, plan.nodes)?;
     let entrants = match entrants(&args.systems, &place) {
         Ok(entrants) => entrants,
         Err(error) => return Ok(usage(&error)),
@@ -241,11 +273,29 @@ fn plan(args: &CompareArgs, systems: &[Entrant]) -> Result<FaultPlan, String> {
     if let Some(path) = &args.schedule {
         let text = fs::read_to_string(path)
             .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        let schedule =
-            Schedule::read(&text).map_err(|error| format!("{}: {error}", path.display()))?;
-        return Ok(schedule.into());
+        let schedule = Schedule::read(&text).map_err(|error| {
+            let is_scenario = path.extension().is_some_and(|extension| extension == "toml");
+            let advice = if is_scenario { ". Pass a scenario with --scenario" } else { "" };
+            format!("{}: {error}{advice}", path.display())
+        })?;
+        let plan = FaultPlan::from(schedule);
+        if plan.deployment.is_some() {
+            check_scenario(systems, &plan, args.net)?;
+        }
+        return Ok(plan);
     }
     let seed = args.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
+    if let Some(name) = &args.scenario {
+        let plan =
+            FaultPlan::of_scenario(&read_scenario(name)?, seed).map_err(|error| {
+                match name.ends_with(".json") {
+                    true => format!("{name} is not a scenario: pass a schedule with --schedule"),
+                    false => format!("{name}: {error}"),
+                }
+            })?;
+        check_scenario(systems, &plan, args.net)?;
+        return Ok(plan);
+    }
     let choice = fault_choice(args, systems);
     check_faults(systems, choice.required_kinds(), args.net)?;
     let nodes = usize::from(args.nodes);
@@ -298,6 +348,29 @@ fn check_faults(systems: &[Entrant], kinds: &[FaultKind], net: Net) -> Result<()
                 "{} does not support the fault {kind} ({reason}). Choose --faults from {possible}",
                 system.name()
             ));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a scenario that any system cannot go through, because its figures would be misleading.
+fn check_scenario(systems: &[Entrant], plan: &FaultPlan, net: Net) -> Result<(), String> {
+    for Entrant { system, .. } in systems {
+        let obstacle = |action| system.rules_out(action, net == Net::Netns);
+        let name = system.name();
+        if let Some(reason) = obstacle(ActionName::Delay)
+            && !plan.regions().latency().is_empty()
+        {
+            return Err(format!("{name} cannot run with latency between regions ({reason})"));
+        }
+        for fault in &plan.faults {
+            if let Some(reason) = obstacle(fault.action.name()) {
+                let step = fault.as_step();
+                return Err(format!(
+                    "{name} does not support the step \"{step}\" ({reason}). Change the step, or \
+                     remove {name} from --systems"
+                ));
+            }
         }
     }
     Ok(())
@@ -367,9 +440,10 @@ fn entrants(names: &[String], place: &TestEnvironment) -> Result<Vec<Entrant>, S
 fn command(args: &CompareArgs, plan: &FaultPlan, choice: &FaultChoice, rate: u32) -> String {
     let systems = shell_word(&args.systems.join(","));
     let seed = plan.seed;
-    let faults = match &args.schedule {
-        Some(path) => format!("--schedule {}", path.display()),
-        None => format!(
+    let faults = match (&args.schedule, &args.scenario) {
+        (Some(path), _) => format!("--schedule {}", path.display()),
+        (None, Some(name)) => format!("--scenario {} --seed {seed}", shell_word(name)),
+        (None, None) => format!(
             "--nodes {} --seconds-per-system {} --seed {seed} --faults {choice}",
             args.nodes,
             plan.length_ms / 1_000,

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::connectivity::{self, Connectivity};
+use super::faults::ns;
 use super::ops::{ClientOp, OpOutcome};
 use super::timeline::Timeline;
 use super::words::{plural, seconds};
@@ -98,10 +100,17 @@ fn failed_probe(timeline: &Timeline) -> Option<u64> {
 /// Returns the kinds of operation that were attempted, but never succeeded while a fault was
 /// active.
 fn never_responded_in_faults(timeline: &Timeline) -> Vec<&'static str> {
-    if !timeline.faults.leave_a_node_running(timeline.run.header.nodes.len()) {
+    let Guarantees { majority, available, quorum_writes, .. } = timeline.run.guarantees;
+    // No request has to succeed while no server runs, or none has the majority that it needs.
+    let can_serve = |state: &Connectivity| match majority || quorum_writes {
+        true => state.has_majority(),
+        false => timeline.run.header.nodes.iter().any(|node| state.is_up(*node)),
+    };
+    let periods = connectivity::steady_periods(timeline).into_iter();
+    let tested = periods.filter(|(_, state)| !state.faults.is_empty() && can_serve(state));
+    if tested.map(|(span, _)| span.len()).sum::<u64>() <= ns(timeline.run.bounds.election) {
         return Vec::new();
     }
-    let Guarantees { majority, available, quorum_writes, .. } = timeline.run.guarantees;
     let in_fault = |op: &&ClientOp| op.side.is_some_and(|side| side != Side::Whole);
     // A single-server system need not respond while it is down, so its responses after the fault
     // count instead.

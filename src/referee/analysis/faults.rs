@@ -117,7 +117,7 @@ impl RecordedFault {
         nodes.iter().any(|node| audience(*node, heard_by).len() < nodes.len())
     }
 
-    fn stops_node(&self, node: NodeId) -> bool {
+    pub fn stops_node(&self, node: NodeId) -> bool {
         self.stops() && self.nodes.contains(&node)
     }
 }
@@ -253,6 +253,7 @@ impl RecordedFaults {
             .unwrap_or(self.run_end)
     }
 
+    #[cfg(test)]
     pub fn before_first(&self, at: u64) -> bool {
         self.felt().all(|fault| at < fault.begin.from)
     }

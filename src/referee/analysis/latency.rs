@@ -1,10 +1,7 @@
-//! Latency of successful operations: with and without faults, and for each second.
-
-use std::collections::BTreeMap;
+//! Latency of successful operations.
 
 use serde::Serialize;
 
-use super::availability::Period;
 use super::faults::ms;
 use super::timeline::Timeline;
 
@@ -26,40 +23,13 @@ impl Quantiles {
     }
 }
 
-#[derive(Clone, Debug, Serialize)]
-pub struct Latency {
-    /// Operations that did not overlap any fault.
-    pub no_fault: Option<Quantiles>,
-    /// The same operations, by their kind.
-    pub no_fault_by_call: BTreeMap<&'static str, Quantiles>,
-    /// All other operations at nodes that were up.
-    pub in_faults: Option<Quantiles>,
-    /// By the second of the invocation.
-    pub seconds: Vec<Option<Quantiles>>,
-}
-
-pub fn find(timeline: &Timeline) -> Latency {
-    let mut by_call = BTreeMap::<&str, Vec<u64>>::new();
-    let mut in_faults = Vec::new();
+/// Returns the latency of the served requests, by the second of their invocation.
+pub fn by_second(timeline: &Timeline) -> Vec<Option<Quantiles>> {
     let mut seconds = vec![Vec::new(); (timeline.run_end() / 1_000_000_000) as usize + 1];
-    for op in &timeline.ops {
-        let Some(took) = op.acked().map(|acked| acked - op.invoked) else { continue };
-        match Period::of(timeline, op) {
-            Period::NoFault => by_call.entry(op.f()).or_default().push(took),
-            Period::NotCounted => {}
-            _ => in_faults.push(took),
-        }
-        seconds[(op.invoked / 1_000_000_000) as usize].push(took);
+    for op in timeline.ops.iter().filter(|op| op.acked().is_some()) {
+        seconds[(op.invoked / 1_000_000_000) as usize].push(op.span().len());
     }
-    Latency {
-        no_fault: Quantiles::of(by_call.values().flatten().copied().collect()),
-        no_fault_by_call: by_call
-            .into_iter()
-            .filter_map(|(f, times)| Some((f, Quantiles::of(times)?)))
-            .collect(),
-        in_faults: Quantiles::of(in_faults),
-        seconds: seconds.into_iter().map(Quantiles::of).collect(),
-    }
+    seconds.into_iter().map(Quantiles::of).collect()
 }
 
 /// Returns the median, the 99th percentile and the maximum of times, from nanoseconds to

@@ -11,6 +11,7 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::faults::{Span, ms};
+use super::spans;
 use super::timeline::{ObservedView, Timeline};
 
 /// A node counts as unobserved during any longer gap between two of its views.
@@ -56,7 +57,7 @@ pub fn find(timeline: &Timeline) -> Vec<MemberDisagreement> {
             from_ms: ms(span.from),
             to_ms: ms(span.to),
         };
-        merged(spans)
+        spans::union(spans)
             .into_iter()
             .filter(|span| span.len() >= SHORTEST_NS)
             .map(found)
@@ -108,16 +109,4 @@ fn memberships<'a>(views: &[&ObservedView<'a>]) -> Vec<(&'a str, &'a str, Span)>
     }
     let all = closed.into_iter().chain(open).filter(|(_, span)| !span.is_empty());
     all.map(|((group, member), span)| (group, member, span)).collect()
-}
-
-fn merged(mut spans: Vec<Span>) -> Vec<Span> {
-    spans.sort_unstable();
-    spans.dedup_by(|next, last| {
-        let overlaps = next.from <= last.to;
-        if overlaps {
-            last.to = last.to.max(next.to);
-        }
-        overlaps
-    });
-    spans
 }

@@ -8,28 +8,37 @@
 //!   figures share
 //! - [`horizons`], [`leased`], [`timers`], [`watches`]: what the guarantees about leases and
 //!   watches share
-//! - [`availability`], [`latency`], [`delays`], [`member_lists`]: what is only measured
+//! - [`connectivity`]: which servers and links were down when, as sets of [`spans`]
+//! - [`impact`]: what an application would have noticed, from [`outages`], [`losses`] and the
+//!   long-lived [`applications`]
+//! - [`availability`], [`latency`], [`delays`], [`member_lists`]: further measurements
 //! - [`interrupted`]: what a partition did to registrations, for the teaching models
 //! - [`coverage`]: whether the run tested what it should
 
+pub mod applications;
 pub mod availability;
 pub mod conflicts;
+pub mod connectivity;
 pub mod convergence;
 pub mod coverage;
 pub mod delays;
 pub mod faults;
 pub mod grants;
 pub mod horizons;
+pub mod impact;
 pub mod interrupted;
 pub mod knowledge;
 pub mod latency;
 pub mod leased;
 pub mod linearizable;
+pub mod losses;
 pub mod member_lists;
 pub mod observations;
 pub mod ops;
+pub mod outages;
 pub mod owners;
 pub mod propagation;
+pub mod spans;
 pub mod stale;
 pub mod stalls;
 pub mod timeline;

@@ -40,18 +40,6 @@ pub enum OpOutcome {
     Info,
 }
 
-impl OpOutcome {
-    pub const ALL: [OpOutcome; 3] = [OpOutcome::Ok, OpOutcome::Fail, OpOutcome::Info];
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            OpOutcome::Ok => "ok",
-            OpOutcome::Fail => "fail",
-            OpOutcome::Info => "info",
-        }
-    }
-}
-
 /// The outcome of an operation, as the report classifies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]

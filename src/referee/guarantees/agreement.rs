@@ -49,6 +49,8 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
             false => drop(undecided.insert(entry.key)),
         }
     }
+    result.untested_reason =
+        (timeline.run.header.nodes.len() == 1).then(|| "there is only one server".to_owned());
     result.doubt = match undecided.first() {
         Some(key) => {
             let keys = plural(undecided.len(), "key");

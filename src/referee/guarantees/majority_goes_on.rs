@@ -1,150 +1,162 @@
-//! A connected majority of nodes keeps acknowledging writes.
+//! A connected majority of nodes keeps acknowledging writes, with or without a fault.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_api::NodeId;
 
 use super::{Guarantee, GuaranteeResult, Violation};
-use crate::analysis::faults::{RecordedFault, Span, ms, ns};
-use crate::analysis::ops::{ClientOp, OpOutcome};
+use crate::analysis::availability;
+use crate::analysis::connectivity::{self, Connectivity};
+use crate::analysis::faults::{Span, ms, ns};
+use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
-use crate::analysis::words::seconds;
-use crate::run::history::{RESPONSE_DROPPED, Side};
+use crate::analysis::words::{plural, seconds};
+use crate::run::history::{FaultState, Side};
+use crate::run::workload::clients::RECOVERY_TIMEOUT;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: "majority-goes-on",
     title: "The majority keeps accepting writes",
-    rule: "Once a fault has lasted long enough for an election, at least half of the servers in \
-        the majority acknowledge at least half of their writes. For Maelstrom nodes, which need \
-        not forward requests, one acknowledged write in the second half of the fault is enough.",
-    case: ("fault", "faults"),
+    rule: "While a majority is connected, at most half of its servers go without an acknowledged \
+        write for longer than the limit. The limit is the time allowed for an election if the \
+        latest change was the beginning of a fault, and otherwise the time for a recovery. Stalls \
+        of the test machine do not count. Maelstrom nodes need not forward requests, so one server \
+        that acknowledges writes is enough.",
+    case: ("period", "periods"),
     applies: |run| run.guarantees.majority,
     guaranteed: |guarantees| guarantees.majority,
     check,
 };
 
-/// Maximum number of failed writes that a violation cites.
+/// Maximum number of failed requests that a violation cites.
 const CALLS_SHOWN: usize = 5;
 
+/// A request, and its index in the timeline.
+type NumberedCall<'t> = (usize, &'t ClientOp<'t>);
+
 fn check(timeline: &Timeline) -> GuaranteeResult {
-    let election = ns(timeline.run.bounds.election);
-    let faults: Vec<_> =
-        timeline.faults.all.iter().filter(|fault| leaves_majority(timeline, fault)).collect();
     let mut result = GuaranteeResult::default();
-    let mut tried = 0;
-    let mut acked = 0;
-    for fault in &faults {
-        let Some(span) = fault.in_force(timeline.run_end()) else { continue };
-        let first = timeline.ops.partition_point(|op| op.invoked < span.from);
-        let during =
-            (first..).zip(&timeline.ops[first..]).take_while(|(_, op)| op.invoked <= span.to);
-        let writes: Vec<_> = during.filter(|(_, op)| is_required(timeline, op, span)).collect();
-        // Count nodes instead of writes. A node that reaches a majority but not the leader, as in a
-        // ring, rejects writes immediately, so its failures would outnumber the other nodes'
-        // successes.
-        let mut by_node = BTreeMap::<Option<NodeId>, (usize, usize)>::new();
-        for (_, op) in &writes {
-            let (ok, all) = by_node.entry(op.node).or_default();
-            *ok += usize::from(
-                op.outcome == OpOutcome::Ok
-                    && (op.changes() || !timeline.run.guarantees.leader_only),
-            );
-            *all += 1;
-        }
-        if by_node.is_empty() {
-            // Writes that finished after healing had begun are not required to succeed. Earlier
-            // writes can still show that the majority made progress.
-            let is_within = |op: &&ClientOp| span.from <= op.invoked && op.span().to <= span.to;
-            let last = timeline
-                .ops
-                .iter()
-                .rfind(|op| op.side == Some(Side::Majority) && op.writes() && is_within(op));
-            result.cases += usize::from(last.is_some_and(|op| op.outcome == OpOutcome::Ok));
+    let mut faults = 0;
+    let mut faults_checked = 0;
+    for (span, state) in connectivity::steady_periods(timeline) {
+        let limit = limit(timeline, span);
+        let is_certain = state.faults.iter().all(|fault| fault.state == FaultState::Installed);
+        if !state.has_majority() || !is_certain || span.len() <= limit {
             continue;
         }
-        let ok = by_node.values().map(|(ok, _)| ok).sum::<usize>();
-        let all = writes.len();
-        acked += ok;
-        tried += all;
-        let going_on = by_node.values().filter(|(ok, all)| ok * 2 >= *all).count();
-        let has_stopped = if timeline.run.guarantees.leader_only {
-            !acknowledges_in_second_half(timeline, span)
-        } else {
-            going_on * 2 < by_node.len()
-        };
-        result.add(has_stopped.then(|| {
-            let kind = &fault.kind;
-            let from = seconds(span.from);
-            let bound = ms(election) / 1e3;
-            let text = format!(
-                "during {kind}, from {from}, the majority had {bound:.1} s for an election, and \
-                 then acknowledged {ok} of {all} writes"
-            );
-            let failed =
-                writes.iter().filter(|(_, op)| op.outcome != OpOutcome::Ok).map(|(call, _)| *call);
-            Violation::new("", text, span, failed.take(CALLS_SHOWN))
-        }));
+
+        let by_server = requests_by_server(timeline, span);
+        let failures = by_server.iter().filter_map(|calls| stuck(timeline, calls, span, limit));
+        let failures: Vec<_> = failures.collect();
+        let violation = (failures.len() * 2 > by_server.len())
+            .then(|| violation(timeline, &state, &failures, limit));
+        let has_acked = |(_, op): &NumberedCall| op.writes() && op.acked().is_some();
+        let is_checked = violation.is_some() || by_server.iter().flatten().any(has_acked);
+        if is_checked {
+            result.add(violation);
+        }
+        faults += usize::from(!state.faults.is_empty());
+        faults_checked += usize::from(!state.faults.is_empty() && is_checked);
     }
-    let after = format!("{:.1} s", ms(election) / 1e3);
-    match (faults.len(), result.cases) {
-        (0, _) => {
-            result.untested_reason = Some(format!("no fault left a majority for more than {after}"))
-        }
-        (_, 0) => {
-            result.doubt = Some(format!(
-                "no write started at least {after} after a fault or a stall and finished before \
-                 the fault was healed"
-            ))
-        }
-        _ => {
-            result.note = Some(format!(
-                "{acked} of {tried} writes acknowledged, excluding the first {after} of each fault"
-            ))
-        }
+
+    let election = format!("{:.1} s", ms(ns(timeline.run.bounds.election)) / 1e3);
+    if faults == 0 {
+        result.untested_reason = Some(format!("no fault left a majority for more than {election}"));
+    } else if faults_checked == 0 {
+        result.doubt = Some(format!(
+            "no write succeeded during a fault, and none failed after {election} without a stall"
+        ));
     }
+    result.note = (result.cases > 0).then(|| format!("{faults_checked} of them during a fault"));
     result
 }
 
-/// Returns true if the majority acknowledged a write in the second half of a fault. If only the
-/// leader serves, the few writes after the time for an election may all have gone to followers.
-/// A failed `cas` does not count, because a node may decide it without replicating anything.
-fn acknowledges_in_second_half(timeline: &Timeline, in_force: Span) -> bool {
-    let mut writes =
-        timeline.ops.iter().filter(|op| op.side == Some(Side::Majority) && op.changes());
-    let middle = in_force.from.midpoint(in_force.to);
-    writes.any(|op| op.invoked >= middle && op.acked().is_some_and(|acked| acked <= in_force.to))
+/// Returns how long a majority may go without acknowledging a write in a period, in nanoseconds.
+fn limit(timeline: &Timeline, period: Span) -> u64 {
+    let bounds = timeline.run.bounds;
+    ns(if timeline.faults.felt().any(|fault| fault.begin.to == period.from) {
+        bounds.election
+    } else if timeline.run.capabilities.registers {
+        // A simple Raft repairs its followers' logs slowly, and the run waits for that.
+        RECOVERY_TIMEOUT
+    } else {
+        // After a fault, servers also have to connect again.
+        bounds.election.max(bounds.convergence)
+    })
 }
 
-/// Returns whether the operation is a write to the majority during the fault, after the time
-/// allowed for an election.
-fn is_required(timeline: &Timeline, op: &ClientOp, in_force: Span) -> bool {
-    let since = op.invoked.saturating_sub(ns(timeline.run.bounds.election));
-    let calm = Span { from: since + 1, to: op.span().to.saturating_sub(1) };
-    op.side == Some(Side::Majority)
-        && op.writes()
-        && op.error != Some(RESPONSE_DROPPED)
-        && since >= in_force.from
-        && op.span().to <= in_force.to
-        && timeline.faults.steady(calm)
-        // A stall delays an election, and may cause one.
-        && (op.outcome == OpOutcome::Ok || !timeline.stalls.touch(calm))
+/// Returns the requests that each server of the majority completed within the span, in the order of
+/// their invocations. If only the leader serves, all servers count as one.
+fn requests_by_server<'t>(timeline: &'t Timeline, span: Span) -> Vec<Vec<NumberedCall<'t>>> {
+    let first = timeline.ops.partition_point(|op| op.invoked < span.from);
+    let during = (first..).zip(&timeline.ops[first..]).take_while(|(_, op)| op.invoked <= span.to);
+    let mut by_server = BTreeMap::<Option<NodeId>, Vec<NumberedCall>>::new();
+    for (call, op) in during {
+        let has_majority = matches!(op.side, Some(Side::Majority | Side::Whole));
+        if has_majority && op.span().to <= span.to && availability::counts(timeline, op) {
+            let server = op.node.filter(|_| !timeline.run.guarantees.leader_only);
+            by_server.entry(server).or_default().push((call, op));
+        }
+    }
+    by_server.into_values().collect()
 }
 
-/// Returns whether the fault lasted long enough, and left enough nodes, that they had to elect a
-/// leader and make progress.
-fn leaves_majority(timeline: &Timeline, fault: &RecordedFault) -> bool {
-    let nodes = timeline.run.header.nodes.len();
-    let left = nodes.saturating_sub(if fault.stops() { fault.nodes.len() } else { 0 });
-    // If all links are cut, no node reaches another.
-    timeline.faults.is_steady_for(fault, ns(timeline.run.bounds.election))
-        && left * 2 > nodes
-        && fault.partition.len() < nodes * (nodes - 1)
+/// Returns the failed requests that show that a server was stuck for longer than the limit. Either
+/// all its writes failed, or all its requests, which also covers the final reads.
+fn stuck<'t>(
+    timeline: &Timeline,
+    calls: &[NumberedCall<'t>],
+    span: Span,
+    limit: u64,
+) -> Option<Vec<NumberedCall<'t>>> {
+    // A node may reject a `cas` without replicating anything, so that does not prove progress.
+    let is_write = |op: &ClientOp| {
+        let is_local = timeline.run.guarantees.leader_only && op.acked().is_some() && !op.changes();
+        op.writes() && !is_local
+    };
+    let writes: Vec<_> = calls.iter().copied().filter(|(_, op)| is_write(op)).collect();
+    [&writes[..], calls].into_iter().find_map(|calls| {
+        let mut series = calls.split(|(_, op)| op.acked().is_some()).enumerate();
+        series.find_map(|(nth, failed)| {
+            let since = if nth == 0 { span.from } else { failed.first()?.1.invoked };
+            (failed.last()?.1.invoked >= timeline.stalls.after(since, limit))
+                .then(|| failed.to_vec())
+        })
+    })
+}
+
+fn violation(
+    timeline: &Timeline,
+    state: &Connectivity,
+    failures: &[Vec<NumberedCall>],
+    limit: u64,
+) -> Violation {
+    let mut failed = failures.concat();
+    failed.sort_unstable_by_key(|(call, _)| *call);
+    let from = failed.iter().map(|(_, op)| op.invoked).min().unwrap_or(0);
+    let to = failed.iter().map(|(_, op)| op.span().to).max().unwrap_or(timeline.run_end());
+    let when = match state.faults.last() {
+        Some(fault) => format!("during {}", fault.kind),
+        None => "while no fault was active".to_owned(),
+    };
+    let text = format!(
+        "{when}, the majority made no progress for more than {:.1} s: {} failed from {} to {}",
+        ms(limit) / 1e3,
+        plural(failed.len(), "request"),
+        seconds(from),
+        seconds(to)
+    );
+    // The first requests show when the outage began, and the last one how long it lasted.
+    let cited = failed.iter().take(CALLS_SHOWN - 1).chain(failed.last());
+    let cited: BTreeSet<usize> = cited.map(|(call, _)| *call).collect();
+    Violation::new("", text, Span { from, to }, cited)
 }
 
 #[cfg(test)]
 pub mod tests {
     use crate::analysis::faults::Span;
     use crate::analysis::timeline::Timeline;
+    use crate::guarantees::entry_edits::whereis;
     use crate::guarantees::mutations::{Edit, Mutation, SECOND};
     use crate::run::history::{EventKind, Side};
 
@@ -177,17 +189,25 @@ pub mod tests {
         ),
         Mutation::detected(
             "cp",
-            "the majority responds for a second, and then times out",
+            "the majority responds briefly, and then times out",
             |real, edit| {
                 let span = in_force(real, edit)?;
-                remove_majority_responses(
-                    real,
-                    edit,
-                    Span { from: span.from + SECOND, ..span },
-                    EventKind::Info,
-                )
+                let later = Span { from: span.from + SECOND / 5, ..span };
+                remove_majority_responses(real, edit, later, EventKind::Info)
             },
         ),
+        Mutation::detected("cp", "a short stall, and no response in one fault", |real, edit| {
+            let span = in_force(real, edit)?;
+            edit.stall(Span { from: span.from + SECOND, to: span.from + SECOND + SECOND / 8 });
+            remove_majority_responses(real, edit, span, EventKind::Info)
+        }),
+        Mutation::detected("cp", "all servers stop responding without a fault", |real, edit| {
+            for (second, node) in (0..18).zip(real.run.header.nodes.iter().cycle()) {
+                edit.call(real.run_end() + second * SECOND / 2, *node, whereis("job-1", None));
+                edit.events.last_mut()?.kind = EventKind::Fail;
+            }
+            Some(String::new())
+        }),
         Mutation::harmless("cp", "an election takes two seconds", |real, edit| {
             let span = in_force(real, edit)?;
             remove_majority_responses(

@@ -18,6 +18,7 @@ mod agreement;
 mod all_answer;
 mod answers_fit;
 mod digests_match;
+mod durable;
 mod fresh_reads;
 mod linearizable_groups;
 mod linearizable_names;
@@ -81,6 +82,7 @@ guarantees! {
     serves_again,
     all_answer,
     answers_fit,
+    durable,
     nothing_lost,
     nothing_resurrected,
     nothing_invented,

@@ -16,7 +16,7 @@ use crate::analysis::words::plural;
 
 pub const GUARANTEE: Guarantee = Guarantee {
     id: "nothing-lost",
-    title: "No acknowledged write is lost",
+    title: "A server keeps the entries that it knows",
     rule: "A server that has acknowledged or shown an entry, or has had time to learn of it, keeps \
         the entry in its state and its responses. Only a request, a lease expiry or a conflict may \
         remove the entry, or in Erlang a lost connection to the server that created it. A \

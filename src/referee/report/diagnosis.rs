@@ -13,11 +13,12 @@ use serde::Serialize;
 use super::counterexample::ShortestCounterexample;
 use crate::analysis::grants::AckedGrant;
 use crate::analysis::interrupted::{self, InterruptedRegistration, InterruptionOutcome};
+use crate::analysis::losses;
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
 use crate::analysis::words::{plural, servers};
 use crate::guarantees::{CheckedGuarantee, Verdict, Violation};
-use crate::run::history::{ObjectKey, Operation};
+use crate::run::history::Operation;
 use crate::run::registers::ReadResult;
 use crate::run::system::interruption_fact;
 
@@ -60,6 +61,7 @@ const READS: &[&str] = &[
     "linearizable-groups",
     "linearizable-registers",
     "fresh-reads",
+    "durable",
     "nothing-lost",
     "nothing-resurrected",
     "never-goes-back",
@@ -158,6 +160,7 @@ const SYMPTOMS: &[Symptom] = &[
     },
     Symptom::always("minority-refuses", "responded to writes without a majority", &[]),
     Symptom::always("nothing-lost", "lost a write on at least one server", &[READS, STATE]),
+    Symptom::always("durable", "lost an acknowledged write", &[READS, STATE]),
     Symptom::always(
         "nothing-resurrected",
         "showed an entry after it had been deleted",
@@ -275,8 +278,8 @@ fn permanent_loss(timeline: &Timeline, losses: &CheckedGuarantee) -> Option<Evid
         let is_cited = |grant: &&AckedGrant| violation.calls.first() == Some(&grant.op);
         let name = timeline.names.of(&violation.key).iter().find(is_cited);
         let member = timeline.groups.of(&violation.key).iter().find(is_cited);
-        name.is_some_and(|grant| is_name_lost(timeline, grant))
-            || member.is_some_and(|grant| is_member_lost(timeline, grant))
+        name.and_then(|grant| losses::is_name_lost(timeline, grant)) == Some(true)
+            || member.and_then(|grant| losses::is_member_lost(timeline, grant)) == Some(true)
     };
     let lost: Vec<&Violation> = losses.violations.iter().filter(is_permanent).collect();
     let words = format!("lost at least {}", plural(lost.len(), "acknowledged write"));
@@ -286,30 +289,6 @@ fn permanent_loss(timeline: &Timeline, losses: &CheckedGuarantee) -> Option<Evid
          run.",
     );
     Some((words, counterexample))
-}
-
-fn is_name_lost(timeline: &Timeline, grant: &AckedGrant) -> bool {
-    let owners = timeline.final_owners(grant.key);
-    let is_missing =
-        !owners.is_empty() && owners.iter().all(|last| last.owner != Some(grant.owner));
-    is_missing && timeline.names.may_end_at(grant).is_none()
-}
-
-fn is_member_lost(timeline: &Timeline, grant: &AckedGrant) -> bool {
-    let Some(from) = timeline.final_from(ObjectKey::Group(grant.key)) else { return false };
-    let in_reads = timeline.last_reads(ObjectKey::Group(grant.key), from).map(|op| {
-        matches!(
-            op.operation,
-            Operation::Members { result: Some(list), .. } if list.members.contains(grant.owner)
-        )
-    });
-    let lists = timeline.views_from(from).map(|seen| seen.view.groups.get(grant.key));
-    let in_views =
-        lists.map(|members| members.is_some_and(|members| members.contains(grant.owner)));
-    let is_listed: Vec<bool> = in_reads.chain(in_views).collect();
-    !is_listed.is_empty()
-        && !is_listed.contains(&true)
-        && timeline.groups.may_end_at(grant).is_none()
 }
 
 fn stale_reads(timeline: &Timeline, reads: &CheckedGuarantee) -> Option<Evidence> {

@@ -1,6 +1,7 @@
-//! Figures that are measured on every system, but do not affect its verdict.
+//! Figures that are measured on every system, but are not in the table of
+//! [`impact`](super::impact), and do not affect the verdict.
 //!
-//! Each figure is worded only here, for both the terminal and the page. The test
+//! Each figure is worded only here. The test
 //! `tests/referee/figures.rs` recomputes every figure from the history, and fails if it does not
 //! know one.
 
@@ -10,7 +11,7 @@ use serde::Serialize;
 
 use super::CheckedRuns;
 use super::findings::Findings;
-use crate::analysis::availability::{OutcomeCount, Period, PeriodCounts};
+use crate::analysis::availability::OutcomeCount;
 use crate::analysis::latency::Quantiles;
 use crate::analysis::stale::StaleReads;
 use crate::analysis::words::plural;
@@ -20,7 +21,7 @@ use crate::analysis::words::plural;
 const LAST_VIEWS_MS: f64 = 2_000.0;
 const UNTIL_THE_END: &str = "until the end";
 
-pub(super) struct Figure {
+struct Figure {
     title: &'static str,
     /// Exactly what is counted.
     rule: &'static str,
@@ -37,44 +38,23 @@ pub(super) struct Measured {
 
 #[derive(Serialize)]
 pub(super) struct FigureRow {
-    pub title: &'static str,
+    title: &'static str,
     rule: &'static str,
     /// In the order of the systems.
-    pub values: Vec<Option<Measured>>,
+    values: Vec<Option<Measured>>,
 }
 
 /// Measures all systems, and leaves out the figures that none of them has.
-pub(super) fn rows(checked: &CheckedRuns, figures: &[Figure]) -> Vec<FigureRow> {
+pub(super) fn rows(checked: &CheckedRuns) -> Vec<FigureRow> {
     let row = |Figure { title, rule, measure }: &Figure| FigureRow {
         title,
         rule,
         values: checked.findings.iter().map(measure).collect(),
     };
-    figures.iter().map(row).filter(|row| row.values.iter().any(Option::is_some)).collect()
+    FIGURES.iter().map(row).filter(|row| row.values.iter().any(Option::is_some)).collect()
 }
 
-/// Figures of the first screen and the terminal.
-pub(super) const FIRST: &[Figure] = &[
-    Figure {
-        title: "Writes acknowledged, minority",
-        rule: "Writes that started and finished during a partition, at servers that could not \
-            reach a majority. Responses that change nothing, such as “taken”, are excluded. The \
-            guarantees also cover writes that finished after the partition healed.",
-        measure: |found| writes_of_side(found.availability.of(Period::SmallSide)),
-    },
-    Figure {
-        title: "Writes acknowledged, majority",
-        rule: "Writes that started and finished during a partition, at servers that could reach a \
-            majority. Unlike the guarantees, this figure includes writes that failed during an \
-            election.",
-        measure: |found| writes_of_side(found.availability.of(Period::LargeSide)),
-    },
-    Figure {
-        title: "Writes acknowledged, other faults",
-        rule: "Writes at running servers during faults that do not isolate a minority, such as a \
-            killed server.",
-        measure: |found| outcomes(found.availability.of(Period::OtherFault).writes),
-    },
+const FIGURES: &[Figure] = &[
     Figure {
         title: "Names with two owners",
         rule: "Names that had two owners at the same time, according to the clients or to the \
@@ -93,72 +73,6 @@ pub(super) const FIRST: &[Figure] = &[
         measure: stale_reads,
     },
     Figure {
-        title: "Median latency, no fault",
-        rule: "Covers all requests that were served while no fault was active. An adapter adds its \
-            own round trip, which is shown, and the overhead of its client library, which is not \
-            measured.",
-        measure: |found| {
-            let adapter = found
-                .adapter_time
-                .as_ref()
-                .map(|time| format!("; its adapter adds {time}"))
-                .unwrap_or_default();
-            let Quantiles { count, p50_ms, .. } = found.latency.no_fault?;
-            measured(duration(p50_ms), format!("of {}{adapter}", plural(count, "request")))
-        },
-    },
-];
-
-/// Figures that only the page's large table has. The first six add up to all operations.
-pub(super) const MORE: &[Figure] = &[
-    Figure {
-        title: "Requests served, no fault",
-        rule: "Reads, writes and keep-alives before, between and after the faults. “Taken” and \
-            “not found” count as served.",
-        measure: |found| calls(found, Period::NoFault),
-    },
-    Figure {
-        title: "Requests served, minority",
-        rule: "Requests that started and finished during a partition, at servers that could not \
-            reach a majority.",
-        measure: |found| calls(found, Period::SmallSide),
-    },
-    Figure {
-        title: "Requests served, majority",
-        rule: "Requests that started and finished during a partition, at servers that could reach \
-            a majority.",
-        measure: |found| calls(found, Period::LargeSide),
-    },
-    Figure {
-        title: "Requests served, other faults",
-        rule: "Requests during faults that do not isolate a minority.",
-        measure: |found| calls(found, Period::OtherFault),
-    },
-    Figure {
-        title: "Requests served, fault transitions",
-        rule: "Requests in flight while a fault began or ended, or during a fault that may not \
-            have taken effect. They are not assigned to either side.",
-        measure: |found| calls(found, Period::Changing),
-    },
-    Figure {
-        title: "Requests not counted",
-        rule: "Requests to a server that was killed, paused or restarting, and requests whose \
-            response the referee dropped.",
-        measure: |found| {
-            measured(found.availability.periods.get(&Period::NotCounted)?.calls.all(), "")
-        },
-    },
-    Figure {
-        title: "Longest write outage",
-        rule: "The longest time around a fault in which no server acknowledged a write.",
-        measure: |found| {
-            measured(
-                duration(longest(found.availability.write_gaps.iter().map(|gap| gap.gap_ms))?),
-                "",
-            )
-        },
-    },
-    Figure {
         title: "Replica divergence",
         rule: "The longest period in which one server’s local copy of a group had an entry that \
             another server’s copy lacked. Clients do not see the difference if reads are \
@@ -175,17 +89,6 @@ pub(super) const MORE: &[Figure] = &[
             count if count.records == 0 => measured("none", ""),
             count => measured(count.records, format!("for {}", plural(count.names, "name"))),
         },
-    },
-    Figure {
-        title: "Latency, no fault",
-        rule: "Covers all requests that were served while no fault was active.",
-        measure: |found| quantiles(found.latency.no_fault?, "request"),
-    },
-    Figure {
-        title: "Latency, during faults",
-        rule: "Covers all other served requests that are counted above. Failed requests are \
-            excluded.",
-        measure: |found| quantiles(found.latency.in_faults?, "request"),
     },
     Figure {
         title: "Watch delay, new name",
@@ -212,38 +115,14 @@ pub(super) const MORE: &[Figure] = &[
     },
 ];
 
-fn measured(value: impl ToString, note: impl ToString) -> Option<Measured> {
+pub(super) fn measured(value: impl ToString, note: impl ToString) -> Option<Measured> {
     Some(Measured { value: value.to_string(), note: note.to_string() })
 }
 
-fn calls(found: &Findings, period: Period) -> Option<Measured> {
-    outcomes(found.availability.of(period).calls)
-}
-
-fn outcomes(count: OutcomeCount) -> Option<Measured> {
-    measured(format!("{} of {}", count.responded, count.all()), failures(count))
-        .filter(|_| count.all() > 0)
-}
-
-fn writes_of_side(side: PeriodCounts) -> Option<Measured> {
-    let Measured { value, note } = outcomes(side.writes)?;
-    match some_partitions_without_ack(side) {
-        Some(partitions) => measured(value, format!("none in {partitions}; {note}")),
-        None => measured(value, note),
-    }
-}
-
-/// Returns a phrase such as "1 of 2 partitions" if a side acknowledged no write in some, but not
-/// all, partitions.
-pub(super) fn some_partitions_without_ack(side: PeriodCounts) -> Option<String> {
-    (1..side.partitions)
-        .contains(&side.partitions_without_ack)
-        .then(|| format!("{} of {} partitions", side.partitions_without_ack, side.partitions))
-}
-
-/// Summarises the requests without a result, as in "535 rejected, 16 unknown".
+/// Summarises the requests of an outage, as in "535 rejected, 16 unknown".
 pub(super) fn failures(count: OutcomeCount) -> String {
     let kinds = [
+        (count.responded, "slow"),
         (count.rejected, "rejected"),
         (count.unknown, "unknown"),
         (count.no_response, "no response"),
@@ -265,15 +144,7 @@ fn stale_reads(found: &Findings) -> Option<Measured> {
 fn disagreement(found: &Findings) -> Option<Measured> {
     found.member_disagreements.as_ref()?;
     let Some(time) = time_of_disagreement(found) else { return measured("none seen", "") };
-    let reads = found.availability.of(Period::SmallSide).member_reads;
-    let note = match reads.all() {
-        _ if found.serves_no_old_list() => "never visible to clients".to_owned(),
-        _ if found.availability.minority_serves_no_list() => {
-            "the minority served no reads".to_owned()
-        }
-        0 => String::new(),
-        all => format!("the minority served {} of {}", reads.responded, plural(all, "read")),
-    };
+    let note = if found.serves_no_old_list() { "never visible to clients" } else { "" };
     measured(time.trim_start_matches("for "), note)
 }
 
@@ -307,7 +178,7 @@ pub(super) fn time_with_two_owners(found: &Findings) -> Option<String> {
 }
 
 /// Describes how long servers disagreed about members, in the same format.
-pub(super) fn time_of_disagreement(found: &Findings) -> Option<String> {
+fn time_of_disagreement(found: &Findings) -> Option<String> {
     let periods = found.member_disagreements.as_ref()?;
     let longest = longest(periods.iter().map(|period| period.to_ms - period.from_ms))?;
     Some(

@@ -6,22 +6,22 @@ use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::diagnosis::{self, Problem};
-use crate::analysis::availability::{self, Availability};
 use crate::analysis::conflicts::{self, ConflictFindings};
+use crate::analysis::connectivity::Connectivity;
 use crate::analysis::convergence::{self, Convergence};
 use crate::analysis::coverage;
 use crate::analysis::delays::{self, WatchDelays};
 use crate::analysis::faults::ms;
+use crate::analysis::impact::{self, PlaceImpact};
 use crate::analysis::interrupted::{self, InterruptedRegistration};
-use crate::analysis::latency::{self, Latency};
 use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::owners::{self, Duplicates};
 use crate::analysis::stale::{self, StaleReads};
 use crate::analysis::timeline::Timeline;
 use crate::guarantees::{self, CheckedGuarantee, Verdict};
+use crate::run::faults::actions::ActionName;
 use crate::run::finished::FinishedRun;
 use crate::run::history::FaultState;
-use crate::run::system::ADAPTER_TIME;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Findings {
@@ -37,6 +37,10 @@ pub struct Findings {
     pub guarantees: Vec<CheckedGuarantee>,
     /// Reasons why the run is inconclusive, such as a fault that never took effect.
     pub doubts: Vec<String>,
+    /// The figures that an application would have noticed, for each region or side.
+    pub impact: Vec<PlaceImpact>,
+    /// The TTL of the long-lived applications, or `None` if the run had none.
+    pub ttl_ms: Option<u64>,
     /// Number of client operations.
     pub operations: usize,
     pub faults: Vec<FaultFound>,
@@ -50,11 +54,6 @@ pub struct Findings {
     pub member_disagreements: Option<Vec<MemberDisagreement>>,
     /// `None` if no node was asked for its conflict records.
     pub conflict_records: Option<RecordCount>,
-    pub availability: Availability,
-    pub latency: Latency,
-    /// The adapter's share of each latency as text, or `None` if there is no adapter.
-    #[serde(skip)]
-    pub adapter_time: Option<String>,
     /// True if the groups hold broadcast messages instead of members.
     #[serde(skip)]
     pub is_broadcast: bool,
@@ -66,6 +65,7 @@ pub struct Findings {
 pub struct FaultFound {
     pub id: u64,
     pub kind: String,
+    pub action: ActionName,
     pub state: FaultState,
     pub detail: String,
     pub from_ms: f64,
@@ -73,9 +73,11 @@ pub struct FaultFound {
     pub to_ms: Option<f64>,
     #[serde(rename = "cut")]
     pub partition: Vec<(NodeId, NodeId)>,
-    /// Nodes that the partition leaves without a majority.
-    #[serde(rename = "small_side")]
-    pub minority: Vec<NodeId>,
+    /// The groups of nodes that the partition separates, the smallest first. Empty if the nodes
+    /// stay connected, even if only indirectly.
+    pub sides: Vec<Vec<NodeId>>,
+    /// True if some link is cut in only one direction.
+    pub is_one_way: bool,
     pub nodes: Vec<NodeId>,
     /// True if `nodes` were killed or paused.
     pub stops: bool,
@@ -145,16 +147,22 @@ pub fn analyse(run: &FinishedRun) -> Findings {
     let faults = timeline.faults.all.iter().map(|fault| FaultFound {
         id: fault.id,
         kind: fault.kind.clone(),
+        action: fault.action,
         state: fault.state,
         detail: fault.details(),
         from_ms: ms(fault.begin.from),
         to_ms: fault.end.map(|end| ms(end.to)),
         partition: fault.partition.clone(),
-        minority: availability::minority(fault, &run.header.nodes),
+        sides: Connectivity::under(&timeline, fault).sides(),
+        is_one_way: fault
+            .partition
+            .iter()
+            .any(|(from, to)| !fault.partition.contains(&(*to, *from))),
         nodes: fault.nodes.clone(),
         stops: fault.stops(),
         leader: fault.leader,
     });
+    let (impact, ttl_ms) = impact::find(&timeline);
     Findings {
         system: run.header.system.clone(),
         decides: run.decides,
@@ -162,6 +170,8 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         problems: diagnosis::problems(&timeline, &guarantees),
         guarantees,
         doubts,
+        impact,
+        ttl_ms,
         operations: timeline.ops.len(),
         faults: faults.collect(),
         stalls_ms: timeline
@@ -176,9 +186,6 @@ pub fn analyse(run: &FinishedRun) -> Findings {
         convergence: convergence::find(&timeline),
         member_disagreements: has_member_lists(&timeline).then(|| member_lists::find(&timeline)),
         conflict_records: count_records(&timeline),
-        availability: availability::find(&timeline),
-        latency: latency::find(&timeline),
-        adapter_time: run.fact(ADAPTER_TIME).map(str::to_owned),
         is_broadcast: run.is_broadcast(),
         watch_delays: delays::find(&timeline),
         interrupted: interrupted::find(&timeline),

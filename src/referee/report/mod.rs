@@ -2,8 +2,8 @@
 //!
 //! - [`check_runs`] analyses all runs once, and `findings` holds the results of one run
 //! - `diagnosis`, `counterexample`: what went wrong, and the few requests that show it
-//! - `opening`, `prose`, `figures`: the summary, each system's verdict as text, and every figure
-//!   with its definition
+//! - `opening`, `prose`: the summary, and each system's verdict as text
+//! - `impact`, `figures`: the table of what an application would have noticed, and further figures
 //! - `table`: the terminal output
 //! - `json`: `report.json`, for scripts
 //! - `page`: `index.html` and its data, with `rows` (who owned a name, who was in a group) and
@@ -15,6 +15,7 @@ mod counterexample;
 mod diagnosis;
 mod figures;
 mod findings;
+mod impact;
 mod json;
 mod opening;
 mod page;
@@ -60,8 +61,8 @@ pub fn write_report(checked: &CheckedRuns, out_dir: &Path) -> io::Result<PathBuf
     Ok(index)
 }
 
-/// Returns the report for a terminal of `width` columns: what went wrong, a summary, and the key
-/// figures.
+/// Returns the report for a terminal of `width` columns: what went wrong, a summary, and what an
+/// application would have noticed.
 pub fn terminal_table(checked: &CheckedRuns, width: u16) -> String {
     table::text(checked, width)
 }

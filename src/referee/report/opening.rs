@@ -1,27 +1,34 @@
-//! The summary at the top of the page and the terminal report: which faults were injected, and how
-//! each system behaved.
+//! The summary at the top of the page and the terminal report: what happened to the servers, and
+//! the worst that each system's clients noticed. All of it comes from the histories, and none from
+//! the name of a fault.
 
+use std::collections::BTreeSet;
+
+use quorate_api::NodeId;
 use serde::Serialize;
 
 use super::CheckedRuns;
-use super::figures::{
-    duration, some_partitions_without_ack, time_of_disagreement, time_with_two_owners,
-};
+use super::figures::{duration, time_with_two_owners};
 use super::findings::{FaultFound, Findings};
-use crate::analysis::availability::Period;
+use super::impact::server_list;
+use crate::analysis::impact::{Downtime, EVERYWHERE, NO_MAJORITY};
 use crate::analysis::words::{enumerate, plural};
 use crate::guarantees::Verdict;
-use crate::run::faults::kinds::FaultKind;
-use crate::run::history::FaultState;
+use crate::run::faults::actions::ActionName;
+use crate::run::finished::FinishedRun;
+use crate::run::history::{FaultState, Header};
 use crate::run::system::SERVERS;
 
-/// Maximum number of fault kinds that the summary names. Beyond this, it only gives a count.
-const KINDS_NAMED: usize = 3;
-const TO_SERVERS_UP: &str = " to servers that were up";
+/// Maximum number of different faults for which the summary says which servers they hit.
+const FAULTS_DETAILED: usize = 3;
+/// Maximum number of kinds of fault that the summary names. Beyond this, it only gives a count.
+const KINDS_NAMED: usize = 5;
+/// Faults that begin within this time of each other count as simultaneous.
+const TOGETHER_MS: f64 = 100.0;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Opening {
-    /// A description of the faults.
+    /// The headline: the servers and their faults, and whether the result is inconclusive.
     pub faults: String,
     /// Pairs of system names and their behaviour. Systems that behaved alike share a pair.
     pub systems: Vec<(String, String)>,
@@ -39,24 +46,23 @@ impl Opening {
         };
         let mut alike: Vec<(Vec<&str>, String)> = Vec::new();
         for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
-            let mut words = format!("{}{}", fewer_faults(found, most), behaviour(found));
-            if let Some(servers) = run.fact(SERVERS) {
-                let rest = words.replace(TO_SERVERS_UP, " at nodes that were up");
-                let and = if rest.contains(", and ") { "" } else { "and " };
-                words = format!(
-                    "ran on only {servers} of them with clients on the others, {and}{rest}"
-                );
-            }
+            let servers = run.fact(SERVERS);
+            let servers = servers
+                .map(|count| format!("ran on only {count} of them with clients on the others"));
+            let caveats = servers.into_iter().chain(fewer_faults(found, most));
+            let words = join_clauses(&caveats.chain(behaviour(run, found)).collect::<Vec<_>>());
             match alike.iter_mut().find(|(_, other)| *other == words) {
                 Some((names, _)) => names.push(&found.system),
                 None => alike.push((vec![&found.system], words)),
             }
         }
+        let header = &run.header;
         Self {
             faults: format!(
-                "{}, {}.",
-                servers(run.header.nodes.len()),
-                faults(most, &checked.findings)
+                "{}{}, {}.",
+                inconclusive(checked),
+                cluster(header),
+                faults(header, most, &checked.findings)
             ),
             systems: alike.into_iter().map(|(names, words)| (enumerate(&names), words)).collect(),
         }
@@ -68,13 +74,24 @@ impl Opening {
     }
 }
 
-/// Says which of Quorate's two modes suits which job, if both were run.
-pub(super) fn advice(checked: &CheckedRuns) -> Option<&'static str> {
-    let was_run = |system: &str| checked.findings.iter().any(|found| found.system == system);
-    (was_run("cp") && was_run("ap")).then_some(
-        "Use cp for what must exist only once: leaders, schedulers, locks. \
-         Use ap where stale data is better than none: service discovery, presence.",
-    )
+/// Returns a sentence that names the systems without a verdict, or nothing if all have one.
+fn inconclusive(checked: &CheckedRuns) -> String {
+    let unknown = checked.findings.iter().filter(|found| found.verdict == Verdict::Unknown);
+    let systems: Vec<&str> = unknown.map(|found| found.system.as_str()).collect();
+    match systems[..] {
+        [] => String::new(),
+        _ => format!("Inconclusive for {}. ", enumerate(&systems)),
+    }
+}
+
+fn cluster(header: &Header) -> String {
+    let servers = servers(header.nodes.len());
+    let round_trip = header.regions.longest_round_trip().as_millis();
+    match header.regions.0.len() {
+        0 | 1 => servers,
+        2 => format!("{servers} in 2 regions (round trip {round_trip} ms)"),
+        count => format!("{servers} in {count} regions (round trips up to {round_trip} ms)"),
+    }
 }
 
 fn servers(nodes: usize) -> String {
@@ -97,193 +114,178 @@ fn is_touched(found: &Findings) -> bool {
     found.faults.iter().any(|fault| fault.state != FaultState::Skipped)
 }
 
-fn faults(found: &Findings, all: &[Findings]) -> String {
-    let mut times: Vec<(FaultKind, usize)> = Vec::new();
-    for fault in installed(found) {
-        let Some(kind) = FaultKind::ALL.into_iter().find(|kind| kind.as_str() == fault.kind) else {
-            continue;
-        };
-        match times.iter_mut().find(|(other, _)| *other == kind) {
-            Some((_, times)) => *times += 1,
-            None => times.push((kind, 1)),
+/// Returns the installed faults. Servers that were stopped together are one fault, even if they
+/// were started again one by one.
+fn merged_faults(found: &Findings) -> Vec<FaultFound> {
+    let mut faults: Vec<FaultFound> = installed(found).cloned().collect();
+    faults.dedup_by(|next, last| {
+        let is_same =
+            last.stops && next.action == last.action && next.from_ms - last.from_ms < TOGETHER_MS;
+        if is_same {
+            last.nodes.append(&mut next.nodes);
         }
-    }
-    if times.is_empty() {
-        return if is_touched(found) {
-            "with faults that may not have taken effect"
-        } else {
-            "without faults"
-        }
-        .to_owned();
-    }
-    if times.len() > KINDS_NAMED {
-        return format!(
-            "put through {} of {} kinds",
-            plural(installed(found).count(), "fault"),
-            times.len()
-        );
-    }
-    let phrases = times.into_iter().map(|(kind, times)| {
-        // The sentence covers all systems, including leaderless ones.
-        let mut of_kind =
-            all.iter().flat_map(installed).filter(|fault| fault.kind == kind.as_str());
-        let phrase = match of_kind.all(|fault| fault.leader.is_some()) {
-            true => kind.spec().phrase.to_owned(),
-            false if kind == FaultKind::Transfer => "leaders (if any) changed".to_owned(),
-            false => kind
-                .spec()
-                .phrase
-                .replace("the leader's", "one")
-                .replace("the leader", "one of them"),
-        };
-        match times {
-            n if n == 1 || kind.has_several_steps() => phrase,
-            2 => format!("{phrase} twice"),
-            n => format!("{phrase} {n} times"),
-        }
+        is_same
     });
-    join_clauses(&phrases.collect::<Vec<_>>())
+    faults
+}
+
+fn faults(header: &Header, found: &Findings, all: &[Findings]) -> String {
+    let merged = merged_faults(found);
+    let mut described: Vec<_> = merged.iter().map(|fault| describe(header, fault, all)).collect();
+    if described.iter().collect::<BTreeSet<_>>().len() > FAULTS_DETAILED {
+        described.iter_mut().for_each(|(_, details)| details.clear());
+    }
+    let mut counted: Vec<((&str, String), usize)> = Vec::new();
+    for words in described {
+        match counted.iter_mut().find(|(other, _)| *other == words) {
+            Some((_, count)) => *count += 1,
+            None => counted.push((words, 1)),
+        }
+    }
+    let phrases = counted.iter().map(|((noun, details), count)| match count {
+        1 => format!("a {noun}{details}"),
+        _ => format!("{}{details}", plural(*count, noun)),
+    });
+    match counted.len() {
+        0 if is_touched(found) => "with faults that may not have taken effect".to_owned(),
+        0 => "without faults".to_owned(),
+        1..=KINDS_NAMED => format!("with {}", join_clauses(&phrases.collect::<Vec<_>>())),
+        kinds => format!("with {} of {kinds} kinds", plural(merged.len(), "fault")),
+    }
+}
+
+/// Returns the servers that a fault hit, or that a partition cut off from the others.
+fn targets(fault: &FaultFound) -> &[NodeId] {
+    fault.sides.first().unwrap_or(&fault.nodes)
+}
+
+/// Returns a name for a fault's targets that is true in all systems, which have different leaders.
+fn name_targets(header: &Header, fault: &FaultFound, all: &[Findings]) -> Option<String> {
+    let in_all: Vec<&FaultFound> =
+        all.iter().flat_map(installed).filter(|it| it.id == fault.id).collect();
+    let is_same =
+        in_all.iter().all(|other| targets(other).iter().all(|node| targets(fault).contains(node)));
+    let hits_leader = in_all.iter().filter_map(|it| Some(targets(it) == [it.leader?])).min();
+    match header.regions.names_of(targets(fault)) {
+        _ if targets(fault).len() == header.nodes.len() => Some("all servers".to_owned()),
+        Some(regions) if is_same => Some(enumerate(&regions)),
+        _ if targets(fault).len() == 1 && hits_leader == Some(true) => {
+            Some("the leader".to_owned())
+        }
+        _ => None,
+    }
+}
+
+/// Returns a noun for what a fault did, and the details that may follow the noun.
+fn describe(header: &Header, fault: &FaultFound, all: &[Findings]) -> (&'static str, String) {
+    let name = name_targets(header, fault, all);
+    let servers = name.clone().unwrap_or_else(|| match fault.nodes.len() {
+        1 => "a single server".to_owned(),
+        count => plural(count, "server"),
+    });
+    let of = format!(" of {servers}");
+    let at = format!(" at {servers}");
+    match fault.action {
+        ActionName::Partition => {
+            let noun = if fault.is_one_way { "one-way partition" } else { "partition" };
+            let sizes = fault.sides.iter().rev().map(|side| side.len().to_string());
+            match (&fault.sides[..], name) {
+                ([], _) => ("partial partition", String::new()),
+                ([small, large], Some(name)) if small.len() < large.len() => {
+                    (noun, format!(" that cut off {name}"))
+                }
+                _ => (noun, format!(" into {}", enumerate(&sizes.collect::<Vec<_>>()))),
+            }
+        }
+        ActionName::Lose => ("message-loss period", String::new()),
+        ActionName::Delay => ("slow-link period", String::new()),
+        ActionName::DropResponses => ("lost-response period", String::new()),
+        ActionName::Skew => ("clock jump", String::new()),
+        ActionName::Transfer => ("leadership transfer", String::new()),
+        ActionName::Kill => ("kill", of),
+        ActionName::Terminate => ("restart", of),
+        ActionName::PowerFailure => ("power failure", of),
+        ActionName::Pause => ("pause", of),
+        ActionName::Replace => ("replacement", of),
+        ActionName::FillDisk => ("full disk", at),
+        ActionName::HangDisk => ("hanging disk", at),
+        ActionName::SlowDisk => ("slow disk", at),
+        ActionName::Corrupt => ("corrupted disk", at),
+    }
 }
 
 /// Returns a caveat if `found` did not experience all the faults of `most`.
-fn fewer_faults(found: &Findings, most: &Findings) -> String {
+fn fewer_faults(found: &Findings, most: &Findings) -> Option<String> {
     let met =
         installed(most).filter(|fault| installed(found).any(|own| own.id == fault.id)).count();
     let is_unsure = found.faults.iter().any(|fault| fault.state == FaultState::Indeterminate);
     let qualifier = if is_unsure { "is known to have " } else { "" };
     match (met, installed(most).count()) {
-        (met, all) if met == all => String::new(),
-        (0, _) => format!("{qualifier}experienced none of these faults, "),
-        (met, all) => format!("{qualifier}experienced only {met} of these {all} faults, "),
+        (met, all) if met == all => None,
+        (0, _) => Some(format!("{qualifier}experienced none of these faults")),
+        (met, all) => Some(format!("{qualifier}experienced only {met} of these {all} faults")),
     }
 }
 
-/// Describes what a system's clients observed, as a phrase that follows the system's name.
-pub(super) fn behaviour(found: &Findings) -> String {
+/// Describes the worst that a system's clients noticed, as phrases that follow the system's name.
+pub(super) fn behaviour(run: &FinishedRun, found: &Findings) -> Vec<String> {
     let mut clauses = Vec::new();
     if let Some(registers) =
         found.guarantee("linearizable-registers").filter(|_| found.verdict == Verdict::Holds)
     {
-        return format!("was linearizable on all {}", plural(registers.cases, "key"));
+        clauses.push(format!("was linearizable on all {}", plural(registers.cases, "key")));
     }
-    if majority_kept_working(found) {
-        clauses.push("kept working where it had a majority".to_owned());
+    clauses.push(longest_outages(run, found));
+    let lost = found.impact.iter().filter_map(|place| place.lost_writes).map(|lost| lost.count);
+    clauses.extend(lost.reduce(|sum, more| sum + more).map(|lost| match lost {
+        0 => "lost no acknowledged write".to_owned(),
+        _ => format!("lost {}", plural(lost, "acknowledged write")),
+    }));
+    if found.stale_reads.stale > 0 && found.allows_lagging_reads() {
+        let reads = plural(found.stale_reads.stale, "stale read");
+        clauses
+            .push(format!("served {reads} (up to {} old)", duration(found.stale_reads.age_max_ms)));
     }
-    clauses.push(responses(found));
-    clauses.extend(outages(found));
-    let reads_lagged = found.stale_reads.stale > 0 && found.allows_lagging_reads();
-    if reads_lagged {
-        let age = duration(found.stale_reads.age_max_ms);
-        clauses.push(format!(
-            "served {} (up to {age} old)",
-            plural(found.stale_reads.stale, "stale read")
-        ));
-    }
-    // Below a violation, this clause would either repeat a consequence or sound like a pass.
-    if found.has_names() && (found.problems.is_empty() || !found.claims("one-owner")) {
-        clauses.push(match time_with_two_owners(found) {
-            Some(time) => {
-                format!("{} had two owners {time}", plural(found.duplicates.names, "name"))
-            }
-            None => "no name had two owners".to_owned(),
-        });
-    }
-    // Divergence that clients never see belongs in the table, not in the summary.
-    let is_hidden = found.serves_no_old_list() || found.availability.minority_serves_no_list();
-    if let Some(time) = time_of_disagreement(found).filter(|_| !is_hidden && !reads_lagged) {
-        let subject = if found.is_broadcast { "messages" } else { "group members" };
-        clauses.push(format!("servers disagreed about {subject} {time}"));
+    if let Some(time) = time_with_two_owners(found) {
+        clauses.push(format!("gave {} two owners {time}", plural(found.duplicates.names, "name")));
     }
     if let differing @ 1.. = found.convergence.differing_at_end.len() {
-        let keys = match (found.has_names(), found.member_disagreements.is_some()) {
-            (true, true) if differing > 1 => format!("{differing} names or groups"),
-            (true, true) => "1 name or group".to_owned(),
-            (true, false) => plural(differing, "name"),
-            (false, _) if found.is_broadcast => plural(differing, "message group"),
-            (false, _) => plural(differing, "group"),
-        };
-        clauses.push(format!("{keys} still differed between servers at the end"));
+        clauses.push(format!("ended with servers that differed on {}", plural(differing, "key")));
     }
-    join_clauses(&clauses)
+    clauses
 }
 
-/// Returns whether the majority acknowledged writes in every partition, within the time allowed.
-fn majority_kept_working(found: &Findings) -> bool {
-    let majority = found.availability.of(Period::LargeSide);
-    let was_in_time = found
-        .guarantee("majority-goes-on")
-        .is_some_and(|guarantee| guarantee.verdict == Verdict::Holds);
-    was_in_time && majority.partitions > 0 && majority.partitions_without_ack == 0
+/// Describes the longest write outage of each place that had one.
+fn longest_outages(run: &FinishedRun, found: &Findings) -> String {
+    let measured = found.impact.iter().filter_map(|it| Some((&it.place, it.no_writes.as_ref()?)));
+    let (spared, hit): (Vec<_>, Vec<_>) = measured.partition(|(_, time)| time.longest_ms == 0.0);
+    let phrase = |(place, time): &(&String, &Downtime)| {
+        let length = duration(time.longest_ms);
+        match place.as_str() {
+            _ if !time.only_at.is_empty() => {
+                format!("{length} at {}", server_list(run, &time.only_at))
+            }
+            EVERYWHERE => length,
+            NO_MAJORITY => format!("{length} without a majority"),
+            _ if run.header.regions.is_empty() => format!("{length} in the {place}"),
+            _ => format!("{length} in {place}"),
+        }
+    };
+    let phrases: Vec<String> = hit.iter().map(phrase).collect();
+    match (&phrases[..], spared.is_empty()) {
+        ([], true) => "received no write".to_owned(),
+        ([], false) => "had no write outage".to_owned(),
+        (_, true) => format!("had write outages of up to {}", enumerate(&phrases)),
+        (_, false) => {
+            format!("had write outages of up to {} but nowhere else", enumerate(&phrases))
+        }
+    }
 }
 
 /// Joins phrases that are too long for a bare "and".
-fn join_clauses(clauses: &[String]) -> String {
+pub(super) fn join_clauses(clauses: &[String]) -> String {
     match clauses {
         [first @ .., last] if !first.is_empty() => format!("{}, and {last}", first.join(", ")),
         _ => clauses.concat(),
-    }
-}
-
-/// Names the sides that acknowledged no write in some of the partitions.
-fn outages(found: &Findings) -> Option<String> {
-    let of = |(side, name)| {
-        Some(format!(
-            "on the {name} side in {}",
-            some_partitions_without_ack(found.availability.of(side))?
-        ))
-    };
-    let sides: Vec<String> = [(Period::SmallSide, "minority"), (Period::LargeSide, "majority")]
-        .into_iter()
-        .filter_map(of)
-        .collect();
-    // Under `--faults stress`, most partitions end before the majority has to have a new leader.
-    let partitions = found.availability.of(Period::LargeSide).partitions;
-    let is_excused = found.guarantee("majority-goes-on").is_some_and(|guarantee| {
-        guarantee.verdict == Verdict::Holds
-            && guarantee.cases < partitions
-            && of((Period::LargeSide, "majority")).is_some()
-    });
-    let excuse = if is_excused { " (some were too short for an election)" } else { "" };
-    (!sides.is_empty()).then(|| format!("acknowledged no write {}{excuse}", sides.join(" and ")))
-}
-
-fn responses(found: &Findings) -> String {
-    let of = |period| found.availability.of(period);
-    let small = of(Period::SmallSide);
-    let large = of(Period::LargeSide);
-    let not_counted = of(Period::NotCounted).calls;
-    let all = found
-        .availability
-        .periods
-        .values()
-        .map(|counts| counts.calls.all() - counts.calls.responded);
-    let excused = not_counted.all() - not_counted.responded;
-    let dropped = found.availability.dropped;
-    let were_up = if excused > dropped { TO_SERVERS_UP } else { "" };
-    let but_dropped = match dropped {
-        0 => String::new(),
-        dropped => {
-            format!(" (not counting {} that the referee dropped)", plural(dropped, "response"))
-        }
-    };
-    match all.sum::<usize>() - excused {
-        _ if found.operations == not_counted.all() => format!("received no request{were_up}"),
-        0 => format!("served every request{were_up}{but_dropped}"),
-        _ if small.writes.all_failed() && large.writes.all_failed() => {
-            "blocked new writes on both sides".to_owned()
-        }
-        _ if small.calls.all_failed() => "served no request on the minority side".to_owned(),
-        // A single database server may happen to be on the minority side.
-        _ if large.calls.all_failed() => "served no request on the majority side".to_owned(),
-        _ if small.writes.all_failed() => "acknowledged no write on the minority side".to_owned(),
-        _ if large.writes.all_failed() => "acknowledged no write on the majority side".to_owned(),
-        failed => {
-            let calls = found.operations - not_counted.all();
-            format!(
-                "served {} of {}{were_up}{but_dropped}",
-                calls - failed,
-                plural(calls, "request")
-            )
-        }
     }
 }

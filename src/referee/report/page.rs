@@ -10,16 +10,19 @@ use super::anomalies::{self, Anomalies};
 use super::diagnosis::Problem;
 use super::figures::FigureRow;
 use super::findings::{FaultFound, Findings};
-use super::opening::{Opening, advice};
+use super::impact::{self, COLUMNS, ImpactColumn, ImpactRow};
+use super::opening::Opening;
 use super::rows::{self, GroupRows, NameRows};
 use super::{CheckedRuns, figures, prose};
-use crate::analysis::availability::{self, OutcomeCount, Second};
+use crate::analysis::availability::{self, Second};
 use crate::analysis::convergence::Point;
-use crate::analysis::faults::ms;
+use crate::analysis::faults::{Span, ms};
 use crate::analysis::member_lists::{self, MemberDisagreement};
 use crate::analysis::ops::ClientOp;
 use crate::analysis::timeline::Timeline;
+use crate::analysis::{connectivity, latency, outages, spans};
 use crate::guarantees::{CheckedGuarantee, Verdict};
+use crate::run::deployment::Regions;
 use crate::run::finished::{Fact, FinishedRun, SkippedSystem};
 use crate::run::system::ABOUT;
 
@@ -58,10 +61,8 @@ pub(super) fn html(checked: &CheckedRuns) -> io::Result<String> {
 
 /// Maximum total size of the operations that anomalies cite, across all systems.
 const CALLS_BYTES_MAX: usize = 1_500_000;
-/// A node that receives requests but serves none for this long is shown as unavailable.
+/// The timeline shows only outages that last longer than this.
 const SILENT_NS: u64 = 400_000_000;
-/// Minimum number of failed requests for a node to be shown as unavailable.
-const NO_RESPONSE: usize = 3;
 /// Maximum number of points in the divergence chart. Longer series are downsampled to the worst
 /// point of each interval.
 const STEPS_MAX: usize = 1_500;
@@ -73,8 +74,8 @@ struct Page<'a> {
     command: &'a str,
     started_at: &'a str,
     opening: Opening,
-    advice: Option<&'a str>,
-    first_figures: Vec<FigureRow>,
+    impact_columns: &'static [ImpactColumn],
+    impact_caption: String,
     caveat: Option<&'a str>,
     /// End of the longest run, in milliseconds.
     end: f64,
@@ -101,7 +102,9 @@ struct System<'a> {
     kept: String,
     headline: String,
     notes: Vec<String>,
+    impact: Vec<ImpactRow>,
     nodes: &'a [u64],
+    regions: &'a Regions,
     /// Names of `nodes`, in the same order.
     server_names: Vec<String>,
     #[serde(rename = "promises")]
@@ -114,7 +117,9 @@ struct System<'a> {
     silent: Vec<Vec<Silence>>,
     /// Like `silent`, but only for writes.
     blocked: Vec<Vec<Silence>>,
-    availability: &'a [Second],
+    /// Periods in which a node was running but was not observed, in the order of `nodes`.
+    unobserved: Vec<Vec<(f64, f64)>>,
+    availability: Vec<Second>,
     /// For each second: p50, p99 and the slowest, in milliseconds.
     latency: Vec<Option<(f64, f64, f64)>>,
     /// Time, distinct views, differing keys.
@@ -125,8 +130,6 @@ struct System<'a> {
     groups: Vec<GroupRows<'a>>,
     /// Disagreements about the members of `Page::groups`. `None` if the system has no groups.
     disagreements: Option<Vec<&'a MemberDisagreement>>,
-    #[serde(rename = "small_side_serves_no_list")]
-    minority_serves_no_list: bool,
     serves_no_old_list: bool,
     has_views: bool,
     is_broadcast: bool,
@@ -161,14 +164,14 @@ fn page_data(checked: &CheckedRuns) -> Page<'_> {
         command: &set.command,
         started_at: &set.started_at,
         opening: Opening::of(checked),
-        advice: advice(checked),
-        first_figures: figures::rows(checked, figures::FIRST),
+        impact_columns: &COLUMNS,
+        impact_caption: impact::caption(checked),
         caveat: set.caveat(),
         end: timelines.iter().map(|(timeline, _)| ms(timeline.run_end())).fold(1.0, f64::max),
         facts: &set.facts,
         skipped: &set.skipped,
         rows: titles(checked),
-        figures: figures::rows(checked, figures::MORE),
+        figures: figures::rows(checked),
         names: wanted.iter().map(|name| (*name, contested(name))).collect(),
         systems: set
             .runs
@@ -204,7 +207,9 @@ fn system<'a>(
         kept: prose::guarantee_counts(found),
         headline: prose::headline(found),
         notes: prose::notes(run, found),
+        impact: impact::rows(run, found),
         nodes: &run.header.nodes,
+        regions: &run.header.regions,
         server_names: run.header.nodes.iter().map(|node| run.server_name(*node)).collect(),
         guarantees: &found.guarantees,
         faults: &found.faults,
@@ -217,12 +222,11 @@ fn system<'a>(
             .iter()
             .map(|node| silent(timeline, *node, availability::is_write))
             .collect(),
-        availability: &found.availability.seconds,
-        latency: found
-            .latency
-            .seconds
-            .iter()
-            .map(|s| s.map(|q| (q.p50_ms, q.p99_ms, q.max_ms)))
+        unobserved: run.header.nodes.iter().map(|node| unobserved(timeline, *node)).collect(),
+        availability: availability::by_second(timeline),
+        latency: latency::by_second(timeline)
+            .into_iter()
+            .map(|second| second.map(|it| (it.p50_ms, it.p99_ms, it.max_ms)))
             .collect(),
         divergence: divergence(&found.convergence.divergence),
         heals: found
@@ -236,7 +240,6 @@ fn system<'a>(
         disagreements: (found.member_disagreements.as_ref()).map(|all| {
             all.iter().filter(|period| groups.contains(&period.group.as_str())).collect()
         }),
-        minority_serves_no_list: found.availability.minority_serves_no_list(),
         serves_no_old_list: found.serves_no_old_list(),
         has_views: run.capabilities.views,
         is_broadcast: found.is_broadcast,
@@ -298,30 +301,31 @@ fn leaders(timeline: &Timeline) -> Vec<(NodeId, f64, f64)> {
     list
 }
 
-/// Returns the periods in which a running node served none of the chosen requests. Each lasts from
-/// the first failed request until the end of the last one, or until the next success.
+/// Returns the periods in which a running node served none of the chosen requests.
 fn silent(timeline: &Timeline, node: NodeId, is_chosen: fn(&ClientOp) -> bool) -> Vec<Silence> {
-    let calls: Vec<&ClientOp> =
-        timeline.ops.iter().filter(|op| op.node == Some(node) && is_chosen(op)).collect();
-    let mut responses: Vec<u64> =
-        calls.iter().filter_map(|op| op.acked()).chain([0, timeline.run_end()]).collect();
-    responses.sort_unstable();
-    let silence = |pair: &[u64]| {
-        let from = |at: u64| calls.partition_point(|op| op.invoked < at);
-        let between = calls[from(pair[0])..from(pair[1])].iter();
-        let failed: Vec<_> = between
-            .filter(|op| op.acked().is_none() && availability::counts(timeline, op))
-            .collect();
-        let mut count = OutcomeCount::default();
-        failed.iter().for_each(|op| count.add(op));
-        let first = failed.first()?.invoked;
-        let last = failed.iter().map(|op| op.span().to).max()?;
-        // A single operation may have been lost.
-        (failed.len() >= NO_RESPONSE).then(|| Silence {
-            from: ms(first),
-            to: ms(last.min(pair[1])),
-            calls: figures::failures(count),
-        })
-    };
-    responses.windows(2).filter(|pair| pair[1] - pair[0] > SILENT_NS).filter_map(silence).collect()
+    let stopped = connectivity::stopped(timeline, node);
+    let mut silences = Vec::new();
+    for outage in outages::find(timeline, node, is_chosen) {
+        let running = spans::difference(&[outage.span], &stopped);
+        silences.extend(running.iter().filter(|span| span.len() > SILENT_NS).map(|span| Silence {
+            from: ms(span.from),
+            to: ms(span.to),
+            calls: figures::failures(outage.requests),
+        }));
+    }
+    silences
+}
+
+/// Returns the gaps in a running node's views, which must not look as if a name had no owner.
+fn unobserved(timeline: &Timeline, node: NodeId) -> Vec<(f64, f64)> {
+    let views = timeline.views.iter().filter(|seen| seen.node == node);
+    let gaps =
+        views.clone().zip(views.skip(1)).map(|(last, next)| Span { from: last.at, to: next.at });
+    let gaps: Vec<Span> = gaps.filter(|gap| gap.len() > rows::GAP_NS).collect();
+    let running = spans::difference(&gaps, &connectivity::stopped(timeline, node));
+    running
+        .iter()
+        .filter(|gap| gap.len() > SILENT_NS)
+        .map(|gap| (ms(gap.from), ms(gap.to)))
+        .collect()
 }

@@ -4,12 +4,12 @@ use std::mem::discriminant;
 
 use super::figures::{duration, longest_stall};
 use super::findings::Findings;
-use super::opening::behaviour;
+use super::opening::{behaviour, join_clauses};
 use crate::analysis::interrupted::{InterruptedRegistration, InterruptionOutcome};
 use crate::analysis::words::{plural, servers};
 use crate::guarantees::{CheckedGuarantee, Verdict};
 use crate::run::finished::FinishedRun;
-use crate::run::system::{MODEL, interruption_fact};
+use crate::run::system::{ADAPTER_TIME, MODEL, interruption_fact};
 
 /// Returns the claimed and tested guarantees that have this verdict.
 pub(super) fn with_verdict(
@@ -102,7 +102,9 @@ pub(super) fn notes(run: &FinishedRun, found: &Findings) -> Vec<String> {
     let grouping = (found.is_broadcast && found.verdict == Verdict::Violated).then(|| {
         "The referee checks the messages in groups, named room-1, room-2 and so on.".to_owned()
     });
-    [doubts, stalls, grouping, interrupted(run, found)].into_iter().flatten().collect()
+    let adapter =
+        run.fact(ADAPTER_TIME).map(|time| format!("Its adapter adds {time} to a request."));
+    [doubts, stalls, grouping, adapter, interrupted(run, found)].into_iter().flatten().collect()
 }
 
 pub(super) fn is_teaching_model(run: &FinishedRun) -> bool {
@@ -158,7 +160,12 @@ fn interrupted(run: &FinishedRun, found: &Findings) -> Option<String> {
 
 /// Combines the problems, the opening, the headline and the notes into one paragraph.
 pub(super) fn summary(run: &FinishedRun, found: &Findings) -> String {
-    let first = format!("{} {}. Verdict: {}.", found.system, behaviour(found), headline(found));
+    let first = format!(
+        "{} {}. Verdict: {}.",
+        found.system,
+        join_clauses(&behaviour(run, found)),
+        headline(found)
+    );
     let problems = found.problems.iter().map(|problem| problem.sentence.clone());
     problems.chain([first]).chain(notes(run, found)).collect::<Vec<_>>().join(" ")
 }

@@ -13,6 +13,7 @@ use crate::analysis::ops::ClientOutcome;
 use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
 use crate::analysis::timeline::Timeline;
 use crate::run::history::{ObjectKey, Operation, Side};
+use crate::run::workload::applications::ELECTION;
 use crate::run::workload::contest::CONTESTED;
 
 /// Maximum number of names on the page. The most interesting ones come first.
@@ -23,7 +24,7 @@ const OWNERS_MAX: usize = 12;
 /// Maximum number of operations shown for one name. Beyond this, they are sampled evenly.
 const CALLS_MAX: usize = 600;
 /// Time between observations of a node after which the row has a gap.
-const GAP_NS: u64 = 2_000_000_000;
+pub(super) const GAP_NS: u64 = 2_000_000_000;
 
 #[derive(Serialize)]
 pub(super) struct NameRows<'a> {
@@ -124,7 +125,7 @@ struct Rank {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
-    /// The first name that `alice` and `bob` compete for.
+    /// The first name that `alice` and `bob` compete for, or else the long-lived election.
     Demonstration,
     TwoOwnersInPartition,
     TwoOwners,
@@ -151,6 +152,8 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
             rank.first_requested = rank.first_requested.min(op.invoked);
         }
     }
+    // Without a partition, `alice` and `bob` compete for nothing.
+    let demonstration = if ranks.contains_key(CONTESTED[0]) { CONTESTED[0] } else { ELECTION };
     let mut put = |name: &str, class: Class| {
         if let Some(rank) = ranks.get_mut(name) {
             rank.class = rank.class.min(class);
@@ -161,8 +164,9 @@ pub(super) fn choose_names<'a>(timelines: &[(Timeline<'a>, &'a Findings)]) -> Ve
     let permissive = timelines.iter().filter(|(_, found)| !found.claims("one-owner"));
     let duplicates: Vec<&Duplicate> =
         permissive.flat_map(|(_, found)| &found.duplicates.list).collect();
-    if duplicates.is_empty() || duplicates.iter().any(|duplicate| duplicate.name == CONTESTED[0]) {
-        put(CONTESTED[0], Class::Demonstration);
+    let has_two_owners = duplicates.iter().any(|duplicate| duplicate.name == demonstration);
+    if demonstration == ELECTION || duplicates.is_empty() || has_two_owners {
+        put(demonstration, Class::Demonstration);
     }
     for (timeline, found) in timelines {
         for duplicate in &found.duplicates.list {

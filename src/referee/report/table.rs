@@ -1,4 +1,4 @@
-//! The terminal report: what went wrong, a summary, and the key figures.
+//! The terminal report: what went wrong, a summary, and what an application would have noticed.
 
 use std::ops::Range;
 
@@ -7,8 +7,9 @@ use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table};
 
 use super::counterexample::CitedRequest;
 use super::diagnosis::Problem;
-use super::figures::{self, FigureRow, Measured};
-use super::opening::{Opening, advice};
+use super::figures::Measured;
+use super::impact::{self, COLUMNS, ImpactRow, NEVER, NOT_MEASURED};
+use super::opening::Opening;
 use super::{CheckedRuns, prose};
 use crate::analysis::words::plural;
 use crate::guarantees::Verdict;
@@ -16,7 +17,8 @@ use crate::guarantees::Verdict;
 /// Maximum length of a line of text, regardless of the terminal's width.
 const TEXT_MAX: u16 = 100;
 /// Minimum width of a column. Systems that do not fit go into another table.
-const COLUMN_MIN: u16 = 20;
+const COLUMN_MIN: u16 = 24;
+const NO_BREAK_SPACE: char = '\u{a0}';
 const INDENT: &str = "  ";
 
 pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
@@ -27,16 +29,13 @@ pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
         lines.push(String::new());
     }
     lines.extend([wrap(&Opening::of(checked).sentence(), text_width), String::new()]);
-    if let Some(advice) = advice(checked) {
-        lines.extend([wrap(advice, text_width), String::new()]);
-    }
-    let rows = figures::rows(checked, figures::FIRST);
     let systems = checked.findings.len();
     let tables = systems.div_ceil(usize::from((width / COLUMN_MIN).max(2) - 1));
     for nth in 0..tables {
         let columns = (nth * systems).div_ceil(tables)..((nth + 1) * systems).div_ceil(tables);
-        lines.extend([table(checked, &rows, columns, width), String::new()]);
+        lines.extend([table(checked, columns, width), String::new()]);
     }
+    lines.push(wrap(&impact::caption(checked), text_width));
     lines.extend(checked.set.caveat().map(|caveat| wrap(caveat, text_width)));
     for (run, found) in checked.set.runs.iter().zip(&checked.findings) {
         if found.verdict == Verdict::Unknown {
@@ -62,7 +61,7 @@ pub(super) fn text(checked: &CheckedRuns, width: u16) -> String {
 }
 
 /// Returns a table with a column for each of these systems.
-fn table(checked: &CheckedRuns, rows: &[FigureRow], systems: Range<usize>, width: u16) -> String {
+fn table(checked: &CheckedRuns, systems: Range<usize>, width: u16) -> String {
     let mut table = Table::new();
     table
         .load_preset(UTF8_FULL)
@@ -86,18 +85,33 @@ fn table(checked: &CheckedRuns, rows: &[FigureRow], systems: Range<usize>, width
             .into_iter()
             .chain(checked.findings[systems.clone()].iter().map(prose::linearizability)),
     );
-    for row in rows {
-        let values = row.values[systems.clone()].iter().map(|measured| match measured {
-            Some(Measured { value, note }) => format!("{value}\n{note}").trim_end().to_owned(),
-            None => "–".to_owned(),
-        });
-        table.add_row([row.title.to_owned()].into_iter().chain(values));
+    let runs = checked.set.runs[systems.clone()].iter().zip(&checked.findings[systems]);
+    let places: Vec<Vec<ImpactRow>> = runs.map(|(run, found)| impact::rows(run, found)).collect();
+    for (at, column) in COLUMNS.iter().enumerate() {
+        let cells = places.iter().map(|places| with_no_break_units(&cell(places, at)));
+        table.add_row([column.title.to_owned()].into_iter().chain(cells));
     }
     if std::env::var_os("NO_COLOR").is_some() {
         // Without this, the table would leave out colours but not bold text.
         table.force_no_tty();
     }
-    table.to_string()
+    table.to_string().replace(NO_BREAK_SPACE, " ")
+}
+
+/// Returns one figure of a system, with a line for each place unless nothing happened anywhere.
+fn cell(places: &[ImpactRow], column: usize) -> String {
+    let text = |place: &ImpactRow| match &place.cells[column] {
+        None => NOT_MEASURED.to_owned(),
+        Some(Measured { value, note }) if note.is_empty() => value.clone(),
+        Some(Measured { value, note }) => format!("{value} ({note})"),
+    };
+    let first = places.first().map(text).unwrap_or_default();
+    let is_nothing = [NEVER, "0", NOT_MEASURED].contains(&first.as_str());
+    if places.len() == 1 || (is_nothing && places.iter().all(|place| text(place) == first)) {
+        return first;
+    }
+    let lines = places.iter().map(|place| format!("{}: {}", place.place, text(place)));
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Describes a system's first problem with its counterexample, and the other problems briefly.
@@ -155,9 +169,7 @@ fn wrap_after(prefix: &str, text: &str, width: usize) -> String {
 
 /// Breaks a line between words, but not between a number and its unit.
 fn wrap(text: &str, width: usize) -> String {
-    let text = [" s.", " s,", " ms"]
-        .iter()
-        .fold(text.to_owned(), |text, unit| text.replace(unit, &unit.replace(' ', "\u{a0}")));
+    let text = with_no_break_units(text);
     let mut lines = String::new();
     let mut column = 0;
     for word in text.split(' ') {
@@ -172,7 +184,19 @@ fn wrap(text: &str, width: usize) -> String {
         lines.push_str(word);
         column += length;
     }
-    lines.replace('\u{a0}', " ")
+    lines.replace(NO_BREAK_SPACE, " ")
+}
+
+/// Keeps a line from breaking between a number and its unit.
+fn with_no_break_units(text: &str) -> String {
+    let is_unit = |word: &str| ["s", "ms"].contains(&word.trim_end_matches(['.', ',', ')']));
+    let mut joined = String::new();
+    for (at, word) in text.split(' ').enumerate() {
+        let space = if is_unit(word.lines().next().unwrap_or("")) { NO_BREAK_SPACE } else { ' ' };
+        joined.extend((at > 0).then_some(space));
+        joined.push_str(word);
+    }
+    joined
 }
 
 #[cfg(test)]

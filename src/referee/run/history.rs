@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::deployment::Regions;
 use super::faults::actions::ActionName;
 use super::registers::{CasResult, ReadResult, RegisterKey};
 use super::watched::WatcherEvent;
@@ -26,11 +27,20 @@ pub struct Header {
     pub system: String,
     pub seed: u64,
     pub nodes: Vec<NodeId>,
+    #[serde(default, skip_serializing_if = "Regions::is_empty")]
+    pub regions: Regions,
     /// Hash of the resolved schedule. Runs with equal hashes are comparable.
     pub schedule: String,
     /// Number of concurrent processes. After an unknown outcome, a client adds this to its process
     /// number.
     pub concurrency: u64,
+}
+
+impl Header {
+    /// Returns the node beside which a client process runs, wherever it sends its requests.
+    pub fn home_of(&self, process: u64) -> NodeId {
+        self.nodes[(process % self.nodes.len() as u64) as usize]
+    }
 }
 
 /// One event, which is one line after the header.

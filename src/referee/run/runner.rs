@@ -7,6 +7,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::faults::actions::ActionName;
+use super::faults::active::BrokenLinks;
 use super::faults::execute::NemesisError;
 use super::faults::nemesis::{carry_out, end_all};
 use super::faults::plan::FaultPlan;
@@ -14,6 +16,7 @@ use super::faults::schedule::Schedule;
 use super::finished::Bounds;
 use super::history::{Header, HistoryEvent, Operation};
 use super::system::{Capabilities, DOUBT, Running, System};
+use super::workload::applications::{ELECTION, SERVICE, run_application};
 use super::workload::clients::{self, RunClients, UsedKeys};
 use super::workload::contest::{Contest, ExpectedFault, PlannedKind};
 use super::workload::context::{ClientProcess, RunContext, Settings};
@@ -67,7 +70,7 @@ pub async fn run(
     let name = || system.name().to_owned();
     on_phase("starting");
     let running = tokio::select! {
-        started = system.start(nodes, plan.seed) => {
+        started = start(system, plan, nodes) => {
             started.map_err(|reason| RunnerError::Start { system: name(), reason })?
         }
         () = wait_for_stop(&mut stop) => return Err(RunnerError::Interrupted),
@@ -83,6 +86,7 @@ pub async fn run(
     };
     tasks.clients.shutdown().await;
     tasks.holders.shutdown().await;
+    tasks.applications.shutdown().await;
     tasks.watchers.shutdown().await;
     tasks.observers.shutdown().await;
     tasks.stalls.shutdown().await;
@@ -99,6 +103,7 @@ pub async fn run(
         system: name(),
         seed: plan.seed,
         nodes: context.running.nodes(),
+        regions: plan.regions(),
         schedule: schedule.hash(),
         concurrency: clients::count_clients(&context, system.capabilities()) as u64,
     };
@@ -119,11 +124,30 @@ pub async fn run(
     Ok(RunRecord { header, events, schedule, facts, warnings, took: ordered.elapsed() })
 }
 
+/// Starts a system, and puts the plan's distances between its nodes.
+async fn start(
+    system: &dyn System,
+    plan: &FaultPlan,
+    nodes: usize,
+) -> anyhow::Result<Box<dyn Running>> {
+    let running = system.start(nodes, plan.seed).await?;
+    let latency = plan.regions().latency();
+    if !latency.is_empty() {
+        // Figures without the latency would not be comparable with those of other systems.
+        if let Some(reason) = running.cannot(ActionName::Delay) {
+            anyhow::bail!("the latency between regions is impossible ({reason})");
+        }
+        running.set_links(&BrokenLinks { latency, ..BrokenLinks::default() }).await?;
+    }
+    Ok(running)
+}
+
 #[derive(Default)]
 struct Tasks {
     clients: JoinSet<ClientProcess>,
     /// Each holder also returns the names and groups that it used.
     holders: JoinSet<(ClientProcess, Vec<String>, Vec<String>)>,
+    applications: JoinSet<()>,
     watchers: JoinSet<()>,
     observers: JoinSet<()>,
     stalls: JoinSet<()>,
@@ -154,7 +178,7 @@ fn create_context(
         false => Contest::new(Vec::new(), capabilities, &[]),
     };
     let generator = Generator::new(plan.seed, capabilities);
-    RunContext::new(running, settings, generator, contest, plan.seed)
+    RunContext::new(running, settings, generator, contest, plan)
 }
 
 /// The outcome of the workload and the faults, apart from the history.
@@ -181,7 +205,7 @@ async fn run_phases(
     tasks.stalls.spawn(context.clone().record_stalls());
     // The last tenth of the run is for the final reads.
     let end = plan.length() - (plan.length() / 10).min(Duration::from_millis(1_500));
-    let RunClients { random, writing, holding, reading } =
+    let RunClients { random, writing, holding, reading, applications } =
         clients::create_clients(context, capabilities);
     let clients = random.len();
     for caller in holding {
@@ -192,6 +216,14 @@ async fn run_phases(
             plan.seed,
             end,
         ));
+    }
+    let mut held = UsedKeys::default();
+    if let Some(ttl) = context.settings.application_ttl {
+        for (role, caller) in applications {
+            tasks.applications.spawn(run_application(context.clone(), caller, role, ttl, end));
+            held.names.insert(ELECTION.to_owned());
+            held.groups.insert(SERVICE.to_owned());
+        }
     }
     let (finish, finished) = watch::channel(false);
     if capabilities.watch {
@@ -236,7 +268,9 @@ async fn run_phases(
     while let Some(done) = tasks.clients.join_next().await {
         callers.push(done.map_err(|reason| RunnerError::Died { system: name(), reason })?);
     }
-    let mut held = UsedKeys::default();
+    while let Some(done) = tasks.applications.join_next().await {
+        done.map_err(|reason| RunnerError::Died { system: name(), reason })?;
+    }
     while let Some(done) = tasks.holders.join_next().await {
         let (caller, names, groups) =
             done.map_err(|reason| RunnerError::Died { system: name(), reason })?;

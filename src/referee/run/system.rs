@@ -89,6 +89,17 @@ pub const LOCKED: &str = "is locked: this site voted yes and does not know the o
 /// Reason for actions that a system does not implement.
 pub const NOT_DONE: &str = "the referee does not support this fault for this system";
 
+/// Returns the reason for an action that needs more than the required methods of [`Running`].
+pub fn unsupported_by_default(action: ActionName) -> Option<String> {
+    match action {
+        ActionName::Partition
+        | ActionName::DropResponses
+        | ActionName::Kill
+        | ActionName::Pause => None,
+        _ => Some(format!("{NOT_DONE}: {action}")),
+    }
+}
+
 /// The guarantees that a system claims. Other guarantees are checked too, but only these affect the
 /// verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -313,13 +324,7 @@ pub trait Running: Send + Sync {
     }
     /// Returns why an action is impossible here and what would help. The fault is skipped then.
     fn cannot(&self, action: ActionName) -> Option<String> {
-        match action {
-            ActionName::Partition
-            | ActionName::DropResponses
-            | ActionName::Kill
-            | ActionName::Pause => None,
-            _ => Some(format!("{NOT_DONE}: {action}")),
-        }
+        unsupported_by_default(action)
     }
     /// Returns the node whose server handles the requests of this node. That is another node only
     /// in a system with fewer servers than nodes.
@@ -337,6 +342,10 @@ pub trait Running: Send + Sync {
     }
     /// Kills a node with SIGKILL.
     async fn kill(&self, node: NodeId) -> anyhow::Result<()>;
+    /// Stops a node with SIGTERM, and waits until it has exited.
+    async fn terminate(&self, _node: NodeId) -> anyhow::Result<()> {
+        anyhow::bail!(NOT_DONE)
+    }
     /// Restarts a killed node with its old disk and addresses, and waits until it is ready. The
     /// error is a [`StartFailure`] if the node exits instead.
     async fn restart(&self, node: NodeId) -> anyhow::Result<()>;

@@ -16,7 +16,6 @@ use super::clock::NodeClock;
 use super::network::{self, Network};
 use super::{clock, disk};
 use crate::run::faults::actions::ActionName;
-use crate::run::faults::kinds::FaultKind;
 
 /// The ports of nodes on loopback. They are below the ephemeral ports of Linux and macOS. Otherwise
 /// a client that connects to a killed node might get that node's port as its source port, connect
@@ -45,17 +44,15 @@ impl TestEnvironment {
         Self { program, dir, network: None, clock_library: None, has_disks: false }
     }
 
-    /// Prepares these kinds of fault as far as the machine allows, and a network if wanted. Moves
+    /// Prepares these actions as far as the machine allows, and a network if wanted. Moves
     /// the process into new namespaces, so call this before starting a second thread.
     pub fn prepare(
         mut self,
-        kinds: &[FaultKind],
+        actions: &[ActionName],
         wants_network: bool,
         nodes: usize,
     ) -> anyhow::Result<Self> {
-        let any = |of: &[ActionName]| {
-            kinds.iter().flat_map(|kind| kind.actions()).any(|action| of.contains(&action))
-        };
+        let any = |of: &[ActionName]| actions.iter().any(|action| of.contains(action));
         if any(&[ActionName::Skew]) {
             self.clock_library = clock::library();
         }

@@ -6,6 +6,7 @@
 //! - [`environment`]: the program, the directory, addresses, and fault support
 //! - [`process`], [`network`], [`disk`], [`clock`]: what the nodes of a system run on, each with
 //!   its faults
+//! - [`delay_line`]: slow links between network namespaces
 //! - [`power`]: the instant of a power failure, which it chooses by intercepting [`syscalls`]
 //! - [`program`], [`messages`]: a user-supplied command, and its protocol of JSON lines
 //! - [`calls`]: helpers for operation results
@@ -21,6 +22,7 @@
 
 mod calls;
 pub mod clock;
+mod delay_line;
 pub mod disk;
 pub mod environment;
 mod external;

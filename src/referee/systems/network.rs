@@ -9,7 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::process::Command;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -18,6 +20,8 @@ use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
+use super::delay_line::{DEVICE, DEVICE_FILE, DelayLine, LinkDelays, create_device};
+use super::lock;
 use super::namespace::NetworkNamespace;
 use super::process::{missing_program, run_tool};
 use crate::run::faults::actions::ActionName;
@@ -38,6 +42,10 @@ const DATAGRAMS: u32 = 4;
 /// The network namespaces of all nodes.
 pub struct Network {
     namespaces: BTreeMap<NodeId, NetworkNamespace>,
+    /// `None` until a link has been slow.
+    delay_line: Mutex<Option<Arc<DelayLine>>>,
+    /// The time that a probe has to allow for the latency.
+    round_trip: Mutex<Duration>,
 }
 
 /// Returns why this machine cannot have network namespaces, and how to change that.
@@ -53,12 +61,8 @@ pub fn missing() -> Option<String> {
 
 /// Returns the reason if network namespaces do not support this action.
 pub fn cannot(action: ActionName) -> Option<String> {
-    match action {
-        ActionName::Delay => Some(
-            "delays are not supported with network namespaces; choose --net loopback".to_owned(),
-        ),
-        _ => None,
-    }
+    (action == ActionName::Delay && !Path::new(DEVICE_FILE).exists())
+        .then(|| format!("slow links between namespaces need {DEVICE_FILE}: run `modprobe tun`"))
 }
 
 impl Network {
@@ -98,7 +102,7 @@ impl Network {
             namespaces.insert(NodeId::from(number), namespace);
         }
         run_ip(None, &bridge_ends).context("cannot attach the links to the bridge")?;
-        Ok(Self { namespaces })
+        Ok(Self { namespaces, delay_line: Mutex::default(), round_trip: Mutex::default() })
     }
 
     fn namespace(&self, node: NodeId) -> anyhow::Result<&NetworkNamespace> {
@@ -118,15 +122,22 @@ impl Network {
         }
     }
 
-    /// Replaces the faults of all links. Delays are not supported. Packets are dropped at the
-    /// receiver, so packets that are already in flight are dropped too.
+    /// Replaces the faults of all links. Packets are dropped at the receiver, so packets that are
+    /// already in flight are dropped too.
     pub async fn set(&self, links: &BrokenLinks) -> anyhow::Result<()> {
+        *lock(&self.round_trip) = links.longest_round_trip();
+        let has_delay_line = self.set_delays(links)?;
         let mut tasks = JoinSet::new();
         for (node, namespace) in &self.namespaces {
             let node = *node;
             let namespace = namespace.clone();
             let rules = filter_rules(node, links);
+            let routes = has_delay_line.then(|| self.routes(node, links));
             tasks.spawn_blocking(move || {
+                if let Some(routes) = routes {
+                    run_ip(Some(&namespace), &routes)
+                        .with_context(|| format!("the routes of node {node}"))?;
+                }
                 let mut nft = Command::new("nft");
                 nft.args(["-f", "-"]);
                 namespace.enter(&mut nft);
@@ -136,10 +147,42 @@ impl Network {
         tasks.join_all().await.into_iter().collect()
     }
 
+    /// Passes the delays to the delay line, which starts with the first slow link. Returns whether
+    /// it has started.
+    fn set_delays(&self, links: &BrokenLinks) -> anyhow::Result<bool> {
+        let delay = |((from, to), ms): (_, u32)| {
+            ((node_address(from), node_address(to)), Duration::from_millis(ms.into()))
+        };
+        let delays: LinkDelays = links.total_delays().into_iter().map(delay).collect();
+        let mut line = lock(&self.delay_line);
+        if line.is_none() && !delays.is_empty() {
+            let mut devices = BTreeMap::new();
+            for (node, namespace) in &self.namespaces {
+                let device = namespace.run(create_device).context("cannot create a TUN device")?;
+                devices.insert(node_address(*node), device);
+            }
+            *line = Some(DelayLine::start(devices));
+        }
+        Ok(line.as_ref().map(|line| line.set(delays)).is_some())
+    }
+
+    /// Returns the commands that route a node's slow links through the delay line. Both directions
+    /// take the same way, because a reverse path filter would drop the packets otherwise.
+    fn routes(&self, node: NodeId, links: &BrokenLinks) -> Vec<String> {
+        let delays = links.total_delays();
+        let route = |peer: NodeId| {
+            let is_slow = delays.contains_key(&(node, peer)) || delays.contains_key(&(peer, node));
+            let device = if is_slow { DEVICE } else { "eth0" };
+            format!("route replace {} dev {device} src {}", node_address(peer), node_address(node))
+        };
+        let peers = self.namespaces.keys().copied().filter(|peer| *peer != node);
+        [format!("link set {DEVICE} up")].into_iter().chain(peers.map(route)).collect()
+    }
+
     /// Probes the links of a node over TCP and UDP. UDP is needed to detect a link that works in
     /// only one direction. The sockets belong to the referee, so the nodes need not be running.
     pub async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
-        let deadline = deadline.min(Instant::now() + PROBE_TIMEOUT);
+        let deadline = deadline.min(Instant::now() + PROBE_TIMEOUT + *lock(&self.round_trip));
         let mut tasks = JoinSet::new();
         for peer in self.namespaces.keys().copied().filter(|peer| *peer != node) {
             let remote = ProbeSockets::open(self.namespace(peer)?, self.addr(peer)).await?;

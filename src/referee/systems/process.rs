@@ -14,13 +14,15 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use quorate_process::{descendants_of, tie_to_parent};
-use rustix::process::{Pid, RawPid, Signal, kill_process};
+use rustix::process::{Pid, RawPid, Signal, kill_process, test_kill_process};
 use tokio::time::Instant;
 
 use super::lock;
 
 /// How long a program may take to exit after its stop signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for an orderly stop during a run, in which a leader may hand over its role.
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of bytes that are read from the end of a log to find its last lines.
 const LOG_END_BYTES: u64 = 64 << 10;
 const POLL_PERIOD: Duration = Duration::from_millis(10);
@@ -257,6 +259,16 @@ impl ServerProcess {
         self.state().child.take()
     }
 
+    /// Sends SIGTERM to the server and the processes that it has started, as a service manager
+    /// does. Waits until all have exited, and kills those that take too long.
+    pub async fn terminate(&self) -> anyhow::Result<()> {
+        let child = self.take_child().context("the process is not running")?;
+        let descendants = descendants_of(&child);
+        send_signal(&child, Signal::TERM)?;
+        signal_all(&descendants, Signal::TERM);
+        tokio::task::spawn_blocking(move || wait_for_tree(child, descendants)).await?
+    }
+
     /// Kills the server (SIGKILL), and waits for it to exit.
     pub fn kill(&self) -> anyhow::Result<()> {
         kill_tree(self.take_child().context("the process is not running")?)
@@ -277,6 +289,27 @@ impl Drop for ServerProcess {
             let _ = kill_tree(child);
         }
     }
+}
+
+fn wait_for_tree(mut child: Child, mut descendants: Vec<RawPid>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + TERMINATE_TIMEOUT;
+    if !wait_until(&mut child, deadline) {
+        return kill_tree(child);
+    }
+    // A shell exits before the server that it has started.
+    while !descendants.is_empty() && Instant::now() < deadline {
+        thread::sleep(POLL_PERIOD);
+        descendants.retain(|process| is_alive(*process));
+    }
+    signal_all(&descendants, Signal::KILL);
+    Ok(())
+}
+
+/// Returns false for a process that has exited, even if its new parent has not reaped it yet.
+fn is_alive(process: RawPid) -> bool {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+    let exists = Pid::from_raw(process).is_some_and(|id| test_kill_process(id).is_ok());
+    exists && !status.contains("(zombie)")
 }
 
 /// Kills a child and its descendants. They are listed first, because the kill reparents them.

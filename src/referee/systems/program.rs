@@ -145,6 +145,12 @@ impl Program {
         self.process.kill()
     }
 
+    /// Stops the program and all processes that it has started, in an orderly way.
+    pub async fn terminate(&self) -> anyhow::Result<()> {
+        let _started = lock(&self.started).take();
+        self.process.terminate().await
+    }
+
     /// Returns an error if the program has violated the protocol, or has exited by itself.
     pub fn check(&self) -> anyhow::Result<()> {
         if let Some(mistake) = self.mistake.get() {

@@ -2,19 +2,8 @@
 
 import { byId } from "../../../web/dom.js";
 import { formatDuration, formatSeconds, plural } from "../../../web/format.js";
-import { OUTCOME_LABELS, faultTitle, isCompact, report, serverList, serverName, shortServerName } from "./data.js";
+import { OUTCOME_LABELS, faultTitle, isCompact, report, serverList, serverName, sidesOf } from "./data.js";
 import { addChart, addSvg, rectPath, scaled, truncate } from "./chart_frame.js";
-
-/** Returns the sides of a partition, such as `["1 2", "3 4 5"]`, or null if they overlap. */
-function sidesOf(fault, system) {
-  const { nodes } = system;
-  const cut = new Set(fault.cut.map(([a, b]) => `${a}-${b}`));
-  const reach = (a) => nodes.filter((b) => a === b || (!cut.has(`${a}-${b}`) && !cut.has(`${b}-${a}`)));
-  const texts = new Map(nodes.map((n) => [n, reach(n).map((id) => shortServerName(system, id)).join(" ")]));
-  const distinct = [...new Set(texts.values())];
-  const total = distinct.reduce((sum, text) => sum + text.split(" ").length, 0);
-  return total === nodes.length ? distinct : null;
-}
 
 /** Groups systems with the same faults, so that one schedule has one row. */
 function groupByFaults() {
@@ -58,9 +47,9 @@ export function addFaultCharts() {
           addSvg(g, "rect", { class: "hatch", x: from, y, width: Math.max(2, to - from), height: 38, rx: 5 });
         const left = Math.max(0, from) + 7;
         const room = to - left - 5;
-        const sides = fault.cut.length ? sidesOf(fault, system) : null;
+        const sides = sidesOf(fault, system);
         const state = fault.state === "installed" ? "" : ` (${fault.state})`;
-        const small = fault.nodes.length ? serverList(system, fault.nodes) : sides ? sides.join(" | ") : fault.detail;
+        const small = fault.nodes.length ? serverList(system, fault.nodes) : sides || fault.detail;
         addSvg(g, "text", { x: left, y: y + 16 }, truncate(fault.kind + state, room, 6.6));
         addSvg(g, "text", { x: left, y: y + 31, class: "small" }, truncate(small, room, 6));
       }
@@ -69,9 +58,9 @@ export function addFaultCharts() {
       system.faults
         .filter((fault) => fault.from_ms <= t && t <= (fault.to_ms ?? report.end))
         .flatMap((fault) => {
-          const sides = fault.cut.length ? sidesOf(fault, system) : null;
+          const sides = sidesOf(fault, system);
           return [
-            sides ? `sides: ${sides.join(" | ")}` : null,
+            sides ? `sides: ${sides}` : null,
             fault.cut.length && !sides ? `${fault.cut.length} links cut` : null,
             fault.leader === null ? null : `${serverName(system, fault.leader)} was the leader before the fault`,
             fault.detail || null,

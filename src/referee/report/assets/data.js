@@ -21,12 +21,16 @@ export const feltFaults = (system) => system.faults.filter((fault) => fault.stat
 
 export const serverName = (system, id) => system.server_names[system.nodes.indexOf(id)] ?? "a server";
 /** Returns a server's name for lists and narrow columns: `1`, or `n0`. */
-export const shortServerName = (system, id) => serverName(system, id).replace(/^server /, "");
+const shortServerName = (system, id) => serverName(system, id).replace(/^server /, "");
 
 export function serverList(system, ids) {
   if (ids.length === 1) return serverName(system, ids[0]);
   return `servers ${ids.map((id) => shortServerName(system, id)).join(", ")}`;
 }
+
+/** Returns the sides of a partition, such as `1 2 | 3 4 5`, or nothing if they overlap. */
+export const sidesOf = (fault, system) =>
+  fault.sides.map((side) => side.map((id) => shortServerName(system, id)).join(" ")).join(" | ");
 
 export function faultTitle(system, fault) {
   const state = fault.state === "installed" ? "" : ` (${fault.state})`;

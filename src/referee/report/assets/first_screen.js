@@ -1,9 +1,10 @@
-// The first screen: a summary, the owners of one name in each system, and the key figures.
+// The first screen: a summary, what an application would have noticed, and the owners of one name
+// in each system.
 
 import { byId, html } from "../../../web/dom.js";
 import { formatDuration, formatSeconds } from "../../../web/format.js";
 import { createTimeline } from "../../../web/timeline.js";
-import { OUTCOME_LABELS, faultEnd, feltFaults, isTeachingModel, report, serverList, serverName } from "./data.js";
+import { OUTCOME_LABELS, faultEnd, feltFaults, isTeachingModel, report, serverName, sidesOf } from "./data.js";
 
 /** Requests that fail because of a fault may have been sent this long before it. */
 const EARLY_MS = 200;
@@ -22,8 +23,8 @@ const withNoBreakUnits = (text) => text.replace(/(\d) (%|s\b|ms\b)/g, "$1\u00a0$
 
 /** Returns the cell of a figure: its value, and a note below it. */
 export function figureCell(measured, attributes) {
-  if (!measured) return html("td", attributes, html("span", { class: "aside" }, "–"));
-  return html("td", attributes, measured.value, html("small", {}, withNoBreakUnits(measured.note)));
+  if (!measured) return html("td", attributes, html("span", { class: "aside" }, "not measured"));
+  return html("td", attributes, withNoBreakUnits(measured.value), html("small", {}, withNoBreakUnits(measured.note)));
 }
 
 export function showSummary() {
@@ -32,24 +33,28 @@ export function showSummary() {
     faults,
     ...systems.map(([names, result]) => html("span", {}, " ", html("b", {}, names), ` ${withNoBreakUnits(result)}.`)),
   );
-  byId("advice").textContent = report.advice;
   byId("caveat").textContent = report.caveat;
   document.title = `Quorate: ${faults}`;
-  const head = html(
-    "tr",
-    {},
-    html("td"),
-    ...report.first_figures.map(({ title, rule }) => html("th", { scope: "col", title: rule }, title)),
+  const heads = report.impact_columns.map(({ title, rule }) => html("th", { scope: "col", title: rule }, title));
+  byId("impact").append(
+    html("caption", {}, withNoBreakUnits(report.impact_caption)),
+    html("thead", {}, html("tr", {}, html("td", { colspan: 2 }), ...heads)),
+    ...report.systems.map(impactRows),
   );
-  const rows = report.systems.map((system, at) =>
+}
+
+/** Returns a row for each region or side of a system. */
+function impactRows({ name, impact }) {
+  const rows = impact.map(({ place, cells }, nth) =>
     html(
       "tr",
       {},
-      html("th", { scope: "row" }, system.name),
-      ...report.first_figures.map(({ title, values }) => figureCell(values[at], { "data-title": title })),
+      nth ? null : html("th", { scope: "rowgroup", rowspan: impact.length }, name),
+      html("th", { scope: "row" }, place),
+      ...cells.map((cell, at) => figureCell(cell, { "data-title": report.impact_columns[at].title })),
     ),
   );
-  byId("first-figures").append(html("thead", {}, head), html("tbody", {}, ...rows));
+  return html("tbody", { "data-system": name }, ...rows);
 }
 
 const cutsOf = (system) => feltFaults(system).filter((fault) => fault.cut.length);
@@ -83,11 +88,26 @@ function rangeAroundCut() {
 const visibleCuts = (system, range) =>
   cutsOf(system).filter((fault) => fault.from_ms < range.to && faultEnd(fault) > range.from);
 
-/** Returns a visible partition if all visible ones have the same sides, to group rows by side. */
+const regionOf = (system, id) => system.regions.find(({ servers }) => servers.includes(id));
+
+/**
+ * Returns a visible partition whose first side the rows can show above a line. All visible ones
+ * must have the same sides. In a cluster with regions, that side must be one region.
+ */
 function cutWithSides(system, range) {
   const [cut, ...others] = visibleCuts(system, range);
-  const isAlike = (other) => String(other.small_side) === String(cut.small_side);
-  return cut?.small_side.length && others.every(isAlike) ? cut : null;
+  if (cut?.sides.length !== 2 || others.some((other) => sidesOf(other, system) !== sidesOf(cut, system))) return null;
+  const region = regionOf(system, cut.sides[0][0]);
+  return !region || String(region.servers) === String(cut.sides[0]) ? cut : null;
+}
+
+/** Returns the label under which a server's row stands: its region, or else its side. */
+function placeOf(system, id, cut) {
+  if (system.regions.length) return regionOf(system, id).name;
+  if (!cut) return "";
+  const [small, large] = cut.sides;
+  const labels = small.length < large.length ? ["minority", "majority"] : ["one half", "other half"];
+  return labels[small.includes(id) ? 0 : 1];
 }
 
 /** Returns the first text for which a bar has room, roughly, or else the last. */
@@ -161,16 +181,20 @@ function staleBars(id, nameRows, range) {
 }
 
 function serverRows(system, nameRows, cut, range) {
-  const rows = system.nodes.map((id, at) => {
+  const isSmall = (id) => Boolean(cut?.sides[0].includes(id));
+  const regionRank = (id) => system.regions.indexOf(regionOf(system, id));
+  // The side that is cut off comes first.
+  const ordered = system.nodes.toSorted((a, b) => isSmall(b) - isSmall(a) || regionRank(a) - regionRank(b));
+  return ordered.map((id) => {
+    const at = system.nodes.indexOf(id);
     const server = serverName(system, id);
-    const isSmall = cut?.small_side.includes(id);
     // The majority serves nothing until it has elected a leader.
     const elects = ({ from, to }) =>
       cut &&
-      !isSmall &&
+      !isSmall(id) &&
       from < faultEnd(cut) &&
       to > cut.from_ms &&
-      system.leaders.some(([leader, since]) => !cut.small_side.includes(leader) && from < since && since < to + 1000);
+      system.leaders.some(([leader, since]) => !isSmall(leader) && from < since && since < to + 1000);
     const stopped = feltFaults(system)
       .filter((fault) => fault.stops && fault.nodes.includes(id))
       .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "silent", text: `stopped: ${fault.kind}` }));
@@ -188,12 +212,12 @@ function serverRows(system, nameRows, cut, range) {
     });
     const stale = staleBars(id, nameRows, range);
     const others = [...uncoveredParts([...silent, ...owned, ...stopped], stale), ...stale];
-    const bars = [...blockedBars(server, blocked, others, range), ...others];
+    const gaps = system.unobserved[at].map(([from, to]) => ({ from, to, kind: "plain", text: "not observed" }));
+    const known = [...blockedBars(server, blocked, others, range), ...others];
+    const bars = [...uncoveredParts(gaps, known), ...known];
     const marks = range.detailed && nameRows ? nameRows.calls.filter(([, row]) => row === at).map(callMark) : [];
-    return { name: server, side: cut ? (isSmall ? "minority" : "majority") : "", bars, marks };
+    return { name: server, side: placeOf(system, id, cut), bars, marks };
   });
-  // The minority comes first.
-  return rows.sort((a, b) => b.side.localeCompare(a.side));
 }
 
 function callMark([at, , outcome, isRead]) {
@@ -204,33 +228,11 @@ function callMark([at, , outcome, isRead]) {
   };
 }
 
-/** Returns a row that names the minority of each visible partition, if the server rows cannot. */
-function smallSideRows(system, cut, range) {
-  const bars = visibleCuts(system, range)
-    .filter((fault) => !cut && fault.small_side.length)
-    .map((fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "plain", text: serverList(system, fault.small_side) }));
-  return bars.length ? [{ name: "minority", side: "", bars }] : [];
-}
-
-/** Returns a row with the times in which the servers' lists of the busiest group differed. */
-function memberRows(system) {
-  const [group] = report.groups;
-  if (!group || !system.disagreements) return [];
-  const plainBar = (text) => ({ from: selection.from, to: selection.to, kind: "plain", text });
-  const rowsWith = (bars) => [{ name: group, side: system.is_broadcast ? "messages" : "members of", bars }];
-  if (system.serves_no_old_list) return rowsWith([plainBar("no client got a stale list")]);
-  const periods = system.disagreements.filter((period) => period.group === group);
-  const bars = periods.map(({ from_ms: from, to_ms: to }) => {
-    const isAround = (fault) => fault.small_side.length && fault.from_ms < to && faultEnd(fault) > from;
-    const isUnserved = system.small_side_serves_no_list && cutsOf(system).some(isAround);
-    const why = isUnserved ? "; the minority serves none" : "";
-    const length = formatDuration(to - from);
-    const title = `lists differ for ${length}${why}`;
-    const text = fittingText(selection, from, to, title, `lists differ for ${length}`, `differ, ${length}`, length);
-    return { from, to, kind: why ? "differ unserved" : "differ", text, title };
-  });
-  const isVisible = bars.some((bar) => bar.from < selection.to && bar.to > selection.from);
-  return rowsWith(isVisible ? bars : [plainBar("no difference seen")]);
+/** Returns a row with the sides of each visible partition, if the server rows cannot show them. */
+function partitionRows(system, cut, range) {
+  const barOf = (fault) => ({ from: fault.from_ms, to: faultEnd(fault), kind: "plain", text: sidesOf(fault, system) || "partial" });
+  const bars = cut ? [] : visibleCuts(system, range).map(barOf);
+  return bars.length ? [{ name: "partition", side: "", bars }] : [];
 }
 
 /** Returns when each client definitely or possibly held the name, as far as it knew. */
@@ -290,15 +292,14 @@ function notesOf(nameRows, cut) {
 /** Returns a timeline of a system's servers and partitions, with a name's owners if it has rows. */
 export function timelineData(system, nameRows, range) {
   const cut = cutWithSides(system, range);
-  const isOneWay = (fault) => fault.cut.some(([a, b]) => !fault.cut.some(([c, d]) => c === b && d === a));
   return {
     from: range.from,
     to: range.to,
-    rows: [...smallSideRows(system, cut, range), ...serverRows(system, nameRows, cut, range)],
+    rows: [...partitionRows(system, cut, range), ...serverRows(system, nameRows, cut, range)],
     cuts: visibleCuts(system, range).map((fault) => ({
       from: fault.from_ms,
       to: faultEnd(fault),
-      text: !cut ? "" : isOneWay(fault) ? "one way only" : "no connection",
+      text: !cut ? "" : fault.is_one_way ? "one way only" : "no connection",
     })),
   };
 }
@@ -318,7 +319,6 @@ function ownershipTimeline(system, owners) {
     owners,
     rows: [
       ...data.rows,
-      ...memberRows(system),
       // Without views, only the clients know who owns the name.
       ...((selection.detailed || !system.has_views) && nameRows ? clientRows(nameRows) : []),
     ],

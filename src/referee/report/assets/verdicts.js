@@ -12,7 +12,7 @@ const STATES = {
   violated: ["✗", "violated"],
   unknown: ["?", "unknown: too little evidence"],
   untested: ["–", "not tested in this run"],
-  "unpromised-violated": ["○", "not claimed, and did not hold"],
+  "unpromised-violated": ["○", "violated, not claimed"],
   "unpromised-holds": ["✓", "not claimed, but held here"],
 };
 
@@ -95,7 +95,7 @@ function promiseCell(system, promise) {
   const { id, title, verdict, cases, violations, detail } = promise;
   const state = stateOf(promise);
   const judged = violations ? `${violations} in ${cases}` : cases ? String(cases) : "";
-  const count = promise.promised ? judged : "not claimed";
+  const count = promise.promised ? judged : violations ? STATES[state][1] : "not claimed";
   const label = `${system.name}: ${title}: ${STATES[state][1]}; ${detail}`;
   const attributes = { type: "button", title: detail, "aria-label": label, "aria-pressed": "false" };
   const button = html("button", attributes, markOf(state), html("span", { class: "count" }, count));
@@ -130,7 +130,7 @@ export function showPromiseTable() {
 }
 
 export function showFigureTable() {
-  const rows = [...report.first_figures, ...report.figures].map(({ title, rule, values }) =>
+  const rows = report.figures.map(({ title, rule, values }) =>
     html(
       "tr",
       {},
@@ -139,4 +139,5 @@ export function showFigureTable() {
     ),
   );
   byId("figures").append(systemHeads(), html("tbody", {}, ...rows));
+  byId("definitions").append(...report.impact_columns.flatMap(({ title, rule }) => [html("dt", {}, title), html("dd", {}, rule)]));
 }

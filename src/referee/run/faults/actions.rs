@@ -43,6 +43,12 @@ pub struct Kill {
     pub nodes: Vec<NodeId>,
 }
 
+/// SIGTERM, followed by a restart on the same disk after the process has exited.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terminate {
+    pub nodes: Vec<NodeId>,
+}
+
 /// SIGSTOP, and later SIGCONT.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
@@ -155,6 +161,7 @@ actions!(
     #[serde(rename = "drop-answers")]
     DropResponses,
     Kill,
+    Terminate,
     #[serde(rename = "cut-power")]
     PowerFailure,
     Pause,
@@ -180,7 +187,7 @@ impl ActionName {
             | Self::HangDisk
             | Self::SlowDisk => NodeEffect::Runs,
             Self::Pause => NodeEffect::Pauses,
-            Self::Kill | Self::PowerFailure => NodeEffect::Ends,
+            Self::Kill | Self::Terminate | Self::PowerFailure => NodeEffect::Ends,
             // A node that cannot write may stop serving or exit, and is killed at the end of the
             // fault.
             Self::FillDisk => NodeEffect::Ends,
@@ -196,6 +203,7 @@ impl FaultAction {
             Self::Partition(_) | Self::Lose(_) | Self::Delay(_) => Vec::new(),
             Self::DropResponses(DropResponses { nodes, .. })
             | Self::Kill(Kill { nodes })
+            | Self::Terminate(Terminate { nodes })
             | Self::PowerFailure(PowerFailure { nodes, .. })
             | Self::Pause(Pause { nodes })
             | Self::Replace(Replace { nodes })
@@ -216,6 +224,7 @@ impl FaultAction {
             | Self::Delay(Delay { links, .. }) => links,
             Self::DropResponses(_)
             | Self::Kill(_)
+            | Self::Terminate(_)
             | Self::PowerFailure(_)
             | Self::Pause(_)
             | Self::Skew(_)
@@ -242,6 +251,7 @@ impl FaultAction {
             }
             Self::DropResponses(DropResponses { nodes, .. })
             | Self::Kill(Kill { nodes })
+            | Self::Terminate(Terminate { nodes })
             | Self::PowerFailure(PowerFailure { nodes, .. })
             | Self::Pause(Pause { nodes })
             | Self::Replace(Replace { nodes })
@@ -253,6 +263,16 @@ impl FaultAction {
                 replace(offsets_ms, |(node, offset_ms)| (new(node), offset_ms))
             }
             Self::Transfer(Transfer { to }) => *to = new(*to),
+        }
+    }
+
+    /// Limits a kill, a power failure or a pause to some of its nodes.
+    pub fn retain_nodes(&mut self, is_kept: impl Fn(NodeId) -> bool) {
+        if let Self::Kill(Kill { nodes })
+        | Self::PowerFailure(PowerFailure { nodes, .. })
+        | Self::Pause(Pause { nodes }) = self
+        {
+            nodes.retain(|node| is_kept(*node));
         }
     }
 

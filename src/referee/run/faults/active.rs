@@ -1,6 +1,7 @@
 //! The currently active faults, and their combined effect on links and nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quorate_api::NodeId;
 
@@ -16,6 +17,22 @@ pub struct BrokenLinks {
     pub loss: BTreeMap<DirectedLink, u8>,
     /// Delays in milliseconds.
     pub delay: BTreeMap<DirectedLink, u32>,
+    /// The constant one-way latency between regions, in milliseconds.
+    pub latency: BTreeMap<DirectedLink, u32>,
+}
+
+impl BrokenLinks {
+    /// Returns the sum of the latency and the delay of each link that has either, in milliseconds.
+    pub fn total_delays(&self) -> BTreeMap<DirectedLink, u32> {
+        let mut total = self.latency.clone();
+        self.delay.iter().for_each(|(link, ms)| *total.entry(*link).or_default() += ms);
+        total
+    }
+
+    /// Returns the time that a probe has to allow for the distance between two servers.
+    pub fn longest_round_trip(&self) -> Duration {
+        Duration::from_millis(2 * u64::from(self.latency.values().max().copied().unwrap_or(0)))
+    }
 }
 
 /// The currently active faults.
@@ -27,11 +44,18 @@ pub struct ActiveFaults {
     running: BTreeSet<NodeId>,
     /// Nodes that failed to restart after a fault.
     failed: BTreeSet<NodeId>,
+    begun: u64,
 }
 
 impl ActiveFaults {
     pub fn new(nodes: Vec<NodeId>) -> Self {
-        Self { nodes, by_id: BTreeMap::new(), running: BTreeSet::new(), failed: BTreeSet::new() }
+        Self {
+            nodes,
+            by_id: BTreeMap::new(),
+            running: BTreeSet::new(),
+            failed: BTreeSet::new(),
+            begun: 0,
+        }
     }
 
     pub fn nodes(&self) -> &[NodeId] {
@@ -40,6 +64,12 @@ impl ActiveFaults {
 
     pub fn begin(&mut self, fault: &Fault) {
         self.by_id.insert(fault.id, fault.clone());
+        self.begun += 1;
+    }
+
+    /// Returns the number of faults that have begun, including those that have ended.
+    pub fn begun(&self) -> u64 {
+        self.begun
     }
 
     pub fn end(&mut self, id: u64) {
@@ -141,12 +171,14 @@ impl ActiveFaults {
         !is_stopped && !self.failed.contains(&node)
     }
 
+    /// Returns whether no partition blocks either direction between the nodes.
+    pub fn is_linked(&self, one: NodeId, other: NodeId) -> bool {
+        !self.is_partitioned((one, other)) && !self.is_partitioned((other, one))
+    }
+
     /// Returns whether both a request and its response can pass between the nodes.
     pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {
-        self.is_up(from)
-            && self.is_up(to)
-            && !self.is_partitioned((from, to))
-            && !self.is_partitioned((to, from))
+        self.is_up(from) && self.is_up(to) && self.is_linked(from, to)
     }
 
     /// Returns the peers that a node can exchange messages with.
@@ -204,17 +236,16 @@ fn set_worst<T: Ord + Copy>(all: &mut BTreeMap<DirectedLink, T>, link: DirectedL
 #[cfg(test)]
 mod tests {
     use super::super::actions::{Kill, Partition, Pause};
-    use super::super::kinds::FaultKind;
     use super::*;
 
     fn fault(id: u64, action: impl Into<FaultAction>) -> Fault {
         Fault {
             id,
             group: id,
-            kind: FaultKind::Chaos,
+            kind: "chaos".to_owned(),
             at_ms: 0,
             until_ms: Some(1),
-            leader: 1,
+            leader: None,
             action: action.into(),
         }
     }

@@ -15,8 +15,7 @@ const SWING_MS: i64 = 20_000;
 const SWING_FOR_MS: u64 = 600;
 
 /// Wall clocks jump, and then oscillate.
-pub(super) const SKEW: FaultSpec =
-    FaultSpec::new("skew", "with clock skew", Several(jump_and_swing));
+pub(super) const SKEW: FaultSpec = FaultSpec::new("skew", Several(jump_and_swing));
 
 fn jump_and_swing(from: u64, until: u64, _: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let half = from.midpoint(until);

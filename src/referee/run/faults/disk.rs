@@ -9,7 +9,6 @@ use super::target::Target::{ByLeader, BySeed};
 /// time it fails at an arbitrary instant, so that a loss of writes is not hidden by such damage.
 pub(super) const POWER_FAILURE: FaultSpec = FaultSpec::new(
     "power-cut",
-    "all losing power",
     Alternate([
         BySeed(|nodes| PowerFailure { nodes: nodes.all.clone(), before_sync: true }.into()),
         BySeed(|nodes| PowerFailure { nodes: nodes.all.clone(), before_sync: false }.into()),
@@ -20,14 +19,12 @@ pub(super) const DISK_FULL: FaultSpec = FaultSpec {
     least_ms: 4_000,
     ..FaultSpec::new(
         "disk-full",
-        "one with a full disk",
         One(ByLeader(|_, _, others| FillDisk { nodes: vec![others[0]] }.into())),
     )
 };
 
 pub(super) const CORRUPT: FaultSpec = FaultSpec::new(
     "corrupt",
-    "one with a corrupted disk",
     One(ByLeader(|nodes, _, others| Corrupt { nodes: vec![others[0]], seed: nodes.seed }.into())),
 );
 
@@ -37,7 +34,6 @@ pub(super) const DISK_HANG: FaultSpec = FaultSpec {
     least_ms: 4_000,
     ..FaultSpec::new(
         "disk-hang",
-        "the leader's disk hanging",
         Alternate([
             ByLeader(|_, leader, _| HangDisk { nodes: vec![leader] }.into()),
             ByLeader(|nodes, leader, others| {
@@ -53,7 +49,6 @@ pub(super) const DISK_SLOW: FaultSpec = FaultSpec {
     least_ms: 4_000,
     ..FaultSpec::new(
         "disk-slow",
-        "with slow disks",
         Alternate([
             ByLeader(|_, leader, _| SlowDisk { nodes: vec![leader], ms: 1_500 }.into()),
             BySeed(|nodes| SlowDisk { nodes: nodes.all.clone(), ms: 200 }.into()),

@@ -9,6 +9,7 @@ use quorate_api::{DiskFault, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::actions::FaultAction;
+use super::active::BrokenLinks;
 use super::schedule::Fault;
 use crate::run::history::{FaultState, NOT_REPAIRED, NOT_STARTED};
 use crate::run::system::{CorruptionOutcome, StartFailure};
@@ -16,8 +17,6 @@ use crate::run::workload::context::RunContext;
 
 /// Default timeout for injecting a fault into the system under test.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a restart. It outlasts any other fault that may keep the nodes from becoming ready.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it may take to remove a member and to add another one.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long to retry before aborting the run. A busy node may not accept link faults immediately.
@@ -54,6 +53,10 @@ pub(super) async fn begin(run: &RunContext, fault: &Fault) -> ActionResult {
             installed("")
         }
         FaultAction::Kill(action) => kill(run, &action.nodes).await,
+        FaultAction::Terminate(action) => {
+            let limit = run.settings.restart_within;
+            on_all(&action.nodes, "stopping", limit, |node| run.running.terminate(node)).await
+        }
         FaultAction::Pause(action) => {
             on_all(&action.nodes, "pausing", TIMEOUT, |node| run.running.pause(node)).await
         }
@@ -100,6 +103,7 @@ pub(super) async fn end(run: &RunContext, fault: &Fault) -> ActionResult {
             _ => installed(""),
         },
         FaultAction::Kill(action) => restart(run, &action.nodes).await,
+        FaultAction::Terminate(action) => restart(run, &action.nodes).await,
         FaultAction::Pause(action) => {
             on_all(&action.nodes, "resuming", TIMEOUT, |node| run.running.resume(node)).await
         }
@@ -136,7 +140,7 @@ pub(super) async fn set_links(run: &RunContext, doing: &str) -> ActionResult {
     let _turn = run.turn.lock().await;
     let end = Instant::now() + RETRY_FOR;
     loop {
-        let links = run.active_faults().links();
+        let links = BrokenLinks { latency: run.regions.latency(), ..run.active_faults().links() };
         match within(TIMEOUT, run.running.set_links(&links)).await {
             Ok(()) => return installed(""),
             Err(_) if Instant::now() < end => sleep(Duration::from_millis(100)).await,
@@ -159,8 +163,9 @@ async fn kill(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 /// A node that exits instead stays down for the rest of the run, and the details say so. The others
 /// may then never serve, so they get only a few more seconds.
 async fn restart(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
-    let restart =
-        async |node: NodeId| (node, within(RESTART_TIMEOUT, run.running.restart(node)).await);
+    let restart = async |node: NodeId| {
+        (node, within(run.settings.restart_within, run.running.restart(node)).await)
+    };
     let mut restarts = nodes.iter().copied().map(restart).collect::<FuturesUnordered<_>>();
     let mut failures = Vec::new();
     let mut limit = Duration::MAX;
@@ -200,7 +205,7 @@ async fn remove_members(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 
 async fn fail_power(run: &RunContext, nodes: &[NodeId], before_sync: bool) -> ActionResult {
     let blocked = match before_sync {
-        true => within(RESTART_TIMEOUT, run.running.block_syncs(nodes)).await,
+        true => within(run.settings.restart_within, run.running.block_syncs(nodes)).await,
         false => Ok(0),
     };
     let blocked = blocked.map_err(|error| NemesisError::new("blocking syncs", error))?;
@@ -222,7 +227,7 @@ async fn empty_disks(run: &RunContext, nodes: &[NodeId]) -> ActionResult {
 async fn corrupt_disks(run: &RunContext, nodes: &[NodeId], seed: u64) -> ActionResult {
     kill(run, nodes).await?;
     let corrupt = |node| run.running.corrupt(node, seed);
-    let results = on_each(nodes, "corrupting", RESTART_TIMEOUT, corrupt).await?;
+    let results = on_each(nodes, "corrupting", run.settings.restart_within, corrupt).await?;
     let details = nodes.iter().zip(results).map(|(node, result)| match result {
         CorruptionOutcome::Rejected(detail) => detail,
         CorruptionOutcome::Runs(detail) => {

@@ -63,11 +63,6 @@ impl FaultKind {
         self.spec().name
     }
 
-    /// Returns whether one fault of this kind appears in a history as several.
-    pub fn has_several_steps(self) -> bool {
-        matches!(self.spec().steps, FaultSteps::Several(_))
-    }
-
     /// Returns the steps of a fault between two times; `turn` counts the earlier ones of its kind.
     pub(super) fn steps(
         self,
@@ -124,6 +119,13 @@ pub enum ParseFaultsError {
 /// A list in `--faults`: names of kinds joined by commas, or `none`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultKinds(pub Vec<FaultKind>);
+
+impl FaultKinds {
+    /// Returns the shortest duration in which each of these kinds can have an effect.
+    pub(super) fn least_ms(&self) -> u64 {
+        self.0.iter().map(|kind| kind.spec().least_ms).max().unwrap_or_default()
+    }
+}
 
 impl FromStr for FaultKinds {
     type Err = ParseFaultsError;

@@ -15,19 +15,16 @@ const LOST_RESPONSES_PERCENT: u8 = 10;
 
 pub(super) const LOSE: Target =
     BySeed(|nodes| Lose { links: nodes.links(|_| true), percent: LOSS_PERCENT }.into());
-pub(super) const LOSS: FaultSpec =
-    FaultSpec::new("loss", "with links that lose messages", One(LOSE));
+pub(super) const LOSS: FaultSpec = FaultSpec::new("loss", One(LOSE));
 
 pub(super) const DELAY: FaultSpec = FaultSpec::new(
     "delay",
-    "with slow links",
     One(BySeed(|nodes| Delay { links: nodes.links(|_| true), ms: DELAY_MS }.into())),
 );
 
 /// Requests are executed, but their responses are lost.
 pub(super) const DROP_RESPONSE: FaultSpec = FaultSpec::new(
     "drop-response",
-    "with lost responses",
     One(BySeed(|nodes| {
         DropResponses { nodes: nodes.all.clone(), percent: LOST_RESPONSES_PERCENT }.into()
     })),

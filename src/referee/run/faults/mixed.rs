@@ -13,16 +13,12 @@ use super::target::Target;
 use super::target::Target::BySeed;
 
 /// Loss, a kill, a partition, a pause and a replaced member, each overlapping others.
-pub(super) const CHAOS: FaultSpec = FaultSpec {
-    least_ms: 6_000,
-    ..FaultSpec::new("chaos", "with several faults at once", Several(chaos))
-};
+pub(super) const CHAOS: FaultSpec =
+    FaultSpec { least_ms: 6_000, ..FaultSpec::new("chaos", Several(chaos)) };
 
 /// All links fail, and only a majority is reconnected.
-pub(super) const CORE_ONLY: FaultSpec = FaultSpec {
-    least_ms: 4_000,
-    ..FaultSpec::new("core-only", "only a majority of them repaired", Several(core_only))
-};
+pub(super) const CORE_ONLY: FaultSpec =
+    FaultSpec { least_ms: 4_000, ..FaultSpec::new("core-only", Several(core_only)) };
 
 const KILL_ONE: Target = BySeed(|nodes| Kill { nodes: vec![nodes.shuffled[0]] }.into());
 const PAUSE_ANOTHER: Target = BySeed(|nodes| Pause { nodes: vec![nodes.shuffled[1]] }.into());

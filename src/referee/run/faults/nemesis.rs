@@ -12,7 +12,7 @@ use futures_util::future::try_join_all;
 use quorate_api::NodeId;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::actions::{ActionName, NodeEffect};
 use super::execute::{self, NemesisError, set_links};
@@ -61,7 +61,7 @@ pub async fn carry_out(
     let mut faults = Vec::new();
     loop {
         tokio::select! {
-            Some(phase) = new_phases.recv() => report(phase),
+            Some(phase) = new_phases.recv() => report(&phase),
             done = tasks.join_next() => match done {
                 Some(Ok(steps)) => faults.extend(steps?),
                 Some(Err(panic)) => return Err(NemesisError::new("a fault", panic.into())),
@@ -72,7 +72,8 @@ pub async fn carry_out(
     faults.sort_by_key(|fault| fault.id);
     let nodes = run.running.nodes();
     let length_ms = plan.length_ms;
-    Ok(Schedule { format: FORMAT, seed: plan.seed, nodes, length_ms, faults })
+    let deployment = plan.deployment.clone();
+    Ok(Schedule { format: FORMAT, seed: plan.seed, nodes, length_ms, deployment, faults })
 }
 
 /// Aims all steps of one fault at the system's leader, and executes them. The leader is looked up
@@ -83,10 +84,16 @@ async fn carry_out_steps(
     mut steps: Vec<Fault>,
     has_leader: bool,
     spares_backlog: bool,
-    phases: UnboundedSender<&'static str>,
+    phases: UnboundedSender<String>,
 ) -> Result<Vec<Fault>, NemesisError> {
     let first = steps.iter().map(Fault::at).min().unwrap_or_default();
-    let leader = if has_leader { find_leader(&run, first).await } else { None };
+    let search = find_leader(&run, first);
+    let leader = match steps[0].leader {
+        _ if !has_leader => None,
+        Some(_) => search.await,
+        // This fault only records the leader, so it does not wait for one.
+        None => timeout_at(run.instant(first), search).await.ok().flatten(),
+    };
     if let Some(leader) = leader {
         steps = steps.iter().map(|step| step.aimed_at(leader, run.running.nodes().len())).collect();
     }
@@ -130,14 +137,14 @@ struct Injection<'a> {
 }
 
 impl Injection<'_> {
-    async fn carry_out(self, phases: &UnboundedSender<&'static str>) -> Result<(), NemesisError> {
+    async fn carry_out(self, phases: &UnboundedSender<String>) -> Result<(), NemesisError> {
         let Self { run, fault, .. } = self;
         sleep_until(run.instant(fault.at())).await;
         if let Some(reason) = run.running.cannot(fault.action.name()) {
             self.skip(&reason);
             return Ok(());
         }
-        let _ = phases.send(fault.kind.as_str());
+        let _ = phases.send(fault.kind.clone());
         if let Err(reason) = wait_until_up(run, fault).await {
             self.skip(&reason);
             return Ok(());
@@ -149,7 +156,7 @@ impl Injection<'_> {
         if let Some(until) = until {
             sleep_until(until).await;
             self.end().await?;
-            let _ = phases.send("healed");
+            let _ = phases.send("healed".to_owned());
         }
         Ok(())
     }
@@ -199,7 +206,7 @@ impl Injection<'_> {
         let Self { run, fault, leader } = self;
         run.recorder.nemesis(Operation::Fault(FaultEvent {
             id: fault.id,
-            kind: fault.kind.to_string(),
+            kind: fault.kind.clone(),
             action: fault.action.name(),
             begins,
             lasts: fault.until_ms.is_none(),
@@ -238,16 +245,21 @@ pub async fn end_all(run: &Arc<RunContext>) -> Result<(), NemesisError> {
     Ok(())
 }
 
-/// Waits until no other fault stops this fault's nodes. The error is the reason to skip the fault.
+/// Waits until no other fault stops this fault's nodes. Like an operator, an orderly restart also
+/// waits for the previous one. The error is the reason to skip the fault.
 async fn wait_until_up(run: &RunContext, fault: &Fault) -> Result<(), String> {
     let end = Instant::now() + UP_TIMEOUT;
+    let is_orderly = |fault: &Fault| fault.action.name() == ActionName::Terminate;
     loop {
         // The plan assumes that all nodes work, so another fault might break the quorum and never
         // end.
         if let Some(node) = run.active_faults().failed() {
             return Err(format!("server {node} has been down since an earlier fault"));
         }
-        match fault.action.nodes().into_iter().find(|node| !run.active_faults().is_up(*node)) {
+        let active = run.active_faults().all();
+        let restarting = active.iter().filter(|other| is_orderly(fault) && is_orderly(other));
+        let mut needed = restarting.chain([fault]).flat_map(|fault| fault.action.nodes());
+        match needed.find(|node| !run.active_faults().is_up(*node)) {
             None => return Ok(()),
             Some(node) if Instant::now() >= end => {
                 return Err(format!("server {node} was already stopped by another fault"));

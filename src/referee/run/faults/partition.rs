@@ -15,24 +15,20 @@ pub(super) const FLAP_MS: std::ops::Range<u64> = 700..1_500;
 /// A split into two sides. The leader is alternately in the minority and in the majority.
 pub(super) const HALVES: FaultSpec = FaultSpec::new(
     "halves",
-    "partitioned",
     Alternate([
         ByLeader(|nodes, leader, others| nodes.separate(&nodes.minority_with(leader, others))),
         ByLeader(|nodes, _, others| nodes.separate(&others[..nodes.minority])),
     ]),
 );
 
-pub(super) const ISOLATE_LEADER: FaultSpec = FaultSpec::new(
-    "isolate-leader",
-    "the leader isolated",
-    One(ByLeader(|nodes, leader, _| nodes.separate(&[leader]))),
-);
+pub(super) const ISOLATE_LEADER: FaultSpec =
+    FaultSpec::new("isolate-leader", One(ByLeader(|nodes, leader, _| nodes.separate(&[leader]))));
 
 /// Every node reaches a majority, but no two nodes reach the same majority.
 pub(super) const RING: FaultSpec = FaultSpec {
     // With three nodes, the ring would connect every pair of nodes.
     least_nodes: 4,
-    ..FaultSpec::new("ring", "connected only in a ring", One(BySeed(ring)))
+    ..FaultSpec::new("ring", One(BySeed(ring)))
 };
 
 fn ring(nodes: &Candidates) -> FaultAction {
@@ -46,8 +42,7 @@ fn ring(nodes: &Candidates) -> FaultAction {
 }
 
 /// A split into two sides, with one node that reaches both.
-pub(super) const BRIDGE: FaultSpec =
-    FaultSpec::new("bridge", "split in two (one server reaches both sides)", One(BySeed(bridge)));
+pub(super) const BRIDGE: FaultSpec = FaultSpec::new("bridge", One(BySeed(bridge)));
 
 fn bridge(nodes: &Candidates) -> FaultAction {
     let bridge = nodes.shuffled[0];
@@ -60,7 +55,6 @@ fn bridge(nodes: &Candidates) -> FaultAction {
 /// The leader can receive but not send, or the other way round.
 pub(super) const ONEWAY: FaultSpec = FaultSpec::new(
     "oneway",
-    "the leader isolated in one direction",
     Alternate([
         ByLeader(|nodes, leader, _| nodes.partition(|(from, _)| from == leader)),
         ByLeader(|nodes, leader, _| nodes.partition(|(_, to)| to == leader)),
@@ -72,10 +66,8 @@ pub(super) const TWO_SIDES: Target =
     BySeed(|nodes| nodes.separate(&nodes.shuffled[..nodes.minority]));
 
 /// A partition that begins and heals repeatedly.
-pub(super) const FLAP: FaultSpec = FaultSpec {
-    least_ms: 4_000,
-    ..FaultSpec::new("flap", "with a flapping partition", Several(flap))
-};
+pub(super) const FLAP: FaultSpec =
+    FaultSpec { least_ms: 4_000, ..FaultSpec::new("flap", Several(flap)) };
 
 fn flap(from: u64, until: u64, rng: &mut Xoshiro256PlusPlus) -> Vec<FaultStep> {
     let mut steps = Vec::new();

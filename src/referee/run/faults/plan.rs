@@ -7,8 +7,10 @@ use quorate_api::NodeId;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
+use super::actions::ActionName;
 use super::kinds::{FaultKind, FaultKinds};
 use super::schedule::{Fault, Schedule};
+use crate::run::deployment::{Deployment, Regions};
 
 /// The shortest run that has room for a fault and some calm before and after it.
 pub const SECONDS_MIN: u64 = 8;
@@ -23,6 +25,8 @@ pub struct FaultPlan {
     /// The time from the first operation of the run to the last.
     pub length_ms: u64,
     pub faults: Vec<Fault>,
+    /// `None` unless the plan comes from a scenario.
+    pub deployment: Option<Deployment>,
 }
 
 /// A run that is too short or has too few nodes for its faults, with the required minimum.
@@ -32,7 +36,7 @@ pub enum PlanError {
     TooShort { seconds_min: u64 },
     #[error(
         "{faults} faults ({kinds}) take at least {seconds_min} s per system; {seconds} s is not \
-         enough"
+         enough. Raise --seconds-per-system, or leave it out"
     )]
     TooShortForFaults { kinds: FaultKinds, faults: usize, seconds: u64, seconds_min: u64 },
     #[error(
@@ -57,8 +61,10 @@ impl FaultPlan {
         Self::with_long_faults(kinds, seconds, nodes, seed, 0)
     }
 
-    /// Returns the length in seconds of the shortest run in which each fault can last `fault_ms`.
+    /// Returns the length in seconds of the shortest run in which each fault can last `fault_ms`,
+    /// and long enough to have an effect.
     pub fn seconds_for(kinds: &FaultKinds, fault_ms: u64) -> u64 {
+        let fault_ms = fault_ms.max(kinds.least_ms());
         let count = min_fault_count(kinds).max(1);
         (SECONDS_MIN..)
             .find(|seconds| Timing::of(*seconds, count).fault_ms >= fault_ms)
@@ -76,7 +82,8 @@ impl FaultPlan {
         if seconds < SECONDS_MIN {
             return Err(PlanError::TooShort { seconds_min: SECONDS_MIN });
         }
-        let plan = |faults| Self { seed, nodes, length_ms: seconds * 1_000, faults };
+        let plan =
+            |faults| Self { seed, nodes, length_ms: seconds * 1_000, faults, deployment: None };
         if kinds.0.is_empty() {
             return Ok(plan(Vec::new()));
         }
@@ -84,7 +91,7 @@ impl FaultPlan {
             return Err(PlanError::TooFewNodes { kind: *kind, nodes_min: kind.spec().least_nodes });
         }
         let least = min_fault_count(kinds);
-        let least_ms = kinds.0.iter().map(|kind| kind.spec().least_ms).max().unwrap_or_default();
+        let least_ms = kinds.least_ms();
         if Timing::of(seconds, least).fault_ms < least_ms {
             let seconds_min = Self::seconds_for(kinds, least_ms);
             return Err(PlanError::TooShortForFaults {
@@ -104,13 +111,23 @@ impl FaultPlan {
     pub fn length(&self) -> Duration {
         Duration::from_millis(self.length_ms)
     }
+
+    pub fn regions(&self) -> Regions {
+        self.deployment.as_ref().map(|deployment| deployment.regions.clone()).unwrap_or_default()
+    }
+
+    /// Returns the actions that a system has to support. Latency needs the same support as a delay.
+    pub fn actions(&self) -> Vec<ActionName> {
+        let latency = (!self.regions().latency().is_empty()).then_some(ActionName::Delay);
+        latency.into_iter().chain(self.faults.iter().map(|fault| fault.action.name())).collect()
+    }
 }
 
 /// Repeats the faults of another run.
 impl From<Schedule> for FaultPlan {
     fn from(schedule: Schedule) -> Self {
-        let Schedule { seed, nodes, length_ms, faults, .. } = schedule;
-        Self { seed, nodes: nodes.len(), length_ms, faults }
+        let Schedule { seed, nodes, length_ms, deployment, faults, .. } = schedule;
+        Self { seed, nodes: nodes.len(), length_ms, faults, deployment }
     }
 }
 
@@ -153,7 +170,8 @@ fn faults(kinds: &FaultKinds, timing: Timing, count: usize, nodes: usize, seed: 
         for (target, at_ms, until_ms) in steps {
             let id = faults.len() as u64 + 1;
             let action = target.choose(choice, &nodes, leader);
-            faults.push(Fault { id, group, kind, at_ms, until_ms, leader, action });
+            let kind = kind.to_string();
+            faults.push(Fault { id, group, kind, at_ms, until_ms, leader: Some(leader), action });
         }
         *turn += 1;
     }
@@ -228,7 +246,7 @@ mod tests {
                 .find_map(|seconds| plan(kind.as_str(), seconds, 5, 3).ok())
                 .unwrap();
             for (place, fault) in plan.faults.iter().enumerate() {
-                assert_eq!((fault.id, fault.kind), (place as u64 + 1, kind));
+                assert_eq!((fault.id, fault.kind.as_str()), (place as u64 + 1, kind.as_str()));
                 assert!(
                     fault
                         .until_ms
@@ -236,6 +254,15 @@ mod tests {
                     "{plan:?}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn any_list_of_faults_fits_into_its_default_length() {
+        let all = FaultKinds(FaultKind::ALL.to_vec()).to_string();
+        for kinds in ["bridge,oneway,flap,delay", "chaos", "halves,flap", &all] {
+            let seconds = FaultPlan::seconds_for(&kinds.parse().unwrap(), 0);
+            assert!(plan(kinds, seconds, 5, 1).is_ok(), "{kinds}");
         }
     }
 
@@ -278,9 +305,7 @@ mod tests {
             plan.faults.iter().filter(|fault| fault.until_ms.is_none()).collect::<Vec<_>>();
         assert_eq!(lasting.len(), 2);
         let last_end = plan.faults.iter().filter_map(|fault| fault.until_ms).max().unwrap();
-        assert!(
-            lasting.iter().all(|fault| fault.kind == FaultKind::CoreOnly && fault.at_ms < last_end)
-        );
+        assert!(lasting.iter().all(|fault| fault.kind == "core-only" && fault.at_ms < last_end));
         assert!(plan.faults.iter().all(|fault| fault.at_ms <= lasting[0].at_ms));
     }
 

@@ -8,7 +8,7 @@ use quorate_api::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::actions::{Delay, DropResponses, FaultAction, Lose};
-use super::kinds::FaultKind;
+use crate::run::deployment::Deployment;
 
 /// One fault, or one step of a fault that has several.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,13 +16,15 @@ pub struct Fault {
     pub id: u64,
     /// The id of the first step of the same fault.
     pub group: u64,
-    pub kind: FaultKind,
+    /// The name of the fault in `--faults`, or its command in a scenario.
+    pub kind: String,
     /// Milliseconds since the run began.
     pub at_ms: u64,
     /// None if the fault outlasts the run.
     pub until_ms: Option<u64>,
-    /// The node that the action assumes to be the leader when the first step begins.
-    pub leader: NodeId,
+    /// The node that the action assumes to be the leader when the first step begins. `None` if
+    /// the action means exactly the nodes that it names.
+    pub leader: Option<NodeId>,
     pub action: FaultAction,
 }
 
@@ -35,13 +37,21 @@ impl Fault {
         self.until_ms.map(Duration::from_millis)
     }
 
+    /// Returns the time and the command as a scenario has them: `5s cut`.
+    pub fn as_step(&self) -> String {
+        format!("{}s {}", self.at().as_secs_f64(), self.kind)
+    }
+
     /// Returns the same fault for a cluster of `nodes` with another leader. All node numbers rotate
     /// by the same amount, so the result does not depend on which leaders the fault had before.
     pub fn aimed_at(&self, leader: NodeId, nodes: usize) -> Self {
-        let mut action = self.action.clone();
-        let count = nodes as NodeId;
-        action.renumber(|node| (node + leader + count - self.leader - 1) % count + 1);
-        Self { leader, action, ..*self }
+        let mut aimed = self.clone();
+        if let Some(assumed) = self.leader {
+            let count = nodes as NodeId;
+            aimed.action.renumber(|node| (node + leader + count - assumed - 1) % count + 1);
+            aimed.leader = Some(leader);
+        }
+        aimed
     }
 }
 
@@ -53,6 +63,9 @@ pub struct Schedule {
     pub seed: u64,
     pub nodes: Vec<NodeId>,
     pub length_ms: u64,
+    /// `None` unless the schedule comes from a scenario.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deployment: Option<Deployment>,
     pub faults: Vec<Fault>,
 }
 
@@ -79,6 +92,8 @@ pub enum ScheduleError {
     InvalidNodes,
     #[error("its length_ms is not in 1..={LENGTH_MS_MAX}")]
     InvalidLength,
+    #[error("its deployment is not one that a scenario can have")]
+    InvalidDeployment,
     #[error("fault {id}: {reason}")]
     InvalidFault { id: u64, reason: String },
 }
@@ -105,6 +120,9 @@ impl Schedule {
         if self.length_ms == 0 || self.length_ms > LENGTH_MS_MAX {
             return Err(ScheduleError::InvalidLength);
         }
+        if self.deployment.as_ref().is_some_and(|it| !it.is_valid_for(&self.nodes)) {
+            return Err(ScheduleError::InvalidDeployment);
+        }
         let mut ids = BTreeSet::new();
         for fault in &self.faults {
             let wrong = |what: &str| {
@@ -114,7 +132,7 @@ impl Schedule {
                 return wrong("the id is used twice");
             }
             let ends = fault.action.links().iter().flat_map(|(from, to)| [*from, *to]);
-            let mut named = fault.action.nodes().into_iter().chain(ends).chain([fault.leader]);
+            let mut named = fault.action.nodes().into_iter().chain(ends).chain(fault.leader);
             if let Some(node) = named.find(|node| !self.nodes.contains(node)) {
                 return wrong(&format!("there is no node {node}"));
             }
@@ -143,7 +161,7 @@ impl Schedule {
     /// times, relative to their leaders.
     pub fn hash(&self) -> String {
         let faults = self.faults.iter().map(|fault| fault.aimed_at(1, self.nodes.len())).collect();
-        let relative = Self { faults, nodes: self.nodes.clone(), ..*self };
+        let relative = Self { faults, ..self.clone() };
         // FNV-1a is enough, because the hash only has to detect accidental differences.
         let text = serde_json::to_vec(&relative).expect("a schedule serialises to JSON");
         let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -153,15 +171,15 @@ impl Schedule {
     }
 
     /// Returns the kinds of all faults, each once.
-    pub fn kinds(&self) -> Vec<FaultKind> {
-        self.faults.iter().map(|fault| fault.kind).collect::<BTreeSet<_>>().into_iter().collect()
+    pub fn kinds(&self) -> BTreeSet<&str> {
+        self.faults.iter().map(|fault| fault.kind.as_str()).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::actions::Kill;
-    use super::super::kinds::FaultKinds;
+    use super::super::kinds::{FaultKind, FaultKinds};
     use super::super::plan::FaultPlan;
     use super::*;
 
@@ -174,6 +192,7 @@ mod tests {
             seed: 7,
             nodes: NODES.to_vec(),
             length_ms: plan.length_ms,
+            deployment: None,
             faults: plan.faults.iter().map(|fault| fault.aimed_at(leader, NODES.len())).collect(),
         }
     }
@@ -182,7 +201,7 @@ mod tests {
     fn a_schedule_is_read_back_as_it_was_written() {
         let text = serde_json::to_string(&with_every_kind(1)).unwrap();
         assert_eq!(Schedule::read(&text).unwrap(), with_every_kind(1));
-        assert_eq!(with_every_kind(1).kinds(), FaultKind::ALL);
+        assert_eq!(with_every_kind(1).kinds(), FaultKind::ALL.map(FaultKind::as_str).into());
     }
 
     #[test]
@@ -191,26 +210,31 @@ mod tests {
         assert_ne!(with_every_kind(1), other);
         assert_eq!(with_every_kind(1).hash(), other.hash());
         // A fault with the same nodes but a different leader is a different fault.
-        other.faults[0].leader = 3;
+        other.faults[0].leader = Some(3);
         assert_ne!(with_every_kind(1).hash(), other.hash());
     }
 
     #[test]
     fn every_fault_treats_each_leader_alike() {
         let meets = |fault: &Fault| {
+            let leader = fault.leader.unwrap();
             let links = fault.action.links();
-            let outgoing = links.iter().filter(|(from, _)| *from == fault.leader).count();
-            let incoming = links.iter().filter(|(_, to)| *to == fault.leader).count();
-            (fault.action.nodes().contains(&fault.leader), outgoing, incoming)
+            let outgoing = links.iter().filter(|(from, _)| *from == leader).count();
+            let incoming = links.iter().filter(|(_, to)| *to == leader).count();
+            (fault.action.nodes().contains(&leader), outgoing, incoming)
         };
         for leader in NODES {
             for (first, second) in
                 with_every_kind(3).faults.iter().zip(with_every_kind(leader).faults)
             {
-                assert_eq!((second.leader, meets(&second)), (leader, meets(first)), "{first:?}");
+                assert_eq!(
+                    (second.leader, meets(&second)),
+                    (Some(leader), meets(first)),
+                    "{first:?}"
+                );
                 assert_eq!(first.aimed_at(leader, NODES.len()), second);
                 assert_eq!(second.action.stops(leader), first.action.stops(3));
-                assert!(second.kind != FaultKind::Pause || second.action.stops(leader));
+                assert!(second.kind != "pause" || second.action.stops(leader));
             }
         }
     }

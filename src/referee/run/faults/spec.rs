@@ -10,8 +10,6 @@ pub struct FaultSpec {
     /// The name in `--faults` and in files. It is the name of the `FaultKind` variant, in
     /// kebab-case.
     pub name: &'static str,
-    /// A description of the fault that follows "five servers, ".
-    pub phrase: &'static str,
     /// The shortest duration in which the fault can have an effect, including an election.
     pub least_ms: u64,
     /// The smallest cluster for which the fault makes sense.
@@ -20,8 +18,8 @@ pub struct FaultSpec {
 }
 
 impl FaultSpec {
-    pub(super) const fn new(name: &'static str, phrase: &'static str, steps: FaultSteps) -> Self {
-        Self { name, phrase, least_ms: 2_000, least_nodes: 3, steps }
+    pub(super) const fn new(name: &'static str, steps: FaultSteps) -> Self {
+        Self { name, least_ms: 2_000, least_nodes: 3, steps }
     }
 }
 

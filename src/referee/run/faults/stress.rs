@@ -83,7 +83,7 @@ impl FaultPlan {
             planner.add_round(round);
             round += 1;
         }
-        Ok(Self { seed, nodes, length_ms, faults: planner.faults })
+        Ok(Self { seed, nodes, length_ms, faults: planner.faults, deployment: None })
     }
 }
 
@@ -154,10 +154,10 @@ impl StressPlanner<'_> {
             self.faults.push(Fault {
                 id,
                 group: id,
-                kind,
+                kind: kind.to_string(),
                 at_ms: times.start,
                 until_ms,
-                leader: LEADER,
+                leader: Some(LEADER),
                 action,
             });
         }
@@ -177,7 +177,7 @@ mod tests {
                     .action
                     .partition()
                     .iter()
-                    .filter(|(from, _)| *from == fault.leader)
+                    .filter(|(from, _)| Some(*from) == fault.leader)
                     .count();
                 (nodes - lost_peers) * 2 <= nodes
             };
@@ -207,10 +207,7 @@ mod tests {
             let plan =
                 FaultPlan::stress(None, 5, 1, 0, &|kind| can_restart || kind != FaultKind::KillAll)
                     .unwrap();
-            assert_eq!(
-                plan.faults.iter().any(|fault| fault.kind == FaultKind::KillAll),
-                can_restart
-            );
+            assert_eq!(plan.faults.iter().any(|fault| fault.kind == "kill-all"), can_restart);
         }
     }
 

@@ -89,6 +89,8 @@ mod tests {
         let steps = kind.steps(turn, 0, 10_000, &mut Xoshiro256PlusPlus::seed_from_u64(seed));
         let action = steps[step].0.choose(seed, &nodes, leader);
         let mut active = ActiveFaults::new(nodes);
+        let kind = kind.to_string();
+        let leader = Some(leader);
         active.begin(&Fault { id: 1, group: 1, kind, at_ms: 0, until_ms: Some(1), leader, action });
         active
     }

@@ -10,6 +10,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::applications::ApplicationRole;
 use super::contest::PlannedKind;
 use super::context::{ClientProcess, RunContext};
 use super::holders::{HolderStep, HoldingClient};
@@ -27,7 +28,7 @@ const READERS_PER_NODE: usize = 5;
 /// A fault that lasts longer than this leaves nodes with a backlog.
 const LONG_FAULT_MS: u64 = 4_000;
 /// The time that a cluster gets to work off its backlog after the last fault.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct RunClients {
     /// Clients for random operations, spread over all nodes.
@@ -38,30 +39,39 @@ pub struct RunClients {
     pub holding: Vec<ClientProcess>,
     /// One client on each node for planned reads.
     pub reading: Vec<ClientProcess>,
+    /// One client on each node for each role, if the run has applications.
+    pub applications: Vec<(ApplicationRole, ClientProcess)>,
 }
 
-/// Returns the number of all [`RunClients`].
+/// Returns the number of all [`RunClients`]. It is a multiple of the number of nodes, so a process
+/// keeps its home when its number is retired.
 pub fn count_clients(run: &RunContext, capabilities: Capabilities) -> usize {
-    run.running.nodes().len()
-        * (run.settings.clients_per_node + 2 + usize::from(capabilities.leases))
+    let holders = usize::from(capabilities.leases);
+    let per_node = run.settings.clients_per_node + 2 + holders + roles(run, capabilities).len();
+    run.running.nodes().len() * per_node
+}
+
+fn roles(run: &RunContext, capabilities: Capabilities) -> &'static [ApplicationRole] {
+    let is_possible = capabilities.leases && capabilities.names && capabilities.groups;
+    if is_possible && run.settings.application_ttl.is_some() { &ApplicationRole::ALL } else { &[] }
 }
 
 pub fn create_clients(run: &RunContext, capabilities: Capabilities) -> RunClients {
     let nodes = run.running.nodes();
-    let random = nodes.len() * run.settings.clients_per_node;
-    let writing = random + nodes.len();
-    let holding = writing + if capabilities.leases { nodes.len() } else { 0 };
-    let all = count_clients(run, capabilities);
-    let step = all as u64;
-    let caller = |slot: usize| {
-        let node = nodes[slot % nodes.len()];
-        ClientProcess { process: slot as u64, step, node, client: run.running.client(node) }
-    };
+    let step = count_clients(run, capabilities) as u64;
+    let mut callers = (0..).zip(nodes.iter().copied().cycle()).map(|(process, node)| {
+        ClientProcess { process, step, node, client: run.running.client(node) }
+    });
+    let mut on_each_node = |count| callers.by_ref().take(count * nodes.len()).collect::<Vec<_>>();
     RunClients {
-        random: (0..random).map(caller).collect(),
-        writing: (random..writing).map(caller).collect(),
-        holding: (writing..holding).map(caller).collect(),
-        reading: (holding..all).map(caller).collect(),
+        random: on_each_node(run.settings.clients_per_node),
+        writing: on_each_node(1),
+        holding: on_each_node(usize::from(capabilities.leases)),
+        reading: on_each_node(1),
+        applications: roles(run, capabilities)
+            .iter()
+            .flat_map(|role| on_each_node(1).into_iter().map(|caller| (*role, caller)))
+            .collect(),
     }
 }
 

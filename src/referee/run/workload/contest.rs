@@ -400,10 +400,10 @@ mod tests {
         let fault = Fault {
             id: 1,
             group: 1,
-            kind: FaultKind::Halves,
+            kind: "halves".to_owned(),
             at_ms: 2_500,
             until_ms: Some(7_000),
-            leader: 1,
+            leader: None,
             action,
         };
         let mut active = ActiveFaults::new(vec![1, 2, 3, 4, 5]);

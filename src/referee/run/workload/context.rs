@@ -14,7 +14,9 @@ use super::generator::Generator;
 use super::recorder::Recorder;
 use super::resources::Resources;
 use super::throttle::Throttle;
+use crate::run::deployment::{DEFAULT_TTL_MS, Regions};
 use crate::run::faults::active::ActiveFaults;
+use crate::run::faults::plan::FaultPlan;
 use crate::run::history::{Operation, Process, RESPONSE_DROPPED, Side};
 use crate::run::system::{Completion, Running, SystemClient};
 
@@ -39,6 +41,10 @@ pub struct Settings {
     pub view_period: Duration,
     /// Time allowed for all nodes to converge after the last operation.
     pub agree_within: Duration,
+    /// Time allowed for a restart. It outlasts any fault that may keep a node from becoming ready.
+    pub restart_within: Duration,
+    /// The TTL of the long-lived applications, or `None` for a run without them.
+    pub application_ttl: Option<Duration>,
 }
 
 impl Default for Settings {
@@ -49,6 +55,8 @@ impl Default for Settings {
             clients_per_node: 2,
             view_period: Duration::from_millis(250),
             agree_within: Duration::from_secs(10),
+            restart_within: Duration::from_secs(30),
+            application_ttl: Some(Duration::from_millis(DEFAULT_TTL_MS)),
         }
     }
 }
@@ -57,6 +65,7 @@ pub struct RunContext {
     pub running: Box<dyn Running>,
     pub recorder: Recorder,
     pub settings: Settings,
+    pub regions: Regions,
     /// Held while links or clocks are set.
     pub turn: tokio::sync::Mutex<()>,
     active_faults: Mutex<ActiveFaults>,
@@ -70,16 +79,16 @@ pub struct RunContext {
 }
 
 impl RunContext {
-    /// Creates the shared state. `seed` determines which responses are dropped.
+    /// Creates the shared state. The seed of the plan determines which responses are dropped.
     pub fn new(
         running: Box<dyn Running>,
         settings: Settings,
         generator: Generator,
         contest: Contest,
-        seed: u64,
+        plan: &FaultPlan,
     ) -> Self {
         let active_faults = Mutex::new(ActiveFaults::new(running.nodes()));
-        let rng = Mutex::new(Xoshiro256PlusPlus::seed_from_u64(seed));
+        let rng = Mutex::new(Xoshiro256PlusPlus::seed_from_u64(plan.seed));
         let generator = Mutex::new(generator);
         let contest = Mutex::new(contest);
         let recorder = Recorder::start();
@@ -91,6 +100,7 @@ impl RunContext {
             running,
             recorder,
             settings,
+            regions: plan.regions(),
             turn,
             active_faults,
             rng,

@@ -10,6 +10,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use crate::run::system::{Capabilities, Guarantees, Pace};
+use crate::run::toml_file::{self, Mistake};
 
 /// The placeholders that are valid everywhere, in addition to the ports, and those that are valid
 /// only in commands.
@@ -84,21 +85,10 @@ fn one_port() -> Spanned<Vec<String>> {
 impl SystemFile {
     /// Parses a file. The error begins with the number of the invalid line, if there is one.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let at = |(span, error): (Range<usize>, String)| match span.end {
-            0 => error,
-            _ => format!(
-                "line {}: {error}",
-                text.bytes().take(span.start).filter(|byte| *byte == b'\n').count() + 1
-            ),
-        };
-        let parsed = toml::from_str::<Self>(text);
-        let file = parsed
-            .map_err(|error| at((error.span().unwrap_or_default(), error.message().to_owned())))?;
-        file.check(text).map_err(at)?;
-        Ok(file)
+        toml_file::parse(text, |file: Self| file.check(text).map(|()| file))
     }
 
-    fn check(&self, text: &str) -> Result<(), (Range<usize>, String)> {
+    fn check(&self, text: &str) -> Result<(), Mistake> {
         let require = |holds: bool, span, reason: &str| {
             if holds { Ok(()) } else { Err((span, reason.to_owned())) }
         };

@@ -35,7 +35,7 @@ use self::storage::NodeStorage;
 use super::clock;
 use super::disk::{self, NodeDisk};
 use super::environment::{TestEnvironment, create_dir};
-use super::network::Network;
+use super::network::{self, Network};
 use super::process::{ChildSpawner, run_tool, shell_word};
 use super::program::Program;
 use crate::run::faults::actions::ActionName;
@@ -48,7 +48,8 @@ use crate::run::system::{
 
 /// The first port of a node that has an address of its own.
 const FIRST_PORT: u16 = 7_100;
-const NO_NAMESPACES: &str = "needs --net netns: only the kernel can partition this system";
+const NO_NAMESPACES: &str = "needs --net netns: only the kernel can partition this system, or \
+     slow its links";
 const FAKETIME_ADVICE: &str = "With --faults skew, the servers run with libfaketime, which breaks \
     some programs. See \"Disks and clocks\" in docs/your-system.md";
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -207,14 +208,16 @@ impl System for ExternalSystem {
     fn rules_out(&self, action: ActionName, has_namespaces: bool) -> Option<String> {
         match action {
             ActionName::Kill
+            | ActionName::Terminate
             | ActionName::Pause
             | ActionName::DropResponses
             | ActionName::Corrupt => None,
             ActionName::PowerFailure | ActionName::FillDisk => disk::missing(),
             ActionName::Skew => clock::library().is_none().then(|| clock::MISSING.to_owned()),
-            ActionName::Partition | ActionName::Lose => {
-                (!has_namespaces).then(|| NO_NAMESPACES.to_owned())
-            }
+            ActionName::Partition | ActionName::Lose | ActionName::Delay => match has_namespaces {
+                true => network::cannot(action),
+                false => Some(NO_NAMESPACES.to_owned()),
+            },
             _ => Some(NOT_DONE.to_owned()),
         }
     }
@@ -444,6 +447,15 @@ impl Running for ExternalCluster {
 
     async fn kill(&self, node: NodeId) -> anyhow::Result<()> {
         self.nodes[&node].programs().try_for_each(Program::kill)
+    }
+
+    async fn terminate(&self, node: NodeId) -> anyhow::Result<()> {
+        let node = &self.nodes[&node];
+        node.adapter.kill()?;
+        match &node.server {
+            Some(server) => server.terminate().await,
+            None => Ok(()),
+        }
     }
 
     async fn restart(&self, node: NodeId) -> anyhow::Result<()> {

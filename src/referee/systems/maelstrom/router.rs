@@ -184,8 +184,14 @@ impl LineRouter {
             return early.push(message);
         }
 
-        let delay = lock(&self.links).delay.get(&link).copied().map(random_delay);
-        let Some(delay) = delay else { return self.deliver(message) };
+        let delay: Duration = {
+            let links = lock(&self.links);
+            let latency = links.latency.get(&link).map(|ms| Duration::from_millis((*ms).into()));
+            latency.into_iter().chain(links.delay.get(&link).copied().map(random_delay)).sum()
+        };
+        if delay == Duration::ZERO {
+            return self.deliver(message);
+        }
         let router = Arc::downgrade(self);
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;

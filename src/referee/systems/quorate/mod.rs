@@ -124,6 +124,7 @@ impl Quorate {
             environment: self.environment.clone(),
             next_member: AtomicU64::new(count as NodeId + 1),
             disk_faults: Mutex::default(),
+            links: tokio::sync::Mutex::default(),
         };
         for (id, at) in addrs {
             let node = Node::new(id, (at[0], at[1]), &seeds, flags.clone(), &self.environment)?;
@@ -152,6 +153,13 @@ impl System for Quorate {
             conflicts: self.mode == Mode::Ap,
             leader: self.mode == Mode::Cp,
             ..Capabilities::ALL
+        }
+    }
+
+    fn rules_out(&self, action: ActionName, has_namespaces: bool) -> Option<String> {
+        match action {
+            ActionName::PowerFailure | ActionName::FillDisk => disk::missing(),
+            _ => network::cannot(action).filter(|_| has_namespaces),
         }
     }
 
@@ -185,6 +193,9 @@ struct Cluster {
     /// The current disk faults. One request replaces all faults of a node, so each has to repeat
     /// these.
     disk_faults: Mutex<BTreeMap<NodeId, DiskFault>>,
+    /// The current state of the links on loopback, which a restarted node has forgotten. The lock
+    /// is held while it is sent to nodes, so that an older state never replaces a newer one.
+    links: tokio::sync::Mutex<BrokenLinks>,
 }
 
 impl Cluster {
@@ -241,6 +252,25 @@ impl Cluster {
         tasks.join_all().await
     }
 
+    /// Replaces all faults of a node with its share of `links`, and its current disk fault.
+    fn set_faults(
+        &self,
+        node: NodeId,
+        caller: Arc<ServerClient>,
+        links: &BTreeMap<NodeId, Faults>,
+    ) -> impl Future<Output = anyhow::Result<()>> + use<> {
+        let disk = lock(&self.disk_faults).get(&node).copied().unwrap_or_default();
+        let wanted = Faults { disk, ..links.get(&node).cloned().unwrap_or_default() };
+        async move {
+            let in_force = caller
+                .call(Call::set_faults(&wanted), &CallOptions::with_timeout(RESPONSE_TIMEOUT))
+                .await
+                .with_context(|| format!("server {node} did not accept its fault settings"))?;
+            ensure!(in_force == wanted, "server {node} applied {in_force:?} instead of {wanted:?}");
+            Ok(())
+        }
+    }
+
     /// Returns the link faults that each node has to apply. Both ends block a partitioned link,
     /// because a packet may already be in the sender's kernel. Only the sender applies loss and
     /// delay, which would otherwise be doubled.
@@ -256,7 +286,7 @@ impl Cluster {
             outgoing(*link, &|fault| fault.loss = f64::from(*percent) / 1e2)
         });
         links
-            .delay
+            .total_delays()
             .iter()
             .for_each(|(link, ms)| outgoing(*link, &|fault| fault.delay_ms = u64::from(*ms)));
         links.partition.iter().for_each(|link| outgoing(*link, &|fault| fault.drop = true));
@@ -327,30 +357,11 @@ impl Running for Cluster {
         if let Some(network) = &self.environment.network {
             return network.set(links).await;
         }
+        let mut current = self.links.lock().await;
+        current.clone_from(links);
         let faults = self.link_faults(links);
-        let replies = self.call_all(|node, caller| {
-            let disk = lock(&self.disk_faults).get(&node).copied().unwrap_or_default();
-            let wanted = Faults { disk, ..faults.get(&node).cloned().unwrap_or_default() };
-            async move {
-                (
-                    caller
-                        .call(
-                            Call::set_faults(&wanted),
-                            &CallOptions::with_timeout(RESPONSE_TIMEOUT),
-                        )
-                        .await,
-                    wanted,
-                )
-            }
-        });
-        for (node, (reply, wanted)) in replies.await {
-            let in_force = reply
-                .with_context(|| format!("server {node} did not accept its fault settings"))?;
-            if in_force != wanted {
-                bail!("server {node} applied {in_force:?} instead of {wanted:?}");
-            }
-        }
-        Ok(())
+        let replies = self.call_all(|node, caller| self.set_faults(node, caller, &faults)).await;
+        replies.into_iter().try_for_each(|(_, reply)| reply)
     }
 
     async fn reached(&self, node: NodeId, deadline: Instant) -> anyhow::Result<Reach> {
@@ -358,11 +369,9 @@ impl Running for Cluster {
             return network.reached(node, deadline).await;
         }
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let probes = self
-            .node(node)?
-            .caller
-            .call(Call::probe(PROBE_TIMEOUT), &CallOptions::with_timeout(timeout))
-            .await?;
+        let probe = Call::probe(PROBE_TIMEOUT + self.links.lock().await.longest_round_trip());
+        let probes =
+            self.node(node)?.caller.call(probe, &CallOptions::with_timeout(timeout)).await?;
         let responded = probes.into_iter().filter(|(_, has_responded)| *has_responded);
         Ok(Reach {
             fully: responded.filter_map(|(member, _)| self.node_of(member)).collect(),
@@ -378,12 +387,26 @@ impl Running for Cluster {
         self.node(node)?.process.kill()
     }
 
-    async fn restart(&self, node: NodeId) -> anyhow::Result<()> {
-        let node = self.node(node)?;
+    async fn terminate(&self, node: NodeId) -> anyhow::Result<()> {
+        self.node(node)?.process.terminate().await
+    }
+
+    async fn restart(&self, id: NodeId) -> anyhow::Result<()> {
+        let node = self.node(id)?;
         node.start(&self.environment)?;
-        // Peers may permanently reject a node that has lost writes. The analysis decides whether
-        // that is a violation.
-        while !self.is_ready(node).await && !is_rejected(node).await {
+        let mut knows_links = false;
+        loop {
+            // Otherwise the node would recover as if it were next to its peers.
+            if !knows_links {
+                let links = self.links.lock().await;
+                let faults = self.link_faults(&links);
+                knows_links = self.set_faults(id, node.caller.clone(), &faults).await.is_ok();
+            }
+            // Peers may permanently reject a node that has lost writes. The analysis decides
+            // whether that is a violation.
+            if self.is_ready(node).await || is_rejected(node).await {
+                return Ok(());
+            }
             if node.process.exit_status()?.is_some() {
                 let last_line = node.process.last_log_line();
                 // The node is not to blame if another program has taken its port.
@@ -392,7 +415,6 @@ impl Running for Cluster {
             }
             sleep(POLL_PERIOD).await;
         }
-        Ok(())
     }
 
     async fn block_syncs(&self, nodes: &[NodeId]) -> anyhow::Result<usize> {

@@ -22,7 +22,8 @@ use quorate_api::NodeId;
 use self::caspaxos::CasPaxos;
 use self::cluster::Cluster;
 use self::commit::{Phases, Site};
-use crate::run::system::{Capabilities, Guarantees, Running, System};
+use crate::run::faults::actions::ActionName;
+use crate::run::system::{Capabilities, Guarantees, Running, System, unsupported_by_default};
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {
@@ -73,6 +74,10 @@ impl System for Model {
 
     fn capabilities(&self) -> Capabilities {
         Capabilities::NAMES
+    }
+
+    fn rules_out(&self, action: ActionName, _has_namespaces: bool) -> Option<String> {
+        unsupported_by_default(action)
     }
 
     async fn start(&self, nodes: usize, _seed: u64) -> anyhow::Result<Box<dyn Running>> {

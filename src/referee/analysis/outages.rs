@@ -1,0 +1,73 @@
+//! Availability as time without service. Counting requests would hide an outage, because a blocked
+//! client sends few of them (coordinated omission).
+
+use quorate_api::NodeId;
+
+use super::availability::OutcomeCount;
+use super::faults::Span;
+use super::ops::ClientOp;
+use super::timeline::Timeline;
+use super::{connectivity, spans};
+use crate::run::history::RESPONSE_DROPPED;
+
+/// A request that takes longer than this, plus twice the median at its server, has waited for an
+/// outage to end.
+const SLOW_NS: u64 = 500_000_000;
+
+/// A period in which a server served no request of some kind.
+pub struct ServerOutage {
+    pub span: Span,
+    /// The outcomes of the requests that failed or were slow.
+    pub requests: OutcomeCount,
+}
+
+/// Returns the outages of a server, whether or not it was running.
+///
+/// The time between two served requests of the chosen kind has an outage if a request of that kind
+/// was sent in it, and failed or was slow. The outage lasts from the first to the last such request
+/// of any kind, because a client that is blocked in a read tries no write.
+pub fn find(
+    timeline: &Timeline,
+    node: NodeId,
+    is_chosen: fn(&ClientOp) -> bool,
+) -> Vec<ServerOutage> {
+    let requests: Vec<&ClientOp> = timeline
+        .ops
+        .iter()
+        .filter(|op| op.node == Some(node) && op.ended.is_some())
+        .filter(|op| op.error != Some(RESPONSE_DROPPED))
+        .collect();
+    let mut times: Vec<u64> =
+        requests.iter().filter_map(|op| Some(op.acked()? - op.invoked)).collect();
+    times.sort_unstable();
+    let slow = SLOW_NS + 2 * times.get(times.len() / 2).unwrap_or(&0);
+
+    let chosen = requests.iter().filter(|op| is_chosen(op));
+    let mut served: Vec<u64> = chosen.filter_map(|op| op.acked()).chain([0, u64::MAX]).collect();
+    served.sort_unstable();
+
+    let troubled: Vec<&ClientOp> = requests
+        .iter()
+        .copied()
+        .filter(|op| op.acked().is_none() || op.span().len() > slow)
+        .collect();
+    let outage = |gap: &[u64]| {
+        let position = |time: u64| troubled.partition_point(|op| op.invoked < time);
+        let within = &troubled[position(gap[0])..position(gap[1])];
+        let mut requests = OutcomeCount::default();
+        within.iter().filter(|op| is_chosen(op)).for_each(|op| requests.add(op));
+        let last = within.iter().map(|op| op.span().to).max()?;
+        let span = Span { from: within[0].invoked, to: last.min(gap[1]) };
+        (requests.all() > 0).then_some(ServerOutage { span, requests })
+    };
+    served.windows(2).filter_map(outage).collect()
+}
+
+/// Returns the periods in which a server was stopped, or had requests that a stop had caught.
+pub fn down(timeline: &Timeline, node: NodeId) -> Vec<Span> {
+    let stopped = connectivity::stopped(timeline, node);
+    let requests = timeline.ops.iter().filter(|op| op.node == Some(node) && op.ended.is_some());
+    let caught =
+        requests.map(ClientOp::span).filter(|span| stopped.iter().any(|it| it.touches(*span)));
+    spans::union(caught.chain(stopped.iter().copied()))
+}

@@ -1,0 +1,212 @@
+//! The table of what an application would have noticed, on histories that are written by hand.
+
+use std::collections::BTreeMap;
+
+use quorate_referee::FaultState::Installed;
+use quorate_referee::Side::{Majority, Minority, Stopped, Whole};
+use quorate_referee::Verdict::{Holds, Violated};
+use quorate_referee::{
+    CheckedRuns, Downtime, EventKind, FinishedRun, Operation, PlaceImpact, Region, Regions, RunSet,
+    Side, analyse, check_runs,
+};
+
+use crate::history_builder::{
+    AP, CP, Log, alive, between, claim, create_lease, join, members, register, whereis,
+};
+use crate::report::{comparison, terminal_words};
+
+/// Adds a write at each server every 100 ms for ten seconds. `side` returns the side of a server at
+/// a time, and whether it acknowledges the write.
+fn add_writes(log: &mut Log, side: impl Fn(u64, u32) -> (Side, bool)) {
+    for at in (50..10_000).step_by(100) {
+        for node in 1..=5 {
+            let (side, is_served) = side(node, at);
+            let name = format!("{node}-{at}");
+            let end = (f64::from(at + 10), if is_served { EventKind::Ok } else { EventKind::Fail });
+            log.call(node, node, side, at.into(), register(&name, "a", &name), Some(end));
+        }
+    }
+}
+
+pub fn region(name: &str, servers: Vec<u64>) -> Region {
+    Region { name: name.to_owned(), servers, round_trip_ms: BTreeMap::new() }
+}
+
+fn checked(run: FinishedRun) -> CheckedRuns {
+    check_runs(RunSet { runs: vec![run], skipped: Vec::new(), ..comparison() })
+}
+
+fn by_place<T>(run: &FinishedRun, figure: fn(PlaceImpact) -> Option<T>) -> Vec<(String, T)> {
+    let places = analyse(run).impact.into_iter();
+    places.map(|place| (place.place.clone(), figure(place).expect("it is measured"))).collect()
+}
+
+fn totals(run: &FinishedRun, figure: fn(PlaceImpact) -> Option<Downtime>) -> Vec<(String, f64)> {
+    by_place(run, figure).into_iter().map(|(place, time)| (place, time.total_ms)).collect()
+}
+
+fn sides(majority: f64, minority: f64) -> Vec<(String, f64)> {
+    vec![("majority".to_owned(), majority), ("minority".to_owned(), minority)]
+}
+
+#[test]
+fn a_server_that_serves_nothing_is_named_although_it_reaches_a_majority() {
+    let mut log = Log::default();
+    log.fault("bridge", 2_000.0, 6_000.0, between(&[1, 2], &[4, 5]), Vec::new(), Installed);
+    add_writes(&mut log, |node, at| match at {
+        2_000..6_000 => (Majority, node != 2),
+        _ => (Whole, true),
+    });
+    let run = log.run("db", CP);
+    let expected = Downtime { total_ms: 3_910.0, longest_ms: 3_910.0, only_at: vec![2] };
+    assert_eq!(by_place(&run, |it| it.no_writes), [("all servers".to_owned(), expected)]);
+    let text = terminal_words(&checked(run));
+    let summary = "with a partial partition. db had write outages of up to 3.9 s at server 2.";
+    assert!(text.contains(summary), "{text}");
+}
+
+#[test]
+fn a_stopped_server_is_an_outage_only_if_its_whole_region_is_stopped() {
+    let mut log = Log::default();
+    log.fault("kill", 2_000.0, 6_000.0, Vec::new(), vec![3, 5], Installed);
+    add_writes(&mut log, |node, at| match (node, at) {
+        (3 | 5, 2_000..6_000) => (Stopped, false),
+        (_, 2_000..6_000) => (Majority, true),
+        _ => (Whole, true),
+    });
+    let mut run = log.run("db", CP);
+    run.header.regions = Regions(vec![region("east", vec![1, 2, 3, 4]), region("west", vec![5])]);
+    let expected = [("east".to_owned(), 0.0), ("west".to_owned(), 3_999.0)];
+    assert_eq!(totals(&run, |it| it.no_writes), expected);
+}
+
+#[test]
+fn the_headline_and_the_liveness_rule_follow_the_servers_that_were_really_down() {
+    for (links, killed, headline) in [
+        (Vec::new(), vec![1, 2, 3], "Five servers, with a kill of 3 servers."),
+        (
+            [between(&[1, 2], &[3, 4, 5]), between(&[3, 4], &[5])].concat(),
+            Vec::new(),
+            "Five servers, with a partition into 2, 2 and 1.",
+        ),
+    ] {
+        let mut log = Log::default();
+        log.fault("halves", 2_000.0, 6_000.0, links, killed.clone(), Installed);
+        add_writes(&mut log, |node, at| match at {
+            2_000..6_000 if killed.contains(&node) => (Stopped, false),
+            2_000..6_000 => (Minority, false),
+            _ => (Whole, true),
+        });
+        let checked = checked(log.run("db", CP));
+        let found = &checked.findings[0];
+        let liveness = found.guarantee("majority-goes-on").expect("it applies");
+        assert!(!liveness.tested && found.doubts.is_empty(), "{liveness:?} {:?}", found.doubts);
+        let text = terminal_words(&checked);
+        assert!(text.contains(headline) && !text.contains("minority"), "{text}");
+    }
+}
+
+#[test]
+fn the_headline_is_true_of_every_system_and_of_servers_that_were_killed_together() {
+    let headline = |kills: [&[(f64, u64)]; 2]| {
+        let runs = kills.map(|kills| {
+            let mut log = Log::default();
+            for (until, node) in kills {
+                log.fault("kill", 2_000.0, *until, Vec::new(), vec![*node], Installed);
+            }
+            let mut run = log.run("db", CP);
+            run.header.regions =
+                Regions(vec![region("east", vec![1, 2, 3, 4]), region("west", vec![5])]);
+            run
+        });
+        terminal_words(&check_runs(RunSet { runs: runs.into(), ..comparison() }))
+    };
+    assert!(headline([&[(3e3, 5)], &[(3e3, 5)]]).contains("with a kill of west."));
+    assert!(headline([&[(3e3, 1)], &[(3e3, 5)]]).contains("with a kill of a single server."));
+    let staged = [(3e3, 1), (4e3, 2), (5e3, 3), (6e3, 4), (7e3, 5)];
+    assert!(headline([&staged, &staged]).contains("with a kill of all servers."));
+}
+
+#[test]
+fn latency_is_split_by_side_and_a_harmless_fault_does_not_hide_a_costly_one() {
+    let mut log = Log::default();
+    log.partition(1_000.0, 2_000.0);
+    log.partition(3_000.0, 4_000.0);
+    for (node, side, at, took) in [
+        (1, Whole, 100.0, 4.0),
+        (3, Whole, 2_500.0, 6.0),
+        (3, Majority, 1_500.0, 40.0),
+        (3, Majority, 3_100.0, 2.0),
+        (3, Majority, 3_200.0, 2.0),
+    ] {
+        log.ok(node, node, side, at, at + took, whereis("x", None));
+    }
+    let medians = by_place(&log.run("db", CP), |place| {
+        let latency = place.read_latency?;
+        Some([latency.no_fault, latency.in_faults].map(|it| it.map(|it| it.p50_ms)))
+    });
+    assert_eq!((medians[0].1, medians[1].1), ([Some(6.0), Some(40.0)], [Some(4.0), None]));
+}
+
+#[test]
+fn a_write_that_all_servers_forget_is_lost_even_if_the_system_does_not_claim_durability() {
+    let mut log = Log::default();
+    log.ok(1, 1, Whole, 100.0, 101.0, register("x", "a", "1"));
+    log.ok(1, 1, Whole, 200.0, 201.0, join("g", "m", "2"));
+    log.fault("kill-all", 1_000.0, 2_000.0, Vec::new(), (1..=5).collect(), Installed);
+    log.ok(1, 1, Whole, 3_000.0, 3_001.0, register("y", "b", "3"));
+    for (node, at) in (1..=5).flat_map(|node| [(node, 8_000.0), (node, 9_000.0)]) {
+        log.view(node, at, &[("y", "b", "3")]);
+    }
+    let checked = checked(log.run("gossip", AP));
+    let verdict = |id| checked.findings[0].guarantee(id).map(|it| (it.verdict, it.guaranteed));
+    assert_eq!(verdict("durable"), Some((Violated, false)));
+    assert_eq!(verdict("nothing-lost"), Some((Holds, true)));
+    let text = terminal_words(&checked);
+    assert!(text.contains("lost 2 acknowledged writes"), "{text}");
+}
+
+/// Adds a request of the application beside a server, which takes no time.
+fn ask(log: &mut Log, home: u64, at: u32, operation: Operation) {
+    log.ok(home - 1, home, Whole, at.into(), at.into(), operation);
+}
+
+#[test]
+fn leaders_are_counted_by_what_the_candidates_know_and_by_who_can_reach_them() {
+    let mut log = Log::default();
+    log.partition(2_000.0, 8_000.0);
+    ask(&mut log, 1, 0, create_lease("candidate-1-1", 3_000));
+    ask(&mut log, 1, 100, claim("app-leader", "candidate-1-1", "1"));
+    ask(&mut log, 1, 2_500, alive("candidate-1-1"));
+    ask(&mut log, 1, 4_000, alive("candidate-1-1"));
+    ask(&mut log, 3, 5_000, create_lease("candidate-3-1", 3_000));
+    ask(&mut log, 3, 6_000, claim("app-leader", "candidate-3-1", "2"));
+    ask(&mut log, 3, 7_500, alive("candidate-3-1"));
+    ask(&mut log, 3, 9_000, alive("candidate-3-1"));
+    ask(&mut log, 1, 6_500, create_lease("candidate-1-2", 3_000));
+    let run = log.run("gossip", AP);
+    // The first candidate starts again before its lease expires. The partition ends at 8.001 s.
+    assert_eq!(totals(&run, |it| it.no_leader), sides(4_000.0, 1_501.0));
+    assert_eq!(totals(&run, |it| it.two_leaders), sides(500.0, 500.0));
+}
+
+#[test]
+fn a_client_keeps_its_last_list_of_services_while_it_gets_no_other() {
+    let mut log = Log::default();
+    log.partition(2_000.0, 8_000.0);
+    for lease in ["candidate-1-1", "healthy-1-1", "crashing-1-1-1"] {
+        ask(&mut log, 1, 0, create_lease(lease, 3_000));
+    }
+    let list = |listed| members("app-service", listed, None);
+    for home in [1, 3] {
+        ask(&mut log, home, 500, list(&["healthy-1-1", "crashing-1-1-1"]));
+    }
+    ask(&mut log, 3, 5_000, list(&[]));
+    for home in [1, 3] {
+        ask(&mut log, home, 8_500, list(&["healthy-1-2"]));
+    }
+    ask(&mut log, 1, 9_000, alive("candidate-1-1"));
+    let run = log.run("db", CP);
+    assert_eq!(totals(&run, |it| it.service_missing), sides(3_500.0, 0.0));
+    assert_eq!(totals(&run, |it| it.dead_listed), sides(3_000.0, 6_500.0));
+}
