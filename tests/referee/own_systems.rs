@@ -216,12 +216,12 @@ fn followers_need_not_forward_requests_but_the_majority_has_to_elect_a_leader() 
 
 #[test]
 #[ignore = "long: it waits for every timeout"]
-fn a_run_ends_on_time_and_does_not_pass_if_all_nodes_hang() {
+fn a_run_ends_on_time_and_violates_liveness_if_all_nodes_hang() {
     let Some(example) = Example::of("maelstrom") else { return };
     let hang = "key = body[\"key\"]\n        key == 10 and time.sleep(1000)";
     let example = example.edit("raft.py", "key = body[\"key\"]", hang);
     let began = Instant::now();
-    example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 25", 2);
+    example.compare("maelstrom:./raft.py", "--faults none --seconds-per-system 25", 1);
     // The run itself, 30 s to recover and 20 s for the final reads, with some slack.
     assert!(began.elapsed() < Duration::from_secs(95), "{:?}", began.elapsed());
 }
