@@ -34,7 +34,7 @@ pub fn find(timeline: &Timeline) -> Option<ApplicationTroubles> {
     let mut of_candidates = timeline.ops.iter().filter(|op| is_of(op, CANDIDATE));
     let first = of_candidates.next()?;
     let Operation::CreateLease { ttl_ms, .. } = *first.operation else { return None };
-    // The applications stop before the final reads. The first election is no outage.
+    // The applications stop before the final reads. The first election is not an outage.
     let from = timeline.names.of(ELECTION).first().map_or(first.invoked, |grant| grant.acked);
     let running = Span { from, to: of_candidates.next_back()?.invoked };
 

@@ -1,4 +1,4 @@
-//! What an application would have noticed, in each place: a region, or else a side of a partition.
+//! The impact of the faults on applications, in each place: a region, or a side of a partition.
 //! This is the table at the top of every report, and `impact` in `report.json`.
 
 use std::collections::BTreeMap;

@@ -108,6 +108,11 @@ impl Findings {
         self.claims("linearizable-writes") && !self.claims("fresh-reads")
     }
 
+    /// Returns whether any fault was attempted, even one that may not have taken effect.
+    pub fn has_faults(&self) -> bool {
+        self.faults.iter().any(|fault| fault.state != FaultState::Skipped)
+    }
+
     pub fn has_names(&self) -> bool {
         self.guarantee("one-owner").is_some()
     }

@@ -10,7 +10,6 @@ use super::findings::Findings;
 use crate::analysis::impact::{Downtime, LatencyChange, LostWrites, PlaceImpact};
 use crate::analysis::words::enumerate;
 use crate::run::finished::FinishedRun;
-use crate::run::history::FaultState;
 
 pub(super) const NEVER: &str = "never";
 pub(super) const NOT_MEASURED: &str = "not measured";
@@ -122,10 +121,9 @@ pub(super) fn caption(checked: &CheckedRuns) -> String {
 }
 
 pub(super) fn rows(run: &FinishedRun, found: &Findings) -> Vec<ImpactRow> {
-    let has_faults = found.faults.iter().any(|fault| fault.state != FaultState::Skipped);
     let cell = |place: &PlaceImpact, column: &ImpactColumn| match column.figure {
         ImpactFigure::Time(of) => time(run, of(place).as_ref()?),
-        ImpactFigure::Latency(of) => latency(of(place)?, has_faults),
+        ImpactFigure::Latency(of) => latency(of(place)?, found.has_faults()),
         ImpactFigure::Losses => match place.lost_writes? {
             LostWrites { count, in_conflicts: 0 } => measured(count, ""),
             LostWrites { count, in_conflicts } => {

@@ -40,7 +40,7 @@ impl Opening {
     pub fn of(checked: &CheckedRuns) -> Self {
         let runs = checked.set.runs.iter().zip(&checked.findings);
         let Some((run, most)) =
-            runs.max_by_key(|(_, found)| (installed(found).count(), is_touched(found)))
+            runs.max_by_key(|(_, found)| (installed(found).count(), found.has_faults()))
         else {
             return Self { faults: "Nothing was run.".to_owned(), systems: Vec::new() };
         };
@@ -110,10 +110,6 @@ fn installed(found: &Findings) -> impl Iterator<Item = &FaultFound> {
     found.faults.iter().filter(|fault| fault.state == FaultState::Installed)
 }
 
-fn is_touched(found: &Findings) -> bool {
-    found.faults.iter().any(|fault| fault.state != FaultState::Skipped)
-}
-
 /// Returns the installed faults. Servers that were stopped together are one fault, even if they
 /// were started again one by one.
 fn merged_faults(found: &Findings) -> Vec<FaultFound> {
@@ -147,7 +143,7 @@ fn faults(header: &Header, found: &Findings, all: &[Findings]) -> String {
         _ => format!("{}{details}", plural(*count, noun)),
     });
     match counted.len() {
-        0 if is_touched(found) => "with faults that may not have taken effect".to_owned(),
+        0 if found.has_faults() => "with faults that may not have taken effect".to_owned(),
         0 => "without faults".to_owned(),
         1..=KINDS_NAMED => format!("with {}", join_clauses(&phrases.collect::<Vec<_>>())),
         kinds => format!("with {} of {kinds} kinds", plural(merged.len(), "fault")),

@@ -14,7 +14,7 @@ use super::faults::actions::DirectedLink;
 /// default run, so that leases expire during the fault.
 pub const DEFAULT_TTL_MS: u64 = 3_000;
 pub const TTL_MS: RangeInclusive<u64> = TTL_MS_MIN..=60_000;
-/// The longest round trip between two regions. No two data centres on Earth are farther apart.
+/// The longest round trip that a scenario may give between two regions.
 pub const ROUND_TRIP_MS_MAX: u32 = 400;
 
 /// The part of a scenario that is not a fault.

@@ -71,7 +71,7 @@ impl FaultPlan {
 impl ScenarioFile {
     fn compile(self, seed: u64) -> Result<FaultPlan, Mistake> {
         let count = self.count_servers()?;
-        let regions = self.regions()?;
+        let regions = self.regions(count)?;
         let ttl_ms = match self.ttl_ms {
             None => DEFAULT_TTL_MS,
             Some(ttl_ms) if TTL_MS.contains(ttl_ms.get_ref()) => ttl_ms.into_inner(),
@@ -107,8 +107,7 @@ impl ScenarioFile {
     }
 
     /// Returns the regions in the order of the file, with the round trips in both directions.
-    fn regions(&self) -> Result<Regions, Mistake> {
-        let count = self.regions.values().flatten().count() as NodeId;
+    fn regions(&self, count: NodeId) -> Result<Regions, Mistake> {
         let mut listed: Vec<_> = self.regions.iter().collect();
         listed.sort_by_key(|(name, _)| name.span().start);
         let mut regions = Regions::default();
