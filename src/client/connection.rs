@@ -3,6 +3,7 @@
 
 use std::future::{Future, poll_fn};
 use std::io;
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
@@ -13,14 +14,17 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{HeaderMap, Request};
 use hyper_util::rt::TokioIo;
-use tokio::time::Instant;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::{TlsConnector, rustls};
 
 use super::access::Endpoint;
-use super::addresses::connect_to_any;
-use super::env::ByteStream;
+use super::env::{ByteStream, ClientEnv};
 use super::error::{Cause, IoError};
 
+/// The delay before the next address is tried in parallel with pending attempts (Happy Eyeballs,
+/// RFC 8305).
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 /// How long a connection may be idle. The server closes its side after 30 s, and a request that
 /// is sent just then would be lost.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -55,8 +59,11 @@ impl Connection {
         let stream = match to.address {
             Some(address) => to.env.connect(address).await,
             None => {
-                connect_to_any(&*to.env, &to.host.addresses().await.map_err(Cause::Unreachable)?)
-                    .await
+                connect_to_any(
+                    &*to.env,
+                    &to.host.addresses().await.map_err(|error| Cause::Unreachable(error.into()))?,
+                )
+                .await
             }
         };
         let stream = stream.map_err(unreachable)?;
@@ -234,5 +241,31 @@ fn cause(error: &hyper::Error) -> Cause {
             Cause::Lost(io::Error::new(kind, format!("{error}: {source}")).into())
         }
         None => Cause::Lost(IoError::other(error.to_string())),
+    }
+}
+
+/// Connects to whichever of these addresses accepts first. Earlier ones get a head start.
+async fn connect_to_any(
+    env: &dyn ClientEnv,
+    addresses: &[SocketAddr],
+) -> io::Result<Pin<Box<dyn ByteStream>>> {
+    if let [only] = addresses {
+        return env.connect(*only).await;
+    }
+    let mut untried = addresses.iter().copied();
+    let mut attempts = JoinSet::new();
+    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    loop {
+        if let Some(address) = untried.next() {
+            attempts.spawn(env.connect(address));
+        }
+        match timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await {
+            Ok(Some(ended)) => match ended? {
+                Ok(stream) => return Ok(stream),
+                Err(error) => last_error = error,
+            },
+            Ok(None) => return Err(last_error),
+            Err(_) => {}
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::access::AccessToken;
 use super::call::Resend;
 use super::env::ClientEnv;
-use super::error::{Cause, Causes, CommandError, Error, IoError};
+use super::error::{Cause, Causes, CommandError, Error};
 use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::server_client::ServerClient;
 
@@ -115,8 +116,9 @@ impl Servers {
     ) -> Result<Arc<ServerClient>, Cause> {
         let NamedServers { named, by_address } = &self.endpoints[at.endpoint];
         let found = timeout_at(deadline, named.host().addresses()).await;
-        let found = found.unwrap_or_else(|_| Err(IoError::other("the host name lookup timed out")));
-        let addresses = found.map_err(Cause::Unreachable)?;
+        let found =
+            found.unwrap_or_else(|_| Err(io::Error::other("the host name lookup timed out")));
+        let addresses = found.map_err(|error| Cause::Unreachable(error.into()))?;
         let address = addresses[at.address % addresses.len()];
         let mut callers = by_address.lock().unwrap_or_else(PoisonError::into_inner);
         callers.retain(|known, _| addresses.contains(known));
@@ -414,6 +416,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::IoError;
 
     const LONG: Duration = Duration::from_secs(60);
 

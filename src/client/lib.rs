@@ -64,7 +64,6 @@ mod view;
 
 // One request to one server.
 mod access;
-mod addresses;
 mod call;
 mod connection;
 mod env;

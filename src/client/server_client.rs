@@ -11,11 +11,11 @@ use hyper::header::{AUTHORIZATION, HOST};
 use hyper::http::response::Parts;
 use hyper::{Method, Request};
 use quorate_api::{ClusterStatus, FailureReason, NodeId, header};
+use quorate_resolver::Host;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::access::{Access, AccessToken, Endpoint, UrlError};
-use super::addresses::Host;
 use super::call::{Call, Target};
 use super::connection::{Connection, Response, ResponseStart};
 use super::env::ClientEnv;

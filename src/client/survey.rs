@@ -72,7 +72,9 @@ struct ClusterSurvey<'a> {
 impl ClusterSurvey<'_> {
     async fn ask_endpoint(&self, endpoint: &ServerClient) -> Vec<ServerReport> {
         let url = endpoint.url();
-        let lookup = async { endpoint.host().addresses().await.map_err(Cause::Unreachable) };
+        let lookup = async {
+            endpoint.host().addresses().await.map_err(|error| Cause::Unreachable(error.into()))
+        };
         let addresses = match self.limit(lookup).await {
             Ok(addresses) => addresses,
             Err(cause) => {

@@ -58,7 +58,7 @@ impl Env {
     /// Returns the real environment, in which a fatal error exits the process.
     pub fn system() -> Self {
         Self {
-            network: Arc::new(SystemTransport::default()),
+            network: Arc::new(SystemTransport),
             disk: Arc::new(SystemDisk),
             clock: Arc::new(SystemClock),
             threads: Arc::new(SystemThreads),

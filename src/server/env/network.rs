@@ -1,13 +1,13 @@
 //! TCP streams between addresses.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use quorate_resolver::{NameService, SystemNameService};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -24,10 +24,10 @@ pub trait Transport: Send + Sync + 'static {
     async fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn ClientListener>>;
     /// Listens for peers. Port 0 picks a free port.
     async fn bind(&self, at: SocketAddr) -> io::Result<BoundAddress>;
-    /// Returns the addresses of a HOST:PORT, at least one.
-    async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>>;
-    /// Opens a stream to a HOST:PORT, whose address is looked up at each call.
-    async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)>;
+    /// Returns the source of the addresses of host names.
+    fn name_service(&self) -> Arc<dyn NameService>;
+    /// Opens a stream to one of these addresses, preferably the first. Returns the address too.
+    async fn connect(&self, to: &[SocketAddr]) -> io::Result<(SocketAddr, (ReadHalf, WriteHalf))>;
     /// Returns how many streams and files may be open at the same time.
     fn descriptors_max(&self) -> usize {
         usize::MAX
@@ -120,12 +120,8 @@ impl ClientStream for TcpStream {
 }
 
 /// The operating system's TCP.
-#[derive(Debug, Default)]
-pub struct SystemTransport {
-    /// The last address that worked, for each host name that has several. An unresponsive address
-    /// would otherwise delay every dial.
-    reached: Mutex<BTreeMap<String, SocketAddr>>,
-}
+#[derive(Debug)]
+pub struct SystemTransport;
 
 /// The time after which a connection is closed if the peer does not acknowledge data, or accepts
 /// none. After a partition heals, TCP's backoff could otherwise stall the connection for as long as
@@ -167,16 +163,15 @@ impl Transport for SystemTransport {
         })
     }
 
-    async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        addresses_of(name, None).await
+    fn name_service(&self) -> Arc<dyn NameService> {
+        Arc::new(SystemNameService)
     }
 
     /// Starts new attempts until one completes, even if the name has only one address, so that a
     /// link returns quickly after a partition. The client library tries each address only once,
     /// because a client can fail over to another server.
-    async fn connect(&self, name: &str) -> io::Result<(ReadHalf, WriteHalf)> {
-        let last = self.reached.lock().unwrap_or_else(PoisonError::into_inner).get(name).copied();
-        let mut addresses = addresses_of(name, last).await?;
+    async fn connect(&self, to: &[SocketAddr]) -> io::Result<(SocketAddr, (ReadHalf, WriteHalf))> {
+        let mut addresses = to.to_vec();
         let mut attempts = JoinSet::new();
         loop {
             if attempts.len() == CONNECT_ATTEMPTS_MAX {
@@ -188,12 +183,7 @@ impl Transport for SystemTransport {
             attempts.spawn(async move { TcpStream::connect(&to[..]).await });
             if let Ok(Some(connected)) = timeout(NEXT_ATTEMPT_AFTER, attempts.join_next()).await {
                 let stream = connected.map_err(io::Error::other)??;
-                let mut reached = self.reached.lock().unwrap_or_else(PoisonError::into_inner);
-                if addresses.len() > 1 && (reached.len() < NAMES_MAX || reached.contains_key(name))
-                {
-                    reached.insert(name.to_owned(), stream.peer_addr()?);
-                }
-                return split(stream);
+                return Ok((stream.peer_addr()?, split(stream)?));
             }
         }
     }
@@ -205,20 +195,6 @@ fn bound_socket(at: SocketAddr) -> io::Result<TcpSocket> {
     socket.set_reuseaddr(true)?;
     socket.bind(at)?;
     Ok(socket)
-}
-
-/// Maximum number of host names that are remembered, which exceeds the size of any cluster.
-const NAMES_MAX: usize = 4_096;
-
-/// Returns the addresses of a HOST:PORT, at least one. The one that was last reached comes first.
-async fn addresses_of(name: &str, reached: Option<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
-    let mut addresses = tokio::net::lookup_host(name).await?.collect::<Vec<_>>();
-    addresses.sort_by_key(|address| Some(*address) != reached);
-    if addresses.is_empty() {
-        Err(io::Error::new(io::ErrorKind::NotFound, format!("{name} has no address")))
-    } else {
-        Ok(addresses)
-    }
 }
 
 fn split(stream: TcpStream) -> io::Result<(ReadHalf, WriteHalf)> {

@@ -18,6 +18,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cluster_key::{ClusterKeys, KeyProof};
+use super::dialer::Dialer;
 use super::fault::{Direction, FaultTable};
 use super::handshake;
 use super::identity::describe;
@@ -55,6 +56,7 @@ pub struct Links {
 pub(super) struct Shared {
     pub(super) identity: NodeIdentity,
     pub(super) transport: Arc<dyn Transport>,
+    dialer: Dialer,
     pub(super) faults: FaultTable,
     removed: RemovedNodes,
     at: SocketAddr,
@@ -147,6 +149,7 @@ impl Links {
         let (tls, keys) = security.map(|PeerSecurity { tls, keys }| (tls, keys)).unzip();
         let shared = Arc::new(Shared {
             identity,
+            dialer: Dialer::new(transport.clone()),
             transport,
             faults,
             removed: RemovedNodes::default(),
@@ -207,13 +210,13 @@ impl Links {
         }
         shared.faults.wait_until_healed(to, &[Direction::Outgoing, Direction::Incoming]).await;
         let newer = self.address(to);
-        let stream = shared.transport.connect(newer.as_deref().unwrap_or(addr)).await?;
+        let stream = shared.dialer.connect(newer.as_deref().unwrap_or(addr)).await?;
         handshake::dial(shared, to, addr, stream, purpose).await
     }
 
     /// Resolves a HOST:PORT to at least one address. The caller must apply a timeout.
-    pub async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        self.shared.transport.resolve(name).await
+    pub async fn resolve(&self, name: &str) -> io::Result<Arc<[SocketAddr]>> {
+        self.shared.dialer.resolve(name).await
     }
 
     /// Returns whether a peer responds before the deadline.
@@ -454,7 +457,7 @@ impl Shared {
     async fn find_incarnation(&self, peer: NodeId, start: u64) -> IncarnationState {
         let address = self.addresses.lock().expect("no panic while held").get(&peer).cloned();
         let Some(address) = address else { return IncarnationState::Gone };
-        let Ok(Ok(stream)) = timeout(INCARNATION_TIMEOUT, self.transport.connect(&address)).await
+        let Ok(Ok(stream)) = timeout(INCARNATION_TIMEOUT, self.dialer.connect(&address)).await
         else {
             return IncarnationState::Gone;
         };

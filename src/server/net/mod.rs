@@ -5,6 +5,7 @@
 //! - [`fault`]: partitions, delays and packet loss that a test has injected
 //! - [`identity`]: how a node describes itself, and the protocol versions
 //! - [`link`]: one framed connection
+//! - [`dialer`]: host names, and their last known addresses
 //! - [`links`]: all connections of a node, dialled and accepted
 //! - [`unproven`]: the limit on unauthenticated connections
 //! - [`handshake`]: the first frames of a connection, in which two nodes identify each other
@@ -16,6 +17,7 @@
 
 pub mod batch_timer;
 pub mod cluster_key;
+mod dialer;
 pub mod fault;
 pub mod handshake;
 pub mod identity;

@@ -145,7 +145,7 @@ pub async fn survey(
     let resolved =
         timeout(RESOLVE_TIMEOUT, links.resolve(seed)).await.unwrap_or_else(|late| Err(late.into()));
     let addresses = match resolved {
-        Ok(addresses) => BTreeSet::from_iter(addresses),
+        Ok(addresses) => BTreeSet::from_iter(addresses.iter().copied()),
         Err(error) => {
             return SeedSurvey {
                 nodes: Vec::new(),

@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use quorate_resolver::{Host, NameService};
 use quorate_server::internals::env::{
     BoundAddress, ClientListener, ClientStream, IncomingStream, ReadHalf, StreamListener,
     Transport, WriteHalf,
@@ -82,21 +83,27 @@ impl Transport for Sockets {
         })
     }
 
-    async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-        if let Ok(address) = name.parse() {
-            return Ok(vec![address]);
-        }
-        let port = name.rsplit(':').next().unwrap_or_default().parse().map_err(io::Error::other)?;
-        let ips = lock(&self.network).dns.get(&self.ip).filter(|ips| !ips.is_empty()).cloned();
-        Ok(ips
-            .ok_or(io::ErrorKind::NotFound)?
-            .into_iter()
-            .map(|ip| SocketAddr::new(ip, port))
-            .collect())
+    fn name_service(&self) -> Arc<dyn NameService> {
+        Arc::new(self.clone())
     }
 
-    async fn connect(&self, to: &str) -> io::Result<(ReadHalf, WriteHalf)> {
-        Ok(self.dial(self.resolve(to).await?[0], true).await?.split())
+    async fn connect(&self, to: &[SocketAddr]) -> io::Result<(SocketAddr, (ReadHalf, WriteHalf))> {
+        Ok((to[0], self.dial(to[0], true).await?.split()))
+    }
+}
+
+impl NameService for Sockets {
+    fn start_lookup(&self, host: Host) {
+        let port = host.name.rsplit(':').next().unwrap_or_default().parse();
+        let ips = lock(&self.network).dns.get(&self.ip).cloned().unwrap_or_default();
+        let found = port.map(|port| ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect());
+        host.end_lookup(found.map_err(io::Error::other));
+    }
+}
+
+impl std::fmt::Debug for Sockets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Sockets({})", self.ip)
     }
 }
 

@@ -190,7 +190,7 @@ async fn a_probe_fails_across_a_partition() {
 async fn a_write_fails_if_the_other_side_does_not_read() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (_, mut writer) =
-        test_env().network.connect(&listener.local_addr().unwrap().to_string()).await.unwrap();
+        test_env().network.connect(&[listener.local_addr().unwrap()]).await.unwrap().1;
     let _unread = listener.accept().await.unwrap();
     let writing = async { while writer.write_all(&[7; 64 * 1024]).await.is_ok() {} };
     timeout(4 * SOON, writing).await.expect("TCP alone would wait forever");

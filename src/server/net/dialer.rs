@@ -1,0 +1,55 @@
+//! Opens streams to peers by their host names.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+
+use quorate_resolver::Host;
+
+use crate::env::network::{ReadHalf, Transport, WriteHalf};
+
+/// Maximum number of host names that are remembered, which exceeds the size of any cluster.
+const HOSTS_MAX: usize = 4_096;
+
+/// Dials the last known addresses of a host name (protocol T8). An election needs new connections,
+/// so a dial that waited for a name server would let that name server prevent the election.
+pub(super) struct Dialer {
+    transport: Arc<dyn Transport>,
+    hosts: Mutex<BTreeMap<String, Host>>,
+}
+
+impl Dialer {
+    pub fn new(transport: Arc<dyn Transport>) -> Self {
+        Self { transport, hosts: Mutex::default() }
+    }
+
+    /// Returns at least one address of a HOST:PORT. The caller must apply a timeout.
+    pub async fn resolve(&self, name: &str) -> io::Result<Arc<[SocketAddr]>> {
+        self.host(name).addresses().await
+    }
+
+    /// Opens a stream to a HOST:PORT. The caller must apply a timeout.
+    pub async fn connect(&self, name: &str) -> io::Result<(ReadHalf, WriteHalf)> {
+        let host = self.host(name);
+        let (reached, stream) = self.transport.connect(&host.addresses().await?).await?;
+        host.prefer(reached);
+        Ok(stream)
+    }
+
+    fn host(&self, name: &str) -> Host {
+        let mut hosts = self.hosts.lock().expect("no panic while held");
+        let host = hosts.get(name).cloned().unwrap_or_else(|| {
+            let host = Host::with_service(name, self.transport.name_service());
+            if hosts.len() < HOSTS_MAX {
+                hosts.insert(name.to_owned(), host.clone());
+            }
+            host
+        });
+        drop(hosts);
+
+        // Peers keep their connections open, so a dial usually follows a failure.
+        host.refresh_after_failure();
+        host
+    }
+}
