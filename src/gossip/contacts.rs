@@ -82,6 +82,9 @@ pub struct PeerContacts {
     pub(crate) peers: BTreeMap<NodeId, Peer>,
     /// Nodes that were permanently removed from the cluster.
     pub(crate) removed: BTreeSet<NodeId>,
+    /// Members that have not finished joining. If they counted towards the majority, a few new
+    /// machines that died while joining would make all nodes unsure.
+    pub(crate) joining: BTreeSet<NodeId>,
     pub(crate) heartbeats: HeartbeatTable,
     pub(crate) certainty: Certainty,
     next_ping_ms: u64,
@@ -111,6 +114,7 @@ impl PeerContacts {
             me,
             peers: members.iter().map(|node| (*node, Peer::new(now))).collect(),
             removed,
+            joining: BTreeSet::new(),
             heartbeats: HeartbeatTable::default(),
             certainty: Certainty::new(now),
             next_ping_ms: 0,
@@ -167,9 +171,24 @@ impl PeerContacts {
         self.members().filter(|(_, peer)| peer.liveness == liveness).count()
     }
 
-    /// Returns whether more than half of all servers are alive, this one included.
+    /// Returns the other members that have finished joining.
+    pub(crate) fn joined_peers(&self) -> impl Iterator<Item = &Peer> {
+        self.members().filter(|(node, _)| !self.joining.contains(node)).map(|(_, peer)| peer)
+    }
+
+    /// Returns how many of the [`joined_peers`](Self::joined_peers) are alive, and their number.
+    pub(crate) fn alive_share(&self) -> (usize, usize) {
+        let count = |(alive, all), peer: &Peer| {
+            (alive + usize::from(peer.liveness == Liveness::Alive), all + 1)
+        };
+        self.joined_peers().fold((0, 0), count)
+    }
+
+    /// Returns whether more than half of the members that have finished joining are alive.
     pub(crate) fn has_majority(&self) -> bool {
-        2 * (self.count(Liveness::Alive) + 1) > self.members().count() + 1
+        let (alive, all) = self.alive_share();
+        let own = usize::from(!self.joining.contains(&self.me.node));
+        2 * (alive + own) > all + own
     }
 
     pub(crate) fn are_all_alive(&self) -> bool {

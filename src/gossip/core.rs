@@ -27,13 +27,10 @@ use crate::message::{Envelope, Message, Relay};
 use crate::operation_log::OperationLog;
 use crate::replica::Replica;
 use crate::revision::{self, EventPosition};
+use crate::startup::{STARTUP_READ, Startup};
 use crate::sync::{Exchange, PullProgress, SyncHandler};
 use crate::validate::is_possible;
 
-/// A new process stops waiting for its peers' state after this long without progress.
-const START_TIMEOUT_MS: u64 = 2_000;
-/// The limit on that wait, so that a peer that never stops sending cannot block the start.
-const START_TIMEOUT_MS_MAX: u64 = 600_000;
 /// After a gap this long, the process assumes that it or its machine was paused.
 const PAUSE_THRESHOLD_MS: u64 = 1_000;
 
@@ -64,16 +61,6 @@ pub struct Core {
     seen_own: u64,
 }
 
-/// A new process asks its peers for their state before it serves (protocol A13).
-#[derive(Debug)]
-struct Startup {
-    /// `None` until the peers know this node as a member.
-    began_ms: Option<u64>,
-    /// When a peer last sent part of its state.
-    progress_ms: u64,
-    is_over: bool,
-}
-
 impl Core {
     /// Creates a node with an empty registry.
     pub fn new(config: CoreConfig, clock: HybridClock, now: Now) -> Self {
@@ -82,11 +69,7 @@ impl Core {
         #[cfg(any(test, feature = "injected-bugs"))]
         let visibility =
             crate::injected_bugs::damage_visibility(config.bugs, visibility, incarnation.node);
-        let startup = Startup {
-            began_ms: (!is_joining).then_some(now.ms),
-            progress_ms: 0,
-            is_over: peers.is_empty() && !is_joining,
-        };
+        let startup = Startup::new(!peers.is_empty(), is_joining, now);
         let log = OperationLog::new(config.kept_operations, config.kept_bytes);
         Self {
             #[cfg(any(test, feature = "injected-bugs"))]
@@ -183,11 +166,8 @@ impl Core {
             self.after_pull(from, progress, now, effects);
         }
         self.replica.log.expire(now.ms);
-        if let Some(began_ms) = self.startup.began_ms {
-            self.startup.is_over |= now.ms
-                >= began_ms.max(self.startup.progress_ms) + START_TIMEOUT_MS
-                || now.ms >= began_ms + START_TIMEOUT_MS_MAX;
-        }
+        self.startup.ask_all(&self.contacts, now, effects);
+        self.update_startup(now.ms);
     }
 
     fn sync(&mut self, now: Now) -> SyncHandler<'_> {
@@ -288,10 +268,10 @@ impl Core {
 
     /// Returns how current and complete this node's responses are.
     pub fn provenance(&self, now: Now) -> Provenance {
-        let absent = self.contacts.members().filter(|(_, peer)| peer.liveness != Liveness::Alive);
-        let absent_since = absent.map(|(_, peer)| peer.down_since_ms).min();
+        let absent = self.contacts.joined_peers().filter(|peer| peer.liveness != Liveness::Alive);
+        let absent_since = absent.map(|peer| peer.down_since_ms).min();
         Provenance {
-            peers: Some((self.contacts.count(Liveness::Alive), self.contacts.members().count())),
+            peers: Some(self.contacts.alive_share()),
             is_sure: Some(self.contacts.certainty.is_sure(now)),
             staleness_ms: Some(absent_since.map_or(0, |since_ms| now.ms.saturating_sub(since_ms))),
             acks: None,
@@ -331,7 +311,7 @@ impl Core {
 
     /// Returns whether this node has finished starting. Do not pass it requests before that.
     pub fn is_serving(&self) -> bool {
-        self.startup.is_over
+        self.startup.is_over()
     }
 
     pub fn incarnation(&self) -> Incarnation {
@@ -458,6 +438,7 @@ impl Core {
         }
         match message {
             Message::Ping(ping) => {
+                self.startup.note_process(from);
                 effects.push(self.contacts.pong(from, ping, &self.replica.map, now))
             }
             Message::Pong { ping, is_sure, heartbeats } => {
@@ -473,6 +454,10 @@ impl Core {
                 let side = self.contacts.side();
                 effects.push(self.contacts.post(from, Message::Applied { read, version, side }));
             }
+            Message::Applied { read: Some(STARTUP_READ), version, .. } => {
+                self.sync(now).on_vector(from, version.clone(), false, effects);
+                self.startup.note_serving(from, version, now);
+            }
             Message::Applied { read: Some(read), version, .. } => {
                 // The read waits until this node has caught up with that version vector.
                 self.sync(now).on_vector(from, version.clone(), false, effects);
@@ -482,6 +467,8 @@ impl Core {
                 self.contacts.set_applied(from, &version, effects);
                 let report = PeerReport { version, side, at_ms: now.ms };
                 self.contacts.peers.entry(from).and_modify(|peer| peer.report = Some(report));
+                self.startup.note_response(from);
+                self.update_startup(now.ms);
             }
             Message::GreetingOfNextVersion => {
                 tracing::debug!(peer = from, "received a message of the next version")
@@ -530,7 +517,7 @@ impl Core {
             PullProgress::Some => self.note_progress(from, now),
             PullProgress::Ended | PullProgress::CaughtUp { .. } => {
                 self.note_progress(from, now);
-                self.stop_waiting_for(from);
+                self.note_asked(from, now.ms);
                 self.sync(now).start_pull(effects);
             }
         }
@@ -564,6 +551,8 @@ impl Core {
             if sync.contacts.liveness(node) == Liveness::CatchingUp {
                 sync.want(node);
                 sync.resume_pushes(node, effects);
+                self.startup.note_process(node);
+                self.startup.ask(node, &self.contacts, effects);
             }
             effects.push(Effect::Confirmed);
         }
@@ -596,8 +585,7 @@ impl Core {
         for node in members.iter().filter(|node| **node != me) {
             self.contacts.peers.entry(*node).or_insert_with(|| Peer::new(now));
         }
-        if members.contains(&me) && self.startup.began_ms.is_none() {
-            self.startup.began_ms = Some(now.ms);
+        if members.contains(&me) && self.startup.admit(now) {
             // Peers that rejected this node earlier may respond now.
             self.contacts
                 .peers
@@ -609,27 +597,43 @@ impl Core {
             .iter_mut()
             .for_each(|(node, peer)| peer.is_member = members.contains(node));
         self.update_liveness(now, effects);
-        self.end_startup_once_asked();
+        self.update_startup(now.ms);
+    }
+
+    /// Sets the members that have not finished joining, which are not part of any majority
+    /// (protocol A15).
+    pub fn set_joining(&mut self, joining: BTreeSet<NodeId>) {
+        self.contacts.joining = joining;
     }
 
     /// Records that a peer has sent part of its state, which extends the startup timeout.
     fn note_progress(&mut self, from: NodeId, now: Now) {
         if self.contacts.peers.get(&from).is_some_and(|peer| !peer.was_asked) {
-            self.startup.progress_ms = now.ms;
+            self.startup.note_progress(now);
         }
     }
 
-    /// Stops waiting for the state of a peer, which has sent it or has refused a connection.
+    /// Makes a new process wait for a peer that has accepted a connection, although the handshakes
+    /// have not finished.
+    pub fn start_waiting_for(&mut self, node: NodeId) {
+        self.startup.note_process(node);
+    }
+
+    /// Stops waiting for the state of a peer that has refused or rejected a connection.
     pub fn stop_waiting_for(&mut self, node: NodeId) {
+        self.startup.forget(node);
+        self.note_asked(node, self.last_tick_ms);
+    }
+
+    fn note_asked(&mut self, node: NodeId, now_ms: u64) {
         if let Some(peer) = self.contacts.peers.get_mut(&node) {
             peer.was_asked = true;
         }
-        self.end_startup_once_asked();
+        self.update_startup(now_ms);
     }
 
-    fn end_startup_once_asked(&mut self) {
-        let all_asked = self.contacts.peers.values().all(|peer| peer.was_asked || !peer.is_member);
-        self.startup.is_over |= self.startup.began_ms.is_some() && all_asked;
+    fn update_startup(&mut self, now_ms: u64) {
+        self.startup.update(&self.contacts, &self.replica.map.version, now_ms);
     }
 }
 

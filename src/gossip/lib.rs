@@ -23,6 +23,7 @@ mod message;
 mod operation_log;
 mod replica;
 mod revision;
+mod startup;
 mod sync;
 #[cfg(test)]
 mod tests;

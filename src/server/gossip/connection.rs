@@ -52,7 +52,13 @@ impl ConnectionTask {
         loop {
             self.has_dialled.mark_unchanged();
             let began = Instant::now();
-            match timeout(DIAL_TIMEOUT, self.links.dial(self.peer, &self.addr, purpose)).await {
+            let on_accepted = || {
+                if self.channel == Channel::Operations {
+                    self.runtime.core().start_waiting_for(self.peer);
+                }
+            };
+            let dialling = self.links.dial_and_notify(self.peer, &self.addr, purpose, on_accepted);
+            match timeout(DIAL_TIMEOUT, dialling).await {
                 Ok(Ok(link)) => {
                     pause = REDIAL_FIRST;
                     let runtime = Arc::clone(&self.runtime);

@@ -210,6 +210,11 @@ impl GossipNode {
         tokio::spawn(tasks::disconnect(Arc::clone(&self.runtime), removed));
     }
 
+    /// Sets the members that have not finished joining, which are not part of any majority.
+    pub fn set_joining(&self, joining: BTreeSet<NodeId>) {
+        self.runtime.step(|core, _, _| core.set_joining(joining));
+    }
+
     /// Waits until the reachable peers have this node's operations, and stops. Peers treat its
     /// lease timers like those of a crashed node.
     pub async fn stop(&self) {
