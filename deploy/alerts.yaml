@@ -75,12 +75,12 @@ groups:
           description: A server with a full disk cannot store cp writes. Free up space, or move --data to a larger disk.
 
       - alert: QuorateRegistryNearlyFull
-        expr: quorate_memory_used_bytes{share="table"} / quorate_memory_limit_bytes > 0.7
+        expr: quorate_memory_used_bytes{share="table"} / ignoring (share, server, resource) group_right quorate_table_limit_bytes > 0.7
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.mode }} at {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its memory"
-          description: At 80 % and above, new data may be rejected. See who uses the space with `quorate usage`, or give every server more --memory.
+          summary: "{{ $labels.mode }} at {{ $labels.instance }} has used {{ $value | humanizePercentage }} of what the {{ $labels.resource }} of {{ $labels.server }} allows"
+          description: At 80 % and above, new data may be rejected. See who uses the space with `quorate usage`, or give that server more --memory or disk space.
 
       - alert: QuorateMemoryNearlyUsed
         expr: process_resident_memory_bytes / quorate_memory_budget_bytes > 0.9
@@ -97,6 +97,13 @@ groups:
         annotations:
           summary: "Server {{ $labels.peer }} is {{ $value }} log entries behind the leader"
           description: Check the server's disk, CPU and network. It cannot become the leader until it catches up.
+
+      - alert: QuorateReplicationStalled
+        expr: quorate_cp_replication_stalled_seconds > 15
+        labels: {severity: warning}
+        annotations:
+          summary: "Server {{ $labels.peer }} responds, but has received no log entries from {{ $labels.instance }} for {{ $value | humanizeDuration }}"
+          description: The server does not count towards a majority. Check that large packets pass between the servers (the MTU), and that they can open new connections to each other.
 
       - alert: QuorateSlowWrites
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(quorate_command_duration_seconds_bucket{mode="cp"}[5m]))) > 1

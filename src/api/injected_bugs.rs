@@ -89,7 +89,7 @@ pub enum InjectedBug {
     ExpireDuringOutage,
     /// A `cp` leader appends an unlimited number of entries that it cannot commit.
     UnlimitedBacklog,
-    /// A `cp` leader whose disk hangs steps down only if its followers can still commit entries.
+    /// A `cp` leader steps down only if its followers can still commit entries.
     ResignOnlyAfterCommit,
     /// `cp` accepts writes and retains its log regardless of the free disk space.
     NoDiskBudget,

@@ -106,17 +106,6 @@ impl Connect {
             .build()?)
     }
 
-    /// Returns the URLs of `--endpoints`.
-    pub fn urls(&self) -> Vec<String> {
-        self.servers.urls()
-    }
-
-    /// Returns a client that has only this endpoint.
-    pub fn client_of(&self, url: &str) -> Result<Client, UsageError> {
-        let servers = Servers { endpoints: vec![url.to_owned()], ..self.servers.clone() };
-        servers.client(self.mode, Duration::from_millis(self.timeout_ms))
-    }
-
     pub fn format(&self) -> Format {
         if self.json { Format::Json } else { Format::Text }
     }
@@ -292,8 +281,8 @@ fn advice<'a>(cause: &Cause, without_majority: &'a str) -> &'a str {
             "its log and its /readyz say what it is waiting for"
         }
         Cause::Server(FailureReason::Full) => {
-            "delete entries, or give the servers more --memory or disk space; see `quorate usage` \
-             and their logs"
+            "`quorate cluster` names the server whose --memory or disk is the limit, and `quorate \
+             usage` shows what you could delete"
         }
         Cause::Server(FailureReason::NotLeader { .. }) => "pass the leader's URL with --endpoints",
         Cause::Rejected { code: Code::Unauthorized, .. } => {

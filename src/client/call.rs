@@ -10,8 +10,8 @@ use quorate_api::{
     AcknowledgedBody, Action, ChangedBody, ClusterStatus, ConflictsBody, CredentialBody,
     CredentialName, DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
     MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query, QueryResult, ReadyBody,
-    Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SnapshotBody, Token,
-    TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
+    Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SelfCheckBody,
+    SnapshotBody, Token, TransferBody, UpgradeBody, UsageBody, batch, lease, message, write,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -306,6 +306,12 @@ impl<'a> Call<'a, (), ()> {
     /// Returns the cluster's status as the node sees it.
     pub fn cluster() -> Call<'a, ClusterStatus, Cause> {
         ask_node(Method::GET, "/v1/cluster?".to_owned(), NO_BODY)
+    }
+
+    /// Makes the server test whether it can write to `cp` and open new connections to its peers,
+    /// which can take 4 s. Servers of 0.3.0 reject the request with `no_such_route`.
+    pub fn self_check() -> Call<'a, SelfCheckBody, Cause> {
+        ask_node(Method::GET, "/v1/cluster/self-check?".to_owned(), NO_BODY)
     }
 
     /// Returns the rights of the client's credential.

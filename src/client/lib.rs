@@ -36,6 +36,7 @@
 
 // The public interface.
 mod backup;
+mod can_stop;
 mod client;
 mod election;
 mod entries;
@@ -85,6 +86,7 @@ pub use crate::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError}
 pub use crate::backup::Download;
 pub use crate::bindings::NameLoss;
 pub use crate::call::Call;
+pub use crate::can_stop::StopVerdict;
 pub use crate::client::{BuildError, Client, ClientBuilder};
 pub use crate::election::{Election, HeldEntry, HeldEntryLoss};
 pub use crate::entries::{GrantedEntry, IntoIdent, JoinRequest, ListPage, RegisterRequest};

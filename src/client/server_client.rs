@@ -64,6 +64,11 @@ impl ServerClient {
         }
     }
 
+    /// Returns a client of another server, with the same credential and certificates.
+    pub(super) fn at_url(&self, url: &str) -> Option<Self> {
+        Some(Self { endpoint: self.endpoint.at(url)?, idle: Mutex::default() })
+    }
+
     /// Returns a client of the same server that sends another access token.
     pub(super) fn with_access_token(&self, token: &AccessToken) -> Self {
         Self {
@@ -145,8 +150,7 @@ impl ServerClient {
     /// reachable at the address that this server reports.
     async fn leader(&self, here: &ClusterStatus, timeout: Duration) -> Option<ServerClient> {
         let leader = here.nodes.iter().find(|node| Some(node.id) == here.leader)?;
-        let caller =
-            Self { endpoint: self.endpoint.at(leader.http.as_deref()?)?, idle: Mutex::default() };
+        let caller = self.at_url(leader.http.as_deref()?)?;
         // From the client's network, the address may lead to a different node or even a different
         // cluster.
         let there = caller

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::ClusterStatus;
+use quorate_api::{ClusterStatus, NodeStatus};
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep_until};
 
@@ -35,42 +35,64 @@ impl Client {
     /// After the first server has named its cluster, the others have only `grace` left to respond,
     /// so that a server that is down does not cost the client's whole timeout.
     pub async fn survey(&self, grace: Duration) -> Vec<ServerReport> {
-        self.run_survey(grace, false).await
+        let reports = self.run_survey(self.servers().endpoints(), grace).await;
+        reports.into_iter().map(|(_, report)| report).collect()
     }
 
-    /// Works like [`Client::survey`], but waits for all servers until the timeout, and reports a
-    /// server's status only if the server is ready in both modes.
-    pub async fn survey_ready(&self) -> Vec<ServerReport> {
-        self.run_survey(Duration::MAX, true).await
+    /// Works like [`Client::survey`], but asks these members at the URLs that they advertise. A URL
+    /// is skipped if the client's access token would be sent there without its usual TLS.
+    pub async fn survey_members<'a>(
+        &self,
+        members: impl IntoIterator<Item = &'a NodeStatus>,
+        grace: Duration,
+    ) -> Vec<ServerReport> {
+        let reports = self.run_survey(&self.advertised(members), grace).await;
+        reports.into_iter().map(|(_, report)| report).collect()
     }
 
-    async fn run_survey(&self, grace: Duration, requires_ready: bool) -> Vec<ServerReport> {
+    /// Returns a client of each of these members, at the URL that it advertises.
+    pub(super) fn advertised<'a>(
+        &self,
+        members: impl IntoIterator<Item = &'a NodeStatus>,
+    ) -> Vec<ServerClient> {
+        let at_url = |url| self.servers().endpoints().find_map(|endpoint| endpoint.at_url(url));
+        members.into_iter().filter_map(|member| at_url(member.http.as_deref()?)).collect()
+    }
+
+    /// Returns the report of each server, together with a client of that very address.
+    pub(super) async fn run_survey<'a>(
+        &self,
+        endpoints: impl IntoIterator<Item = &'a ServerClient>,
+        grace: Duration,
+    ) -> Vec<(Option<ServerClient>, ServerReport)> {
         let options = self.options();
-        let deadline = Instant::now() + options.timeout;
         let survey = ClusterSurvey {
             options,
-            requires_ready,
-            deadline,
+            deadline: Instant::now() + options.timeout,
             grace: grace.min(options.timeout),
             first_response: SetOnce::new(),
         };
-        join_all(self.servers().endpoints().map(|endpoint| survey.ask_endpoint(endpoint)))
-            .await
-            .concat()
+        let mut requests = Vec::new();
+        for endpoint in endpoints {
+            requests.push(survey.ask_endpoint(endpoint));
+        }
+        join_all(requests).await.into_iter().flatten().collect()
     }
 }
 
 /// The settings and time limits that the requests of one survey share.
 struct ClusterSurvey<'a> {
     options: &'a CallOptions,
-    requires_ready: bool,
     deadline: Instant,
     grace: Duration,
     first_response: SetOnce<Instant>,
 }
 
 impl ClusterSurvey<'_> {
-    async fn ask_endpoint(&self, endpoint: &ServerClient) -> Vec<ServerReport> {
+    async fn ask_endpoint(
+        &self,
+        endpoint: &ServerClient,
+    ) -> Vec<(Option<ServerClient>, ServerReport)> {
         let url = endpoint.url();
         let lookup = async {
             endpoint.host().addresses().await.map_err(|error| Cause::Unreachable(error.into()))
@@ -78,12 +100,13 @@ impl ClusterSurvey<'_> {
         let addresses = match self.limit(lookup).await {
             Ok(addresses) => addresses,
             Err(cause) => {
-                return vec![ServerReport {
+                let report = ServerReport {
                     endpoint: url.to_owned(),
                     server: url.to_owned(),
                     cluster_id: None,
                     status: Err(cause),
-                }];
+                };
+                return vec![(None, report)];
             }
         };
 
@@ -99,24 +122,14 @@ impl ClusterSurvey<'_> {
         join_all(requests).await
     }
 
-    async fn ask_server(&self, caller: ServerClient, server: String) -> ServerReport {
+    async fn ask_server(
+        &self,
+        caller: ServerClient,
+        server: String,
+    ) -> (Option<ServerClient>, ServerReport) {
         let Call { request, read, resend, target, token } = Call::cluster();
         let read = Box::new(move |whole: &Response| Ok((response::cluster_id(whole), read(whole))));
-        let asking = async {
-            let ready = if self.requires_ready {
-                Some(caller.call(Call::ready(None), self.options).await?)
-            } else {
-                None
-            };
-            let (header, status) =
-                caller.call(Call { request, read, resend, target, token }, self.options).await?;
-            match (ready, &status) {
-                (Some(ready), Ok(ClusterStatus { node, .. })) if ready.node != *node => {
-                    Err(Cause::InvalidResponse("different servers respond at this address".into()))
-                }
-                _ => Ok((header, status)),
-            }
-        };
+        let asking = caller.call(Call { request, read, resend, target, token }, self.options);
         let result = self.limit(asking).await;
         let (header, status) = result.unwrap_or_else(|cause| (None, Err(cause)));
 
@@ -126,7 +139,8 @@ impl ClusterSurvey<'_> {
             // An error means that another server has responded earlier.
             let _ = self.first_response.set(Instant::now());
         }
-        ServerReport { endpoint: caller.url().to_owned(), server, cluster_id, status }
+        let report = ServerReport { endpoint: caller.url().to_owned(), server, cluster_id, status };
+        (Some(caller), report)
     }
 
     /// Runs a step until the deadline or the end of the grace period, whichever comes first.

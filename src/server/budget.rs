@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate_api::without_reserve;
+
 const MIB: usize = 1 << 20;
 
 /// The budget of a node that has neither `--memory` nor a cgroup limit.
@@ -97,6 +99,17 @@ impl Budget {
         self.smallest.store(budgets.fold(self.own, usize::min).max(BUDGET_MIN), Ordering::Relaxed);
     }
 
+    /// Returns the budget that a new member needs for tables of this size, if `offered` is too
+    /// small. A budget that does not lower the tables' limit is always enough, so that a server of
+    /// a full cluster can be replaced.
+    pub fn needed_instead_of(&self, offered: usize, table_bytes: usize) -> Option<usize> {
+        let offered = offered.max(BUDGET_MIN);
+        let smallest = self.smallest.load(Ordering::Relaxed);
+        let holds_tables = table_bytes as u64 <= without_reserve(part(offered) as u64);
+        let needed = RESERVED + PARTS * (table_bytes.div_ceil(4) * 5);
+        (offered < smallest && !holds_tables).then_some(needed.min(smallest))
+    }
+
     /// Lowers the share of the tables, so that a simulation can fill them quickly.
     pub fn limit_tables(&self, bytes: usize) {
         self.table_max.store(bytes, Ordering::Relaxed);
@@ -163,5 +176,16 @@ mod tests {
         assert_eq!(budget.table(), Budget::new(BUDGET_MIN).table());
         budget.set_members([2 * BUDGET_DEFAULT].into_iter());
         assert_eq!(budget.table(), table);
+    }
+
+    #[test]
+    fn the_budget_that_is_advised_for_a_new_member_is_enough() {
+        let budget = Budget::default();
+        for table_bytes in [7 * MIB, 17 * MIB + 1, 140 * MIB, 300 * MIB] {
+            let needed = budget.needed_instead_of(BUDGET_MIN, table_bytes).unwrap();
+            assert!(needed <= BUDGET_DEFAULT);
+            assert_eq!(budget.needed_instead_of(needed, table_bytes), None);
+        }
+        assert_eq!(budget.needed_instead_of(BUDGET_MIN, 6 * MIB), None);
     }
 }

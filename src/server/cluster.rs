@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use quorate_api::{
     ClusterStatus, ConflictRecord, FailureReason, Faults, Mode, NodeId, RecordId, RegistryUsage,
-    Role, quorum_of,
+    Role, SelfCheckBody, quorum_of,
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -35,6 +35,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn suspension(&self) -> Option<String> {
         None
     }
+
+    /// Tests whether this node can write to `cp` and open new connections to its peers (protocol
+    /// T14). Fails if the write does.
+    async fn check_self(&self) -> Result<SelfCheckBody, FailureReason>;
 
     /// Applies a change to the cluster. Any node can transfer leadership, but only the leader can
     /// change the membership. Every change is idempotent.

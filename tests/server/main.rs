@@ -21,6 +21,7 @@ mod degraded_nodes;
 mod delete_prefix;
 mod deploy;
 mod dev;
+mod differences;
 #[cfg(target_os = "linux")]
 mod discovery;
 #[cfg(target_os = "linux")]

@@ -1,11 +1,17 @@
 //! The body of `GET /v1/cluster`: the cluster as one node sees it.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::model::ident::NodeId;
+use crate::model::ident::{Mode, NodeId};
+
+/// The advice for a server that responds to heartbeats, but receives no log entries.
+pub const STALL_ADVICE: &str = "check that large packets pass between the servers (the MTU), and \
+    that they can open new connections to each other";
 
 /// The cluster as one server sees it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterStatus {
     /// The cluster id. Servers of different clusters reject each other's connections.
@@ -41,6 +47,13 @@ pub struct ClusterStatus {
     pub memory: MemoryStatus,
     pub nodes: Vec<NodeStatus>,
     pub rejected: RejectedStatus,
+    /// The settings that should be the same on all servers. Release 0.3.0 does not report them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<ServerSettings>,
+    /// The lowest limit that this server knows for each registry. Release 0.3.0 does not report
+    /// them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub table_limits: Vec<TableLimit>,
 }
 
 impl ClusterStatus {
@@ -48,6 +61,113 @@ impl ClusterStatus {
     pub fn voters(&self) -> impl Iterator<Item = &NodeStatus> {
         self.nodes.iter().filter(|node| node.role != Role::Learner)
     }
+
+    /// Returns the member with this id.
+    pub fn member(&self, id: NodeId) -> Option<&NodeStatus> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Returns how many more voters may fail before `cp` loses its quorum.
+    pub fn spare_voters(&self) -> usize {
+        let healthy = self.voters().filter(|voter| self.quorum && voter.is_healthy()).count();
+        healthy.saturating_sub(quorum_of(self.voters().count()))
+    }
+
+    /// Returns whether both servers require access tokens, and are known to accept different ones.
+    pub fn has_other_credentials_than(&self, other: &Self) -> bool {
+        let [ours, theirs] = [self, other].map(|status| {
+            let digest = status.settings.as_ref()?.credentials.as_ref()?;
+            Some((status.nodes.first()?.id, digest))
+        });
+        // The key of a digest comes from the first member.
+        ours.zip(theirs).is_some_and(|(ours, theirs)| ours.0 == theirs.0 && ours.1 != theirs.1)
+    }
+
+    /// Returns the bytes that the entries and leases of a registry use.
+    pub fn table_bytes(&self, mode: Mode) -> u64 {
+        match mode {
+            Mode::Cp => self.memory.cp_table.used_bytes,
+            Mode::Ap => self.memory.ap_table.used_bytes,
+        }
+    }
+
+    /// Returns a sentence that names the server and the limit, if a registry has only its reserve
+    /// left.
+    pub fn explain_full(&self, mode: Mode) -> Option<String> {
+        let TableLimit { bytes, server, resource, .. } =
+            self.table_limits.iter().find(|limit| limit.mode == mode)?;
+        let used = self.table_bytes(mode);
+        let (cause, remedy) = match resource {
+            LimitedResource::Memory => ("--memory", "give that server more --memory"),
+            LimitedResource::Disk => ("free disk space", "make room on that disk"),
+        };
+        let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+        (used >= without_reserve(*bytes)).then(|| {
+            format!(
+                "{mode} uses {:.1} MiB, and the {cause} of server {server} limits it to {:.1} MiB, \
+                 of which a fifth is reserved for leases: {remedy}, or delete entries (see \
+                 `quorate usage`)",
+                mib(used),
+                mib(*bytes)
+            )
+        })
+    }
+}
+
+/// The settings of a server that its clients notice.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ServerSettings {
+    /// The server's `--mode`: `cp` or `ap`.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub default_mode: Mode,
+    /// A digest of the server's access tokens and their permissions, or null without
+    /// `--credentials`. Its key is a secret of the member with the lowest id, so it cannot be used
+    /// to test a guessed access token, and it changes when that member is removed.
+    pub credentials: Option<String>,
+}
+
+/// The limit of a registry's entries and leases, and its cause.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TableLimit {
+    /// `cp` or `ap`.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub mode: Mode,
+    pub bytes: u64,
+    /// The node name of the server that causes the limit.
+    pub server: String,
+    pub resource: LimitedResource,
+}
+
+/// The resource of a server that limits a registry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum LimitedResource {
+    Memory,
+    Disk,
+}
+
+impl LimitedResource {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            LimitedResource::Memory => "memory",
+            LimitedResource::Disk => "disk",
+        }
+    }
+}
+
+/// The result of a server's self-check.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct SelfCheckBody {
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub node: NodeId,
+    /// The peers with which the server could not exchange a large message over a new connection.
+    /// Each key is a node id, and each value is the reason.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, String>))]
+    pub unreachable: BTreeMap<NodeId, String>,
 }
 
 /// Returns the quorum size for the given number of voters.
@@ -188,6 +308,13 @@ pub struct NodeStatus {
     /// timeouts. A hung disk is detected only when something is written to `cp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_stalled_ms: Option<u64>,
+    /// How long the server has received none of the log entries that it lacks, if longer than 5 s,
+    /// although it responds and its disk is idle. Only the leader reports this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication_stalled_ms: Option<u64>,
+    /// True for a learner that is waiting to become a voter.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub joining: bool,
     /// The reason why the last handshake with the server was rejected, if it was.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "refused")]
@@ -220,10 +347,15 @@ pub enum PeerState {
 
 impl NodeStatus {
     /// Returns whether a quorum can count on this node: it responds, no handshake with it is
-    /// rejected, and its disk does not hang.
+    /// rejected, its disk does not hang, and log entries reach it.
     pub fn is_healthy(&self) -> bool {
-        let responds = !matches!(self.state, PeerState::Down | PeerState::Unknown);
-        responds && self.rejected.is_none() && self.disk_stalled_ms.is_none()
+        let is_stalled = self.disk_stalled_ms.is_some() || self.replication_stalled_ms.is_some();
+        self.responds() && self.rejected.is_none() && !is_stalled
+    }
+
+    /// Returns whether this node responds to heartbeats, directly or through a peer.
+    pub fn responds(&self) -> bool {
+        !matches!(self.state, PeerState::Down | PeerState::Unknown)
     }
 }
 

@@ -1,17 +1,19 @@
 //! `quorate cluster`: shows the cluster, changes its members, and upgrades it.
 
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 
 use clap::{Args, Subcommand};
 use quorate_api::{
-    ClusterStatus, Code, DiskStatus, FailureOutcome, LeaderBody, MemberBody, NodeId, PeerState,
-    Problem, RemovedBody, SnapshotBody, UpgradeBody, without_reserve, write,
+    ClusterStatus, Code, DiskStatus, FailureOutcome, LeaderBody, MemberBody, NodeId, NodeStatus,
+    Problem, RemovedBody, STALL_ADVICE, SnapshotBody, UpgradeBody, quorum_of, without_reserve,
+    write,
 };
 use quorate_client::{Call, Cause, Causes, Client, Error};
 use quorate_server::node_name;
 use serde::Serialize;
 
-use super::survey;
+use super::{differences, survey};
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect};
 use crate::cli::output::{Format, print_json, table};
@@ -29,8 +31,8 @@ pub(crate) struct ClusterArgs {
 enum ClusterCommand {
     /// Shows the servers, their state and the leader (default)
     Status(StatusArgs),
-    /// Checks whether a server may be taken down without losing the quorum. The exit code is 0
-    /// only if it may
+    /// Checks whether a server may be taken down without losing the quorum, writes or locks. The
+    /// exit code is 0 only if it may
     CanStop {
         /// The server's node name or id [default: any one server]
         #[arg(value_name = "SERVER", value_parser = node)]
@@ -108,7 +110,7 @@ async fn id_of(client: &Client, node: &str) -> Result<NodeId, Error> {
 
 pub(crate) fn run(args: ClusterArgs) -> anyhow::Result<Exit> {
     match args.command.unwrap_or(ClusterCommand::Status(args.status)) {
-        ClusterCommand::Status(StatusArgs { connect }) => survey::run(&connect, print_cluster),
+        ClusterCommand::Status(StatusArgs { connect }) => show(&connect),
         ClusterCommand::Promote { node, connect } => change(&connect, async |client| {
             client.call(Call::promote_node(id_of(&client, &node).await?)).await
         }),
@@ -156,18 +158,57 @@ fn change<T: ChangeResult>(
     )
 }
 
-/// Prints the cluster's status. Returns [`Exit::NotDone`] if there is no leader or the server is
-/// suspended, as a request would.
-fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
-    let exit = if status.leader.is_some() && status.suspended.is_none() {
-        Exit::Yes
-    } else {
-        Exit::NotDone
-    };
-    if format == Format::Json {
-        print_json(&write::bytes(512, status));
-        return exit;
+/// Prints the first endpoint's view of the cluster, and the problems that only other servers know.
+fn show(connect: &Connect) -> anyhow::Result<Exit> {
+    connect::run(connect.client().map(|client| async move {
+        let mut statuses = match survey::ask_all(&client).await {
+            Ok(statuses) => statuses,
+            Err(exit) => return Ok(exit),
+        };
+        survey::ask_other_members(&client, &mut statuses).await;
+        let status = with_leaders_stalls(&statuses);
+        let differences = differences::find(&statuses);
+        match connect.format() {
+            Format::Json => print_json(&write::bytes(512, &status)),
+            Format::Text => print_cluster(&status, &statuses),
+        }
+        for difference in &differences {
+            eprintln!(
+                "{}: {}",
+                if difference.is_harmful { "warning" } else { "note" },
+                difference.text
+            );
+        }
+
+        let voters = status.voters().count();
+        let stalled = status.voters().any(|voter| voter.replication_stalled_ms.is_some());
+        let healthy = status.voters().filter(|voter| voter.is_healthy()).count();
+        let cannot_commit = stalled && healthy < quorum_of(voters);
+        Ok(if status.leader.is_none() || status.suspended.is_some() || cannot_commit {
+            Exit::NotDone
+        } else if differences.iter().any(|difference| difference.is_harmful) {
+            Exit::No
+        } else {
+            Exit::Yes
+        })
+    }))
+}
+
+/// Returns the first status, with the stalls of replication, which only the leader measures.
+fn with_leaders_stalls(statuses: &[ClusterStatus]) -> ClusterStatus {
+    let mut status = statuses[0].clone();
+    if let Some(leader) = statuses.iter().find(|other| Some(other.node) == status.leader) {
+        for node in &mut status.nodes {
+            node.replication_stalled_ms =
+                leader.member(node.id).and_then(|seen| seen.replication_stalled_ms);
+        }
+        status.failure_tolerance = status.failure_tolerance.map(|_| status.spare_voters() as u64);
     }
+    status
+}
+
+/// Prints one server's status, and the limits that any of the servers has reached.
+fn print_cluster(status: &ClusterStatus, all: &[ClusterStatus]) {
     let leader = match status.leader {
         Some(id) => format!("leader {id}"),
         None if status.quorum => "no leader".to_owned(),
@@ -200,6 +241,9 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
             let healthy = status.voters().filter(|voter| voter.is_healthy()).count();
             println!("cp: {healthy} of {voters} voters are healthy, {tolerance} more may fail");
         }
+        for node in status.nodes.iter().filter(|node| node.replication_stalled_ms.is_some()) {
+            println!("cp: {} responds, but receives no log entries: {STALL_ADVICE}", node.name);
+        }
         let log = size(cp.log_bytes);
         println!("cp: {} names, {} members, {} leases, log {log}", cp.names, cp.members, cp.leases);
     }
@@ -219,6 +263,16 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
             );
         }
     }
+    let mut limits = BTreeSet::new();
+    for other in all {
+        for limit in &other.table_limits {
+            if let Some(line) = other.explain_full(limit.mode)
+                && limits.insert((limit.mode, &limit.server))
+            {
+                println!("{line}");
+            }
+        }
+    }
     println!("disk: {}", disk(&status.disk));
     if status.disk.full {
         println!("disk: full, so cp has stopped on this server; it resumes when you make room");
@@ -236,12 +290,7 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
             node.id.to_string(),
             node.name.clone(),
             node.role.as_str().to_owned(),
-            match node.disk_stalled_ms {
-                Some(ms) => {
-                    format!("{}, disk stalled for {:.1} s", node.state.as_str(), ms as f64 / 1e3)
-                }
-                None => node.state.as_str().to_owned(),
-            },
+            describe_state(node),
             node.sure.map_or("-", |is_sure| if is_sure { "sure" } else { "unsure" }).to_owned(),
             node.behind.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
             node.release.clone().unwrap_or_else(|| "-".to_owned()),
@@ -260,7 +309,15 @@ fn print_cluster(status: &ClusterStatus, format: Format) -> Exit {
             rows,
         )
     );
-    exit
+}
+
+fn describe_state(node: &NodeStatus) -> String {
+    let state = node.state.as_str();
+    let disk = node.disk_stalled_ms.map(|ms| ("disk", ms));
+    match disk.or(node.replication_stalled_ms.map(|ms| ("replication", ms))) {
+        Some((what, ms)) => format!("{state}, {what} stalled for {:.1} s", ms as f64 / 1e3),
+        None => state.to_owned(),
+    }
 }
 
 /// Returns a line that names the unsure nodes and says why, if there are any.
@@ -272,9 +329,9 @@ fn explain_unsure(status: &ClusterStatus) -> Option<String> {
         [one] => format!("server {one} is"),
         several => format!("servers {} are", several.join(", ")),
     };
-    let is_reached = |state| !matches!(state, PeerState::Down | PeerState::Unknown);
-    let reached = status.nodes.iter().filter(|node| is_reached(node.state)).count();
-    let all = status.nodes.len();
+    let joined = || status.nodes.iter().filter(|node| !node.joining);
+    let reached = joined().filter(|node| node.responds()).count();
+    let all = joined().count();
     let reason = match 2 * reached > all {
         true => "which is normal for 10 s after a start, a pause or a network partition".to_owned(),
         false => format!("with only {reached} of {all} servers reachable"),

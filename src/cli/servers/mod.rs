@@ -6,6 +6,7 @@
 //! - [`health`]: whether a server is alive, or ready
 //! - [`cluster`]: the cluster's status and members
 //! - [`survey`]: the check that all endpoints belong to one cluster
+//! - [`differences`]: the settings in which servers differ
 //! - [`can_stop`]: the check that a server may be taken down
 //! - [`tenants`]: who uses the registries, and revoking the leases of a credential
 //! - [`backup`]: backup and restore
@@ -18,6 +19,7 @@ pub mod can_stop;
 pub mod cluster;
 pub mod completions;
 pub mod credential;
+mod differences;
 pub mod health;
 pub mod serve;
 pub mod survey;

@@ -1,13 +1,12 @@
 //! Asks all endpoints for the cluster's status, and checks that they belong to one cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::ClusterStatus;
+use quorate_api::{ClusterStatus, NodeStatus};
 use quorate_client::{Call, Cause, Client, ServerReport};
 
 use crate::cli::Exit;
-use crate::cli::connect::{self, Connect};
-use crate::cli::output::Format;
+use crate::cli::connect;
 
 /// After the first response, the other servers get the timeout divided by this number.
 const GRACE_DIVISOR: u32 = 5;
@@ -21,17 +20,27 @@ Stop the other servers, and start them with an empty --data, and with the --seed
     of the cluster that you keep.
 Their entries are not merged, so save what you need first.";
 
-/// Prints the status from the first endpoint that has one, unless [`ask_all`] fails.
-pub(crate) fn run(
-    connect: &Connect,
-    print: impl FnOnce(&ClusterStatus, Format) -> Exit,
-) -> anyhow::Result<Exit> {
-    connect::run(connect.client().map(|client| async move {
-        Ok(match ask_all(&client).await {
-            Ok(statuses) => print(&statuses[0], connect.format()),
-            Err(exit) => exit,
-        })
-    }))
+/// Adds the status of the running members that are not among the endpoints, and drops duplicates.
+pub(crate) async fn ask_other_members(client: &Client, statuses: &mut Vec<ClusterStatus>) {
+    let first = statuses[0].clone();
+    let is_missing = |statuses: &[ClusterStatus], member: &NodeStatus| {
+        member.responds() && statuses.iter().all(|status| status.node != member.id)
+    };
+    let missing = first.nodes.iter().filter(|member| is_missing(statuses, member));
+    let reports = client.survey_members(missing, client.options().timeout).await;
+    let responses = reports.into_iter().filter_map(|report| report.status.ok());
+    statuses.extend(responses.filter(|status| status.cluster == first.cluster));
+    let mut seen = BTreeSet::new();
+    statuses.retain(|status| seen.insert(status.node));
+
+    for member in first.nodes.iter().filter(|member| is_missing(statuses, member)) {
+        eprintln!(
+            "note: could not ask {} for its settings and its view: if this machine reaches it at \
+             another URL than {}, add that URL to --endpoints",
+            member.name,
+            member.http.as_deref().unwrap_or("the one that it advertises")
+        );
+    }
 }
 
 /// Returns the status from each server that responds, in the order of the endpoints. If there is no

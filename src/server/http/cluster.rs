@@ -2,7 +2,7 @@
 
 use quorate_api::{
     AcknowledgedBody, ClusterStatus, Code, ConflictBody, ConflictsBody, CredentialBody,
-    FailureOutcome, Faults, LinkFault, RecordId, UsageBody, write,
+    FailureOutcome, Faults, LinkFault, RecordId, SelfCheckBody, UsageBody, write,
 };
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
@@ -29,6 +29,19 @@ pub fn routes() -> Vec<Route> {
             )
             .params(&[TIMEOUT])
             .json_response::<ClusterStatus>(200, "The cluster."),
+        Route::get("/v1/cluster/self-check", check_self)
+            .named(
+                "cluster",
+                "check_self",
+                "Tests whether this server can write to `cp` and connect to its peers anew.",
+            )
+            .description(
+                "The write changes no entry. The test can take 4 s, so pass a longer \
+                 `timeout_ms`. `quorate cluster can-stop` sends this request.",
+            )
+            .params(&[TIMEOUT])
+            .json_response::<SelfCheckBody>(200, "The write has reached this server's disk.")
+            .problems(&[NODE_FAILURES, &[Code::Full]]),
         Route::get("/v1/credential", credential)
             .named(
                 "cluster",
@@ -96,6 +109,13 @@ pub fn routes() -> Vec<Route> {
 async fn status(request: HttpRequest) -> HandlerResult {
     request.deadline()?;
     Ok(json(200, write::bytes(1_024, &request.service().status(request.caller())?)))
+}
+
+async fn check_self(request: HttpRequest) -> HandlerResult {
+    Ok(match request.service().check_self(request.caller(), request.deadline()?).await? {
+        Ok(body) => json(200, write::bytes(256, &body)),
+        Err(reason) => node_failure(&reason),
+    })
 }
 
 async fn credential(request: HttpRequest) -> HandlerResult {

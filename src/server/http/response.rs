@@ -350,15 +350,16 @@ impl HttpRequest {
         };
         let mut leader = None;
         let mut applied = None;
+        let mut limit = None;
         match reason {
             FailureReason::NotLeader { leader: known } => leader = *known,
             FailureReason::Behind { applied: reached } => applied = Some(reached),
             FailureReason::Internal(what) => tracing::error!(what, "a request failed"),
+            FailureReason::Full => limit = self.service().explain_full(self.mode),
             FailureReason::NoLeader
             | FailureReason::NoQuorum
             | FailureReason::Starting
             | FailureReason::Overloaded
-            | FailureReason::Full
             | FailureReason::Timeout => {}
         }
         let leader_http = leader.and_then(|leader| self.url_of(leader));
@@ -373,7 +374,7 @@ impl HttpRequest {
         }
         let mut response = problem(&Problem {
             status,
-            detail: detail(reason),
+            detail: limit.as_deref().or(detail(reason)),
             retryable: code.retryable(outcome.unwrap_or(FailureOutcome::NotApplied), retry_is_safe),
             leader,
             leader_http: leader_http.as_deref(),
@@ -461,8 +462,8 @@ fn detail(reason: &FailureReason) -> Option<&str> {
     match reason {
         FailureReason::Internal(what) => Some(what),
         FailureReason::Full => Some(
-            "delete entries, or give the servers more --memory or disk space; see `quorate usage` \
-             and their logs",
+            "the request is larger than the room that is left, or the disks of other servers are \
+             short of space: `quorate cluster` shows which",
         ),
         _ => None,
     }

@@ -72,6 +72,7 @@ function warningsOf(id) {
   const server = servers.get(id);
   const disk = server.status?.disk;
   const isStalled = server.status?.nodes.find((member) => member.id === id)?.disk_stalled_ms;
+  const leadersView = servers.get(leaderId())?.status?.nodes.find((member) => member.id === id);
   const slow = id === leaderId() ? ". This server is the leader, so every cp write waits for its disk" : "";
   // In a demonstration, the circle already shows this.
   const isSilent = !isUp(server) && !isOutOfSight(server) && !canCut();
@@ -81,6 +82,7 @@ function warningsOf(id) {
     rejectionOf(id) && `Server ${id} is rejected: ${rejectionOf(id)}`,
     disk?.sync_ms >= SLOW_DISK_MS && `The disk of server ${id} takes ${formatMillis(disk.sync_ms)} for a write${slow}.`,
     isStalled && `The disk of server ${id} does not respond.`,
+    leadersView?.replication_stalled_ms && `Server ${id} responds, but receives no log entries: check the MTU and firewall.`,
     disk && disk.free_bytes < disk.total_bytes * FREE_DISK_MIN && `The disk of server ${id} is nearly full.`,
     entriesBehind(id) > BEHIND_MAX && `Server ${id} is ${formatNumber(entriesBehind(id))} log entries behind.`,
   ];

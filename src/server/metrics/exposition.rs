@@ -16,7 +16,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, MetricEncod
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
-use quorate_api::{ClusterStatus, MemoryStatus, Mode, PeerState};
+use quorate_api::{ClusterStatus, MemoryStatus, Mode, PeerState, TableLimit};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::histogram::Histogram;
@@ -108,6 +108,13 @@ impl Scrape {
             "Log entries by which a server lags; reported only by the leader",
             behind,
         )?;
+        let stalls =
+            status.nodes.iter().filter(|node| node.behind.is_some()).map(|node| {
+                ([("peer", node.id)], node.replication_stalled_ms.unwrap_or(0) / 1_000)
+            });
+        let help = "How long a server that responds has received none of the log entries that it \
+            lacks, if 5 s or longer; reported only by the leader";
+        page.gauges("quorate_cp_replication_stalled_seconds", help, stalls)?;
         let peers = || status.nodes.iter().filter(|node| node.state != PeerState::Me);
         let states = [PeerState::Alive, PeerState::CatchingUp, PeerState::Down, PeerState::Unknown];
         let states = peers().flat_map(|node| {
@@ -221,6 +228,15 @@ impl Scrape {
             "Estimated usage of each share of the memory budget",
             used,
         )?;
+        let limits = self.status.table_limits.iter().map(|limit| {
+            let TableLimit { mode, bytes, server, resource } = limit;
+            let labels =
+                [("mode", mode.as_str()), ("server", server), ("resource", resource.as_str())];
+            (labels, *bytes)
+        });
+        let help = "The lowest limit of a table that this server knows; the labels name the server \
+            and the resource that cause it";
+        page.gauges("quorate_table_limit_bytes", help, limits)?;
         let help = "The limit of each share. A table may reject new data from 80 % of its limit; \
             other shares drop their oldest items when full";
         page.gauges(

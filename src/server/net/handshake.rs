@@ -203,7 +203,8 @@ pub(super) async fn dial(
             {
                 return Err(rejected(reason));
             }
-            let peer = AdmittedPeer { id: to, incarnation, name: info.name.clone(), version };
+            let name = info.name.clone();
+            let peer = AdmittedPeer { id: to, incarnation, name, memory: info.memory, version };
             if to != NO_ID {
                 shared.set_info(to, info);
             }
@@ -415,6 +416,7 @@ async fn accept(
         id: peer,
         incarnation: hello.from.incarnation,
         name: hello.info.name.clone(),
+        memory: hello.info.memory,
         version,
     };
     let proof = shared.prove(&hello.reply_statement(me.incarnation, &info));

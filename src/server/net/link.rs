@@ -101,6 +101,8 @@ pub struct Link {
     /// The peer's incarnation, which changes with each restart.
     pub peer_incarnation: u64,
     pub peer_name: String,
+    /// The peer's memory budget in bytes, if the peer has reported it.
+    pub peer_memory: Option<u64>,
     /// The highest protocol version that both nodes support.
     pub version: u16,
     pub reader: LinkReader,

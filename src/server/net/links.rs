@@ -94,6 +94,7 @@ pub(super) struct AdmittedPeer {
     pub id: NodeId,
     pub incarnation: u64,
     pub name: String,
+    pub memory: Option<u64>,
     pub version: u16,
 }
 
@@ -204,6 +205,17 @@ impl Links {
     /// Opens a connection to a peer at a HOST:PORT, or at a newer address if this node knows one.
     /// With [`NO_ID`], any node may respond. The caller must apply a timeout.
     pub async fn dial(&self, to: NodeId, addr: &str, purpose: Purpose) -> Result<Link, DialError> {
+        self.dial_and_notify(to, addr, purpose, || {}).await
+    }
+
+    /// Works like [`dial`](Self::dial), and calls `on_accepted` before the handshake begins.
+    pub async fn dial_and_notify(
+        &self,
+        to: NodeId,
+        addr: &str,
+        purpose: Purpose,
+        on_accepted: impl FnOnce(),
+    ) -> Result<Link, DialError> {
         let shared = &self.shared;
         if let Some(reason) = shared.removal(to) {
             return Err(DialError::Rejected(reason));
@@ -211,6 +223,7 @@ impl Links {
         shared.faults.wait_until_healed(to, &[Direction::Outgoing, Direction::Incoming]).await;
         let newer = self.address(to);
         let stream = shared.dialer.connect(newer.as_deref().unwrap_or(addr)).await?;
+        on_accepted();
         handshake::dial(shared, to, addr, stream, purpose).await
     }
 
@@ -385,14 +398,14 @@ impl Shared {
         reader: LinkReader,
         writer: WriteHalf,
     ) -> Link {
-        let AdmittedPeer { id: peer, incarnation: peer_incarnation, name: peer_name, version } =
-            peer;
+        let AdmittedPeer { id: peer, incarnation, name, memory, version } = peer;
         let guard = self.open.guard(peer, self.removed.for_purpose(purpose));
         let writer = LinkWriter::new(peer, writer, self.faults.clone(), guard.clone());
         Link {
             peer,
-            peer_incarnation,
-            peer_name,
+            peer_incarnation: incarnation,
+            peer_name: name,
+            peer_memory: memory,
             version,
             reader: reader.guarded_by(guard),
             writer,

@@ -478,6 +478,8 @@ impl Newcomer {
             )));
         }
 
+        assert_eq!(members[0].disk, self.disk, "only the first node coordinates (protocol T4)");
+        assert!(self.config.cluster_id.is_none(), "--cluster-id vetoes a bootstrap (protocol T4)");
         let version = members.iter().map(|member| member.version).fold(u16::MAX, u16::min);
         let members = (1..)
             .zip(members)

@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use quorate_api::{
-    ClusterStatus, ConflictRecord, FailureReason, Faults, LinkFault, MemoryShare, MemoryStatus,
-    Mode, NodeId, NodeStatus, PeerFaults, PeerState, RecordId, RegistryUsage, RejectedStatus, Role,
-    quorum_of,
+    ClusterStatus, ConflictRecord, FailureReason, Faults, LimitedResource, LinkFault, MemoryShare,
+    MemoryStatus, Mode, NodeId, NodeStatus, PeerFaults, PeerState, RecordId, RegistryUsage,
+    RejectedStatus, Role, SelfCheckBody, ServerSettings, TableLimit,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cp_slot::CpSlot;
 use super::identity::{IdentityStore, check_version};
+use super::self_check::SelfCheck;
 use super::usage::registry_usage;
 use crate::budget::Budget;
 use crate::cluster::{
@@ -47,6 +48,9 @@ pub struct NodeView {
     pub budget: Budget,
     pub suspension: watch::Receiver<Option<String>>,
     pub started: Instant,
+    pub default_mode: Mode,
+    pub credentials: Option<CurrentCredentials>,
+    pub self_check: SelfCheck,
 }
 
 impl NodeView {
@@ -87,13 +91,54 @@ impl NodeView {
                     role,
                     behind: None,
                     disk_stall: None,
+                    replication_stall: None,
+                    is_joining: false,
                 },
             )
         });
         RaftStatus { members: members.collect(), ..RaftStatus::default() }
     }
 
-    fn memory_status(&self) -> MemoryStatus {
+    /// Returns the memory budgets that limit the tables, by node id. A learner's budget does not
+    /// count while the learner is down (protocol M2).
+    fn member_budgets(&self, raft: &RaftStatus) -> BTreeMap<NodeId, usize> {
+        let states = self.gossip.peer_states();
+        let counts = |id: &NodeId| match (raft.members.get(id), states.get(id)) {
+            _ if *id == self.links.identity().node => true,
+            (Some(_), Some(PeerState::Alive | PeerState::CatchingUp)) => true,
+            (Some(member), _) => member.role != Role::Learner,
+            (None, _) => false,
+        };
+        let infos = self.links.node_infos().into_iter().filter(|(id, _)| counts(id));
+        let budget = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
+        infos.filter_map(|(id, info)| Some((id, budget(info.memory?)))).collect()
+    }
+
+    /// Returns the lowest limit of each table, and the node that causes it.
+    fn table_limits(&self, raft: &RaftStatus) -> Vec<TableLimit> {
+        let me = self.links.identity().node;
+        let limit = |mode, resource, (node, bytes): (NodeId, u64)| {
+            let name = raft.members.get(&node).map(|member| member.name.clone());
+            TableLimit { mode, bytes, server: name.unwrap_or_else(|| node.to_string()), resource }
+        };
+        let smallest = self.member_budgets(raft).into_iter().min_by_key(|(_, bytes)| *bytes);
+        let memory = (smallest.map_or(me, |(id, _)| id), self.budget.table() as u64);
+        let disk = self.cp.get().map(|cp| cp.registry.limiting_disk());
+        let cp = match disk.filter(|(_, bytes)| *bytes < memory.1) {
+            Some(disk) => limit(Mode::Cp, LimitedResource::Disk, disk),
+            None => limit(Mode::Cp, LimitedResource::Memory, memory),
+        };
+        vec![cp, limit(Mode::Ap, LimitedResource::Memory, memory)]
+    }
+
+    fn settings(&self, raft: &RaftStatus) -> Option<ServerSettings> {
+        // All members know each other's disk ids, and no client does.
+        let secret = self.identity.current().members.get(raft.members.keys().next()?)?.disk;
+        let credentials = self.credentials.as_ref().map(|current| current.load().digest(secret));
+        Some(ServerSettings { default_mode: self.default_mode, credentials })
+    }
+
+    pub fn memory_status(&self) -> MemoryStatus {
         let cp = self.cp.get().map(|raft| raft.memory_used()).unwrap_or_default();
         let ap = self.gossip.memory_used();
         let budget = &self.budget;
@@ -142,14 +187,12 @@ impl Cluster for NodeView {
             sure: if *id == me { Some(ap.sure) } else { self.gossip.is_peer_sure(*id) },
             behind: member.behind,
             disk_stalled_ms: member.disk_stall.map(|stall| stall.as_millis() as u64),
+            replication_stalled_ms: member.replication_stall.map(|stall| stall.as_millis() as u64),
+            joining: member.is_joining,
             rejected: rejections.of(*id).map(str::to_owned),
         });
         let nodes = nodes.collect::<Vec<_>>();
-        let voters = nodes.iter().filter(|node| node.role != Role::Learner);
-        let quorum = quorum_of(voters.clone().count());
-        let spare_voters =
-            voters.filter(|voter| raft.quorum && voter.is_healthy()).count().saturating_sub(quorum);
-        ClusterStatus {
+        let status = ClusterStatus {
             cluster: self.links.identity().cluster.clone(),
             node: me,
             release: RELEASE.to_owned(),
@@ -159,7 +202,7 @@ impl Cluster for NodeView {
             ),
             leader: raft.leader,
             quorum: raft.quorum,
-            failure_tolerance: Some(spare_voters as u64),
+            failure_tolerance: None,
             suspended: self.suspension(),
             term: raft.term,
             applied: raft.applied,
@@ -170,11 +213,19 @@ impl Cluster for NodeView {
             memory: self.memory_status(),
             nodes,
             rejected: RejectedStatus { connections: rejected.connections, last: rejected.last },
-        }
+            settings: self.settings(&raft),
+            table_limits: self.table_limits(&raft),
+        };
+        ClusterStatus { failure_tolerance: Some(status.spare_voters() as u64), ..status }
+    }
+
+    async fn check_self(&self) -> Result<SelfCheckBody, FailureReason> {
+        self.self_check.run(&self.links, &self.cp, self.status().nodes).await
     }
 
     fn rejected(&self) -> Option<String> {
-        rejected_by_majority(&self.links, self.raft_status().members.into_keys())
+        let joined = self.raft_status().members.into_iter().filter(|(_, it)| !it.is_joining);
+        rejected_by_majority(&self.links, joined.map(|(id, _)| id))
     }
 
     fn joining(&self) -> Option<String> {
@@ -307,21 +358,6 @@ pub async fn redial_rejected(links: Links, identity: Arc<IdentityStore>) {
     }
 }
 
-/// The interval at which the members' memory budgets are checked.
-const BUDGETS_PERIOD: Duration = Duration::from_millis(500);
-
-/// Keeps the budget up to date with what the members said in their handshakes, until the task is
-/// aborted.
-pub async fn follow_budgets(links: Links, identity: Arc<IdentityStore>, budget: Budget) {
-    loop {
-        sleep(BUDGETS_PERIOD).await;
-        let infos = links.node_infos();
-        let budgets =
-            identity.current().members.into_keys().filter_map(|id| infos.get(&id)?.memory);
-        budget.set_members(budgets.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)));
-    }
-}
-
 /// The interval at which rejections are rechecked against the voters, if no new rejection arrives.
 const REJECTIONS_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
@@ -396,6 +432,11 @@ impl Follower {
             if !members.contains_key(&self.id) {
                 continue;
             }
+            debug_assert_eq!(
+                membership.records()[&self.id].disk,
+                self.identity.current().disk,
+                "a node id belongs to one data directory (protocol T3)"
+            );
             self.links.reject_removed(membership.removed.iter().copied());
             self.links.require_version(membership.version());
             let stored = membership.clone();
@@ -412,15 +453,18 @@ impl Follower {
                 self.identity.on_disk(IdentityStore::set_member).await;
             }
             self.links.notify_members_changed();
+            self.gossip.set_joining(membership.joining());
             self.gossip.set_members(members, membership.removed.clone());
         }
     }
 }
 
-/// Reports the usage of both tables to admission control (protocol M2), until the node is dropped.
-pub async fn observe_usage(node: Weak<NodeView>, credentials: Option<CurrentCredentials>) {
+/// Reports the members' budgets and the usage of both tables to admission control (protocol M2),
+/// until the node is dropped.
+pub async fn observe_usage(node: Weak<NodeView>) {
     while let Some(view) = node.upgrade() {
-        let tenants = credentials.as_ref().map_or(0, |credentials| credentials.load().writers());
+        view.budget.set_members(view.member_budgets(&view.raft_status()).into_values());
+        let tenants = view.credentials.as_ref().map_or(0, |current| current.load().writers());
         view.gossip.registry.observe_usage(tenants);
         if let Some(cp) = view.cp.get() {
             cp.registry.observe_usage(tenants);

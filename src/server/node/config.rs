@@ -79,8 +79,9 @@ pub struct ServeArgs {
     /// member has been unreachable for 10 s
     #[arg(long, env = "QUORATE_REPLACE")]
     pub replace: bool,
-    /// As the leader, remove a voter that has been down for this long, if a new server is waiting
-    /// to replace it; use the same value on every server [default: never]
+    /// As the leader, remove a server that has been down for this long, if it never finished
+    /// joining, if a new server is waiting to replace it, or if --min-voters allows it; use the
+    /// same value on every server [default: never]
     #[arg(
         long,
         env = "QUORATE_REMOVE_DEAD_AFTER_MS",
@@ -88,6 +89,16 @@ pub struct ServeArgs {
         value_parser = number::<u64>(1_000..=u64::MAX)
     )]
     pub remove_dead_after_ms: Option<u64>,
+    /// The intended number of voters. --remove-dead-after-ms removes a dead voter whenever this
+    /// many working voters remain; use the same value on every server
+    #[arg(
+        long,
+        env = "QUORATE_MIN_VOTERS",
+        value_name = "N",
+        requires = "remove_dead_after_ms",
+        value_parser = number::<usize>(3..=1_000)
+    )]
+    pub min_voters: Option<usize>,
     /// Join as a learner, which receives all data but does not vote
     #[arg(long, env = "QUORATE_LEARNER", requires = "seeds")]
     pub learner: bool,
@@ -218,8 +229,10 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// The number of nodes that bootstrap a cluster, if the operator has given it.
     pub bootstrap_expect: Option<usize>,
-    /// The time after which a voter that is down is removed in favour of a waiting newcomer.
+    /// The time after which a member that is down counts as dead, and may be removed.
     pub remove_dead_after: Option<Duration>,
+    /// The number of working voters that makes a dead voter unnecessary.
+    pub min_voters: Option<usize>,
     /// The address at which other nodes reach this node, if it differs from `peer`.
     pub advertise_peer: Option<String>,
     /// The only cluster that this node may belong to. If set, the node never bootstraps a cluster.
@@ -346,6 +359,7 @@ impl TryFrom<ServeArgs> for Config {
             seeds: args.seeds,
             bootstrap_expect: args.bootstrap_expect,
             remove_dead_after: args.remove_dead_after_ms.map(Duration::from_millis),
+            min_voters: args.min_voters,
             advertise_peer: args.advertise_peer,
             // A deployment manifest sets the variable to an empty string until the id is known.
             cluster_id: args.cluster_id.filter(|id| !id.is_empty()),

@@ -391,12 +391,17 @@ impl IdentityStore {
         &self,
         commitment: Option<BootstrapProposal>,
     ) -> Result<(), IdentityError> {
+        assert!(
+            commitment.is_none() || self.identity().commitment.is_none(),
+            "a node supports one bootstrap at a time (protocol T4)"
+        );
         self.write_and_set(StoredIdentity { commitment, ..self.current() })
     }
 
     /// Makes a change that no peer may hear of before it is on disk. Nothing else writes the file
     /// until this node is in a cluster.
     fn write_and_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
+        assert_eq!(self.identity().node, NO_ID, "a node never changes its cluster (protocol T4)");
         write(&*self.env.disk, &self.dir, &next).map_err(|source| IdentityError::Unusable {
             dir: self.dir.display().to_string(),
             source,

@@ -15,6 +15,7 @@
 //! - [`seed_check`]: how a member finds peers that have moved, and other clusters
 //! - [`restore`]: a new cluster from a backup
 //! - [`cluster`]: the node's view of its cluster, and how it follows changes
+//! - [`self_check`]: tests whether the node could keep the cluster running
 //! - [`monitor`]: logs changes of the node's status
 //! - [`usage`]: who uses the registries
 //! - [`client_limits`]: the limits of connections and streams
@@ -39,6 +40,7 @@ pub mod restore;
 pub mod security;
 mod seed_check;
 pub mod seeds;
+mod self_check;
 mod starts;
 mod startup;
 mod usage;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_api::{
-    ClusterStatus, MemoryShare, Mode, NodeId, NodeStatus, PeerState, without_reserve,
+    ClusterStatus, MemoryShare, Mode, NodeId, NodeStatus, PeerState, STALL_ADVICE, without_reserve,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -58,6 +58,8 @@ struct LastCheck {
     disk_space: SpaceLevel,
     /// The nodes whose disk hangs.
     hanging: BTreeSet<NodeId>,
+    /// The nodes that receive no log entries from this node.
+    stalled: BTreeSet<NodeId>,
     /// None before the first check.
     snapshot: Option<Option<u64>>,
     /// For `cp` and `ap`: whether the table was last logged as full.
@@ -97,6 +99,7 @@ enum Event {
     DiskSpace(SpaceLevel),
     HangingDisk { node: NodeId },
     DiskBack { node: NodeId },
+    ReplicationStalled { node: NodeId },
     Snapshot { entry: u64, bytes: u64 },
     Overload { count: u64 },
     Full { mode: Mode, bytes: u64 },
@@ -148,6 +151,7 @@ impl Monitor {
                     | Event::DiskSpace(_)
                     | Event::HangingDisk { .. }
                     | Event::DiskBack { .. }
+                    | Event::ReplicationStalled { .. }
                     | Event::Overload { .. }
                     | Event::Full { .. }
                     | Event::HasRoom { .. } => {}
@@ -177,6 +181,7 @@ impl LastCheck {
         self.compare_certainty(status.ap.sure, &mut events);
         events.extend(self.compare_disk_space(status));
         self.compare_disks(status, &mut events);
+        self.compare_replication(status, &mut events);
         events.extend(self.compare_table(Mode::Cp, status.memory.cp_table));
         events.extend(self.compare_table(Mode::Ap, status.memory.ap_table));
         if let (Some(ms), Some(slowest_ms)) = (status.disk.sync_ms, status.disk.sync_ms_max) {
@@ -291,6 +296,14 @@ impl LastCheck {
         }
     }
 
+    fn compare_replication(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
+        let stalled = status.nodes.iter().filter(|node| node.replication_stalled_ms.is_some());
+        let stalled = BTreeSet::from_iter(stalled.map(|node| node.id));
+        let new = stalled.difference(&self.stalled);
+        events.extend(new.map(|node| Event::ReplicationStalled { node: *node }));
+        self.stalled = stalled;
+    }
+
     fn compare_leader(&mut self, status: &ClusterStatus, events: &mut Vec<Event>) {
         if !status.quorum {
             self.without_quorum += 1;
@@ -396,6 +409,10 @@ impl Event {
                  quorate cluster remove {node}"
             ),
             Event::DiskBack { node } => info!("the disk of server {node} responds again"),
+            Event::ReplicationStalled { node } => warn!(
+                "server {node} responds, but receives no log entries, and does not count towards a \
+                 majority: {STALL_ADVICE}"
+            ),
             Event::Snapshot { entry, bytes } => {
                 info!(target: SNAPSHOTS, entry, bytes, "a snapshot of the cp table is on disk");
             }
@@ -403,8 +420,8 @@ impl Event {
                 bytes,
                 largest_user,
                 "{mode} is full except for its reserve, and rejects new data from its heaviest \
-                 writers: see who uses it with `quorate usage`, and delete entries, or give every \
-                 server more --memory"
+                 writers; {}",
+                status.explain_full(*mode).unwrap_or_default()
             ),
             Event::HasRoom { mode } => info!("{mode} has room again"),
             Event::Overload { count } => warn!(
@@ -419,7 +436,7 @@ impl Event {
 
 #[cfg(test)]
 mod tests {
-    use quorate_api::{ApStatus, CpStatus, DiskStatus, MemoryStatus, RejectedStatus, Role};
+    use quorate_api::{ApStatus, CpStatus, DiskStatus, MemoryStatus, Role};
 
     use super::*;
 
@@ -458,6 +475,8 @@ mod tests {
             sure: Some(true),
             behind: None,
             disk_stalled_ms: None,
+            replication_stalled_ms: None,
+            joining: false,
             rejected: None,
         };
         ClusterStatus {
@@ -485,7 +504,7 @@ mod tests {
                 node(2, PeerState::Alive),
                 node(3, PeerState::Alive),
             ],
-            rejected: RejectedStatus::default(),
+            ..ClusterStatus::default()
         }
     }
 

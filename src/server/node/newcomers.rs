@@ -5,20 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::NodeId;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::cp_slot::CpSlot;
+use super::cluster::NodeView;
 use super::flags::{node_name, peer_address};
-use super::identity::{ClusterRecord, IdentityStore};
+use super::identity::ClusterRecord;
 use super::seeds::{
     JOIN_TIMEOUT, PROPOSALS_SINCE_VERSION, RESPONSE_TIMEOUT, RESTORE, SeedQuestion, SeedResponse,
     ask, wrong_cluster_id,
 };
 use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
 use crate::net::link::{Link, from_payload, to_payload};
-use crate::net::links::Links;
 use crate::panics::contained;
 use crate::raft::RaftNode;
 use crate::raft::node::MemberStatus;
@@ -31,11 +30,19 @@ const REPLACE_AFTER: Duration = Duration::from_secs(10);
 /// A newcomer has to reach the members that the leader has heard within this time.
 const HEARD_WITHIN: Duration = Duration::from_secs(2);
 
-/// Serves seed requests until the task is aborted. The handler gets the name of the requesting
-/// node, and the highest version that both nodes support.
+/// The details of a requesting node, from its handshake.
+pub struct Asker {
+    /// With TLS, the node's certificate proves this name.
+    pub name: String,
+    /// The highest version that both nodes support.
+    pub version: u16,
+    pub memory: Option<u64>,
+}
+
+/// Serves seed requests until the task is aborted.
 pub async fn respond_to_all<F, A>(mut accepted: mpsc::Receiver<Link>, respond: F)
 where
-    F: Fn(String, u16, SeedQuestion) -> A + Clone + Send + 'static,
+    F: Fn(Asker, SeedQuestion) -> A + Clone + Send + 'static,
     A: Future<Output = SeedResponse> + Send,
 {
     let mut responding = JoinSet::new();
@@ -43,7 +50,9 @@ where
         let respond = respond.clone();
         responding.spawn(contained(timeout(JOIN_TIMEOUT, async move {
             let question = from_payload(&timeout(RESPONSE_TIMEOUT, link.reader.recv()).await??)?;
-            let response = respond(link.peer_name, link.version, question).await;
+            let asker =
+                Asker { name: link.peer_name, version: link.version, memory: link.peer_memory };
+            let response = respond(asker, question).await;
             link.writer.send(&to_payload(&response)).await
         })));
         while responding.try_join_next().is_some() {}
@@ -53,27 +62,19 @@ where
 /// A member in its role as a seed for new nodes.
 #[derive(Clone)]
 pub struct Seed {
-    pub links: Links,
-    pub identity: Arc<IdentityStore>,
-    pub cp: Arc<CpSlot>,
-    /// The reason why this node admits no newcomer (protocol T11).
-    pub suspension: watch::Receiver<Option<String>>,
+    pub view: Arc<NodeView>,
 }
 
 impl Seed {
-    /// Responds to a node's request. With TLS, the node's certificate proves `name`.
-    pub async fn respond(self, name: String, version: u16, question: SeedQuestion) -> SeedResponse {
-        self.decide(name, version, question).await.unwrap_or_else(SeedResponse::Wait)
+    /// Responds to a node's request.
+    pub async fn respond(self, asker: Asker, question: SeedQuestion) -> SeedResponse {
+        self.decide(asker, question).await.unwrap_or_else(SeedResponse::Wait)
     }
 
-    async fn decide(
-        &self,
-        name: String,
-        version: u16,
-        question: SeedQuestion,
-    ) -> Result<SeedResponse, String> {
+    async fn decide(&self, asker: Asker, question: SeedQuestion) -> Result<SeedResponse, String> {
+        let Asker { name, version, memory } = asker;
         let SeedQuestion { disk, cluster, replaces, stays_learner, join_at } = question;
-        let me = self.identity.current();
+        let me = self.view.identity.current();
         let name = node_name(&name)?;
         if let Some(wanted) = cluster.filter(|wanted| *wanted != me.cluster) {
             return match version < PROPOSALS_SINCE_VERSION {
@@ -85,15 +86,15 @@ impl Seed {
         if known.is_some_and(|id| me.members[&id].disk == disk) {
             return Ok(SeedResponse::Member(me.record()));
         }
-        if let Some(error) = self.suspension.borrow().clone() {
+        if let Some(error) = self.view.suspension.borrow().clone() {
             return Err(error);
         }
-        let raft = self.cp.get().ok_or("a seed has a full disk, or is about to stop")?;
+        let raft = self.view.cp.get().ok_or("a seed has a full disk, or is about to stop")?;
         let status = raft.status();
         if let Some(id) = known.filter(|_| !replaces) {
             let error = empty_disk(id, &name);
             if id != me.node {
-                self.links.note_rejection(id, &error);
+                self.view.links.note_rejection(id, &error);
             }
             return Err(error);
         }
@@ -106,7 +107,7 @@ impl Seed {
         };
         let Some(address) = join_at.filter(|_| *id == me.node) else {
             let address = |id: &NodeId, member: &MemberStatus| {
-                self.links.address(*id).unwrap_or(member.peer.clone())
+                self.view.links.address(*id).unwrap_or(member.peer.clone())
             };
             let is_heard = |other: NodeId| {
                 *id == me.node && other != *id && raft.registry.silence(other) < HEARD_WITHIN
@@ -121,6 +122,10 @@ impl Seed {
         let member =
             ClusterMember { name, addr: peer_address(&address)?, disk, stays_learner, version };
         self.dial_back(&member).await?;
+        if let Some(memory) = memory {
+            self.check_budget(&member.name, memory)
+                .inspect_err(|error| tracing::warn!("{error}"))?;
+        }
         let deadline = Instant::now() + JOIN_TIMEOUT - 2 * RESPONSE_TIMEOUT;
         if replaces {
             remove_predecessor(&raft, &member, deadline).await?;
@@ -134,13 +139,32 @@ impl Seed {
         Ok(SeedResponse::Member(ClusterRecord { members, ..me.record() }))
     }
 
+    /// Checks that a newcomer's budget can hold the present data. Its budget would limit the tables
+    /// of all members (protocol M2).
+    fn check_budget(&self, name: &str, memory: u64) -> Result<(), String> {
+        let used = self.view.memory_status();
+        let table_bytes = used.cp_table.used_bytes.max(used.ap_table.used_bytes);
+        let offered = usize::try_from(memory).unwrap_or(usize::MAX);
+        let Some(needed) = self.view.budget.needed_instead_of(offered, table_bytes as usize) else {
+            return Ok(());
+        };
+        // Round up, so that the message stays the same while the data changes a little.
+        let needed_mib = needed.div_ceil(1 << 20).next_multiple_of(16);
+        Err(format!(
+            "server {name} is not admitted, because its memory budget of {} MiB cannot hold the \
+             cluster's data: start it with at least --memory {needed_mib}MiB, and preferably with \
+             the budget of the other servers",
+            memory >> 20
+        ))
+    }
+
     /// Checks that the newcomer itself responds at its address. A member that nobody can dial would
     /// have to be removed by hand.
     async fn dial_back(
         &self,
         ClusterMember { name, addr, disk, .. }: &ClusterMember,
     ) -> Result<(), String> {
-        let error = match ask(&self.links, addr, &SeedQuestion::default()).await {
+        let error = match ask(&self.view.links, addr, &SeedQuestion::default()).await {
             Ok(reply)
                 if reply.name == *name
                     && reply.response.empty_node().is_some_and(|node| node.disk == *disk) =>

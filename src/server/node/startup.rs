@@ -16,7 +16,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, timeout};
 
 use super::bootstrap::Newcomer;
-use super::cluster::{Follower, NodeView, follow_budgets, observe_usage, redial_rejected};
+use super::cluster::{Follower, NodeView, observe_usage, redial_rejected};
 use super::config::{Config, leads_to};
 use super::cp_slot::CpSlot;
 use super::flags::{default_name, host_name};
@@ -26,6 +26,7 @@ use super::newcomers::{self, Seed};
 use super::node::RunningNode;
 use super::security::FileReloader;
 use super::seed_check::SeedCheck;
+use super::self_check::SelfCheck;
 use super::starts::StartsFile;
 use crate::budget::{BUDGET_MIN, Budget};
 use crate::delivery::MessageRouter;
@@ -38,6 +39,7 @@ use crate::net::fault::FaultTable;
 use crate::net::identity::RELEASE;
 use crate::net::link::Link;
 use crate::net::links::{Links, NO_ID, NodeIdentity, NodeInfo, PeerSecurity, Purpose};
+use crate::raft::replication::autopilot::DeadMemberPolicy;
 use crate::raft::storage::log::store::LogLimits;
 use crate::raft::{self, RaftConfig, RaftStartError};
 use crate::service::{Backends, CurrentCredentials, OpenConnections, Service, WaitingService};
@@ -129,6 +131,13 @@ struct ClusterLinks {
 
 impl StartingNode {
     async fn open(config: Arc<Config>, env: Env) -> Result<Self, NodeError> {
+        if config.remove_dead_after.is_some() && config.min_voters.is_none() {
+            tracing::warn!(
+                "--remove-dead-after-ms removes a dead voter only while a new server is waiting: \
+                 add --min-voters with the intended number of voters, or a rollout that starts \
+                 each new server first leaves dead voters behind"
+            );
+        }
         let meter = Meter::default();
         meter.started_at.set(metrics::now());
 
@@ -242,7 +251,6 @@ impl StartingNode {
         );
         let suspension = seed_check.suspension();
         self.spawn(seed_check.run());
-        self.spawn(follow_budgets(links.clone(), self.store.clone(), self.budget.clone()));
         (ClusterLinks { links, addresses, suspension }, seed_requests)
     }
 
@@ -315,6 +323,9 @@ impl StartingNode {
             budget: self.budget.clone(),
             suspension: peers.suspension.clone(),
             started: Instant::now(),
+            default_mode: self.config.mode,
+            credentials: self.credentials.clone(),
+            self_check: SelfCheck::new(self.env.clone(), self.config.election_timeout),
         }))
     }
 
@@ -326,13 +337,8 @@ impl StartingNode {
         view: &Arc<NodeView>,
         seed_requests: mpsc::Receiver<Link>,
     ) -> watch::Receiver<Option<String>> {
-        let seed = Seed {
-            links: view.links.clone(),
-            identity: self.store.clone(),
-            cp: view.cp.clone(),
-            suspension: view.suspension.clone(),
-        };
-        let respond = move |name, version, request| seed.clone().respond(name, version, request);
+        let seed = Seed { view: view.clone() };
+        let respond = move |asker, request| seed.clone().respond(asker, request);
         self.spawn(newcomers::respond_to_all(seed_requests, respond));
 
         let (removed, removed_seen) = watch::channel(None);
@@ -351,7 +357,7 @@ impl StartingNode {
         let monitor =
             Monitor::new(self.meter.clone(), self.connections.clone(), self.config.data.clone());
         self.spawn(monitor.run(Arc::downgrade(view)));
-        self.spawn(observe_usage(Arc::downgrade(view), self.credentials.clone()));
+        self.spawn(observe_usage(Arc::downgrade(view)));
         removed_seen
     }
 
@@ -476,8 +482,8 @@ async fn find_cluster(me: Newcomer, waiting: &watch::Sender<String>) -> ClusterR
     let responding = me.clone();
     let record = tokio::select! {
         biased;
-        () = newcomers::respond_to_all(questions, move |_, version, _| {
-            ready(responding.respond(version))
+        () = newcomers::respond_to_all(questions, move |asker, _| {
+            ready(responding.respond(asker.version))
         }) => pending().await,
         record = me.find_cluster(waiting) => record,
     };
@@ -580,7 +586,9 @@ fn raft_config(config: &Config, id: NodeId, env: &Env, budget: &Budget) -> RaftC
     raft.timing.election_max = 2 * config.election_timeout;
     raft.timing.heartbeat = config.election_timeout / 4;
     raft.bugs = config.bugs;
-    raft.remove_dead_after = config.remove_dead_after;
+    let min_voters = config.min_voters;
+    raft.dead_members =
+        config.remove_dead_after.map(|after| DeadMemberPolicy { after, min_voters });
     raft.watch_history = config.watch_history;
     raft.env = env.clone();
     raft.budget = budget.clone();

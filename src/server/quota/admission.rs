@@ -14,23 +14,38 @@ use quorate_api::{FailureReason, without_reserve};
 
 use super::growth::Growth;
 
-/// Each credential's leases may always grow by the limit divided by this number, even if nothing is
-/// free, for example after two full tables were merged.
+/// The guaranteed growth is the limit divided by this number.
 const GUARANTEED_PARTS: usize = 100;
+/// A shrinking disk does not lower the guaranteed growth below this many bytes.
+const GUARANTEED_BYTES_MIN: usize = 64 * 1024;
+/// The number of credentials whose guaranteed growth fits above a limit that has fallen.
+const GUARANTEES_ABOVE_LIMIT: usize = 20;
 
 /// The limits of a table, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct TableLimits {
     /// The room that the accounts share, with the reserve.
     pub shared: usize,
-    /// The hard limit, which no command may exceed regardless of what the table contains.
+    /// The hard limit for the whole table, including its garbage.
     pub ceiling: usize,
+    /// The bytes by which each credential's leases may grow even if nothing is free, for example
+    /// after two full tables were merged.
+    pub guaranteed: usize,
 }
 
 impl TableLimits {
     /// Returns the limits for a share of the memory budget, which allows for twice that share.
     pub fn of_memory(share: usize) -> Self {
-        Self { shared: share, ceiling: 2 * share }
+        Self { shared: share, ceiling: 2 * share, guaranteed: share / GUARANTEED_PARTS }
+    }
+
+    /// Returns these limits, lowered to those of a disk.
+    pub fn lowered_to(self, shared: usize, ceiling: usize) -> Self {
+        Self {
+            shared: self.shared.min(shared),
+            ceiling: self.ceiling.min(ceiling),
+            guaranteed: self.guaranteed.min((shared / GUARANTEED_PARTS).max(GUARANTEED_BYTES_MIN)),
+        }
     }
 
     /// Returns the size at which the reserve begins, and at which entries without a lease stop.
@@ -66,6 +81,10 @@ struct AdmissionState {
     /// node that starts with a full table cannot tell who has leaked, so it blames nobody. Empty
     /// only before the first observation.
     baseline: BTreeMap<TableAccount, usize>,
+    /// The ceiling at the last observation.
+    ceiling: Option<usize>,
+    /// The table's lowest observed size since its ceiling last fell, or since startup.
+    inherited: usize,
     /// True if at most one credential can create leases, so that it competes with nobody.
     has_one_tenant: bool,
     /// The sum of all reservations.
@@ -85,6 +104,7 @@ impl TableAdmission {
     pub fn observe(&self, usage: &TableUsage, limits: TableLimits, tenants: usize) {
         let mut state = self.state();
         state.has_one_tenant = tenants <= 1;
+        state.follow_ceiling(usage, limits);
         if state.baseline.is_empty() || limits.free(usage, 0, 0) >= Some(limits.reserve()) {
             let leased = usage
                 .leases
@@ -107,6 +127,7 @@ impl TableAdmission {
     ) -> Result<Reservation, FailureReason> {
         let mut state = self.state();
         let usage = usage();
+        state.follow_ceiling(&usage, limits);
         if !growth.0.keys().all(|account| state.may_grow(account, &growth, &usage, limits)) {
             return Err(FailureReason::Full);
         }
@@ -122,6 +143,14 @@ impl TableAdmission {
 }
 
 impl AdmissionState {
+    fn follow_ceiling(&mut self, usage: &TableUsage, limits: TableLimits) {
+        let before = self.ceiling.replace(limits.ceiling);
+        self.inherited = match before.is_none_or(|before| limits.ceiling < before) {
+            true => usage.bytes,
+            false => usage.bytes.min(self.inherited),
+        };
+    }
+
     fn may_grow(
         &self,
         account: &TableAccount,
@@ -144,8 +173,11 @@ impl AdmissionState {
             TableAccount::Unleased => {
                 leaves_enough && held - growth.of_account(account) < limits.unreserved()
             }
-            TableAccount::Leases(_) if gained <= limits.shared / GUARANTEED_PARTS => {
-                usage.bytes + total_growth <= limits.ceiling
+            TableAccount::Leases(_) if gained <= limits.guaranteed => {
+                // Locks must be able to pass to their next holders even if the limit has fallen
+                // below the data.
+                let ceiling = self.inherited + GUARANTEES_ABOVE_LIMIT * limits.guaranteed;
+                usage.bytes + total_growth <= ceiling.max(limits.ceiling)
             }
             TableAccount::Leases(_) if self.has_one_tenant => free.is_some(),
             TableAccount::Leases(_) => leaves_enough,
@@ -168,7 +200,7 @@ mod tests {
     use super::*;
     use crate::quota::LeaseUsage;
 
-    const LIMITS: TableLimits = TableLimits { shared: 1_000, ceiling: 2_000 };
+    const LIMITS: TableLimits = TableLimits { shared: 1_000, ceiling: 2_000, guaranteed: 10 };
     const UNLEASED: &str = "";
 
     /// A fake table that tracks only sizes.
@@ -256,6 +288,15 @@ mod tests {
     }
 
     #[test]
+    fn leases_can_still_grow_a_little_when_the_limit_has_fallen_far_below_the_data() {
+        let mut table = Sizes::default();
+        let before = TableLimits::of_memory(6_000);
+        table.admission.observe(&table.usage, before, 2);
+        table.add(UNLEASED, 5_000);
+        assert_eq!([UNLEASED, "a", "b"].map(|name| table.leak(name, 2)), [0, 10, 10]);
+    }
+
+    #[test]
     fn commands_in_progress_count_against_the_limit() {
         let table = Sizes::default();
         let first = table.reserve("a", 900);
@@ -275,8 +316,10 @@ mod tests {
             assert_eq!([leaked, "b"].map(|name| table.leak(name, 2)), [0, left]);
         }
         for (garbage, left) in [(1_000, 1_000), (1_995, 5)] {
-            let usage = TableUsage { bytes: garbage, garbage, ..TableUsage::default() };
-            assert_eq!(Sizes { usage, ..Sizes::default() }.leak("a", 1), left);
+            let mut table = Sizes::default();
+            table.admission.observe(&table.usage, LIMITS, 1);
+            table.usage = TableUsage { bytes: garbage, garbage, ..TableUsage::default() };
+            assert_eq!(table.leak("a", 1), left);
         }
     }
 }

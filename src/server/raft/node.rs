@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::election::leadership::{Leadership, Timing};
 use super::registry::RaftRegistry;
+use super::replication::autopilot::DeadMemberPolicy;
 use super::requests::reads::check_disk;
 use super::state_machine::{Raft, StateView};
 use super::storage::backup::BackupDraft;
@@ -55,8 +56,8 @@ pub struct RaftConfig {
     /// True if this node bootstraps the cluster by writing the initial membership to an empty log.
     /// The other nodes wait for it.
     pub may_bootstrap: bool,
-    /// The time after which a voter that is down is replaced by a waiting learner.
-    pub remove_dead_after: Option<Duration>,
+    /// The rules by which the leader removes members that are down.
+    pub dead_members: Option<DeadMemberPolicy>,
     /// Directory of `raft/`, `snap/` and the file that names their owner.
     pub data_dir: PathBuf,
     pub timing: Timing,
@@ -90,7 +91,7 @@ impl RaftConfig {
             node,
             // Only one node bootstraps, because simultaneous candidates would split the vote.
             may_bootstrap: cluster_members.keys().next() == Some(&node),
-            remove_dead_after: None,
+            dead_members: None,
             cluster_members: cluster_members
                 .into_iter()
                 .map(|(id, addr)| (id, ClusterMember::new(addr)))
@@ -135,6 +136,10 @@ pub struct MemberStatus {
     pub behind: Option<u64>,
     /// How long the member's disk has been busy with one write, if that is unusually long.
     pub disk_stall: Option<Duration>,
+    /// How long the member has received no entries from this node, if that is unusually long.
+    pub replication_stall: Option<Duration>,
+    /// True for a learner that is waiting to become a voter.
+    pub is_joining: bool,
 }
 
 /// The indexes of the last purged entry, the last entry in the snapshot, and the last entry in the
@@ -156,6 +161,8 @@ pub struct RaftInsight {
     /// The last entry that was applied to the table.
     pub applied: Option<LogId>,
     pub table: Table,
+    /// The index of the last membership in the log, committed or not.
+    pub membership_index: Option<u64>,
     /// The number of snapshots that this process has sent to followers.
     pub snapshots_sent: u64,
     /// The bytes of the log entries in memory.
@@ -266,6 +273,8 @@ impl RaftNode {
                     role: role(id),
                     behind,
                     disk_stall,
+                    replication_stall: self.registry.leadership.replication_stall(*id),
+                    is_joining: role(id) == Role::Learner && !node.stays_learner,
                 },
             )
         });
@@ -288,6 +297,7 @@ impl RaftNode {
             last: self.registry.log.last(),
             applied: state.applied,
             table: state.table.clone(),
+            membership_index: metrics.membership_config.log_id().map(|id| id.index()),
             snapshots_sent: self.slow_followers.snapshots(),
             log_bytes: self.registry.log.cached_bytes(),
         }

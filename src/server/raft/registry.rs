@@ -514,6 +514,9 @@ impl Registry for RaftRegistry {
 
     async fn ready(&self, deadline: Instant) -> Result<(), FailureReason> {
         check_disk(&self.log)?;
+        if self.leadership.cannot_commit() {
+            return Err(FailureReason::NoQuorum);
+        }
         self.catch_up(&QueryOptions::new(deadline, Consistency::Linearizable)).await
     }
 }

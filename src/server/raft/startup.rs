@@ -8,7 +8,8 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
 use super::election::driver::Elector;
-use super::election::leadership::{Contacts, LeaderStatus, Leadership, update_leader_status};
+use super::election::leadership::{Contacts, Leadership};
+use super::election::status::{LeaderStatus, update_leader_status};
 use super::lease::expiry::LeaseExpiry;
 use super::lease::keep_alive::LeaseRenewer;
 use super::lease::timers::LeaseClock;
@@ -300,7 +301,7 @@ fn spawn_maintenance(config: &RaftConfig, registry: &Arc<RaftRegistry>) -> Vec<A
         spawn(leases.run()),
         spawn(registry.clone().finish_changes()),
         spawn(registry.clone().note_addresses()),
-        spawn(registry.clone().promote_newcomers(config.remove_dead_after)),
+        spawn(registry.clone().run_autopilot(config.dead_members)),
     ]
 }
 

@@ -224,6 +224,7 @@ impl StateMachine {
         entry: &LogEntry,
         events: &mut Events,
     ) -> Result<Vec<CommandResult>, String> {
+        debug_assert!(self.applied < Some(entry.log_id), "entries are applied in order");
         let results = match &entry.payload {
             EntryPayload::Normal(proposal) => {
                 self.table.apply_log_command(&proposal.decode()?, events)
@@ -248,6 +249,11 @@ impl StateMachine {
     fn publish(&mut self) {
         let published = PublishedState { table: self.table.clone(), applied: self.applied };
         let next = published.next_index();
+        debug_assert!(next >= *self.next.borrow(), "a node's state never goes back (protocol C8)");
+        debug_assert!(
+            published.table.revision() >= self.published.load().table.revision(),
+            "a fencing token is never issued twice (protocol C1)"
+        );
         self.published.store(Arc::new(published));
         self.next.send_replace(next);
     }

@@ -247,6 +247,14 @@ impl Membership {
         let gone = self.stored.membership().nodes().map(|(id, _)| *id);
         let gone = gone.filter(|id| next.membership().get_node(id).is_none()).collect::<Vec<_>>();
         self.removed.extend(gone);
+        debug_assert!(
+            next.nodes().all(|(id, _)| !self.removed.contains(id)),
+            "a removed node never returns (protocol C12)"
+        );
+        debug_assert!(
+            version_of(next.nodes()) >= self.version(),
+            "the cluster version never falls (protocol V2)"
+        );
         self.stored = next;
     }
 
@@ -293,6 +301,13 @@ impl Membership {
         let stays_learner =
             self.stored.membership().get_node(&node).is_some_and(|member| member.stays_learner);
         stays_learner || (self.voters().contains(&node) && !self.is_joint())
+    }
+
+    /// Returns the learners that are waiting to become voters.
+    pub fn joining(&self) -> BTreeSet<NodeId> {
+        let voters = self.voters();
+        let learners = self.members().into_keys().filter(|node| !voters.contains(node));
+        learners.filter(|learner| !self.has_joined(*learner)).collect()
     }
 
     /// Returns whether the cluster is in joint consensus.

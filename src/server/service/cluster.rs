@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use quorate_api::{ClusterStatus, ConflictRecord, FailureReason, Faults, NodeId, RecordId};
-use tokio::time::Instant;
+use quorate_api::{
+    ClusterStatus, ConflictRecord, FailureReason, Faults, Mode, NodeId, RecordId, SelfCheckBody,
+};
+use tokio::time::{Instant, timeout_at};
 
 use super::audit::{AuditedRequest, result_of};
 use super::principal::{Forbidden, Principal};
@@ -54,6 +56,23 @@ impl Service {
     /// cluster.
     pub fn suspension(&self) -> Option<String> {
         self.backends.cluster.suspension()
+    }
+
+    /// Returns the server and the limit that make a registry reject commands, for a client whose
+    /// command it has rejected.
+    pub fn explain_full(&self, mode: Mode) -> Option<String> {
+        self.backends.cluster.status().explain_full(mode)
+    }
+
+    /// Tests whether this node can write to `cp` and open new connections to its peers.
+    pub async fn check_self(
+        &self,
+        caller: &Principal,
+        deadline: Instant,
+    ) -> Result<Result<SelfCheckBody, FailureReason>, Forbidden> {
+        caller.check_known()?;
+        let check = timeout_at(deadline, self.backends.cluster.check_self()).await;
+        Ok(check.unwrap_or(Err(FailureReason::Timeout)))
     }
 
     /// Changes the members, the leader or the cluster version.

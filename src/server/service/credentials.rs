@@ -12,6 +12,7 @@ use arc_swap::ArcSwap;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use quorate_api::CredentialName;
 use ring::digest::{SHA256, digest};
+use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use subtle::{ConditionallySelectable, ConstantTimeEq};
@@ -24,6 +25,8 @@ const TOKEN_PREFIX: &str = "quorate_";
 /// The random bytes in an access token. With this much entropy, the hash needs neither a salt nor a
 /// slow function.
 const TOKEN_LEN: usize = 32;
+/// The bytes in the digest by which servers compare their credentials.
+const DIGEST_LEN: usize = 4;
 
 /// Credentials that may be replaced while a server runs.
 pub type CurrentCredentials = Arc<ArcSwap<Credentials>>;
@@ -31,6 +34,9 @@ pub type CurrentCredentials = Arc<ArcSwap<Credentials>>;
 /// All credentials that a server accepts, by the hashes of their access tokens.
 pub struct Credentials {
     entries: Vec<(TokenHash, Principal)>,
+    /// A hash of all entries, regardless of their order. It could confirm a guessed access token,
+    /// so it never leaves this type.
+    fingerprint: TokenHash,
     /// Never sends. Its receivers wake up when these credentials are replaced, and so dropped.
     replaced: watch::Sender<()>,
 }
@@ -159,7 +165,15 @@ impl Credentials {
         if names.len() == 1 {
             entries.iter_mut().for_each(|(_, caller)| *caller = caller.without_competitors());
         }
-        (Self { entries, replaced: watch::Sender::new(()) }, first_error)
+        let fingerprint = fingerprint(&entries);
+        (Self { entries, fingerprint, replaced: watch::Sender::new(()) }, first_error)
+    }
+
+    /// Returns a digest that is equal for equal access tokens with equal permissions. It reveals
+    /// nothing to those who do not know `secret`.
+    pub fn digest(&self, secret: u64) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &secret.to_le_bytes());
+        HEXLOWER.encode(&hmac::sign(&key, &self.fingerprint).as_ref()[..DIGEST_LEN])
     }
 
     /// Returns whether a client's access token is here, with the same permissions.
@@ -185,6 +199,14 @@ impl Credentials {
         }
         self.entries.get(usize::try_from(found).ok()?).map(|(_, principal)| principal)
     }
+}
+
+fn fingerprint(entries: &[(TokenHash, Principal)]) -> TokenHash {
+    let lines = entries.iter().filter_map(|(token, principal)| {
+        let Rights { name, read, write, admin } = principal.rights()?;
+        Some((token, name.as_str(), BTreeSet::from_iter(read), BTreeSet::from_iter(write), admin))
+    });
+    hash(&serde_json::to_vec(&BTreeSet::from_iter(lines)).expect("credentials are plain data"))
 }
 
 fn hash(token: &[u8]) -> TokenHash {
@@ -226,6 +248,16 @@ mod tests {
             create_credential(&rights("team", "")).token,
             create_credential(&rights("team", "")).token
         );
+    }
+
+    #[test]
+    fn the_digest_depends_on_tokens_permissions_and_the_secret_but_not_on_the_layout() {
+        let [one, other] = [(); 2].map(|()| create_credential(&rights("team", "team/")).line);
+        let digest = |text: &str, secret| Credentials::parse(text).unwrap().digest(secret);
+        assert_eq!(digest(&format!("{one}\n{other}"), 1), digest(&format!("#\n{other}\n{one}"), 1));
+        assert_ne!(digest(&one, 1), digest(&other, 1));
+        assert_ne!(digest(&one, 1), digest(&one.replace("team/", "other/"), 1));
+        assert_ne!(digest(&one, 1), digest(&one, 2));
     }
 
     #[test]

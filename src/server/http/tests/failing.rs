@@ -150,7 +150,13 @@ impl Cluster for Broken {
             memory: quorate_api::MemoryStatus::default(),
             nodes: Vec::new(),
             rejected: RejectedStatus::default(),
+            settings: None,
+            table_limits: Vec::new(),
         }
+    }
+
+    async fn check_self(&self) -> Result<quorate_api::SelfCheckBody, FailureReason> {
+        Err(self.reason().await)
     }
 
     async fn change(

@@ -250,6 +250,8 @@ impl Cluster for FixedCluster {
             sure: (id == 1).then_some(false),
             behind: None,
             disk_stalled_ms: None,
+            replication_stalled_ms: None,
+            joining: false,
             rejected: None,
         };
         ClusterStatus {
@@ -270,7 +272,13 @@ impl Cluster for FixedCluster {
             memory: quorate_api::MemoryStatus::default(),
             nodes: vec![node(1), node(2), node(3)],
             rejected: RejectedStatus::default(),
+            settings: None,
+            table_limits: Vec::new(),
         }
+    }
+
+    async fn check_self(&self) -> Result<quorate_api::SelfCheckBody, FailureReason> {
+        Ok(quorate_api::SelfCheckBody { node: 1, unreachable: [(3, "it is down".into())].into() })
     }
 
     async fn change(

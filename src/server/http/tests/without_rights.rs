@@ -40,7 +40,9 @@ fn open_route(method: &str, path: &str) -> Option<Option<Asked>> {
             "GET",
             "/livez" | "/readyz" | "/metrics" | "/v1/cluster" | "/v1/faults" | "/v1/faults/probe",
         )
-        | ("GET", "/v1/credential" | "/v1/ap/conflicts") => return Some(None),
+        | ("GET", "/v1/cluster/self-check" | "/v1/credential" | "/v1/ap/conflicts") => {
+            return Some(None);
+        }
         ("GET", "/names" | "/changed") => Asked::Query(Query::Names { page }),
         ("GET", "/groups") => Asked::Query(Query::Groups { page }),
         ("GET", "/leases") => Asked::Query(Query::Leases { page: Page::default(), of: nobody }),

@@ -98,6 +98,9 @@ impl Elector {
         let mut input = ElectionInput::Tick;
         loop {
             self.registry.refresh_quorum_capacity();
+            if !injected!(bugs, ResignOnlyAfterCommit) {
+                leadership.check_replication();
+            }
             let view = observe(&self.registry);
             let effects = self.machine().step(input, &view, || env.jitter());
             let next_tick = self.machine().next_tick(&view);

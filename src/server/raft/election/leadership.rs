@@ -10,11 +10,12 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
-use quorate_api::NodeId;
+use quorate_api::{NodeId, STALL_ADVICE};
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::raft::replication::message::LeaderReport;
+use crate::raft::replication::progress::{FollowerSample, ReplicationProgress};
 use crate::raft::replication::staleness::Freshness;
 use crate::raft::state_machine::{Raft, StateView};
 use crate::raft::storage::disk_budget::DiskCapacity;
@@ -108,6 +109,8 @@ pub struct Leadership {
     timing: Timing,
     /// True if Raft has stopped while the node keeps running. Raft's last metrics do not show that.
     has_stopped: AtomicBool,
+    /// True while this node, as the leader, lets its followers elect another one (protocol C18).
+    gives_up: AtomicBool,
     /// Held by the one waiter that polls for changes on behalf of all others.
     looking: Mutex<()>,
     changed: Notify,
@@ -136,6 +139,7 @@ impl Leadership {
             contacts,
             timing,
             has_stopped,
+            gives_up: AtomicBool::new(false),
             looking,
             changed,
         }
@@ -220,10 +224,11 @@ impl Leadership {
     }
 
     /// Returns whether a majority has recently acknowledged this node as its leader. Other traffic
-    /// does not count, because it includes vote requests from peers that no longer follow.
+    /// does not count, because it includes vote requests from peers that no longer follow. A
+    /// majority that receives no entries does not count either (protocol C18).
     pub fn has_majority(&self) -> bool {
-        self.majority_silence(|peer| self.contacts.follower_silence(peer))
-            < self.timing.election_max
+        let silence = self.majority_silence(|peer| self.contacts.follower_silence(peer));
+        silence < self.timing.election_max && !self.gives_up.load(Ordering::Relaxed)
     }
 
     /// Returns the time since this node last heard from a majority, counting itself.
@@ -235,7 +240,7 @@ impl Leadership {
     /// Returns the time since a quorum with working disks last acknowledged this node as its
     /// leader. `own_stall` is the time for which this node's disk has been busy with one write.
     pub fn working_quorum_silence(&self, own_stall: Duration) -> Duration {
-        if own_stall >= DISK_TIMEOUT {
+        if own_stall >= DISK_TIMEOUT || self.gives_up.load(Ordering::Relaxed) {
             return Duration::MAX;
         }
         self.majority_silence(|peer| match self.contacts.has_hanging_disk(peer) {
@@ -270,6 +275,66 @@ impl Leadership {
             values.get(voters.len() / 2).copied()
         };
         membership.membership().get_joint_config().iter().filter_map(of).min()
+    }
+
+    /// Decides whether this node gives up leading, because only its heartbeats reach the followers,
+    /// although they could form a quorum without it (protocol C18). Call this at short intervals.
+    pub fn check_replication(&self) {
+        let (KnownLeader::ThisNode, term) = self.current() else {
+            return self.gives_up.store(false, Ordering::Relaxed);
+        };
+        let now = Instant::now();
+        self.observe_replication(term, now);
+
+        let first_timeout = self.timing.election_limit();
+        let timeout = self.contacts.replication().stall_timeout(term, first_timeout, now);
+        let can_write = |id| id != self.node && self.can_write(id);
+        let receives = |id| self.contacts.replication().follower_stall(term, id, now) < timeout;
+        let can_commit = self.quorum_value(|id| id == self.node || (can_write(id) && receives(id)));
+        let gives_up = can_commit == Some(false) && self.quorum_value(can_write) == Some(true);
+        if gives_up {
+            self.contacts.replication().note_no_quorum(term, first_timeout, now);
+        }
+        if !self.gives_up.swap(gives_up, Ordering::Relaxed) && gives_up {
+            tracing::warn!(
+                seconds = timeout.as_secs(),
+                "the followers respond, but receive no log entries from this server, so it lets \
+                 them elect another leader: {STALL_ADVICE}"
+            );
+        }
+    }
+
+    fn observe_replication(&self, term: u64, now: Instant) {
+        let metrics = self.progress.borrow_watched().clone();
+        let index = |id: Option<LogId>| id.map(|id| id.index());
+        let followers = metrics.replication.iter().flatten().filter(|(id, _)| **id != self.node);
+        let samples = Vec::from_iter(followers.map(|(id, matched)| FollowerSample {
+            node: *id,
+            matched: index(*matched),
+            is_idle: self.can_write(*id)
+                && self.contacts.disk_stall(*id) < self.timing.election_max,
+        }));
+        let indexes = (metrics.last_log_index, index(metrics.cluster_committed));
+        self.contacts.replication().observe(term, indexes, &samples, now);
+    }
+
+    fn can_write(&self, follower: NodeId) -> bool {
+        self.follower_capacity(follower) > Some(DiskCapacity::Full)
+    }
+
+    /// Returns how long an idle follower has received none of the entries that it lacks, if that is
+    /// unusually long. Only the leader knows.
+    pub fn replication_stall(&self, follower: NodeId) -> Option<Duration> {
+        let (KnownLeader::ThisNode, term) = self.current() else { return None };
+        let stall = self.contacts.replication().follower_stall(term, follower, Instant::now());
+        Some(stall).filter(|stall| *stall >= self.timing.election_limit())
+    }
+
+    /// Returns whether this node leads, and has long committed none of its pending entries.
+    pub fn cannot_commit(&self) -> bool {
+        let (KnownLeader::ThisNode, term) = self.current() else { return false };
+        let stall = self.contacts.replication().commit_stall(term, Instant::now());
+        stall >= self.timing.election_limit()
     }
 
     /// Writes the report for the next heartbeats, if this node leads.
@@ -351,6 +416,7 @@ pub struct Contacts {
     /// The incarnation of each peer, as of the last connection that this node has opened to it.
     incarnations: watch::Sender<BTreeMap<NodeId, u64>>,
     state: std::sync::Mutex<ContactState>,
+    replication: std::sync::Mutex<ReplicationProgress>,
 }
 
 #[derive(Default)]
@@ -377,6 +443,7 @@ impl Default for Contacts {
             leader_heard_ms: Default::default(),
             incarnations: Default::default(),
             state: Default::default(),
+            replication: Default::default(),
         }
     }
 }
@@ -384,6 +451,10 @@ impl Default for Contacts {
 impl Contacts {
     fn state(&self) -> MutexGuard<'_, ContactState> {
         self.state.lock().expect("no panic while held")
+    }
+
+    pub fn replication(&self) -> MutexGuard<'_, ReplicationProgress> {
+        self.replication.lock().expect("no panic while held")
     }
 
     /// Records the incarnation of a peer that has accepted a connection.
@@ -466,8 +537,12 @@ impl Contacts {
         self.state().capacities.clear();
     }
 
+    fn disk_stall(&self, follower: NodeId) -> Duration {
+        self.state().stalls.get(&follower).copied().unwrap_or_default()
+    }
+
     fn has_hanging_disk(&self, follower: NodeId) -> bool {
-        self.state().stalls.get(&follower).is_some_and(|stall| *stall >= FOLLOWER_DISK_TIMEOUT)
+        self.disk_stall(follower) >= FOLLOWER_DISK_TIMEOUT
     }
 
     fn follower_silence(&self, peer: NodeId) -> Duration {
@@ -526,124 +601,5 @@ impl Contacts {
 
     fn now_ms(&self) -> u64 {
         Instant::now().saturating_duration_since(self.began).as_millis() as u64
-    }
-}
-
-/// This node's contact with a leader. Without it, watchers could not tell a partitioned node from a
-/// quiet cluster, because neither produces events.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LeaderStatus {
-    /// True if this node reaches a majority that has a leader.
-    pub has_quorum: bool,
-    /// True if this node has not caught up with a leader for two election timeouts.
-    pub is_stalled: bool,
-    /// How many times this node has stalled so far, including the current stall.
-    pub stalls: u64,
-}
-
-/// The leader status as one watcher has seen it.
-pub struct LeaderStatusReader {
-    leader_status: watch::Receiver<LeaderStatus>,
-    reported_stalls: u64,
-    owes_recovery: bool,
-}
-
-/// A change of the leader status that a watcher needs to know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StatusChange {
-    /// This node has not caught up with a leader for two election timeouts.
-    Stalled,
-    /// The stall that was reported is over.
-    Recovered,
-}
-
-impl LeaderStatusReader {
-    /// Creates a reader, which also reports a stall that has already begun.
-    pub fn new(leader_status: watch::Receiver<LeaderStatus>) -> Self {
-        let now = *leader_status.borrow();
-        Self {
-            leader_status,
-            reported_stalls: now.stalls - u64::from(now.is_stalled),
-            owes_recovery: false,
-        }
-    }
-
-    pub fn has_quorum(&self) -> bool {
-        self.leader_status.borrow().has_quorum
-    }
-
-    /// Returns a change that was not reported yet. A stall that ended before it could be reported
-    /// is not reported.
-    pub fn take_change(&mut self) -> Option<StatusChange> {
-        let now = *self.leader_status.borrow_and_update();
-        if now.is_stalled && now.stalls > self.reported_stalls {
-            self.reported_stalls = now.stalls;
-            self.owes_recovery = true;
-            return Some(StatusChange::Stalled);
-        }
-        if !now.is_stalled && self.owes_recovery {
-            self.owes_recovery = false;
-            return Some(StatusChange::Recovered);
-        }
-        None
-    }
-
-    /// Waits until the status may have changed. Returns false if the node has stopped. This method
-    /// is cancel safe.
-    pub async fn changed(&mut self) -> bool {
-        self.leader_status.changed().await.is_ok()
-    }
-}
-
-/// Keeps the leader status up to date until the task is cancelled.
-pub async fn update_leader_status(
-    leadership: Arc<Leadership>,
-    timing: Timing,
-    leader_status: watch::Sender<LeaderStatus>,
-) {
-    let mut ticks = interval(timing.election_min / 2);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let began = Instant::now();
-    loop {
-        ticks.tick().await;
-        let is_stalled =
-            leadership.staleness().unwrap_or(began.elapsed()) >= timing.election_max * 2;
-        let has_quorum = !is_stalled && leadership.has_quorum();
-        leader_status.send_if_modified(|status| {
-            let stalls = status.stalls + u64::from(is_stalled && !status.is_stalled);
-            let now = LeaderStatus { has_quorum, is_stalled, stalls };
-            std::mem::replace(status, now) != now
-        });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn stalled(is_stalled: bool, stalls: u64) -> LeaderStatus {
-        LeaderStatus { has_quorum: !is_stalled, is_stalled, stalls }
-    }
-
-    #[test]
-    fn each_stall_and_its_end_are_reported_once() {
-        let (sender, leader_status) = watch::channel(LeaderStatus::default());
-        let mut reader = LeaderStatusReader::new(leader_status.clone());
-        assert_eq!(reader.take_change(), None);
-        sender.send_replace(stalled(true, 1));
-        assert_eq!(reader.take_change(), Some(StatusChange::Stalled));
-        assert_eq!(reader.take_change(), None);
-        // A new watcher has to know as well.
-        assert_eq!(
-            LeaderStatusReader::new(leader_status.clone()).take_change(),
-            Some(StatusChange::Stalled)
-        );
-        sender.send_replace(stalled(false, 1));
-        assert_eq!(LeaderStatusReader::new(leader_status).take_change(), None);
-        assert_eq!(reader.take_change(), Some(StatusChange::Recovered));
-        assert_eq!(reader.take_change(), None);
-        // If a stall ends and another begins between two checks, the second stall is reported.
-        sender.send_replace(stalled(true, 3));
-        assert_eq!(reader.take_change(), Some(StatusChange::Stalled));
     }
 }

@@ -26,7 +26,8 @@
 //!    failed term doubles the time that the next one gets, up to 5 s.
 //! 4. The winner sends a heartbeat immediately, and then every 100 ms. A leader that loses its
 //!    quorum rejects writes, but does not step down, so it can resume without an election. Its
-//!    heartbeats report the loss, and a follower treats such heartbeats as silence.
+//!    heartbeats report the loss, and a follower treats such heartbeats as silence. A leader
+//!    whose entries do not reach its followers reports the same (protocol C18).
 //! 5. A leader whose disk holds the cluster back transfers the leadership. Its heartbeats end
 //!    there, so an ordinary election follows if the transfer fails.
 //!

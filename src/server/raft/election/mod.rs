@@ -4,6 +4,8 @@
 //! - `tests/scripts/`: golden scripts that show those decisions over time
 //! - [`disk_lag`]: how far the leader's disk is behind those of its followers
 //! - [`driver`]: feeds the state machine, and executes its effects with openraft
+//! - [`leadership`]: who leads, and whether this node is in contact with a majority
+//! - [`status`]: the same, as watchers see it
 //! - `tests/simulation/openraft_assumptions.rs`, at the root of the repository: the undocumented
 //!   behaviour that the driver relies on
 
@@ -11,6 +13,7 @@ mod disk_lag;
 pub mod driver;
 pub mod leadership;
 pub mod machine;
+pub mod status;
 
 #[cfg(test)]
 mod tests;

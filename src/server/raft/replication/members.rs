@@ -38,8 +38,6 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 /// How often the leader compares the members' addresses in the log with those in their handshakes.
 const NOTE_PERIOD: Duration = Duration::from_secs(1);
-/// How often the leader checks whether a new learner has caught up.
-const PROMOTE_PERIOD: Duration = Duration::from_millis(200);
 /// The time within which a member must report the versions that it supports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -273,62 +271,6 @@ impl RaftRegistry {
         join_all(membership.members().into_iter().map(ask)).await.into_iter().collect()
     }
 
-    /// Promotes each new learner to a voter once it has caught up, unless that would raise the
-    /// quorum while a voter is down (protocol T12). Runs until the node stops.
-    pub async fn promote_newcomers(self: Arc<Self>, remove_dead_after: Option<Duration>) {
-        // Both maps are valid only while this node leads, because followers do not talk to each
-        // other.
-        let mut down_since = BTreeMap::new();
-        let mut waiting_since = BTreeMap::new();
-        let mut last_successor = None;
-        loop {
-            tokio::time::sleep(PROMOTE_PERIOD).await;
-            if self.working_leader() != Some(self.node) {
-                down_since.clear();
-                waiting_since.clear();
-                continue;
-            }
-            let membership = self.view.membership().borrow().clone();
-            let voters = membership.voters();
-            let is_waiting = |id: &NodeId| !membership.has_joined(*id) && !voters.contains(id);
-            note_since(
-                &mut down_since,
-                voters.iter().copied().filter(|voter| !self.is_reachable(*voter)),
-            );
-            note_since(&mut waiting_since, membership.members().into_keys().filter(is_waiting));
-            let Some((newcomer, since)) =
-                waiting_since.iter().find(|(id, _)| self.is_caught_up(**id))
-            else {
-                continue;
-            };
-
-            // A machine that was destroyed just before its replacement started does not count as
-            // down yet, so every voter must have responded since the learner appeared.
-            let all_respond = down_since.is_empty()
-                && voters.iter().all(|voter| self.silence(*voter) <= since.elapsed());
-            let may_promote = all_respond || !one_more_raises_quorum(voters.len());
-            let deadline = Instant::now() + self.timing.election_max * 4;
-            // A new learner replaces a dead voter even if it could be promoted without a removal.
-            // Otherwise dead voters accumulate in setups that start each new machine before they
-            // stop an old one.
-            if let Some((dead, since)) = down_since.iter().min_by_key(|(_, since)| **since)
-                && remove_dead_after.is_some_and(|limit| since.elapsed() >= limit)
-                && (last_successor != Some(*newcomer) || !may_promote)
-                && let Ok(Ok(_)) =
-                    self.make_change(MembershipChange::Remove { node: *dead }, deadline).await
-            {
-                last_successor = Some(*newcomer);
-                tracing::warn!(
-                    "server {dead} is removed, because it has been down for longer than \
-                     --remove-dead-after-ms and server {newcomer} takes its place"
-                );
-            } else if may_promote {
-                let _ =
-                    self.make_change(MembershipChange::Promote { node: *newcomer }, deadline).await;
-            }
-        }
-    }
-
     /// Returns the leader that this node follows, or this node if a majority follows it.
     pub fn working_leader(&self) -> Option<NodeId> {
         match self.leadership.leader() {
@@ -373,9 +315,14 @@ impl RaftRegistry {
     }
 
     /// Returns whether a node has responded recently, and its disk does not hang.
-    fn is_reachable(&self, node: NodeId) -> bool {
+    pub(super) fn is_up(&self, node: NodeId) -> bool {
         let was_heard = self.silence(node) < self.timing.election_max * 2;
         was_heard && self.disk_stall(node) < Some(DISK_TIMEOUT)
+    }
+
+    /// Returns whether a quorum can count on a node: it is up, and log entries reach it.
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
+        self.is_up(node) && self.leadership.replication_stall(node).is_none()
     }
 
     /// Returns how long a node's disk has been busy with one write, if that is unusually long.
@@ -404,7 +351,7 @@ impl RaftRegistry {
         last.map_or(0, |last| last + 1).saturating_sub(self.next_of(node))
     }
 
-    fn is_caught_up(&self, node: NodeId) -> bool {
+    pub(super) fn is_caught_up(&self, node: NodeId) -> bool {
         let lacks_little =
             || self.log.bytes_from(self.next_of(node)).is_some_and(|bytes| bytes <= LAG_BYTES_MAX);
         // Just after this node has started, even a peer that has never responded appears reachable.
@@ -422,12 +369,6 @@ impl RaftRegistry {
             .filter(|voter| *voter != self.node && self.is_caught_up(*voter));
         others.min_by_key(|voter| (self.lag(*voter), self.disk_stall(*voter)))
     }
-}
-
-/// Sets the keys of the map to exactly these nodes. Newly added nodes get the current time.
-fn note_since(since: &mut BTreeMap<NodeId, Instant>, nodes: impl Iterator<Item = NodeId>) {
-    *since =
-        nodes.map(|node| (node, since.get(&node).copied().unwrap_or_else(Instant::now))).collect();
 }
 
 /// The result of one proposal.
@@ -458,6 +399,9 @@ async fn append_change(
         ChangeMembers::RemoveVoters(removed) => &voters - removed,
         _ => voters.clone(),
     };
+
+    let changed = voters.symmetric_difference(&new_voters).count();
+    assert!(changed <= 1, "the plan was made for one voter, and not for {changed}");
 
     let mut last = *basis.log_id();
     if new_voters != voters {

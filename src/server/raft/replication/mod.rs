@@ -3,11 +3,15 @@
 //! - [`message`]: the messages, and their encoding
 //! - [`network`]: the sending side
 //! - [`rpc`]: the receiving side
+//! - [`progress`]: whether the leader's entries reach its followers
 //! - [`staleness`]: how old this node's state may be
 //! - [`members`]: adds and removes nodes
+//! - [`autopilot`]: promotes new nodes and removes dead ones, without an operator
 
+pub mod autopilot;
 pub mod members;
 pub mod message;
 pub mod network;
+pub mod progress;
 pub mod rpc;
 pub mod staleness;

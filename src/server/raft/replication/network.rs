@@ -395,6 +395,8 @@ impl PeerClient {
                 ))
             };
             timeout(REPLICATION_TIMEOUT, sending).await.map_err(late)??;
+            let PeerConnection { contacts, peer, .. } = &self.connection;
+            contacts.replication().note_pieces(*peer, at + 1, Instant::now());
             next = message::encode_piece(&snapshot.snapshot.read_piece(at).await.map_err(failed)?);
         }
         match self.connection.call(&next, &vote, SNAPSHOT_TIMEOUT).await? {
@@ -479,6 +481,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let result = match (response, rpc.prev_log_id) {
             (AppendResponse::HigherVote(vote), _) => return Ok(Err(AppendError::HigherVote(vote))),
             (AppendResponse::Conflict, Some(log_id)) if !was_acknowledged => {
+                if self.connection.purpose != Purpose::Heartbeat {
+                    self.connection.contacts.replication().note_conflict(peer, Instant::now());
+                }
                 Err(AppendError::Conflict { log_id, hint: None })
             }
             (AppendResponse::Conflict, _) => {

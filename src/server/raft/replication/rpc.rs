@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use quorate_api::NodeId;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::message::{
     AppendResponse, CAPACITY_SINCE_VERSION, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
@@ -238,6 +238,11 @@ impl RpcServer {
         // later vote is stored, this node has not helped to elect a later leader.
         if let Some(later) = self.later_vote(&request.vote) {
             return RaftResponse::Append(AppendResponse::HigherVote(later));
+        }
+        if !report.has_majority {
+            let term = request.vote.leader_id().term;
+            let first_timeout = self.timing.election_limit();
+            self.contacts.replication().note_no_quorum(term, first_timeout, Instant::now());
         }
         // Hide the heartbeats of a leader without a majority from openraft, which would abandon
         // this node's campaign at each of them.

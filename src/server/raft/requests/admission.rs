@@ -2,7 +2,7 @@
 //! version, and that there is space in the backlog, in memory and on the disks of a quorum.
 
 use openraft::async_runtime::WatchReceiver;
-use quorate_api::{Action, FailureReason};
+use quorate_api::{Action, FailureReason, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::backlog::{BACKLOG_BYTES_MAX, ProposalPermit};
@@ -66,6 +66,21 @@ impl RaftRegistry {
             .lock()
             .expect("no panic while held")
             .unwrap_or_else(|| self.disk.state().capacity)
+    }
+
+    /// Returns the voter whose disk limits the table, and that limit in bytes. A follower knows
+    /// only its own disk, whereas a leader returns the disk that completes its quorum.
+    pub(crate) fn limiting_disk(&self) -> (NodeId, u64) {
+        let own = self.disk.state().capacity;
+        let leads = self.leadership.leader() == KnownLeader::ThisNode;
+        let needed = Some(self.disk_capacity()).filter(|needed| leads && *needed < own);
+        let voters = self.view.membership().borrow().voters();
+        let follower = needed.and_then(|needed| {
+            let is_needed = |id: &NodeId| self.leadership.follower_capacity(*id) == Some(needed);
+            Some((voters.into_iter().find(is_needed)?, needed))
+        });
+        let (node, capacity) = follower.unwrap_or((self.node, own));
+        (node, capacity.table_limit())
     }
 
     /// Returns the usage of the table, and its limits as far as this node knows them.

@@ -70,7 +70,10 @@ async fn propose(raft: &Raft, leadership: &Leadership, log_command: Proposal) ->
 /// Distributes the results of a log entry among the requests that it combines.
 fn share(proposed: StepResult, callers: usize) -> Vec<StepResult> {
     match proposed {
-        Ok(results) if callers > 1 => results.into_iter().map(|result| Ok(vec![result])).collect(),
+        Ok(results) if callers > 1 => {
+            assert_eq!(results.len(), callers, "each command has its own result (protocol C9)");
+            results.into_iter().map(|result| Ok(vec![result])).collect()
+        }
         Ok(mut results) => {
             // Limit the results' size before they are sent to a follower together with other
             // results.

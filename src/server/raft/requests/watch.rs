@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::feed::{Feed, FeedEvent, FollowError, Gone, Reader, StatePin};
-use crate::raft::election::leadership::{LeaderStatus, LeaderStatusReader, StatusChange};
+use crate::raft::election::status::{LeaderStatus, LeaderStatusReader, StatusChange};
 use crate::raft::table::Table;
 use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchStream};
 

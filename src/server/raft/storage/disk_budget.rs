@@ -67,7 +67,7 @@ impl DiskCapacity {
         let limit = usize::try_from(self.table_limit()).unwrap_or(usize::MAX);
         // The budget already includes the overshoot.
         let ceiling = limit.saturating_add(limit.min(OVERSHOOT as usize));
-        TableLimits { shared: limits.shared.min(limit), ceiling: limits.ceiling.min(ceiling) }
+        limits.lowered_to(limit, ceiling)
     }
 
     pub fn fits_snapshot(self) -> bool {

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::feed::Feed;
-use crate::raft::election::leadership::LeaderStatus;
+use crate::raft::election::status::LeaderStatus;
 use crate::raft::requests::watch::{RaftWatch, WatchSource};
 use crate::raft::table::Table;
 use crate::registry::{WatchFailure, WatchStream};

@@ -483,6 +483,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let began = Instant::now();
+        let term = |vote: Vote| vote.leader_id().term;
+        debug_assert!(self.stored_vote().map(term) <= Some(term(*vote)), "the term never falls");
         if self.stored_vote().is_some_and(|stored| stored.leader_id() == vote.leader_id()) {
             // The term and candidate are already on disk. The only change is that the candidate has
             // won, which is safe to lose. Waiting for the sync would keep the new leader silent.

@@ -1,0 +1,321 @@
+//! Decides whether a server may be stopped (protocol T14).
+//!
+//! Every server is asked directly. One server's view of its peers is a second or two old, and a
+//! script may have stopped the previous machine more recently than that.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all, try_join3};
+use quorate_api::{
+    ClusterStatus, Code, FailureReason, Mode, NodeId, NodeStatus, Page, Query, Revision,
+    STALL_ADVICE, quorum_of,
+};
+use serde::Serialize;
+
+use super::call::Call;
+use super::client::Client;
+use super::error::{Cause, Causes, Error};
+use super::options::CallOptions;
+use super::server_client::ServerClient;
+
+/// The shortest timeout for the checks of one server, whose self-check may take 4 s.
+const CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(6);
+
+/// The result of [`Client::can_stop`], and the JSON of `quorate cluster can-stop`.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct StopVerdict {
+    pub can_stop: bool,
+    /// The node name of the server in question, if one was named.
+    pub server: Option<String>,
+    /// The number of remaining voters that have passed all checks, and can rely on each other.
+    pub remaining: usize,
+    pub quorum: usize,
+    /// One sentence for each voter that does not count, and for any other reason against the stop.
+    pub problems: Vec<String>,
+    /// One sentence for each thing that could not be checked.
+    pub notes: Vec<String>,
+}
+
+/// The members that have reported their status, and the failures at all other URLs.
+struct Responses {
+    members: BTreeMap<NodeId, (ServerClient, ClusterStatus)>,
+    failures: BTreeMap<String, Cause>,
+    options: CallOptions,
+}
+
+/// A remaining voter that has passed its own checks.
+struct ReadyVoter<'a> {
+    status: &'a ClusterStatus,
+    /// The peers to which it cannot connect. `None` if its release has no self-check.
+    unreachable: Option<BTreeMap<NodeId, String>>,
+}
+
+impl Client {
+    /// Checks whether a server, given by its node name or id, may be stopped. Without a server,
+    /// checks whether any one voter may.
+    ///
+    /// A quorum of the other voters must be ready, have the server's `ap` writes, store a `cp`
+    /// write, and open new connections to each other. The checks change no entry, and may take 6 s
+    /// even if the client's timeout is shorter.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no endpoint responds, or with the code `node_unknown` if there is no such server.
+    pub async fn can_stop(&self, server: Option<&str>) -> Result<StopVerdict, Error> {
+        let first = self.call(Call::cluster()).await?;
+        let responses = self.ask_members(&first).await;
+        // The first server may be partitioned, and know only former members.
+        let statuses = responses.members.values().map(|(_, status)| status);
+        let latest = statuses.max_by_key(|status| status.applied).unwrap_or(&first);
+        let target = server.map(|server| find_member(latest, server)).transpose()?;
+        let mut verdict = StopVerdict {
+            can_stop: false,
+            server: target.map(|target| target.name.clone()),
+            remaining: 0,
+            quorum: quorum_of(latest.voters().count()),
+            problems: Vec::new(),
+            notes: Vec::new(),
+        };
+
+        let candidates = target.map_or_else(|| latest.voters().collect(), |target| vec![target]);
+        let revisions = responses.read_revisions(&candidates, &mut verdict).await;
+        let mut has_objection = !verdict.problems.is_empty();
+
+        let others = Vec::from_iter(latest.voters().filter(|voter| Some(*voter) != target));
+        let mut ready = responses.check_voters(&others, &revisions, &mut verdict).await;
+        keep_connected(&mut ready, &mut verdict.problems);
+        if let Some(problem) = target.and_then(|it| responses.compare_credentials(it, &ready)) {
+            verdict.problems.push(problem);
+            has_objection = true;
+        }
+
+        // Without a name, the worst case is that a healthy voter stops.
+        verdict.remaining = ready.len().saturating_sub(usize::from(target.is_none()));
+        verdict.can_stop = verdict.remaining >= verdict.quorum && !has_objection;
+        Ok(verdict)
+    }
+
+    async fn ask_members(&self, first: &ClusterStatus) -> Responses {
+        let timeout = self.options().timeout;
+        let advertised = self.advertised(&first.nodes);
+        let endpoints = Vec::from_iter(self.servers().endpoints().chain(&advertised));
+        let mut responses = Responses {
+            members: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            options: CallOptions::with_timeout(timeout.max(CHECK_TIMEOUT_MIN)),
+        };
+        for (caller, report) in self.run_survey(endpoints, timeout).await {
+            match (caller, report.status) {
+                // An advertised URL comes last, and replaces one that may be a load balancer.
+                (Some(caller), Ok(status)) if status.cluster == first.cluster => {
+                    responses.members.insert(status.node, (caller, status));
+                }
+                (_, Err(cause)) => _ = responses.failures.insert(report.endpoint, cause),
+                (_, Ok(_)) => {}
+            }
+        }
+        responses
+    }
+}
+
+fn find_member<'a>(status: &'a ClusterStatus, server: &str) -> Result<&'a NodeStatus, Error> {
+    let is_named = |member: &&NodeStatus| member.name == server || member.id.to_string() == server;
+    status.nodes.iter().find(is_named).ok_or_else(|| {
+        let names = Vec::from_iter(status.nodes.iter().map(|member| member.name.as_str()));
+        let detail = format!("there is no server {server}; the members are {}", names.join(", "));
+        Error::NotApplied(Causes::of("", Cause::Rejected { code: Code::NodeUnknown, detail }))
+    })
+}
+
+impl Responses {
+    /// Returns the `ap` revisions of the servers that may be stopped. A server whose writes are
+    /// unknown is a problem if it may still be running.
+    async fn read_revisions(
+        &self,
+        candidates: &[&NodeStatus],
+        verdict: &mut StopVerdict,
+    ) -> Vec<Revision> {
+        let reads = Vec::from_iter(candidates.iter().map(|member| self.read_revision(member)));
+        let mut revisions = Vec::new();
+        for (member, result) in candidates.iter().zip(join_all(reads).await) {
+            let name = &member.name;
+            let is_seen = |(_, status): &(_, ClusterStatus)| {
+                status.member(member.id).is_some_and(NodeStatus::responds)
+            };
+            match result {
+                Ok(revision) => revisions.push(revision),
+                // A server that is starting has not acknowledged any write.
+                Err(Cause::Server(FailureReason::Starting)) => {}
+                Err(cause) if self.members.values().any(is_seen) => {
+                    verdict.problems.push(format!(
+                        "{name} is running, but its ap writes are unknown ({cause}): {ADD_URL}"
+                    ));
+                }
+                Err(_) if verdict.server.is_some() => verdict.notes.push(format!(
+                    "{name} is down or unreachable, so it is not known whether it has ap writes \
+                     that the others lack"
+                )),
+                Err(_) => {}
+            }
+        }
+        revisions
+    }
+
+    async fn read_revision(&self, member: &NodeStatus) -> Result<Revision, Cause> {
+        read_ap(&self.find(member)?.0, self.options.clone()).await
+    }
+
+    /// Returns the voters that pass their own checks.
+    async fn check_voters(
+        &self,
+        voters: &[&NodeStatus],
+        revisions: &[Revision],
+        verdict: &mut StopVerdict,
+    ) -> BTreeMap<NodeId, ReadyVoter<'_>> {
+        let checks = Vec::from_iter(voters.iter().map(|voter| self.check_voter(voter, revisions)));
+        let mut ready = BTreeMap::new();
+        for (voter, result) in voters.iter().zip(join_all(checks).await) {
+            let NodeStatus { id, name, .. } = voter;
+            match result {
+                Ok(checked) => {
+                    if checked.unreachable.is_none() {
+                        verdict.notes.push(format!(
+                            "{name} runs release {}, so it was not tested whether it can write to \
+                             its disk and open new connections",
+                            checked.status.release
+                        ));
+                    }
+                    ready.insert(*id, checked);
+                }
+                Err(Cause::Server(FailureReason::Behind { .. })) => verdict.problems.push(format!(
+                    "{name} lacks ap writes that the stop could lose: wait, and check the network \
+                     between the servers if this does not change"
+                )),
+                Err(cause) => {
+                    let advice = self.advice_for(voter);
+                    verdict.problems.push(format!("{name} is not ready ({cause}): {advice}"));
+                }
+            }
+        }
+        ready
+    }
+
+    async fn check_voter(
+        &self,
+        voter: &NodeStatus,
+        revisions: &[Revision],
+    ) -> Result<ReadyVoter<'_>, Cause> {
+        let (caller, status) = self.find(voter)?;
+        let mut reads = Vec::new();
+        for revision in revisions {
+            let min_revision = Some(revision.clone());
+            reads.push(read_ap(caller, CallOptions { min_revision, ..self.options.clone() }));
+        }
+        let self_check = async {
+            match caller.call(Call::self_check(), &self.options).await {
+                Err(Cause::Rejected { code: Code::NoSuchRoute, .. }) => Ok(None),
+                result => result.map(Some),
+            }
+        };
+        let ready = caller.call(Call::ready(None), &self.options);
+        let (ready, check, _) = try_join3(ready, self_check, try_join_all(reads)).await?;
+
+        if ready.node != voter.id || check.as_ref().is_some_and(|check| check.node != voter.id) {
+            return Err(Cause::InvalidResponse("different servers respond at this address".into()));
+        }
+        Ok(ReadyVoter { status, unreachable: check.map(|check| check.unreachable) })
+    }
+
+    /// Returns a member's client and status, or the reason why it has not responded.
+    fn find(&self, member: &NodeStatus) -> Result<&(ServerClient, ClusterStatus), Cause> {
+        self.members.get(&member.id).ok_or_else(|| {
+            let failure = member.http.as_ref().and_then(|url| self.failures.get(url)).cloned();
+            let unknown = || Cause::InvalidResponse("it responds at none of the known URLs".into());
+            failure.unwrap_or_else(unknown)
+        })
+    }
+
+    fn advice_for(&self, voter: &NodeStatus) -> String {
+        // Without a quorum, no member can be removed.
+        let has_quorum = self.members.values().any(|(_, status)| status.leader.is_some());
+        if self.members.contains_key(&voter.id) {
+            "see its log, and the leader's".to_owned()
+        } else if has_quorum && !voter.responds() {
+            let id = voter.id;
+            format!(
+                "bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"
+            )
+        } else {
+            ADD_URL.to_owned()
+        }
+    }
+
+    /// Returns a problem if clients may hold an access token that only the target accepts.
+    fn compare_credentials(
+        &self,
+        target: &NodeStatus,
+        ready: &BTreeMap<NodeId, ReadyVoter<'_>>,
+    ) -> Option<String> {
+        let (_, own) = self.members.get(&target.id)?;
+        let differs = |voter: &ReadyVoter<'_>| own.has_other_credentials_than(voter.status);
+        (!ready.is_empty() && ready.values().all(differs)).then(|| {
+            format!(
+                "no other voter has the same credentials as {}, so they may reject its clients: \
+                 give all servers the same --credentials file",
+                target.name
+            )
+        })
+    }
+}
+
+const ADD_URL: &str =
+    "see its log or, if this machine reaches it at another URL, add that URL to --endpoints";
+
+/// Returns the revision of a read that any access token may make.
+async fn read_ap(caller: &ServerClient, options: CallOptions) -> Result<Revision, Cause> {
+    let query = Query::Groups { page: Page { limit: 1, ..Page::default() } };
+    Ok(caller.call(Call::query(Mode::Ap, &query), &options).await?.revision)
+}
+
+/// Removes voters until all that are left can rely on each other. The voter with the most problems
+/// goes first, so that one bad server does not disqualify the others.
+fn keep_connected(ready: &mut BTreeMap<NodeId, ReadyVoter<'_>>, problems: &mut Vec<String>) {
+    let mut broken = Vec::new();
+    for (from, voter) in ready.iter() {
+        for to in ready.keys().filter(|to| *to != from) {
+            broken.extend(voter.link_problem(*to).map(|problem| ([*from, *to], problem)));
+        }
+    }
+    problems.extend(broken.iter().map(|(_, problem)| problem.clone()));
+
+    while !broken.is_empty() {
+        let count = |id: &NodeId| broken.iter().filter(|(ends, _)| ends.contains(id)).count();
+        let worst = ready.keys().copied().max_by_key(count).expect("a link has two ready ends");
+        ready.remove(&worst);
+        broken.retain(|(ends, _)| !ends.contains(&worst));
+    }
+}
+
+impl ReadyVoter<'_> {
+    /// Returns why this voter cannot rely on a peer, if it cannot.
+    fn link_problem(&self, peer: NodeId) -> Option<String> {
+        let own = self.status.member(self.status.node)?;
+        let Some(seen) = self.status.member(peer) else {
+            return Some(format!("{} does not know server {peer} yet: wait", own.name));
+        };
+        let failure = self.unreachable.as_ref().and_then(|unreachable| unreachable.get(&peer));
+        let reason = match seen.rejected.as_ref().or(failure) {
+            Some(reason) => reason,
+            None if seen.replication_stalled_ms.is_some() => STALL_ADVICE,
+            // Only a peer that responds directly reports whether it is sure. Two followers may
+            // reach each other only through the server that is about to stop.
+            None if !seen.is_healthy() || seen.sure.is_none() => {
+                "check its disk, and the network between the two"
+            }
+            None => return None,
+        };
+        Some(format!("{} cannot rely on {}: {reason}", own.name, seen.name))
+    }
+}

@@ -1,0 +1,109 @@
+//! Tests whether this node could keep the cluster running after another node has stopped (protocol
+//! T14).
+//!
+//! A healthy cluster lives on its open connections, and an idle one does not use its disks. An
+//! election needs new connections and a write to the disk, so the check tries both.
+
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use quorate_api::{Action, FailureReason, NodeStatus, PeerState, SelfCheckBody};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use super::cp_slot::CpSlot;
+use crate::env::Env;
+use crate::net::links::{DialError, Links, Purpose};
+use crate::registry::{CommandOptions, Registry};
+
+/// The length of the message that is exchanged with each peer. It exceeds a jumbo frame, and fits
+/// into TCP's initial congestion window.
+const MESSAGE_LEN: usize = 12 * 1024;
+/// The time limit of a check, in election timeouts. Each of those is at least one round trip.
+const TIMEOUT_FACTOR: u32 = 10;
+
+type CheckResult = Result<SelfCheckBody, FailureReason>;
+
+/// Runs one check at a time, because any client may ask for one.
+pub struct SelfCheck {
+    env: Env,
+    timeout: Duration,
+    /// The last result, and the time at which its check began.
+    last: Mutex<Option<(Instant, CheckResult)>>,
+}
+
+impl SelfCheck {
+    pub fn new(env: Env, election_timeout: Duration) -> Self {
+        Self { env, timeout: election_timeout * TIMEOUT_FACTOR, last: Mutex::default() }
+    }
+
+    /// Returns the result of a check that began after this call.
+    pub async fn run(&self, links: &Links, cp: &CpSlot, members: Vec<NodeStatus>) -> CheckResult {
+        let arrived = Instant::now();
+        let mut last = self.last.lock().await;
+        if let Some((_, result)) = last.as_ref().filter(|(began, _)| *began > arrived) {
+            return result.clone();
+        }
+
+        let began = Instant::now();
+        let deadline = began + self.timeout;
+        let peers = members.iter().filter(|member| member.state != PeerState::Me);
+        let exchanges = peers.map(async |peer| {
+            exchange_message(links, peer, deadline).await.err().map(|reason| (peer.id, reason))
+        });
+        let (written, failures) = join(self.write(cp, deadline), join_all(exchanges)).await;
+        let result = written.map(|()| SelfCheckBody {
+            node: links.identity().node,
+            unreachable: failures.into_iter().flatten().collect(),
+        });
+        *last = Some((began, result.clone()));
+        result
+    }
+
+    /// Commits a command that changes nothing, and waits until this node's disk has it.
+    async fn write(&self, cp: &CpSlot, deadline: Instant) -> Result<(), FailureReason> {
+        let lease = format!("check-{:016x}", self.env.random()).parse().expect("the id is valid");
+        let revoke = Action::RevokeLease { lease, by: None };
+        cp.execute(revoke, &CommandOptions::new(deadline)).await?;
+        cp.ready(deadline).await
+    }
+}
+
+/// Opens a new connection to a peer, which echoes a large message. The error is for the operator.
+async fn exchange_message(
+    links: &Links,
+    peer: &NodeStatus,
+    deadline: Instant,
+) -> Result<(), String> {
+    // Waiting for a machine without power would delay every check until its deadline.
+    if !peer.responds() {
+        return Err("it is down".to_owned());
+    }
+    let address = &peer.peer;
+    let mut link = match timeout_at(deadline, links.dial(peer.id, address, Purpose::Probe)).await {
+        Ok(Ok(link)) => link,
+        Ok(Err(DialError::Rejected(reason))) => return Err(reason),
+        Ok(Err(DialError::Unreachable(error))) => {
+            return Err(format!(
+                "a new connection to {address} failed ({error}): check DNS and the firewall"
+            ));
+        }
+        Err(_) => {
+            return Err(format!(
+                "a new connection to {address} timed out: check DNS, the firewall and the MTU"
+            ));
+        }
+    };
+
+    let echo = async {
+        link.writer.send(&[0; MESSAGE_LEN]).await?;
+        link.reader.recv().await
+    };
+    match timeout_at(deadline, echo).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_)) | Err(_) => Err(format!(
+            "{address} accepts a connection, but a message of {} KiB does not pass: check the MTU",
+            MESSAGE_LEN / 1024
+        )),
+    }
+}

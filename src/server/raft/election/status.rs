@@ -1,0 +1,127 @@
+//! Reports to watchers whether this node is in contact with a leader (protocol C10).
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::leadership::{Leadership, Timing};
+
+/// This node's contact with a leader. Without it, watchers could not tell a partitioned node from a
+/// quiet cluster, because neither produces events.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeaderStatus {
+    /// True if this node reaches a majority that has a leader.
+    pub has_quorum: bool,
+    /// True if this node has not caught up with a leader for two election timeouts.
+    pub is_stalled: bool,
+    /// How many times this node has stalled so far, including the current stall.
+    pub stalls: u64,
+}
+
+/// The leader status as one watcher has seen it.
+pub struct LeaderStatusReader {
+    leader_status: watch::Receiver<LeaderStatus>,
+    reported_stalls: u64,
+    owes_recovery: bool,
+}
+
+/// A change of the leader status that a watcher needs to know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StatusChange {
+    /// This node has not caught up with a leader for two election timeouts.
+    Stalled,
+    /// The stall that was reported is over.
+    Recovered,
+}
+
+impl LeaderStatusReader {
+    /// Creates a reader, which also reports a stall that has already begun.
+    pub fn new(leader_status: watch::Receiver<LeaderStatus>) -> Self {
+        let now = *leader_status.borrow();
+        Self {
+            leader_status,
+            reported_stalls: now.stalls - u64::from(now.is_stalled),
+            owes_recovery: false,
+        }
+    }
+
+    pub fn has_quorum(&self) -> bool {
+        self.leader_status.borrow().has_quorum
+    }
+
+    /// Returns a change that was not reported yet. A stall that ended before it could be reported
+    /// is not reported.
+    pub fn take_change(&mut self) -> Option<StatusChange> {
+        let now = *self.leader_status.borrow_and_update();
+        if now.is_stalled && now.stalls > self.reported_stalls {
+            self.reported_stalls = now.stalls;
+            self.owes_recovery = true;
+            return Some(StatusChange::Stalled);
+        }
+        if !now.is_stalled && self.owes_recovery {
+            self.owes_recovery = false;
+            return Some(StatusChange::Recovered);
+        }
+        None
+    }
+
+    /// Waits until the status may have changed. Returns false if the node has stopped. This method
+    /// is cancel safe.
+    pub async fn changed(&mut self) -> bool {
+        self.leader_status.changed().await.is_ok()
+    }
+}
+
+/// Keeps the leader status up to date until the task is cancelled.
+pub async fn update_leader_status(
+    leadership: Arc<Leadership>,
+    timing: Timing,
+    leader_status: watch::Sender<LeaderStatus>,
+) {
+    let mut ticks = interval(timing.election_min / 2);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let began = Instant::now();
+    loop {
+        ticks.tick().await;
+        let is_stalled =
+            leadership.staleness().unwrap_or(began.elapsed()) >= timing.election_max * 2;
+        let has_quorum = !is_stalled && leadership.has_quorum();
+        leader_status.send_if_modified(|status| {
+            let stalls = status.stalls + u64::from(is_stalled && !status.is_stalled);
+            let now = LeaderStatus { has_quorum, is_stalled, stalls };
+            std::mem::replace(status, now) != now
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stalled(is_stalled: bool, stalls: u64) -> LeaderStatus {
+        LeaderStatus { has_quorum: !is_stalled, is_stalled, stalls }
+    }
+
+    #[test]
+    fn each_stall_and_its_end_are_reported_once() {
+        let (sender, leader_status) = watch::channel(LeaderStatus::default());
+        let mut reader = LeaderStatusReader::new(leader_status.clone());
+        assert_eq!(reader.take_change(), None);
+        sender.send_replace(stalled(true, 1));
+        assert_eq!(reader.take_change(), Some(StatusChange::Stalled));
+        assert_eq!(reader.take_change(), None);
+        // A new watcher has to know as well.
+        assert_eq!(
+            LeaderStatusReader::new(leader_status.clone()).take_change(),
+            Some(StatusChange::Stalled)
+        );
+        sender.send_replace(stalled(false, 1));
+        assert_eq!(LeaderStatusReader::new(leader_status).take_change(), None);
+        assert_eq!(reader.take_change(), Some(StatusChange::Recovered));
+        assert_eq!(reader.take_change(), None);
+        // If a stall ends and another begins between two checks, the second stall is reported.
+        sender.send_replace(stalled(true, 3));
+        assert_eq!(reader.take_change(), Some(StatusChange::Stalled));
+    }
+}

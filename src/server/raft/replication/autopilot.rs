@@ -1,0 +1,125 @@
+//! The changes of membership that the leader makes by itself: it promotes new learners, and
+//! removes members that are dead (protocol T12 and T13).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{MembershipChange, one_more_raises_quorum};
+use crate::raft::registry::RaftRegistry;
+
+/// How often the leader looks for a change to make.
+const PERIOD: Duration = Duration::from_millis(200);
+
+/// The values of `--remove-dead-after-ms` and `--min-voters`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeadMemberPolicy {
+    /// The time after which a member that is down counts as dead.
+    pub after: Duration,
+    /// The number of working voters that makes a dead voter unnecessary. Without it, a dead voter
+    /// is removed only for a successor.
+    pub min_voters: Option<usize>,
+}
+
+/// The times that one leadership has measured. A new leader starts again, because followers do not
+/// talk to each other.
+#[derive(Default)]
+struct Autopilot {
+    /// The voters and the joining learners that are down.
+    down_since: BTreeMap<NodeId, Instant>,
+    joining_since: BTreeMap<NodeId, Instant>,
+    /// The last learner for which a voter was removed.
+    last_successor: Option<NodeId>,
+}
+
+/// The next change of membership.
+enum Step {
+    Promote(NodeId),
+    Remove { dead: NodeId, successor: Option<NodeId> },
+}
+
+impl RaftRegistry {
+    /// Runs until the node stops.
+    pub async fn run_autopilot(self: Arc<Self>, policy: Option<DeadMemberPolicy>) {
+        let mut autopilot = Autopilot::default();
+        loop {
+            sleep(PERIOD).await;
+            if self.working_leader() != Some(self.node) {
+                autopilot = Autopilot::default();
+                continue;
+            }
+            let deadline = Instant::now() + self.timing.election_max * 4;
+            for step in autopilot.plan(&self, policy) {
+                let change = match step {
+                    Step::Promote(node) => MembershipChange::Promote { node },
+                    Step::Remove { dead, .. } => MembershipChange::Remove { node: dead },
+                };
+                let Ok(Ok(_)) = self.make_change(change, deadline).await else { continue };
+                if let Step::Remove { dead, successor } = step {
+                    autopilot.last_successor = successor.or(autopilot.last_successor);
+                    tracing::warn!(
+                        successor,
+                        "server {dead} is removed, because it has been down for longer than \
+                         --remove-dead-after-ms"
+                    );
+                }
+                break;
+            }
+        }
+    }
+}
+
+impl Autopilot {
+    /// Returns the changes that are due, in the order in which to try them. At most one may be
+    /// made, because each is planned for the present membership.
+    fn plan(&mut self, leader: &RaftRegistry, policy: Option<DeadMemberPolicy>) -> Vec<Step> {
+        let membership = leader.view.membership().borrow().clone();
+        let voters = membership.voters();
+        let joining = membership.joining();
+        note_since(&mut self.down_since, voters.union(&joining).filter(|id| !leader.is_up(**id)));
+        note_since(&mut self.joining_since, joining.iter());
+
+        let caught_up = Vec::from_iter(joining.iter().filter(|id| leader.is_caught_up(**id)));
+        let newcomer = caught_up.first().map(|id| **id);
+        let may_promote = newcomer.is_some_and(|newcomer| {
+            // A machine that was destroyed just before its replacement started does not count as
+            // down yet, so every voter must have responded since the learner appeared.
+            let waited = self.joining_since[&newcomer].elapsed();
+            let responds = |id: &NodeId| leader.is_reachable(*id) && leader.silence(*id) <= waited;
+            voters.iter().all(responds) || !one_more_raises_quorum(voters.len())
+        });
+
+        let mut steps = Vec::new();
+        if let Some(dead) = policy.and_then(|policy| self.longest_dead(&voters, policy)) {
+            let working = voters.iter().filter(|id| leader.is_reachable(**id)).count();
+            let min_voters = policy.and_then(|policy| policy.min_voters);
+            let has_enough = min_voters.is_some_and(|min| working + caught_up.len() >= min);
+            // A newcomer replaces one dead voter even if it could be promoted without a removal.
+            let successor = newcomer.filter(|_| self.last_successor != newcomer || !may_promote);
+            if has_enough || successor.is_some() {
+                steps.push(Step::Remove { dead, successor });
+            }
+        }
+        steps.extend(newcomer.filter(|_| may_promote).map(Step::Promote));
+        if let Some(dead) = policy.and_then(|policy| self.longest_dead(&joining, policy)) {
+            steps.push(Step::Remove { dead, successor: None });
+        }
+        steps
+    }
+
+    /// Returns the one of these nodes that has been down longest, if it counts as dead.
+    fn longest_dead(&self, nodes: &BTreeSet<NodeId>, policy: DeadMemberPolicy) -> Option<NodeId> {
+        let down = self.down_since.iter().filter(|(id, _)| nodes.contains(id));
+        let (id, since) = down.min_by_key(|(_, since)| **since)?;
+        (since.elapsed() >= policy.after).then_some(*id)
+    }
+}
+
+/// Sets the keys of the map to exactly these nodes. Newly added nodes get the current time.
+fn note_since<'a>(since: &mut BTreeMap<NodeId, Instant>, nodes: impl Iterator<Item = &'a NodeId>) {
+    let now = Instant::now();
+    *since = nodes.map(|node| (*node, since.get(node).copied().unwrap_or(now))).collect();
+}

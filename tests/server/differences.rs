@@ -1,0 +1,55 @@
+//! Servers of one cluster whose settings differ.
+
+use std::fs;
+
+use quorate_server::{Rights, create_credential};
+use test_support::nodes::{Nodes, free_port, quorate, stderr};
+use test_support::{temporary, until};
+
+#[test]
+fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
+    let dir = temporary();
+    let file = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    // Without any permission, a credential can still run both commands.
+    let [common, extra] = ["common", "extra"].map(|name| {
+        let name = name.parse().unwrap();
+        create_credential(&Rights { name, read: Vec::new(), write: Vec::new(), admin: false })
+    });
+    fs::write(file("token"), &common.token).unwrap();
+    fs::write(file("1"), format!("{}\n{}", common.line, extra.line)).unwrap();
+    fs::write(file("2"), &common.line).unwrap();
+    fs::write(file("3"), &common.line).unwrap();
+
+    let ports = (0..3).map(|_| (free_port(), free_port())).collect();
+    let mut nodes = Nodes::unstarted("127.0.0.1", ports, &["--credentials", &file("{id}")]);
+    nodes.restart(0);
+    nodes.restart_by(1, |mut command| command.arg("--mode=ap").spawn());
+    nodes.restart_by(2, |mut command| command.arg("--memory=300MiB").spawn());
+    (0..3).for_each(|at| nodes.wait_ready(at));
+    let endpoint = format!("--endpoints=http://127.0.0.1:{}", nodes.http_port(2));
+    let token = file("token");
+    let cluster = |args: &[&str]| {
+        quorate(&[&["cluster"], args, &[&endpoint, "--credential-file", &token]].concat())
+    };
+
+    let shown = cluster(&[]);
+    let warnings = stderr(&shown);
+    assert_eq!(shown.status.code(), Some(1), "{warnings}");
+    for expected in ["(ap on node-2; cp on ", "different credentials (digest ", "300 MiB on node-3"]
+    {
+        assert!(warnings.contains(expected), "{warnings}");
+    }
+    until("a server with the others' credentials may stop", || {
+        cluster(&["can-stop", "node-2"]).status.success()
+    });
+    let verdict = String::from_utf8(cluster(&["can-stop", "node-1"]).stdout).unwrap();
+    assert!(verdict.starts_with("no") && verdict.contains("same credentials"), "{verdict}");
+
+    // Follow the advice. Different budgets are only worth a note.
+    fs::write(file("1"), &common.line).unwrap();
+    nodes.end(1);
+    nodes.restart(1);
+    nodes.wait_ready(1);
+    until("the warnings are gone", || cluster(&[]).status.success());
+    until("the first server may stop", || cluster(&["can-stop", "node-1"]).status.success());
+}
