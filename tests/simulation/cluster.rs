@@ -13,13 +13,14 @@ use quorate_referee::BrokenLinks;
 use quorate_server::internals::raft::RaftInsight;
 use quorate_server::{Config, RunningNode, ServeArgs};
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::machines::{Files, LinkState, Machine, Process, Simulation, lock};
 use crate::safety::{Coverage, RaftSafety};
 
 pub const POLL_PERIOD: Duration = Duration::from_millis(50);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 type Configure = Arc<dyn Fn(&mut Config) + Send + Sync>;
 
@@ -233,6 +234,22 @@ impl Cluster {
     pub fn leader(&self) -> Option<NodeId> {
         let running = self.nodes.iter().filter(|(_, node)| node.machine.is_running());
         running.filter_map(|(id, node)| Some((node.insight()?.leads?, *id))).max().map(|(_, id)| id)
+    }
+
+    /// Returns the term of [`leader`](Self::leader).
+    pub fn leading_term(&self) -> Option<u64> {
+        self.nodes[&self.leader()?].insight()?.leads
+    }
+
+    /// Waits for something that a node does, without delay. Returns false if it does not happen
+    /// within a few seconds.
+    pub async fn wait_for_event(&self, mut has_happened: impl FnMut() -> bool) -> bool {
+        let waiting = async {
+            while !has_happened() {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        timeout(EVENT_TIMEOUT, waiting).await.is_ok()
     }
 
     /// Returns the slot in which a member runs.

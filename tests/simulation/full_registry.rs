@@ -17,6 +17,8 @@ const META_LEN: usize = 16_000;
 /// The number of service instances. Together they exceed the minimum quota of a credential.
 const INSTANCES: usize = 3;
 const INSTANCE_META_LEN: usize = 8_000;
+/// In a third of a smaller table, the minimum quota of a credential would not hold a lease of `ap`.
+const FALLING_TABLE_BYTES_MIN: usize = 1 << 20;
 
 /// Limits each table to `table_bytes` and fills it. Then hands over a lock and deploys a service.
 /// The tables are left full.
@@ -35,9 +37,22 @@ pub async fn check(cluster: &Cluster, table_bytes: usize) -> anyhow::Result<()> 
             try_join_all((0..WRITERS).map(|writer| leak(caller, mode, writer, table_bytes)))
                 .await?;
             for version in ["old", "new"] {
-                deploy(caller, mode, version).await?;
+                deploy(caller, mode, version, INSTANCES).await?;
             }
         }
+
+        if table_bytes < FALLING_TABLE_BYTES_MIN {
+            return Ok(());
+        }
+        // The limit falls far below the data, as it does when a server returns with less memory.
+        sleep(REQUEST_TIMEOUT).await;
+        cluster.nodes.values().for_each(|node| node.limit_tables(table_bytes / 3));
+        for mode in Mode::ALL {
+            for version in ["older", "newer"] {
+                deploy(caller, mode, version, 0).await?;
+            }
+        }
+        cluster.nodes.values().for_each(|node| node.limit_tables(table_bytes));
         Ok(())
     };
     timeout(TIMEOUT, checking).await.context("no progress: while the registries are full")?
@@ -83,7 +98,12 @@ async fn leak(
 }
 
 /// Takes a lock and joins a group under a new lease, and then revokes the lease.
-async fn deploy(caller: &ServerClient, mode: Mode, version: &str) -> anyhow::Result<()> {
+async fn deploy(
+    caller: &ServerClient,
+    mode: Mode,
+    version: &str,
+    instances: usize,
+) -> anyhow::Result<()> {
     let id: LeaseId = format!("deploy-{version}").parse()?;
     let lease = Some(id.clone());
     let mut actions = vec![
@@ -94,7 +114,7 @@ async fn deploy(caller: &ServerClient, mode: Mode, version: &str) -> anyhow::Res
         },
         Action::register("deploy/lock".parse()?, version.parse()?, Meta::empty(), lease.clone()),
     ];
-    for instance in 0..INSTANCES {
+    for instance in 0..instances {
         let member = format!("{version}-{instance}").parse()?;
         let meta = meta(INSTANCE_META_LEN);
         actions.push(Action::Join {

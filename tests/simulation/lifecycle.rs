@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use quorate_api::NodeId;
-use quorate_client::Call;
+use quorate_api::{ClusterStatus, Mode, NodeId, quorum_of};
+use quorate_client::{Call, CallOptions};
 use quorate_referee::BrokenLinks;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::machines::{Ending, Random, lock, simulate};
 use crate::scenarios::nodes::{Nodes, until};
-use crate::seeds::{seeds, setting};
+use crate::seeds::{run_seeds, seeds};
 
 const EXPECTED: usize = 3;
 /// Enough machines for five initial nodes, and for the successors and copies of all replacements.
@@ -39,6 +39,8 @@ struct Operator {
     observations: Arc<Mutex<Observations>>,
     /// The machines that are meant to run a member.
     servers: Vec<NodeId>,
+    /// The intended number of servers.
+    size: usize,
     unused: Vec<NodeId>,
     uses_dns: bool,
     removes_dead_voters: bool,
@@ -46,23 +48,7 @@ struct Operator {
 
 #[test]
 fn seeds_start_and_replace_machines_and_keep_one_cluster() {
-    let began = Instant::now();
-    let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
-    let mut runs = 0;
-    let mut failed = Vec::new();
-    for seed in seeds().take_while(|_| began.elapsed() < limit) {
-        runs += 1;
-        let Ending { result: Err(error), trace, .. } = run(seed, &[]) else { continue };
-        let path = format!("{}/lifecycle-{seed}.txt", env!("CARGO_TARGET_TMPDIR"));
-        std::fs::write(&path, trace.join("\n")).unwrap();
-        println!("seed {seed} FAILS: {error} (the trace is in {path})");
-        failed.push(seed);
-    }
-    println!("{runs} seeds of starts and replacements");
-    assert!(
-        runs > 0 && failed.is_empty(),
-        "repeat one with QUORATE_SEEDS=1 and QUORATE_FIRST_SEED: {failed:?}"
-    );
+    run_seeds("lifecycle", seeds(), |seed| run(seed, &[]));
 }
 
 /// Runs one seed, with these values of `--inject-bug`.
@@ -80,6 +66,7 @@ pub fn run(seed: u64, bugs: &[&str]) -> Ending<()> {
             nodes: Arc::new(nodes),
             observations: Arc::default(),
             servers: (1..=count).collect(),
+            size: count as usize,
             unused: (count + 1..=MACHINES as NodeId).collect(),
             uses_dns,
             removes_dead_voters: random.random(),
@@ -155,6 +142,7 @@ impl Operator {
             config.found_after = Duration::from_secs(2);
             config.replaces = true;
             config.remove_dead_after = self.removes_dead_voters.then_some(Duration::from_secs(3));
+            config.min_voters = self.removes_dead_voters.then_some(self.size);
         });
     }
 
@@ -212,7 +200,12 @@ impl Operator {
                         .collect();
                     self.nodes.set_links(&BrokenLinks { partition, ..BrokenLinks::default() });
                 }
-                12 => self.nodes.machine(id).fail_power(),
+                12 if self.random.random() => self.nodes.machine(id).fail_power(),
+                12 => {
+                    self.start(id);
+                    self.nodes.machine(id).block_at_random_write().await;
+                    self.nodes.machine(id).fail_power();
+                }
                 13 if may_lose_disk && self.is_empty(id).await => {
                     may_lose_disk = false;
                     self.nodes.wipe(id);
@@ -296,23 +289,132 @@ impl Operator {
 
     async fn replace_or_copy(&mut self) {
         let old = self.draw_servers(1)[0];
-        match self.random.random_range(0..4) {
+        match self.random.random_range(0..7) {
             0 => {
                 self.nodes.wipe(old);
                 self.start(old);
             }
             1 => self.run_copies().await,
-            _ => {
-                let new = self.unused.remove(0);
-                self.nodes.machine(old).fail_power();
-                self.servers.retain(|id| *id != old);
-                self.servers.push(new);
-                self.nodes.set_dns(self.servers.clone());
+            2 => self.start_successor_first(old).await,
+            3 => {
+                // The old server fails just as the leader adds the new one.
+                let members = self.leaders_membership();
+                self.add_server();
+                self.nodes.wait_for_event(|| self.leaders_membership() > members).await;
+                self.retire(old);
+            }
+            kind => {
+                self.retire(old);
                 sleep(Duration::from_secs(self.random.random_range(0..3))).await;
-                self.start(new);
+                if kind == 4 {
+                    self.abandon_successor().await;
+                }
+                self.add_server();
+                if kind == 5 {
+                    self.crash_leader_during_change().await;
+                }
             }
         }
         self.wait_until_all_are_ready().await;
+        self.check_members().await;
+    }
+
+    /// Starts a server on an unused machine.
+    fn add_server(&mut self) -> NodeId {
+        let new = self.unused.remove(0);
+        self.servers.push(new);
+        self.nodes.set_dns(self.servers.clone());
+        self.start(new);
+        new
+    }
+
+    fn retire(&mut self, id: NodeId) {
+        self.nodes.machine(id).fail_power();
+        self.servers.retain(|server| *server != id);
+        self.nodes.set_dns(self.servers.clone());
+    }
+
+    /// Returns the index of the last membership in the leader's log.
+    fn leaders_membership(&self) -> Option<u64> {
+        self.nodes.nodes[&self.nodes.leader()?].insight()?.membership_index
+    }
+
+    /// Replaces a server as a careful rollout does, which never runs fewer servers than intended.
+    async fn start_successor_first(&mut self, old: NodeId) {
+        self.add_server();
+        self.wait_until_all_are_ready().await;
+        self.nodes.nodes[&old].terminate().await;
+        self.retire(old);
+        until("the old server is removed", async || {
+            let member = self.nodes.nodes[&old].member();
+            if !self.removes_dead_voters {
+                let client = self.nodes.client_of(&[self.nodes.url(self.servers[0])], Mode::Cp);
+                let _ = client.call(Call::remove_node(member)).await;
+            }
+            self.leaders_status().await.is_some_and(|status| status.member(member).is_none())
+        })
+        .await;
+    }
+
+    /// Destroys a new machine while it is joining, as automation does after a failed health check.
+    async fn abandon_successor(&mut self) {
+        let survivors = self.servers.clone();
+        let new = self.add_server();
+        until("the new server is a member", async || {
+            let status = self.leaders_status().await;
+            let name = format!("node-{new}");
+            status.is_some_and(|status| status.nodes.iter().any(|member| member.name == name))
+        })
+        .await;
+        self.retire(new);
+        for id in survivors {
+            until(&format!("machine {id} is sure beside a dead learner"), async || {
+                sleep(Duration::from_secs(2)).await;
+                self.nodes.status(id).await["ap"]["sure"] == true
+            })
+            .await;
+        }
+    }
+
+    /// Restarts the leader just after it has appended one of the next memberships to its log.
+    async fn crash_leader_during_change(&mut self) {
+        for _ in 0..self.random.random_range(1..=4) {
+            let members = self.leaders_membership();
+            self.nodes.wait_for_event(|| self.leaders_membership() > members).await;
+        }
+        sleep(Duration::from_millis(self.random.random_range(0..30))).await;
+        if let Some(leader) = self.nodes.leader() {
+            self.nodes.machine(leader).fail_power();
+            sleep(Duration::from_millis(self.random.random_range(0..500))).await;
+            self.start(leader);
+        }
+    }
+
+    async fn leaders_status(&self) -> Option<ClusterStatus> {
+        let caller = &self.nodes.nodes[&self.nodes.leader()?].caller;
+        caller.call(Call::cluster(), &CallOptions::default()).await.ok()
+    }
+
+    /// Checks that a cluster whose servers are all ready tolerates as many failures as intended
+    /// (protocol T12), and that it removes all dead members if it may (protocol T13).
+    async fn check_members(&self) {
+        let status = self.nodes.retry_until_known(self.servers[0], "GET", "/v1/cluster", "").await;
+        let status = self
+            .leaders_status()
+            .await
+            .unwrap_or_else(|| serde_json::from_str(&status.body).unwrap());
+        let voters = status.voters().count();
+        assert!(
+            self.size >= quorum_of(voters) + (self.size - 1) / 2,
+            "a replacement has used up the quorum: {} servers are left of {voters} voters",
+            self.size
+        );
+        if self.removes_dead_voters {
+            until("no dead member is left", async || {
+                self.leaders_status().await.is_some_and(|status| status.nodes.len() == self.size)
+            })
+            .await;
+        }
     }
 
     /// Starts copies of two servers for a while, with each other as seeds.
@@ -339,8 +441,7 @@ impl Operator {
                     self.servers.iter().all(|id| self.nodes.nodes[id].member() != *dead)
                 };
                 if let Some(dead) = dead.filter(is_gone).filter(|_| !self.removes_dead_voters) {
-                    let client =
-                        self.nodes.client_of(&[self.nodes.url(*id)], quorate_api::Mode::Cp);
+                    let client = self.nodes.client_of(&[self.nodes.url(*id)], Mode::Cp);
                     let _ = client.call(Call::remove_node(dead)).await;
                 }
                 response.status == 200

@@ -11,6 +11,7 @@
 //! - [`failover`]: the liveness check at the end of some runs
 //! - [`run`], [`seeds`]: running and checking one seed, and a range of seeds
 //! - [`lifecycle`]: random starts and replacements, in which only one cluster may ever serve
+//! - [`gray`]: routine restarts between regions, under faults that heartbeats do not notice
 //! - [`recipes`]: the client's semaphore, shards and configuration under random faults
 //! - [`scenarios`]: tests that are written by hand, one file for each subject
 //! - [`clusters`]: nodes of one mode, whose registries some of those tests call directly
@@ -29,6 +30,7 @@ mod cluster;
 mod failover;
 mod feed;
 mod full_registry;
+mod gray;
 mod injected_bugs;
 mod lifecycle;
 mod machines;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_client::{
@@ -12,16 +12,17 @@ use quorate_client::{
 };
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::candidates::{DRIFT_PPM_MAX, TTL, disturb, set_links};
 use crate::cluster::client_of;
-use crate::machines::{LinkState, Machine, Process, Random, Simulation, lock, simulate};
+use crate::machines::{Ending, LinkState, Machine, Process, Random, Simulation, lock, simulate};
 use crate::scenarios::nodes::{Nodes, until};
-use crate::seeds::{seeds, setting};
+use crate::seeds::{few_seeds, run_seeds};
 
 const WORKERS: usize = 4;
 const SHARDS: usize = 6;
+const WORK_STEP: Duration = Duration::from_millis(50);
 const FAULTS_DURATION: Duration = Duration::from_secs(30);
 
 /// A bug in the workers, which one of the checks must detect.
@@ -107,17 +108,39 @@ async fn hold_permits(
     }
 }
 
+/// Works in small steps, which continue for a while after the signal to stop. Each step
+/// must come before the first step of the shard's next handler. The handler asks the client only
+/// after a pause, because at any other time the client has to cancel it.
+async fn work_on(shard: Arc<Shard>, observed: Shared) {
+    let working = async {
+        loop {
+            let began = Instant::now();
+            sleep(WORK_STEP).await;
+            if began.elapsed() > 2 * WORK_STEP && !shard.is_held() {
+                return;
+            }
+            let newest = lock(&observed).newest_tokens[&shard.index()];
+            assert!(shard.token() == newest, "two handlers run {shard:?}: the other has {newest}");
+        }
+    };
+    let cleaning_up = async {
+        shard.stopping().await;
+        sleep(TTL / 10).await;
+    };
+    tokio::select! {
+        () = working => {}
+        () = cleaning_up => {}
+    }
+}
+
 async fn own_shards(client: Client, worker: usize, observed: Shared) {
     let handler = |shard: Shard| {
         let shard = Arc::new(shard);
-        let mut observed = lock(&observed);
-        let previous = observed.newest_tokens.insert(shard.index(), shard.token());
+        let mut known = lock(&observed);
+        let previous = known.newest_tokens.insert(shard.index(), shard.token());
         assert!(previous < Some(shard.token()), "{previous:?} came before {shard:?}");
-        observed.shards.push((worker, Arc::downgrade(&shard)));
-        async move {
-            shard.stopping().await;
-            sleep(TTL / 10).await;
-        }
+        known.shards.push((worker, Arc::downgrade(&shard)));
+        work_on(shard, observed.clone())
     };
     Shards::new(&client, "pool", "worker", SHARDS)
         .unwrap()
@@ -236,24 +259,13 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
     }
 }
 
-fn run(seed: u64, bug: Option<InjectedBug>) -> Result<(), String> {
-    simulate(seed, async |simulation, test| run_workload(simulation, test, bug).await).result
+fn run(seed: u64, bug: Option<InjectedBug>) -> Ending<()> {
+    simulate(seed, async |simulation, test| run_workload(simulation, test, bug).await)
 }
 
 #[test]
 fn seeds_share_permits_shards_and_a_configuration() {
-    let began = Instant::now();
-    let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
-    let seeds = seeds().take(setting("QUORATE_SEEDS").unwrap_or(2) as usize);
-    let results = Vec::from_iter(
-        seeds.take_while(|_| began.elapsed() < limit).map(|seed| (seed, run(seed, None))),
-    );
-    println!("{} seeds of the recipes have run", results.len());
-    let failed = Vec::from_iter(results.iter().filter(|(_, result)| result.is_err()));
-    assert!(
-        failed.is_empty(),
-        "repeat one with QUORATE_FIRST_SEED and QUORATE_SEEDS=1: {failed:#?}"
-    );
+    run_seeds("recipes", few_seeds(), |seed| run(seed, None));
 }
 
 #[test]
@@ -264,7 +276,7 @@ fn injected_bugs_of_the_workers_are_detected() {
         (InjectedBug::NeverChecksShard, "old fencing token"),
         (InjectedBug::IgnoresUnknownOutcome, "was applied"),
     ] {
-        let failure = (1..=30).find_map(|seed| run(seed, Some(bug)).err());
+        let failure = (1..=30).find_map(|seed| run(seed, Some(bug)).result.err());
         assert!(
             failure.as_ref().is_some_and(|reason| reason.contains(symptom)),
             "{bug:?}: {failure:?}"

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_referee::FaultKind;
 
+use crate::machines::Ending;
 use crate::run::{Run, report};
 use crate::scenario::Scenario;
 
@@ -24,6 +25,33 @@ pub fn setting(name: &str) -> Option<u64> {
 pub fn seeds() -> Range<u64> {
     let first = setting("QUORATE_FIRST_SEED").unwrap_or(1);
     first..first.saturating_add(setting("QUORATE_SEEDS").unwrap_or(DEFAULT_SEEDS))
+}
+
+/// Works like [`seeds`], but returns only two by default.
+pub fn few_seeds() -> Range<u64> {
+    let first = seeds().start;
+    first..first.saturating_add(setting("QUORATE_SEEDS").unwrap_or(2))
+}
+
+/// Runs seeds until `QUORATE_SECONDS` have passed, and saves the trace of each one that fails.
+pub fn run_seeds(family: &str, seeds: Range<u64>, run: impl Fn(u64) -> Ending<()>) {
+    let began = Instant::now();
+    let limit = setting("QUORATE_SECONDS").map_or(Duration::MAX, Duration::from_secs);
+    let mut runs = 0;
+    let mut failed = Vec::new();
+    for seed in seeds.take_while(|_| began.elapsed() < limit) {
+        runs += 1;
+        let Ending { result: Err(error), trace, .. } = run(seed) else { continue };
+        let path = format!("{}/{family}-{seed}.txt", env!("CARGO_TARGET_TMPDIR"));
+        std::fs::write(&path, trace.join("\n")).unwrap();
+        println!("{family}: seed {seed} FAILS: {error} (the trace is in {path})");
+        failed.push(seed);
+    }
+    println!("{family}: {runs} seeds have run");
+    assert!(
+        runs > 0 && failed.is_empty(),
+        "repeat one with QUORATE_SEEDS=1 and QUORATE_FIRST_SEED: {failed:?}"
+    );
 }
 
 /// Totals of many runs.

@@ -25,8 +25,6 @@ use crate::scenario::Scenario;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the round trip of a link probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// A crash happens just before one of this many upcoming syncs, which covers a node's startup.
-pub const SYNCS_BEFORE_CRASH_MAX: u32 = 20;
 /// Enough time for a peer to persist or reject a node's new incarnation.
 pub const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
 
@@ -177,8 +175,7 @@ impl Running for SimulatedSystem {
         let node = &self.cluster.nodes[&id];
         if self.is_likely(4) {
             self.cluster.start(id);
-            let syncs = lock(&self.random).random_range(0..SYNCS_BEFORE_CRASH_MAX);
-            node.machine.block_syncs_after(syncs).await;
+            node.machine.block_at_random_write().await;
             node.machine.fail_power();
         }
         self.disconnect(id);
@@ -187,9 +184,8 @@ impl Running for SimulatedSystem {
     }
 
     async fn block_syncs(&self, nodes: &[NodeId]) -> anyhow::Result<usize> {
-        let syncs = lock(&self.random).random_range(0..SYNCS_BEFORE_CRASH_MAX);
         let blocking =
-            nodes.iter().map(|node| self.cluster.nodes[node].machine.block_syncs_after(syncs));
+            nodes.iter().map(|node| self.cluster.nodes[node].machine.block_at_random_write());
         Ok(join_all(blocking).await.into_iter().filter(|is_blocked| *is_blocked).count())
     }
 

@@ -129,6 +129,12 @@ impl Database for DatabaseModel {
         let crc = crc32c::crc32c(&record).to_le_bytes();
         self.unwritten.borrow_mut().extend([&len[..], &crc, &record].concat());
         self.change_row(change);
+        if self.file.disk.is_last_change() {
+            // The crash preserves exactly the changes so far.
+            self.flush()?;
+            self.file.sync()?;
+            self.file.disk.block();
+        }
         if self.file.disk.is_likely(EARLY_WRITE_ONE_IN) { self.flush() } else { Ok(()) }
     }
 

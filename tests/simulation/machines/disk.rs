@@ -126,8 +126,10 @@ pub struct Drive {
     pub state: watch::Sender<DiskState>,
     /// If a crash is scheduled, the number of syncs that the current process may still start.
     pub syncs_left: Mutex<Option<u32>>,
-    /// True if the current process has used up `syncs_left`, and is blocked in its next sync.
-    pub is_before_sync: AtomicBool,
+    /// The same for the changes of a database that the process may still complete.
+    pub changes_left: Mutex<Option<u32>>,
+    /// True if the current process has used up one of these numbers, and is blocked permanently.
+    pub is_blocked: AtomicBool,
     random: Mutex<Random>,
     trace: Trace,
 }
@@ -138,7 +140,8 @@ impl Drive {
             files: Mutex::default(),
             state: watch::Sender::default(),
             syncs_left: Mutex::default(),
-            is_before_sync: AtomicBool::new(false),
+            changes_left: Mutex::default(),
+            is_blocked: AtomicBool::new(false),
             random: Random::seed_from_u64(seed).into(),
             trace,
         }
@@ -213,11 +216,24 @@ impl ProcessDisk {
         self.wait(|_| 0).map(drop)
     }
 
+    /// Counts a change of a database. Returns whether the process must not get beyond it.
+    pub fn is_last_change(&self) -> bool {
+        let mut left = lock(&self.drive.changes_left);
+        let is_last = *left == Some(0);
+        *left = left.and_then(|left| left.checked_sub(1));
+        is_last
+    }
+
+    /// Blocks this thread until the process is killed.
+    pub fn block(&self) {
+        self.drive.is_blocked.store(true, Ordering::Relaxed);
+        wait_for(pending::<()>());
+    }
+
     fn wait_for_sync(&self) -> io::Result<()> {
         let syncs_left = *lock(&self.drive.syncs_left);
         if syncs_left == Some(0) {
-            self.drive.is_before_sync.store(true, Ordering::Relaxed);
-            wait_for(pending::<()>());
+            self.block();
         }
         *lock(&self.drive.syncs_left) = syncs_left.map(|left| left - 1);
         let sync_ms_max = self.drive.state.borrow().sync_ms_max;

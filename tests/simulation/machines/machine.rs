@@ -26,6 +26,9 @@ use super::{Random, lock};
 /// The wall clock at the beginning of every run: 1 January 2030.
 const EPOCH_MS: i64 = 1_893_456_000_000;
 
+/// A crash happens at one of this many upcoming writes, which covers a node's startup.
+const WRITES_BEFORE_CRASH_MAX: u32 = 20;
+
 pub type Program = Box<dyn FnOnce(Process) -> BoxFuture<'static, String> + Send>;
 
 /// A handle to a machine. Clones refer to the same machine.
@@ -82,7 +85,12 @@ impl Machine {
         self.0.ip
     }
 
-    /// Sets the addresses that this machine gets for any DNS name.
+    /// Returns the DNS name of this machine alone.
+    pub fn host_name(&self) -> String {
+        self.0.name.replace(' ', "-")
+    }
+
+    /// Sets the addresses that this machine gets for any other DNS name.
     pub fn set_dns(&self, ips: Vec<IpAddr>) {
         self.note(&format!("DNS has {ips:?}"));
         lock(&self.0.network).dns.insert(self.0.ip, ips);
@@ -113,7 +121,8 @@ impl Machine {
         assert!(!self.is_alive(), "{} has a process already", self.0.name);
         lock(&self.0.network).silent.remove(&self.0.ip);
         *lock(&self.0.drive.syncs_left) = None;
-        self.0.drive.is_before_sync.store(false, Ordering::Relaxed);
+        *lock(&self.0.drive.changes_left) = None;
+        self.0.drive.is_blocked.store(false, Ordering::Relaxed);
         let is_alive = Arc::new(AtomicBool::new(true));
         *lock(&self.0.status) = Status { is_alive: is_alive.clone(), ..Status::default() };
         Process { machine: self.clone(), is_alive }
@@ -208,9 +217,28 @@ impl Machine {
     /// whether the process reached a blocked sync within a second.
     pub async fn block_syncs_after(&self, syncs: u32) -> bool {
         *lock(&self.0.drive.syncs_left) = Some(syncs);
+        self.wait_until_blocked().await
+    }
+
+    /// Blocks the process at a random one of its next syncs, or between two changes of a database.
+    /// Returns whether the process got there within a second.
+    pub async fn block_at_random_write(&self) -> bool {
+        let (count, counts_syncs) = {
+            let mut random = lock(&self.0.random);
+            (random.random_range(0..WRITES_BEFORE_CRASH_MAX), random.random())
+        };
+        if counts_syncs {
+            return self.block_syncs_after(count).await;
+        }
+        // A database changes much less often than its write-ahead log is synced.
+        *lock(&self.0.drive.changes_left) = Some(count / 3);
+        self.wait_until_blocked().await
+    }
+
+    async fn wait_until_blocked(&self) -> bool {
         for _ in 0..1_000 {
-            if self.0.drive.is_before_sync.load(Ordering::Relaxed) {
-                self.note("IS ABOUT TO SYNC");
+            if self.0.drive.is_blocked.load(Ordering::Relaxed) {
+                self.note("IS IN THE MIDDLE OF A WRITE");
                 return true;
             }
             sleep(Duration::from_millis(1)).await;
@@ -277,12 +305,15 @@ impl Process {
         Env {
             network: Arc::new(self.sockets()),
             disk: Arc::new(ProcessDisk {
-                drive,
+                drive: drive.clone(),
                 is_alive: self.is_alive.clone(),
                 waiting: Arc::default(),
             }),
             clock: Arc::new(machine.clone()),
-            threads: Arc::new(SimulatedThreads(Random::seed_from_u64(machine.random()).into())),
+            threads: Arc::new(SimulatedThreads {
+                random: Random::seed_from_u64(machine.random()).into(),
+                drive,
+            }),
             random: Arc::new(move || machine.random()),
             fatal: Arc::new(move |line| process.exit(line)),
         }

@@ -20,7 +20,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use self::disk::Files;
 pub use self::machine::{Machine, Process};
-pub use self::network::LinkState;
+pub use self::network::{LinkState, NameServers, Route};
 pub use self::stepper::{Ending, Simulation, simulate};
 pub use self::threads::wait_for;
 

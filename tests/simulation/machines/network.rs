@@ -6,6 +6,7 @@
 //!   drops packets.
 //! - A connection between peers breaks if data is unacknowledged for 2 s, which is the timeout that
 //!   a real node sets on its sockets.
+//! - A [`Route`] adds distance and limited bandwidth, and the faults that heartbeats do not notice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
@@ -23,6 +24,8 @@ const RETRANSMIT_MS: u64 = 200;
 const UNACKNOWLEDGED_MS: u64 = 2_000;
 /// The capacity of one direction of a connection, including both in-flight and unread bytes.
 const BUFFER_LEN: usize = 256 * 1024;
+/// The longest segment that passes a route with a wrong MTU.
+const SMALL_PACKET_LEN_MAX: usize = 1_400;
 const EPHEMERAL_PORTS: u16 = 49_152;
 
 /// The health of the link from one machine to another.
@@ -31,6 +34,31 @@ pub struct LinkState {
     pub is_partitioned: bool,
     pub loss_percent: u8,
     pub delay_ms: u64,
+}
+
+/// The properties of the path from one machine to another, in addition to its [`LinkState`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Route {
+    pub delay_ms: u64,
+    /// The bandwidth, which all connections share. `None` is unlimited.
+    pub bytes_per_ms: Option<u64>,
+    /// A large segment is never delivered, and blocks its connection, as with a wrong MTU.
+    pub drops_large_packets: bool,
+    /// Only the open connections work, as behind a firewall whose rules have changed.
+    pub drops_new_connections: bool,
+}
+
+/// The state of the name servers that a machine uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum NameServers {
+    #[default]
+    Working,
+    /// A lookup succeeds after 5 s, when the resolver turns to the second name server.
+    FirstIsSilent,
+    /// A lookup fails after 10 s.
+    AllAreSilent,
+    /// A lookup fails immediately.
+    Failing,
 }
 
 /// One end of a connection. The two ends have the numbers 2n and 2n + 1.
@@ -59,6 +87,15 @@ enum Segment {
     Reset,
 }
 
+impl Segment {
+    fn len(&self) -> usize {
+        match self {
+            Segment::Data(bytes) => bytes.len(),
+            Segment::Finish | Segment::Reset => 0,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     /// The first segment of this end is due.
@@ -79,8 +116,14 @@ pub struct Network {
     /// Maximum latency of a segment. The minimum is 1 ms.
     pub latency_ms_max: u64,
     pub links: BTreeMap<(IpAddr, IpAddr), LinkState>,
-    /// The addresses that each machine gets for any DNS name.
+    pub routes: BTreeMap<(IpAddr, IpAddr), Route>,
+    /// The time in microseconds until which each route with limited bandwidth is sending.
+    sending_until_us: BTreeMap<(IpAddr, IpAddr), u64>,
+    /// The addresses that each machine gets for any DNS name that is not in `hosts`.
     pub dns: BTreeMap<IpAddr, Vec<IpAddr>>,
+    /// The address of each machine, by its host name.
+    pub hosts: BTreeMap<String, IpAddr>,
+    pub name_servers: NameServers,
     /// Machines that neither send nor receive packets.
     pub silent: BTreeSet<IpAddr>,
     /// Something has arrived since this was last cleared.
@@ -101,7 +144,11 @@ impl Network {
             now_ms: 0,
             latency_ms_max: 1,
             links: Default::default(),
+            routes: BTreeMap::new(),
+            sending_until_us: BTreeMap::new(),
             dns: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            name_servers: NameServers::default(),
             silent: Default::default(),
             was_busy: false,
             ends: Default::default(),
@@ -176,6 +223,10 @@ impl Network {
         }
     }
 
+    pub fn route(&self, from: IpAddr, to: IpAddr) -> Route {
+        self.routes.get(&(from, to)).copied().unwrap_or_default()
+    }
+
     /// Returns whether one packet gets through.
     pub fn passes(&mut self, from: IpAddr, to: IpAddr) -> bool {
         let link = self.link(from, to);
@@ -184,7 +235,16 @@ impl Network {
     }
 
     pub fn latency_ms(&mut self, from: IpAddr, to: IpAddr) -> u64 {
-        self.random.random_range(1..=self.latency_ms_max) + self.link(from, to).delay_ms
+        let delay_ms = self.link(from, to).delay_ms + self.route(from, to).delay_ms;
+        self.random.random_range(1..=self.latency_ms_max) + delay_ms
+    }
+
+    /// Occupies a route with a segment, and returns the time at which its last byte leaves.
+    fn transmit(&mut self, from: IpAddr, to: IpAddr, len: usize) -> u64 {
+        let Some(bytes_per_ms) = self.route(from, to).bytes_per_ms else { return self.now_ms };
+        let until_us = self.sending_until_us.entry((from, to)).or_default();
+        *until_us = (*until_us).max(self.now_ms * 1_000) + len as u64 * 1_000 / bytes_per_ms;
+        *until_us / 1_000
     }
 
     fn pass_on(&mut self, from: EndId) {
@@ -196,7 +256,10 @@ impl Network {
                 self.timers.insert((due, Timer::Arrival(from)));
                 return;
             }
-            if !self.passes(here, there) {
+            let is_large = self.ends[from].sent[0].1.len() > SMALL_PACKET_LEN_MAX;
+            if !self.passes(here, there)
+                || (is_large && self.route(here, there).drops_large_packets)
+            {
                 self.ends[from].sent[0].0 = self.now_ms + RETRANSMIT_MS;
                 self.note_stuck(from);
                 continue;
@@ -254,8 +317,9 @@ impl Network {
     }
 
     fn send(&mut self, from: EndId, segment: Segment) {
-        let due =
-            self.now_ms + self.latency_ms(self.ends[from].machine, self.ends[from ^ 1].machine);
+        let here = self.ends[from].machine;
+        let there = self.ends[from ^ 1].machine;
+        let due = self.transmit(here, there, segment.len()) + self.latency_ms(here, there);
         if self.ends[from].sent.is_empty() {
             self.timers.insert((due, Timer::Arrival(from)));
         }

@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::sleep;
 
 use super::lock;
-use super::network::{EndId, Network};
+use super::network::{EndId, NameServers, Network};
 
 /// The interval between connection attempts while the other machine does not respond.
 const NEXT_ATTEMPT_AFTER: Duration = Duration::from_millis(250);
@@ -40,7 +40,9 @@ impl Sockets {
             let round_trip_ms = {
                 let mut network = lock(&self.network);
                 let there = to.ip();
-                let passes = network.passes(self.ip, there) && network.passes(there, self.ip);
+                let passes = !network.route(self.ip, there).drops_new_connections
+                    && network.passes(self.ip, there)
+                    && network.passes(there, self.ip);
                 passes.then(|| {
                     network.latency_ms(self.ip, there) + network.latency_ms(there, self.ip)
                 })
@@ -54,6 +56,17 @@ impl Sockets {
                 return Ok(self.socket(network.connect(self.ip, to, is_between_peers)?));
             }
         }
+    }
+
+    fn look_up(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
+        let (host, port) = name.rsplit_once(':').unwrap_or_default();
+        let port = port.parse().map_err(io::Error::other)?;
+        let network = lock(&self.network);
+        let ips = match network.hosts.get(host) {
+            Some(ip) => vec![*ip],
+            None => network.dns.get(&self.ip).cloned().unwrap_or_default(),
+        };
+        Ok(ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
     }
 
     fn socket(&self, end: EndId) -> Socket {
@@ -94,10 +107,21 @@ impl Transport for Sockets {
 
 impl NameService for Sockets {
     fn start_lookup(&self, host: Host) {
-        let port = host.name.rsplit(':').next().unwrap_or_default().parse();
-        let ips = lock(&self.network).dns.get(&self.ip).cloned().unwrap_or_default();
-        let found = port.map(|port| ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect());
-        host.end_lookup(found.map_err(io::Error::other));
+        let state = lock(&self.network).name_servers;
+        let (seconds, succeeds) = match state {
+            NameServers::Working => return host.end_lookup(self.look_up(&host.name)),
+            NameServers::FirstIsSilent => (5, true),
+            NameServers::AllAreSilent => (10, false),
+            NameServers::Failing => (0, false),
+        };
+        let sockets = self.clone();
+        tokio::spawn(async move {
+            sleep(Duration::from_secs(seconds)).await;
+            host.end_lookup(match succeeds {
+                true => sockets.look_up(&host.name),
+                false => Err(io::Error::other("temporary failure in name resolution")),
+            });
+        });
     }
 }
 

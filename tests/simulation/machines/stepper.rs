@@ -25,7 +25,7 @@ use tracing_subscriber::EnvFilter;
 
 use super::disk::Drive;
 use super::machine::{Hardware, Machine, Process};
-use super::network::{LinkState, Network};
+use super::network::{LinkState, NameServers, Network, Route};
 use super::trace::Trace;
 use super::{Random, lock};
 
@@ -79,6 +79,7 @@ impl Simulation {
         let now_ms = machines.first().map_or(0, |first| lock(&first.0.clock).true_ms);
         lock(&machine.0.clock).boot_us = now_ms * 1_000;
         lock(&machine.0.clock).true_ms = now_ms;
+        lock(network).hosts.insert(machine.host_name(), machine.ip());
         machines.push(machine.clone());
         machine
     }
@@ -101,6 +102,16 @@ impl Simulation {
     /// Sets the health of links, each from one machine to another.
     pub fn set_links(&self, links: impl IntoIterator<Item = ((IpAddr, IpAddr), LinkState)>) {
         lock(&self.0.network).links.extend(links);
+    }
+
+    /// Changes the route from one machine to another.
+    pub fn change_route(&self, from: &Machine, to: &Machine, change: impl FnOnce(&mut Route)) {
+        change(lock(&self.0.network).routes.entry((from.ip(), to.ip())).or_default());
+    }
+
+    /// Sets the state of all machines' name servers.
+    pub fn set_name_servers(&self, state: NameServers) {
+        lock(&self.0.network).name_servers = state;
     }
 
     /// Breaks a machine's own ends of its connections to another machine.

@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use quorate_server::internals::env::{BlockingWork, Threads};
 use rand::RngExt;
 use tokio::time::sleep;
 
+use super::disk::Drive;
 use super::{Random, lock};
 
 thread_local! {
@@ -24,7 +25,11 @@ thread_local! {
 }
 
 /// The threads of one process.
-pub struct SimulatedThreads(pub Mutex<Random>);
+pub struct SimulatedThreads {
+    pub random: Mutex<Random>,
+    /// A machine with a slow disk also counts as busy, so its threads start later.
+    pub drive: Arc<Drive>,
+}
 
 struct WorkStack(Coroutine<Waker, (), ()>);
 
@@ -57,10 +62,12 @@ impl Threads for SimulatedThreads {
 
     fn spawn_blocking(&self, work: BlockingWork) {
         // Work takes no simulated time, so sometimes delay it to expose races.
-        let is_late = lock(&self.0).random_ratio(1, 4);
+        let delay_ms_max = self.drive.state.borrow().sync_ms_max.max(1);
+        let mut random = lock(&self.random);
+        let delay_ms = random.random_ratio(1, 4).then(|| random.random_range(1..=delay_ms_max));
         tokio::spawn(async move {
-            if is_late {
-                sleep(Duration::from_millis(1)).await;
+            if let Some(delay_ms) = delay_ms {
+                sleep(Duration::from_millis(delay_ms)).await;
             }
             let mut stack = WorkStack::new(work);
             poll_fn(|context| stack.poll(context)).await;

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use quorate_api::NodeId;
 use quorate_referee::BrokenLinks;
-use rand::RngExt;
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
 use crate::machines::Random;
 use crate::scenario::pick;
-use crate::system::SYNCS_BEFORE_CRASH_MAX;
 
 /// A fault, before its nodes are chosen.
 #[derive(Clone, Copy, Debug)]
@@ -25,7 +23,7 @@ pub struct Outage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disruption {
     Kill,
-    /// A power failure just before a sync.
+    /// A power failure in the middle of a write.
     PowerFailure,
     Pause,
     /// Partitions the target nodes from the others. If all nodes are targeted, each is isolated.
@@ -119,8 +117,7 @@ impl ActiveFaults {
         let machines = nodes.iter().map(|id| &self.cluster.nodes[id].machine);
         match disruption {
             Disruption::PowerFailure => {
-                let syncs = self.random.random_range(0..SYNCS_BEFORE_CRASH_MAX);
-                join_all(machines.clone().map(|machine| machine.block_syncs_after(syncs))).await;
+                join_all(machines.clone().map(|machine| machine.block_at_random_write())).await;
                 machines.for_each(|machine| machine.fail_power());
             }
             Disruption::FillDisk(leaves_mib) => {

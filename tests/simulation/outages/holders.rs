@@ -1,14 +1,18 @@
 //! Clients that keep renewing their leases. Their entries must survive every fault of the registry.
+//! Another client abandons its leases, which must expire.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use quorate_api::{Action, LeaseId, Meta, Mode, NodeId, Outcome, Token};
+use quorate_api::{
+    Action, LeaseId, Meta, Mode, NodeId, Outcome, Page, Query, QueryResult, TTL_MS_MIN, Token,
+};
 use quorate_client::{Call, CallOptions};
 use rand::seq::IteratorRandom;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::faults::ClusterHealth;
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
@@ -16,6 +20,10 @@ use crate::machines::Random;
 
 const TTL: Duration = Duration::from_secs(3);
 const KEEP_ALIVE_PERIOD: Duration = Duration::from_millis(500);
+const ABANDONED: &str = "abandoned-";
+const ABANDON_PERIOD: Duration = Duration::from_millis(100);
+/// Several times the longest that a healthy cluster takes to expire the shortest lease.
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn creation(lease: Option<LeaseId>) -> Action {
     Action::CreateLease { lease, ttl_ms: TTL.as_millis() as u64, credential: None }
@@ -56,6 +64,43 @@ pub async fn hold_in_cp(cluster: Arc<Cluster>, lease: LeaseId) -> anyhow::Error 
             }
         }
     }
+}
+
+/// Keeps creating `cp` leases. Some of the requests wait for a new leader, and so are the first
+/// that it applies.
+pub async fn abandon_leases(cluster: Arc<Cluster>) {
+    let mut requests = JoinSet::new();
+    for (number, node) in cluster.nodes.values().cycle().enumerate() {
+        let caller = node.caller.clone();
+        let lease = format!("{ABANDONED}{number}").parse().unwrap();
+        requests.spawn(async move {
+            let create =
+                Action::CreateLease { lease: Some(lease), ttl_ms: TTL_MS_MIN, credential: None };
+            let options = CallOptions::with_timeout(REQUEST_TIMEOUT);
+            drop(caller.call(Call::execute(Mode::Cp, &create), &options).await);
+        });
+        sleep(ABANDON_PERIOD).await;
+        while requests.try_join_next().is_some() {}
+    }
+}
+
+/// Checks that the leases that have been abandoned so far expire, in a healthy cluster.
+pub async fn check_expiry(cluster: &Cluster) -> anyhow::Result<()> {
+    let query = Query::Leases { page: Page { limit: 1_000, ..Page::default() }, of: None };
+    let mut remaining = None::<BTreeSet<LeaseId>>;
+    let expiring = async {
+        while remaining.as_ref().is_none_or(|remaining| !remaining.is_empty()) {
+            sleep(KEEP_ALIVE_PERIOD).await;
+            let listed = cluster.client.call(Call::query(Mode::Cp, &query)).await;
+            if let Ok(QueryResult::Leases { leases, .. }) = listed.map(|reply| reply.value) {
+                let ids = leases.into_iter().map(|lease| lease.lease);
+                let live = BTreeSet::from_iter(ids.filter(|id| id.as_str().starts_with(ABANDONED)));
+                remaining = Some(remaining.as_ref().map_or(live.clone(), |old| old & &live));
+            }
+        }
+    };
+    let expired = timeout(EXPIRY_TIMEOUT, expiring).await;
+    expired.with_context(|| format!("an abandoned lease does not expire: {remaining:?}"))
 }
 
 /// Holds an `ap` name, and switches to a random node whenever a fault begins or ends. Returns an

@@ -5,7 +5,7 @@
 //!
 //! - [`faults`]: the active faults, and the resulting health of each node
 //! - [`checks`]: each node's progress, resource limits and unsure state
-//! - [`holders`]: programs that never stop renewing their leases
+//! - [`holders`]: programs that never stop renewing their leases, and programs that never start
 //! - [`bulk`]: a client that writes megabytes and ignores backpressure
 
 mod bulk;
@@ -36,12 +36,16 @@ const AFTERMATH: Duration = Duration::from_secs(3);
 pub struct Outages {
     episodes: Vec<Episode>,
     pub has_bulk_writer: bool,
+    /// True if a client keeps creating leases, which it never renews.
+    abandons_leases: bool,
 }
 
 /// Two overlapping faults.
 #[derive(Clone, Copy, Debug)]
 struct Episode {
     faults: [Outage; 2],
+    /// True if the second fault begins in the first moments of the next leadership.
+    hits_new_leader: bool,
     /// The index of the fault that ends first.
     ends_first: usize,
     /// The minimum pause after each of the four events (two starts and two ends), in order.
@@ -51,7 +55,11 @@ struct Episode {
 impl Outages {
     pub fn draw(random: &mut Random) -> Self {
         let episodes = (0..random.random_range(3..=6)).map(|_| Episode::draw(random)).collect();
-        Self { episodes, has_bulk_writer: random.random_ratio(1, 3) }
+        Self {
+            episodes,
+            has_bulk_writer: random.random_ratio(1, 3),
+            abandons_leases: random.random(),
+        }
     }
 
     /// Returns the plans that lack one episode, or the bulk writer.
@@ -85,9 +93,18 @@ impl Outages {
         }
         let playing = async {
             let bulk = self.has_bulk_writer.then(|| BulkWriter::start(cluster));
+            let mut abandoning = JoinSet::new();
+            if self.abandons_leases {
+                abandoning.spawn(holders::abandon_leases(cluster.clone()));
+            }
             for episode in &self.episodes {
                 self.play(cluster, &mut faults, episode).await?;
+                // A new leader would give every lease a timer again.
+                if self.abandons_leases {
+                    holders::check_expiry(cluster).await?;
+                }
             }
+            abandoning.shutdown().await;
             sleep(AFTERMATH).await;
             if let Some(bulk) = bulk {
                 bulk.delete_all().await?;
@@ -111,10 +128,16 @@ impl Outages {
         episode: &Episode,
     ) -> anyhow::Result<()> {
         for (step, pause_ms) in episode.pauses_ms.into_iter().enumerate() {
+            let term = cluster.leading_term();
             match step {
                 0 | 1 => faults.begin(episode.faults[step]).await,
                 2 => faults.end(episode.ends_first),
                 _ => faults.end(0),
+            }
+            if step == 0 && episode.hits_new_leader {
+                cluster.wait_for_event(|| cluster.leading_term() > term).await;
+                sleep(Duration::from_millis(pause_ms / 100)).await;
+                continue;
             }
             let (progress, ()) = tokio::join!(
                 self.check_progress(cluster, faults),
@@ -147,9 +170,11 @@ impl Episode {
         );
         let second =
             pick(random, &[Leader, Leader, Leader, Leader, Leader, Minority, Followers, All]);
+        let hits_new_leader = random.random_ratio(1, 5);
+        let targets = if hits_new_leader { [Leader, Leader] } else { [first, second] };
         Self {
-            faults: [first, second]
-                .map(|target| Outage { disruption: Disruption::draw(random), target }),
+            hits_new_leader,
+            faults: targets.map(|target| Outage { disruption: Disruption::draw(random), target }),
             ends_first: pick(random, &[0, 0, 0, 1]),
             pauses_ms: std::array::from_fn(|_| pick(random, &[200, 1_000, 3_000, 8_000])),
         }
@@ -160,8 +185,8 @@ impl fmt::Display for Outages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "  then outages, {} a bulk writer:",
-            if self.has_bulk_writer { "with" } else { "without" }
+            "  then outages, with a bulk writer: {}, with abandoned leases: {}",
+            self.has_bulk_writer, self.abandons_leases
         )?;
         self.episodes.iter().try_for_each(|episode| writeln!(f, "    {episode:?}"))
     }

@@ -6,6 +6,7 @@
 //! - [`bootstrap`], [`old_copies`], [`starts`]: lost disks, old disks, and nodes that cannot start
 //! - [`degraded_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and
 //!   partitions
+//! - [`gray_failures`]: faults that heartbeats do not notice
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
 //! - [`one_cluster`]: bootstrap by DNS, stray single-node clusters, and joins while voters are down
@@ -18,6 +19,7 @@ mod degraded_nodes;
 mod disks;
 mod elections;
 mod gossip;
+mod gray_failures;
 mod hidden_entries;
 mod lease_nodes;
 mod lease_outages;

@@ -1,0 +1,273 @@
+//! Routine restarts between regions, under faults that heartbeats do not notice.
+//!
+//! An operator asks `can-stop` at random moments, and stops the server after a yes. No write, lock
+//! or service may be lost then (protocol T14), and a healthy cluster must get a yes. The referee
+//! cannot run these seeds, because its time limits assume short round trips.
+//!
+//! - [`faults`]: distances, budgets, and the faults
+//! - [`clients`]: a lock holder, services, and a writer
+
+mod clients;
+mod faults;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_api::{Mode, NodeId, quorum_of};
+use quorate_client::{Call, CallOptions, Client};
+use rand::RngExt;
+use rand::seq::SliceRandom;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::clients::{Clients, LARGE_LEN, TTL, registration};
+use self::faults::{Deployment, GrayFault, MIB};
+use crate::machines::{NameServers, Process, Random, Simulation, simulate};
+use crate::scenarios::nodes::{Nodes, until};
+use crate::seeds::{few_seeds, run_seeds};
+
+const EPISODES: usize = 4;
+/// The time within which a healthy cluster gets a yes, and accepts a write.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// The same for a write that waits for the longest stall of a leader (protocol C18).
+const STALL_TIMEOUT: Duration = Duration::from_secs(100);
+/// The time within which a write reaches all servers of a healthy cluster.
+const REPLICATED_AFTER: Duration = Duration::from_secs(5);
+
+#[test]
+fn seeds_survive_gray_failures_and_routine_restarts() {
+    run_seeds("gray", few_seeds(), |seed| simulate(seed, run));
+}
+
+async fn run(simulation: Simulation, test: Process) {
+    let mut random = simulation.fork();
+    let deployment = Deployment::draw(&mut random);
+    simulation.note(&format!("{deployment:?}"));
+    // The last machine is for a learner.
+    let nodes =
+        Arc::new(Nodes::unstarted(&simulation, &test, deployment.budgets.len() + 1, |_| {}));
+    deployment.connect(&nodes, &mut random);
+    deployment.voters().for_each(|id| start(&nodes, &deployment, id));
+    for id in deployment.voters() {
+        nodes.wait_ready(id).await;
+    }
+
+    let urls = Vec::from_iter(deployment.voters().map(|id| nodes.url(id)));
+    let client = nodes.client_of(&urls, Mode::Cp);
+    let clients = Clients::start(&nodes, &deployment);
+    let mut operator = Operator { nodes, deployment, client, clients, random, fault: None };
+    for _ in 0..EPISODES {
+        operator.play_episode().await;
+    }
+    operator.add_small_learner().await;
+}
+
+fn start(nodes: &Nodes, deployment: &Deployment, id: NodeId) {
+    let address = |id: NodeId| match deployment.uses_host_names {
+        true => format!("{}:7501", nodes.machine(id).host_name()),
+        false => nodes.nodes[&id].peer_address().to_string(),
+    };
+    let budget = deployment.budgets.get(id as usize - 1).copied();
+    nodes.start_with(id, |config| {
+        config.seeds = deployment.voters().map(address).collect();
+        config.bootstrap_expect = None;
+        config.advertise_peer = Some(address(id));
+        config.memory = budget.unwrap_or(192 * MIB);
+        config.is_learner = budget.is_none();
+    });
+}
+
+struct Operator {
+    nodes: Arc<Nodes>,
+    deployment: Deployment,
+    client: Client,
+    clients: Clients,
+    random: Random,
+    fault: Option<GrayFault>,
+}
+
+impl Operator {
+    /// Restarts some servers of a healthy cluster, usually after a fault has begun.
+    async fn play_episode(&mut self) {
+        self.wait_until_healthy().await;
+        let mut servers = Vec::from_iter(self.deployment.voters());
+        servers.shuffle(&mut self.random);
+        servers.sort_by_key(|id| Some(*id) != self.nodes.leader());
+        self.fault =
+            self.random.random_ratio(3, 4).then(|| GrayFault::draw(&servers, &mut self.random));
+        self.fault.inspect(|fault| fault.set(&self.nodes, true));
+        sleep(Duration::from_millis(self.random.random_range(0..3_000))).await;
+
+        match self.fault {
+            Some(GrayFault::NameServers(_)) if self.random.random() => {
+                self.kill_leader(servers[0]).await
+            }
+            Some(GrayFault::LargePackets(_)) if self.random.random() => {
+                self.write_in_time(STALL_TIMEOUT).await
+            }
+            Some(_) | None => {}
+        }
+        servers.shuffle(&mut self.random);
+        for id in &servers[..2] {
+            self.restart_if_allowed(*id).await;
+        }
+        self.fault.take().inspect(|fault| fault.set(&self.nodes, false));
+    }
+
+    async fn wait_until_healthy(&self) {
+        for id in self.deployment.voters() {
+            self.nodes.wait_ready(id).await;
+        }
+        self.wait_for_yes(None).await;
+        until("the clients have their lock and their services", async || {
+            let mut has_all = self.clients.lock_token().is_some();
+            for mode in Mode::ALL {
+                has_all &= self.count_listings(mode, 0).await.1 == 0;
+            }
+            has_all
+        })
+        .await;
+    }
+
+    async fn ask(&self, server: Option<NodeId>) -> bool {
+        let verdict = self.client.can_stop(server.map(|id| id.to_string()).as_deref()).await;
+        self.nodes.simulation.note(&format!("CAN-STOP says {verdict:?}"));
+        verdict.is_ok_and(|verdict| verdict.can_stop)
+    }
+
+    /// Returns the time at which the question with the first yes was asked.
+    async fn wait_for_yes(&self, server: Option<NodeId>) -> Instant {
+        let began = Instant::now();
+        loop {
+            let asked = Instant::now();
+            if self.ask(server).await {
+                return asked;
+            }
+            assert!(began.elapsed() < PROGRESS_TIMEOUT, "a healthy cluster gets no yes");
+            sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    /// Stops a server if `can-stop` says yes, checks that nothing is lost, and starts it again.
+    async fn restart_if_allowed(&mut self, id: NodeId) {
+        let mut asked = Instant::now();
+        match self.fault {
+            None => asked = self.wait_for_yes(Some(id)).await,
+            Some(_) if self.ask(Some(id)).await => {}
+            Some(_) => return,
+        }
+        let lock_token = self.clients.lock_token();
+        let mut listed = Vec::new();
+        for mode in Mode::ALL {
+            let (listing, lacking) = self.count_listings(mode, id).await;
+            listed.extend((listing > 0 && lacking == 0).then_some(mode));
+        }
+        self.nodes.nodes[&id].terminate().await;
+        self.clients.forget_writes(id, asked);
+
+        let downtime = if self.random.random() { TTL + TTL / 4 } else { Duration::ZERO };
+        let restarting = async {
+            sleep(downtime).await;
+            self.restart(id).await;
+        };
+        tokio::join!(
+            restarting,
+            self.watch_services(&listed, id),
+            self.write_in_time(STALL_TIMEOUT)
+        );
+        if lock_token.is_some() {
+            assert_eq!(self.clients.lock_token(), lock_token, "the stop of {id} has cost the lock");
+        }
+        let lost = self.clients.lost_writes(&Vec::from_iter(self.deployment.voters()), asked).await;
+        assert!(lost.is_empty(), "the stop of {id} has lost writes: {lost:?}");
+    }
+
+    /// Starts a server. If it can reach its peers, it must have their state as soon as it is ready
+    /// (protocol A13).
+    async fn restart(&self, id: NodeId) {
+        let began = Instant::now();
+        start(&self.nodes, &self.deployment, id);
+        if self.fault.is_none_or(|it| it == GrayFault::NameServers(NameServers::FirstIsSilent)) {
+            let node = &self.nodes.nodes[&id];
+            let ready = timeout(2 * PROGRESS_TIMEOUT, node.wait_until_ready(Some(Mode::Ap))).await;
+            ready.expect("no progress: a restarted server is not ready").unwrap();
+            let lacking = self.clients.lost_writes(&[id], began - REPLICATED_AFTER).await;
+            assert!(lacking.is_empty(), "server {id} is ready, but lacks {} names", lacking.len());
+        }
+    }
+
+    /// Checks for longer than a TTL that a quorum keeps listing the services.
+    async fn watch_services(&self, modes: &[Mode], stopped: NodeId) {
+        let began = Instant::now();
+        let voters = self.deployment.budgets.len();
+        while began.elapsed() < TTL + TTL / 4 {
+            for mode in modes {
+                let (_, lacking) = self.count_listings(*mode, stopped).await;
+                assert!(
+                    voters - 1 - lacking >= quorum_of(voters),
+                    "the stop of {stopped} has cost a service in {mode}"
+                );
+            }
+            sleep(Duration::from_millis(500)).await;
+        }
+    }
+
+    /// Returns how many voters other than `except` list the service, and how many report a group
+    /// without it.
+    async fn count_listings(&self, mode: Mode, except: NodeId) -> (usize, usize) {
+        let servers = self.deployment.voters().filter(|id| *id != except);
+        let lists = join_all(servers.map(|id| self.clients.is_listed(id, mode))).await;
+        let count = |is_listed| lists.iter().filter(|list| **list == Some(is_listed)).count();
+        (count(true), count(false))
+    }
+
+    /// Checks that the other servers elect a leader, without any name server's help.
+    async fn kill_leader(&self, leader: NodeId) {
+        self.nodes.kill(leader);
+        self.clients.forget_writes(leader, Instant::now() - REPLICATED_AFTER);
+        self.write_in_time(PROGRESS_TIMEOUT).await;
+        self.restart(leader).await;
+    }
+
+    /// Sends a large write to the leader, until one is acknowledged.
+    async fn write_in_time(&self, limit: Duration) {
+        let action = registration("large", LARGE_LEN);
+        let writing = async {
+            loop {
+                if let Some(leader) = self.nodes.leader() {
+                    let caller = &self.nodes.nodes[&leader].caller;
+                    let write = Call::execute(Mode::Cp, &action);
+                    if caller.call(write, &CallOptions::default()).await.is_ok() {
+                        return;
+                    }
+                }
+                sleep(Duration::from_millis(200)).await;
+            }
+        };
+        timeout(limit, writing).await.expect("no progress: a healthy quorum accepts no write");
+    }
+
+    /// Starts a learner with the smallest budget, and then destroys it. It must never make the
+    /// registry full, and its budget must not count once it is dead (protocol M2 and T10).
+    async fn add_small_learner(&self) {
+        self.wait_until_healthy().await;
+        for batch in 0..if self.deployment.has_much_data { 32 } else { 0 } {
+            let names = (0..16).map(|at| registration(&format!("much/{batch}/{at}"), 16_000));
+            self.client.call(Call::batch(Mode::Cp, &Vec::from_iter(names))).await.unwrap();
+        }
+        let limit =
+            async || self.nodes.status(1).await["memory"]["cp_table"]["limit_bytes"].clone();
+        let before = limit().await;
+
+        let learner = self.deployment.budgets.len() as NodeId + 1;
+        start(&self.nodes, &self.deployment, learner);
+        match self.deployment.has_much_data {
+            true => self.nodes.wait_unready(learner, "cannot hold the cluster's data").await,
+            false => until("the learner's budget counts", async || limit().await != before).await,
+        }
+        let write = registration("beside-the-learner", LARGE_LEN);
+        self.client.call(Call::execute(Mode::Cp, &write)).await.unwrap();
+        self.nodes.machine(learner).fail_power();
+        until("a dead learner's budget does not count", async || limit().await == before).await;
+    }
+}

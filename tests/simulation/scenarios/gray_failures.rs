@@ -1,0 +1,140 @@
+//! Faults that heartbeats do not notice, and what the cluster reports about them. The seeds of
+//! [`crate::gray`] check that nothing is lost.
+
+use std::time::Duration;
+
+use quorate_api::{Mode, NodeId};
+use tokio::time::{Instant, sleep};
+
+use super::nodes::{Nodes, until};
+use super::simulated;
+
+fn drop_large_packets(nodes: &Nodes, from: NodeId, to: impl IntoIterator<Item = NodeId>) {
+    for to in to {
+        let [from, to] = [from, to].map(|id| nodes.machine(id));
+        nodes.simulation.change_route(from, to, |route| route.drops_large_packets = true);
+    }
+}
+
+/// Registers a name with this much metadata, and returns the status.
+async fn register(nodes: &Nodes, id: NodeId, path: &str, meta_len: usize) -> u16 {
+    let body = format!(r#"{{"owner":"o","meta":{{"x":"{}"}}}}"#, "x".repeat(meta_len));
+    nodes.call(id, "PUT", path, &body).await.status
+}
+
+/// Returns the leader of three nodes, and its two followers.
+async fn roles(nodes: &Nodes) -> [NodeId; 3] {
+    let leader = nodes.leader_known_to(1).await;
+    [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
+}
+
+#[test]
+fn c18_a_leader_whose_large_packets_are_dropped_is_replaced() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, follower, other] = roles(&nodes).await;
+        drop_large_packets(&nodes, leader, [follower, other]);
+        let began = Instant::now();
+        assert_eq!(register(&nodes, leader, "/v1/cp/names/large", 2_000).await, 504);
+        until("a write succeeds", async || {
+            register(&nodes, follower, "/v1/cp/names/small?timeout_ms=300", 1).await < 300
+        })
+        .await;
+        assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+        assert!(nodes.machine(leader).has_logged("lets them elect another leader"));
+    });
+}
+
+#[test]
+fn c18_a_fault_that_all_servers_share_causes_few_elections() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        (1..=3).for_each(|id| drop_large_packets(&nodes, id, 1..=3));
+        let first_term = nodes.leading_term().unwrap();
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(120) {
+            register(&nodes, nodes.leader().unwrap_or(1), "/v1/cp/names/large", 2_000).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+        // The stalls take 5, 10, 20 and 40 s.
+        assert_eq!(nodes.leading_term(), Some(first_term + 4));
+    });
+}
+
+#[test]
+fn c18_a_stalled_follower_is_not_healthy_and_a_leader_that_needs_it_is_not_ready() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let [leader, stalled, other] = roles(&nodes).await;
+        let term = nodes.leading_term();
+        drop_large_packets(&nodes, leader, [stalled]);
+        assert_eq!(register(&nodes, leader, "/v1/cp/names/large", 2_000).await, 201);
+        until("no voter may fail", async || nodes.status(leader).await["failure_tolerance"] == 0)
+            .await;
+        until("it is logged", async || nodes.machine(leader).has_logged("receives no log entries"))
+            .await;
+        assert_eq!(nodes.call(leader, "GET", "/readyz", "").await.status, 200);
+        assert_eq!(nodes.call(stalled, "GET", "/readyz", "").await.status, 504);
+
+        // An election would not help now, and would only interrupt the reads.
+        nodes.kill(other);
+        assert_eq!(register(&nodes, leader, "/v1/cp/names/small", 1).await, 504);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(nodes.call(leader, "GET", "/readyz", "").await.status, 503);
+        assert_eq!(nodes.call(leader, "GET", "/v1/cp/names/large", "").await.status, 200);
+        assert_eq!(nodes.leading_term(), term);
+    });
+}
+
+#[test]
+fn t14_the_server_that_two_others_need_for_each_other_may_not_stop() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let [leader, one, other] = roles(&nodes).await;
+        let client = nodes.client_of(&[nodes.url(one)], Mode::Cp);
+        let ask = async |id: NodeId| client.can_stop(Some(&id.to_string())).await.unwrap();
+        assert!(ask(leader).await.can_stop);
+
+        drop_large_packets(&nodes, one, [other]);
+        let verdict = ask(leader).await;
+        assert!(!verdict.can_stop && verdict.problems[0].contains("MTU"), "{verdict:?}");
+        assert!(ask(one).await.can_stop);
+    });
+}
+
+#[test]
+fn t14_a_server_with_writes_that_its_peers_lack_may_not_stop() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::sure(&simulation, &test, 3).await;
+        let [_, isolated, _] = roles(&nodes).await;
+        let client = nodes.client_of(&[nodes.url(isolated)], Mode::Cp);
+        let ask = async || client.can_stop(Some(&isolated.to_string())).await.unwrap();
+        nodes.isolate(isolated);
+        assert!(ask().await.can_stop);
+
+        assert_eq!(register(&nodes, isolated, "/v1/ap/names/only-here", 1).await, 201);
+        let verdict = ask().await;
+        assert!(!verdict.can_stop && verdict.problems[0].contains("lacks ap"), "{verdict:?}");
+        nodes.heal();
+        until("the write is replicated", async || ask().await.can_stop).await;
+    });
+}
+
+#[test]
+fn m2_a_lock_passes_on_while_a_snapshot_fits_and_a_rejection_names_the_disk() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 1).await;
+        for at in 0..400 {
+            assert_eq!(register(&nodes, 1, &format!("/v1/cp/names/{at}"), 16_000).await, 201);
+        }
+        nodes.machine(1).fill_disk(68 << 20);
+        sleep(Duration::from_secs(2)).await;
+
+        let rejected = nodes.call(1, "PUT", "/v1/cp/names/more", r#"{"owner":"o"}"#).await;
+        assert_eq!(rejected.status, 507);
+        assert!(rejected.body.contains("free disk space of server node-1"), "{rejected:?}");
+        let body = r#"{"owner":"o","ttl_ms":10000}"#;
+        let lock = nodes.call(1, "PUT", "/v1/cp/names/lock", body).await;
+        assert_eq!(lock.status, 201, "{lock:?}");
+    });
+}
