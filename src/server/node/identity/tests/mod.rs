@@ -1,0 +1,151 @@
+//! The identity on disk, and the peers that it admits.
+
+use std::fs;
+
+use super::*;
+
+fn member(name: &str, disk: u64) -> ClusterMember {
+    ClusterMember { name: name.to_owned(), disk, ..ClusterMember::new(format!("{name}:1")) }
+}
+
+fn open_as(dir: &Path, name: &str) -> Result<StoredIdentity, IdentityError> {
+    open(&Env::system(), dir, name, None, Versions::default())
+}
+
+fn reopen(dir: &Path) -> IdentityStore {
+    IdentityStore::new(&Env::system(), dir, open_as(dir, "a").unwrap(), Vec::new())
+}
+
+/// Returns the store of node `a`, in a cluster with `b`.
+fn bootstrapped(dir: &Path) -> IdentityStore {
+    let store = reopen(dir);
+    let members = [(1, member("a", store.current().disk)), (2, member("b", 77))].into();
+    store
+        .set_cluster(ClusterRecord { cluster: "blue".to_owned(), initial_members: 2, members })
+        .unwrap();
+    store
+}
+
+fn with(
+    store: &IdentityStore,
+    id: NodeId,
+    member: ClusterMember,
+) -> BTreeMap<NodeId, ClusterMember> {
+    store.current().members.into_iter().chain([(id, member)]).collect()
+}
+
+fn admission(
+    store: &IdentityStore,
+    id: NodeId,
+    name: &str,
+    disk: u64,
+    purpose: Purpose,
+) -> Admission {
+    store.admission(id, &NodeInfo { name: name.to_owned(), disk, ..NodeInfo::default() }, purpose)
+}
+
+#[test]
+fn a_known_id_with_another_disk_or_name_is_rejected_also_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    for store in [bootstrapped(dir.path()), reopen(dir.path())] {
+        assert_eq!(admission(&store, 2, "b", 77, Purpose::Election), Admission::Member);
+        for (id, name, disk) in [(2, "b", 78), (2, "c", 77), (NO_ID, "b", 77)] {
+            assert!(matches!(
+                admission(&store, id, name, disk, Purpose::Election),
+                Admission::Rejected(_)
+            ));
+        }
+    }
+}
+
+#[test]
+fn of_two_copies_that_start_together_only_one_is_admitted() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = bootstrapped(dir.path());
+    assert!(store.note_start(2, None, 10));
+    // Both were asked for start 10, over two connections each.
+    assert_eq!(
+        [11, 12, 11, 12].map(|start| store.note_start(2, Some(10), start)),
+        [true, false, true, false]
+    );
+    assert_eq!(store.last_start(2), Some(11));
+}
+
+#[test]
+fn a_hanging_write_does_not_block_handshakes() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Arc::new(bootstrapped(dir.path()));
+    // Hold the lock, as a hanging write would.
+    let writing = store.writing.try_lock().unwrap();
+    let hanging = store.clone();
+    let members = with(&store, 3, member("c", 88));
+    let writer = std::thread::spawn(move || hanging.update(members, &[].into()));
+    while !store.current().members.contains_key(&3) {
+        std::thread::yield_now();
+    }
+    assert_eq!(admission(&store, 3, "c", 88, Purpose::Election), Admission::Member);
+    assert!(store.note_start(2, None, 10));
+    assert!(!writer.is_finished());
+    drop(writing);
+    writer.join().unwrap();
+}
+
+#[test]
+fn an_unknown_node_does_not_block_an_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = bootstrapped(dir.path());
+    // This node may have been away while node 4 was added.
+    assert_eq!(admission(&store, 4, "d", 66, Purpose::Election), Admission::Guest);
+    assert_eq!(admission(&store, 4, "d", 66, Purpose::Forward), Admission::Later);
+    store.update(with(&store, 4, member("d", 77)), &BTreeSet::new());
+    assert_eq!(admission(&store, 4, "d", 77, Purpose::Forward), Admission::Member);
+}
+
+#[test]
+fn a_removal_and_an_upgrade_are_kept_while_the_log_is_applied_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = bootstrapped(dir.path());
+    let first = store.current().members;
+    store.update(first.clone(), &[3].into());
+    store.update(first.clone(), &BTreeSet::new());
+    assert_eq!(reopen(dir.path()).current().removed, [3].into());
+    store
+        .update(with(&store, 2, ClusterMember { version: 3, ..member("b", 77) }), &BTreeSet::new());
+    store.update(first, &BTreeSet::new());
+    assert!(matches!(
+        open_as(dir.path(), "a"),
+        Err(IdentityError::AnotherVersion { version: 3, .. })
+    ));
+    store.set_removed();
+    assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Removed { node: 1, .. })));
+}
+
+#[test]
+fn a_node_in_no_cluster_keeps_its_disk_unless_it_changes_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let [first, again, renamed] =
+        ["a", "a", "b"].map(|name| open_as(dir.path(), name).unwrap().disk);
+    assert!(first == again && renamed != first);
+}
+
+#[test]
+fn a_directory_of_another_node_cluster_or_release_is_rejected_and_left_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    bootstrapped(dir.path());
+    let path = dir.path().join(FILE);
+    let before = fs::read(&path).unwrap();
+    assert!(matches!(open_as(dir.path(), "b"), Err(IdentityError::AnotherNode { .. })));
+    let red = open(&Env::system(), dir.path(), "a", Some("red"), Versions::default());
+    assert!(matches!(red, Err(IdentityError::AnotherCluster { .. })));
+    assert_eq!(fs::read(&path).unwrap(), before);
+    fs::write(&path, br#"{"format": 9, "whatever": 1}"#).unwrap();
+    assert!(matches!(
+        open_as(dir.path(), "a"),
+        Err(IdentityError::AnotherFormat { theirs: 9, .. })
+    ));
+    fs::write(&path, b"{").unwrap();
+    assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Damaged { .. })));
+    fs::remove_file(&path).unwrap();
+    fs::create_dir(dir.path().join("raft")).unwrap();
+    assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Missing { .. })));
+}
