@@ -59,6 +59,10 @@ fn a_restored_cluster_has_the_backups_content_and_fencing_tokens_never_decrease(
     let peer = format!("127.0.0.1:{}", nodes.ports[0].1);
     let done = restore(&file, &anew.data(0), &["--peer", &peer]);
     assert_eq!(done.status.code(), Some(0), "{}", stderr(&done));
+    // Without the id that the restore prints, those dials would suspend it (protocol T11).
+    let printed = String::from_utf8(done.stdout).unwrap();
+    let id = printed.split_whitespace().skip_while(|word| *word != "--cluster-id").nth(1);
+    anew.extra.push(format!("--cluster-id={}", id.unwrap()));
     anew.restart(0);
     anew.wait_ready(0);
     let port = anew.http_port(0);

@@ -17,6 +17,8 @@ mod cluster_id;
 mod connections;
 #[cfg(target_os = "linux")]
 mod curl_recipes;
+#[cfg(target_os = "linux")]
+mod data_directory;
 mod degraded_nodes;
 mod delete_prefix;
 mod deploy;

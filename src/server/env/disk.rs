@@ -19,7 +19,7 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
     /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
-    /// Returns the length of a file or directory, or `None` if it does not exist.
+    /// Returns the length of a file or directory, or `None` if it is missing or inaccessible.
     fn len(&self, path: &Path) -> Option<u64>;
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
@@ -33,8 +33,19 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens or creates the database in a directory that exists. Its data is in the file `db`.
     fn open_database(&self, directory: &Path) -> Result<Box<dyn Database>, DatabaseError>;
 
-    fn exists(&self, path: &Path) -> bool {
-        self.len(path).is_some()
+    /// Identifies the file or directory at a path. By default all files have the same id, which is
+    /// enough for a disk that no other program changes.
+    fn file_id(&self, path: &Path) -> io::Result<FileId> {
+        self.len(path).map(|_| FileId::default()).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    /// Returns whether a file or directory exists. Only "not found" means that it does not.
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        match self.file_id(path) {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Replaces a file atomically, even if the power fails. The new content is durable on return.
@@ -47,6 +58,13 @@ pub trait Disk: Send + Sync + 'static {
         self.rename(&new, path)?;
         path.parent().map_or(Ok(()), |directory| self.sync_directory(directory))
     }
+}
+
+/// The identity of a file, which does not depend on its name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileId {
+    pub device: u64,
+    pub inode: u64,
 }
 
 /// An open file.
@@ -98,11 +116,24 @@ pub fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Returns advice for an error in the data directory that prevents a node from starting.
+/// Returns whether an error is about the content of a file. The operating system never reports
+/// these kinds, and its errors say nothing about whether the data is intact.
+pub fn is_damage(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidData, Other, UnexpectedEof};
+    matches!(error.kind(), InvalidData | Other | UnexpectedEof)
+}
+
+/// Returns advice for an error of the operating system in a data directory. It never suggests an
+/// empty or another directory, because the node would lose data that may be intact.
 pub fn advice(error: &io::Error) -> &'static str {
-    match is_disk_full(error) {
-        // Do not suggest another `--data`, because the node would lose its data.
-        true => "make room on that disk, or move the directory to a larger one",
-        false => "choose another --data, or check its permissions",
+    match error.kind() {
+        _ if is_disk_full(error) => "make room on that disk, or move the directory to a larger one",
+        io::ErrorKind::PermissionDenied => {
+            "check the path, and give the user that runs quorate access to the directory and all \
+             its files, for example with `chown -R`"
+        }
+        io::ErrorKind::ReadOnlyFilesystem => "mount its file system for writing",
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => "check the path in --data",
+        _ => "the data may be intact, so fix the cause of that error, and try again",
     }
 }

@@ -1,6 +1,7 @@
 //! sled as a [`Database`], and what it takes to open it after a crash.
 
 use std::cell::Cell;
+use std::io::BufReader;
 use std::path::Path;
 use std::sync::Once;
 #[cfg(any(test, feature = "injected-bugs"))]
@@ -50,6 +51,7 @@ struct SledTree {
 }
 
 pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, DatabaseError> {
+    check_readable(&path.join("db")).map_err(DatabaseError::Unusable)?;
     remove_unfinished(disk, path).map_err(DatabaseError::Unusable)?;
     // A process that was killed may have left an index whose name is not durable yet.
     disk.sync_directory(path).map_err(DatabaseError::Unusable)?;
@@ -66,8 +68,7 @@ pub(super) fn open(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Database>, Da
     disk.open(&path.join(SETTINGS_FILE))
         .and_then(|file| file.sync())
         .map_err(DatabaseError::Unusable)?;
-    let tree = catch_panic(|| db.open_tree("quorate"))?
-        .map_err(|e| DatabaseError::Damaged(e.to_string()))?;
+    let tree = catch_panic(|| db.open_tree("quorate"))?.map_err(to_open_error)?;
     if fs::read_dir(path.join("blobs")).is_ok_and(|mut blobs| blobs.next().is_some()) {
         return Err(DatabaseError::Damaged(
             "it contains blob files, which Quorate never writes".into(),
@@ -137,6 +138,17 @@ fn to_io(e: sled::Error) -> io::Error {
     }
 }
 
+/// Reads a whole file, if it exists. sled's recovery takes a failed read for the end of its data,
+/// so the database would look damaged, and sled would overwrite the rest.
+fn check_readable(file: &Path) -> io::Result<()> {
+    match fs::File::open(file) {
+        Ok(file) => io::copy(&mut BufReader::with_capacity(SEGMENT_LEN, file), &mut io::sink()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        Err(error) => Err(error),
+    }
+    .map(drop)
+}
+
 /// Removes the files that a crash has left incomplete while sled was opening. sled would reject the
 /// database because of them, but writes them again if they are missing.
 fn remove_unfinished(disk: &dyn Disk, path: &Path) -> io::Result<()> {
@@ -190,7 +202,11 @@ fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
         .cache_capacity(CACHE_LEN)
         // We flush ourselves. sled's thread would only move pages at other times.
         .flush_every_ms(None);
-    catch_panic(|| config.open())?.map_err(|e| match e {
+    catch_panic(|| config.open())?.map_err(to_open_error)
+}
+
+fn to_open_error(error: sled::Error) -> DatabaseError {
+    match error {
         sled::Error::Io(e) if e.to_string().contains("could not acquire lock") => {
             DatabaseError::InUse
         }
@@ -198,7 +214,7 @@ fn open_once(path: &Path) -> Result<sled::Db, DatabaseError> {
             DatabaseError::Unusable(source)
         }
         other => DatabaseError::Damaged(other.to_string()),
-    })
+    }
 }
 
 /// Turns a panic into a one-line error, because sled panics on some kinds of corruption.

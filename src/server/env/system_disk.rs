@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{StatVfs, statvfs};
 
-use super::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
+use super::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace, FileId};
 
 /// The operating system's files, and sled.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,6 +56,10 @@ impl Disk for SystemDisk {
 
     fn len(&self, path: &Path) -> Option<u64> {
         fs::metadata(path).ok().map(|metadata| metadata.len())
+    }
+
+    fn file_id(&self, path: &Path) -> io::Result<FileId> {
+        fs::metadata(path).map(|metadata| FileId { device: metadata.dev(), inode: metadata.ino() })
     }
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {

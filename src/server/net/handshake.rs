@@ -20,7 +20,7 @@ use super::fault::Direction;
 use super::identity::{NO_ID, NodeIdentity, NodeInfo, Purpose, describe};
 use super::link::{Link, encode_frame, from_payload, invalid, read_frame, to_payload};
 use super::links::{AdmittedPeer, DialError, Shared};
-use super::peers::{Admission, PeerRejection};
+use super::peers::{Admission, ForeignMember, PeerRejection};
 use super::tls::{PeerCertificate, certificate_name, tls_error};
 use super::unproven::{UnprovenConnections, UnprovenPlace};
 use crate::env::network::{IncomingStream, ReadHalf, StreamListener, WriteHalf};
@@ -360,6 +360,12 @@ async fn accept(
         // would take a rejection as a statement about its own membership.
         let _ = shared.acceptors.subscribe().wait_for(BTreeMap::is_empty).await;
         return Ok(());
+    }
+    if mismatch.is_none() && hello.from.cluster != me.cluster && hello.purpose != Purpose::Bootstrap
+    {
+        let NodeInfo { name, peer: address, .. } = hello.info.clone();
+        let cluster = hello.from.cluster.clone();
+        shared.rejections.set_foreign(ForeignMember { cluster, name, address });
     }
     let mismatch = mismatch.or_else(|| hello.mismatch(shared));
     // Removals apply only within this cluster. A node of another cluster may have the same id.

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use quorate_api::NodeId;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -59,6 +60,14 @@ pub struct PeerRejection {
     pub as_removed: bool,
 }
 
+/// A node of another cluster, as it has described itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForeignMember {
+    pub cluster: String,
+    pub name: String,
+    pub address: String,
+}
+
 /// Rejected handshakes that have not been followed by a successful one.
 #[derive(Clone, Debug, Default)]
 pub struct Rejections {
@@ -69,6 +78,8 @@ pub struct Rejections {
     /// The last node of a running cluster that dialled this node as a fellow member, although this
     /// node has no cluster.
     pub claimed: Option<(NodeId, Instant)>,
+    /// The first authenticated node of another cluster that dialled this node as a fellow member.
+    pub foreign: Option<ForeignMember>,
 }
 
 impl Rejections {
@@ -117,6 +128,14 @@ impl RejectionLog {
 
     pub(super) fn set_claimed(&self, by: NodeId) {
         self.0.send_modify(|all| all.claimed = Some((by, Instant::now())));
+    }
+
+    pub(super) fn set_foreign(&self, member: ForeignMember) {
+        self.0.send_if_modified(|all| {
+            let is_first = all.foreign.is_none();
+            all.foreign.get_or_insert(member);
+            is_first
+        });
     }
 
     /// Forgets a peer's rejections after a successful handshake.

@@ -11,19 +11,17 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::directory::{COPY_MARK, IDENTITY_FILE as FILE, RESTORE_MARK, has_data};
 use crate::env::Env;
 use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::{NO_ID, NodeInfo, RELEASE, Versions};
 use crate::net::links::{Purpose, REPLACE_NODE};
-use crate::net::peers::{Admission, AdmissionRule};
+use crate::net::peers::{Admission, AdmissionRule, ForeignMember};
 use crate::raft::types::{ClusterMember, version_of};
 
 /// The version of the layout of a data directory.
 const FORMAT: u32 = 4;
-const FILE: &str = "identity.json";
-/// A file that marks the directory as a copy of a running node's directory (protocol T9).
-const COPY_MARK: &str = "is-a-copy";
 /// The time after which a failed write of the file is repeated, for example on a full disk.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
@@ -58,6 +56,10 @@ pub struct StoredIdentity {
     /// The only proposal that this node supports while it is in no cluster (protocol T4).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commitment: Option<BootstrapProposal>,
+    /// The node of another cluster that has suspended this cluster of one (protocol T11). Release
+    /// 0.3.0 ignores this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dialled_by: Option<ForeignMember>,
 }
 
 impl StoredIdentity {
@@ -76,6 +78,7 @@ impl StoredIdentity {
             last_starts: BTreeMap::new(),
             rejected: BTreeMap::new(),
             commitment: None,
+            dialled_by: None,
         }
     }
 
@@ -162,6 +165,11 @@ pub enum IdentityError {
     )]
     Missing { dir: String },
     #[error(
+        "the restore into {dir} has not finished: unless it is still running, run the same \
+         `quorate restore` again"
+    )]
+    UnfinishedRestore { dir: String },
+    #[error(
         "{dir} is a copy that was started while its original was running, so it is out of date: \
          use the original, or turn the copy into a separate cluster with `quorate restore --from`. \
          Only if this directory is the original, stop the other process and delete \
@@ -241,17 +249,22 @@ pub fn open(
     let unusable = |source| IdentityError::Unusable { dir: shown(), source };
     let disk = &*env.disk;
     disk.create_directory(dir).map_err(|source| match source.kind() {
-        io::ErrorKind::NotADirectory if disk.exists(dir) => IdentityError::File { dir: shown() },
+        io::ErrorKind::NotADirectory if disk.exists(dir).unwrap_or(false) => {
+            IdentityError::File { dir: shown() }
+        }
         _ => unusable(source),
     })?;
     let found = match disk.read(&dir.join(FILE)) {
         Ok(bytes) => Some(parse(dir, &bytes)?),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(unusable(e)),
+        Err(_) if disk.exists(&dir.join(RESTORE_MARK)).map_err(unusable)? => {
+            return Err(IdentityError::UnfinishedRestore { dir: shown() });
+        }
         // A voter that has lost its identity must not vote a second time in the same term.
-        Err(e) if e.kind() == io::ErrorKind::NotFound && disk.exists(&dir.join("raft")) => {
+        Err(_) if has_data(disk, dir).map_err(unusable)? => {
             return Err(IdentityError::Missing { dir: shown() });
         }
-        Err(e) if e.kind() == io::ErrorKind::NotFound => None,
-        Err(e) => return Err(unusable(e)),
+        Err(_) => None,
     };
     // A node may change its name until it is in a cluster. It then gets a new disk id, because a
     // cluster may already have recorded the old name and id.
@@ -277,7 +290,7 @@ pub fn open(
         if found.removed.contains(&found.node) {
             return Err(IdentityError::Removed { dir: shown(), node: found.node });
         }
-        if disk.exists(&dir.join(COPY_MARK)) {
+        if disk.exists(&dir.join(COPY_MARK)).map_err(unusable)? {
             return Err(IdentityError::Copy { dir: shown() });
         }
         check_version(dir, found.version, speaks)?;
@@ -297,19 +310,11 @@ pub fn check_version(dir: &Path, version: u16, speaks: Versions) -> Result<(), I
     }
 }
 
-/// Writes the identity into a directory that already has the data of a cluster with one member.
-pub fn create(dir: &Path, cluster: String, member: ClusterMember) -> Result<(), IdentityError> {
+/// Returns the content of the identity file for the only member of a restored cluster.
+pub fn encode_restored(cluster: String, member: ClusterMember) -> io::Result<Vec<u8>> {
     let identity = StoredIdentity::new(&member.name, member.disk);
-    write(
-        &SystemDisk,
-        dir,
-        &identity.entering(ClusterRecord {
-            cluster,
-            initial_members: 1,
-            members: [(1, member)].into(),
-        }),
-    )
-    .map_err(|source| IdentityError::Unusable { dir: dir.display().to_string(), source })
+    let record = ClusterRecord { cluster, initial_members: 1, members: [(1, member)].into() };
+    Ok(serde_json::to_vec_pretty(&identity.entering(record))?)
 }
 
 /// The stored identity of a running node, with what the node knows of its peers.
@@ -402,7 +407,7 @@ impl IdentityStore {
     /// until this node is in a cluster.
     fn write_and_set(&self, next: StoredIdentity) -> Result<(), IdentityError> {
         assert_eq!(self.identity().node, NO_ID, "a node never changes its cluster (protocol T4)");
-        write(&*self.env.disk, &self.dir, &next).map_err(|source| IdentityError::Unusable {
+        self.rewrite(&next).map_err(|source| IdentityError::Unusable {
             dir: self.dir.display().to_string(),
             source,
         })?;
@@ -431,6 +436,15 @@ impl IdentityStore {
         self.write_or_log();
     }
 
+    /// Stores, in the background, which node of another cluster has dialled this node.
+    pub fn set_dialled_by(&self, member: Option<ForeignMember>) {
+        let mut identity = self.identity();
+        if identity.dialled_by != member {
+            identity.dialled_by = member;
+            self.changed.notify_one();
+        }
+    }
+
     /// Writes the changes that handshakes have made, and those whose write has failed, until the
     /// task is aborted.
     pub async fn write_in_background(self: Arc<Self>) {
@@ -445,10 +459,17 @@ impl IdentityStore {
     /// Returns whether the identity is on disk. If not, it is written again in the background.
     fn write_or_log(&self) -> bool {
         let _writing = self.env.block_on(self.writing.lock());
-        let Err(e) = write(&*self.env.disk, &self.dir, &self.current()) else { return true };
+        let Err(e) = self.rewrite(&self.current()) else { return true };
         tracing::error!("cannot write {}: {e}; trying again", self.dir.join(FILE).display());
         self.changed.notify_one();
         false
+    }
+
+    /// Replaces the file, but never creates it. With an identity, an emptied directory would pass
+    /// for that of a member whose first start was interrupted.
+    fn rewrite(&self, identity: &StoredIdentity) -> io::Result<()> {
+        self.env.disk.file_id(&self.dir.join(FILE))?;
+        write(&*self.env.disk, &self.dir, identity)
     }
 
     fn identity(&self) -> MutexGuard<'_, StoredIdentity> {

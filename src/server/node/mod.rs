@@ -8,6 +8,7 @@
 //! - [`node`]: the running node, and its stop
 //! - [`cp_slot`]: the `cp` part, which waits for room on a full disk
 //! - [`identity`]: the data directory's node and cluster
+//! - [`directory`]: the files of the data directory, which must stay in place while the node runs
 //! - [`starts`]: the ids by which peers detect an outdated copy of the data directory
 //! - [`seeds`]: the requests that a node sends to its seeds
 //! - [`bootstrap`]: how a node with an empty disk joins or bootstraps a cluster
@@ -27,6 +28,7 @@ mod client_limits;
 mod cluster;
 pub mod config;
 mod cp_slot;
+mod directory;
 pub mod flags;
 pub mod identity;
 #[cfg(any(test, feature = "injected-bugs"))]

@@ -8,6 +8,7 @@
 )]
 
 use std::fs::{File, TryLockError};
+use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
@@ -15,8 +16,10 @@ use std::{fs, io};
 use futures_util::future::BoxFuture;
 use quorate_api::{LeaseStatus, Page, Query, QueryResult};
 
+use super::directory::{IDENTITY_FILE, RESTORE_MARK, RESTORED, SURVIVOR_COPY};
 use super::flags::{default_name, host_name};
 use super::identity::{self, IdentityError, StoredIdentity};
+use crate::env::disk::{Disk, advice, is_disk_full};
 use crate::env::system_disk::SystemDisk;
 use crate::net::identity::Versions;
 use crate::raft::RaftStartError;
@@ -28,8 +31,6 @@ use crate::raft::types::ClusterMember;
 /// The greatest revision that a restore continues from. Doubles are exact up to 2^53, and that
 /// leaves room for 7 * 10^12 changes.
 pub const RESTORED_REVISION_MAX: u64 = 9_000_000_000_000_000;
-/// The directory, within the new one, in which a survivor's files are opened.
-const SURVIVOR_COPY: &str = "survivor";
 /// The number of leases that a restore lists, and the number of entries for each of them.
 const LISTED_LEASES: usize = 5;
 const LISTED_ENTRIES: usize = 3;
@@ -87,7 +88,9 @@ pub enum RestoreError {
          a new cluster's first server"
     )]
     NotEmpty { dir: String },
-    #[error("cannot use the directory {dir}: {source}; choose another with --data")]
+    #[error("another restore into {dir} is running: wait for it, or stop it")]
+    Running { dir: String },
+    #[error("cannot use the directory {dir}: {source}; {}", advice(source))]
     Unusable { dir: String, source: io::Error },
     #[error("{dir} is in use: stop its server first, or choose another survivor with --from")]
     SurvivorRuns { dir: String },
@@ -119,27 +122,95 @@ pub fn restore<'a>(
     revision_above: Option<u64>,
 ) -> BoxFuture<'a, Result<Restored, RestoreError>> {
     // Boxed, so that it is compiled only in this crate.
-    Box::pin(make_directory(source, dir, name, peer, revision_above))
+    Box::pin(async move {
+        let target = RestoreTarget::claim(dir)?;
+        let restored = fill(source, &target, name, peer, revision_above).await;
+        // The first error is the one to report. Whatever remains is rejected at startup.
+        restored.inspect_err(|_| drop(target.abandon()))
+    })
 }
 
-async fn make_directory(
+/// The directory that a restore writes (protocol S6).
+///
+/// - Its mark is durable before the source is read, so a node never takes the directory of an
+///   interrupted restore for a new one.
+/// - The mark becomes the identity in one rename. No node has ever run in a marked directory, so
+///   the next restore may delete what it finds there.
+/// - The mark is locked, so that the files of a running restore are not deleted.
+struct RestoreTarget<'a> {
+    dir: &'a Path,
+    mark: File,
+    had_directory: bool,
+    had_mark: bool,
+}
+
+impl<'a> RestoreTarget<'a> {
+    /// Marks a directory that is missing or empty, or has only an interrupted restore.
+    fn claim(dir: &'a Path) -> Result<Self, RestoreError> {
+        let shown = || dir.display().to_string();
+        let unusable = |source| RestoreError::Unusable { dir: shown(), source };
+        let had_directory = SystemDisk.exists(dir).map_err(unusable)?;
+        SystemDisk.create_directory(dir).map_err(unusable)?;
+        let found = SystemDisk.list(dir).map_err(unusable)?;
+        let path = dir.join(RESTORE_MARK);
+        let had_mark = found.contains(&path);
+        let is_leftover = |file: &Path| {
+            had_mark && (file == path || RESTORED.iter().any(|name| file.ends_with(name)))
+        };
+        // A new volume has the directory `lost+found`.
+        if !found.iter().all(|file| file.ends_with("lost+found") || is_leftover(file)) {
+            return Err(RestoreError::NotEmpty { dir: shown() });
+        }
+
+        let mark = File::options().append(true).create(true).open(&path).map_err(unusable)?;
+        let is_locked = match mark.try_lock() {
+            Ok(()) => true,
+            Err(TryLockError::WouldBlock) => false,
+            Err(TryLockError::Error(source)) => return Err(unusable(source)),
+        };
+        // The other restore may also have finished since the directory was listed.
+        if !is_locked || SystemDisk.exists(&dir.join(IDENTITY_FILE)).map_err(unusable)? {
+            return Err(RestoreError::Running { dir: shown() });
+        }
+        SystemDisk.sync_directory(dir).map_err(unusable)?;
+        let target = Self { dir, mark, had_directory, had_mark };
+        target.clear().map_err(unusable)?;
+        Ok(target)
+    }
+
+    fn clear(&self) -> io::Result<()> {
+        for path in RESTORED.map(|name| self.dir.join(name)) {
+            if path.is_dir() { fs::remove_dir_all(path)? } else { SystemDisk.remove(&path)? }
+        }
+        self.mark.set_len(0)
+    }
+
+    /// Turns the mark into the identity, after which a node can start.
+    fn finish(&self, cluster: String, member: ClusterMember) -> io::Result<()> {
+        (&self.mark).write_all(&identity::encode_restored(cluster, member)?)?;
+        self.mark.sync_data()?;
+        fs::rename(self.dir.join(RESTORE_MARK), self.dir.join(IDENTITY_FILE))?;
+        SystemDisk.sync_directory(self.dir)
+    }
+
+    /// Removes what this restore has created. The mark of an earlier restore stays.
+    fn abandon(&self) -> io::Result<()> {
+        self.clear()?;
+        if !self.had_mark {
+            SystemDisk.remove(&self.dir.join(RESTORE_MARK))?;
+        }
+        if self.had_directory { Ok(()) } else { fs::remove_dir(self.dir) }
+    }
+}
+
+async fn fill(
     source: Source<'_>,
-    dir: &Path,
+    target: &RestoreTarget<'_>,
     name: Option<String>,
     peer: &str,
     revision_above: Option<u64>,
 ) -> Result<Restored, RestoreError> {
-    let shown = || dir.display().to_string();
-    // A new volume has this directory.
-    let is_unused = |entry: io::Result<fs::DirEntry>| {
-        entry.is_ok_and(|entry| entry.file_name() == "lost+found")
-    };
-    match fs::read_dir(dir).map(|mut entries| entries.all(is_unused)) {
-        Ok(true) => {}
-        Ok(false) => return Err(RestoreError::NotEmpty { dir: shown() }),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(source) => return Err(RestoreError::Unusable { dir: shown(), source }),
-    }
+    let dir = target.dir;
     let (from, former_name, term, written_at, mut table) = match source {
         Source::Backup(file) => {
             let (head, table) = backup::read(file)?;
@@ -179,9 +250,8 @@ async fn make_directory(
         term + 1,
     )
     .await?;
-    // Write the identity last, so that the directory of an unfinished restore is rejected at
-    // startup.
-    identity::create(dir, cluster.clone(), member)?;
+    let unusable = |source| RestoreError::Unusable { dir: dir.display().to_string(), source };
+    target.finish(cluster.clone(), member).map_err(unusable)?;
     Ok(Restored { cluster, from, revision, longest_leases, leases })
 }
 
@@ -225,13 +295,17 @@ async fn read_survivor(
 ) -> Result<(String, String, Survivor), RestoreError> {
     let dir = || data.display().to_string();
     let unreadable = |reason: String| RestoreError::SurvivorUnreadable { dir: dir(), reason };
+    let inaccessible = |source: io::Error| match source.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => unreadable(source.to_string()),
+        _ => RestoreError::Unusable { dir: dir(), source },
+    };
     let StoredIdentity { cluster, node, name, version, .. } =
         identity::read(data).map_err(|error| match error {
             IdentityError::Damaged { reason, .. } => {
                 unreadable(format!("its identity.json is damaged: {reason}"))
             }
             IdentityError::Missing { .. } => unreadable("it has no identity.json".to_owned()),
-            IdentityError::Unusable { source, .. } => unreadable(source.to_string()),
+            IdentityError::Unusable { source, .. } => inaccessible(source),
             other => other.into(),
         })?;
     if cluster.is_empty() {
@@ -240,21 +314,18 @@ async fn read_survivor(
     identity::check_version(data, version, Versions::default())?;
     let owner = DataOwner { cluster: cluster.clone(), node };
     let copy = new.join(SURVIVOR_COPY);
-    let is_new = !new.exists();
     let unusable = |source| RestoreError::Unusable { dir: new.display().to_string(), source };
     fs::create_dir_all(&copy).map_err(unusable)?;
     let survivor = match copy_survivor(data, &copy, &owner) {
         Ok(()) => backup::read_survivor(&copy, &owner).await,
         Err(error) => Err(error),
     };
-    fs::remove_dir_all(if is_new { new } else { &copy }).map_err(unusable)?;
+    fs::remove_dir_all(&copy).map_err(unusable)?;
     let survivor = survivor.map_err(|error| match error {
         RaftStartError::InUse { .. } => RestoreError::SurvivorRuns { dir: dir() },
         RaftStartError::Damaged { reason, .. } => unreadable(format!("it is damaged: {reason}")),
-        RaftStartError::Unusable { source, .. } if source.kind() == io::ErrorKind::StorageFull => {
-            unusable(source)
-        }
-        RaftStartError::Unusable { source, .. } => unreadable(source.to_string()),
+        RaftStartError::Unusable { source, .. } if is_disk_full(&source) => unusable(source),
+        RaftStartError::Unusable { source, .. } => inaccessible(source),
         RaftStartError::OtherNode { .. } | RaftStartError::OtherCluster { .. } => {
             unreadable("its files belong to different servers".to_owned())
         }

@@ -1,12 +1,12 @@
 //! What a member learns from its seeds: where its peers have moved (protocol T8), and whether it is
-//! in another cluster than they are (protocol T11).
+//! in another cluster than they are, or than a node that dials it (protocol T11).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -17,6 +17,7 @@ use super::seeds::{
 };
 use crate::env::Env;
 use crate::net::links::{DialError, Links, NodeInfo, running_twice};
+use crate::net::peers::ForeignMember;
 
 /// The pause between two rounds in a cluster of one, and after the first round in a larger cluster.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -69,7 +70,13 @@ impl SeedCheck {
             findings: BTreeMap::new(),
             suspension: watch::Sender::default(),
         };
-        if check.may_be_stray() && check.has_other_seeds() {
+        if check.config.cluster_id.is_some() {
+            check.identity.set_dialled_by(None);
+        }
+        if let Some(reason) = objection_to_dial(&check.identity.current()) {
+            tracing::warn!("this server does not serve: {reason}");
+            check.suspension.send_replace(Some(reason));
+        } else if check.may_be_stray() && check.has_other_seeds() {
             check
                 .suspension
                 .send_replace(Some("this server is asking its seeds for their cluster".to_owned()));
@@ -83,7 +90,32 @@ impl SeedCheck {
     }
 
     /// Runs until the task is aborted.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        join(self.suspend_when_dialled(), self.ask_seeds()).await;
+    }
+
+    /// Returns a task that suspends a cluster of one when another cluster dials it as a member.
+    fn suspend_when_dialled(&self) -> impl Future<Output = ()> + use<> {
+        let is_confirmed = self.config.cluster_id.is_some();
+        let mut rejections = self.links.rejections();
+        let identity = self.identity.clone();
+        let suspension = self.suspension.clone();
+        async move {
+            if is_confirmed || !has_always_been_alone(&identity.current()) {
+                return;
+            }
+            let dialled = rejections.wait_for(|all| all.foreign.is_some()).await;
+            let Ok(member) = dialled.map(|all| all.foreign.clone()) else { return };
+            // Stored, because the other cluster may be out of reach after a restart.
+            identity.set_dialled_by(member);
+            if let Some(reason) = objection_to_dial(&identity.current()) {
+                tracing::warn!("this server does not serve: {reason}");
+                suspension.send_replace(Some(reason));
+            }
+        }
+    }
+
+    async fn ask_seeds(mut self) {
         // This comes first, because copies must not locate each other and form a quorum.
         if let Some(address) = self.find_original().await {
             self.identity.on_disk(IdentityStore::mark_as_copy).await;
@@ -192,7 +224,8 @@ impl SeedCheck {
     }
 
     fn update_suspension(&self) {
-        let reason = self.find_objection().filter(|_| self.may_be_stray());
+        let reason = objection_to_dial(&self.identity.current())
+            .or_else(|| self.find_objection().filter(|_| self.may_be_stray()));
         let before = self.suspension.send_replace(reason.clone());
         match reason {
             _ if reason == before => {}
@@ -280,4 +313,24 @@ impl SeedCheck {
             self.links.relocate(id, reply.incarnation, found).await;
         }
     }
+}
+
+/// Returns whether a node has never had a peer. A cluster that has shrunk has removed nodes.
+fn has_always_been_alone(identity: &StoredIdentity) -> bool {
+    identity.members.len() == 1 && identity.removed.is_empty()
+}
+
+/// Returns why a node must not serve, if another cluster counts it as a member.
+fn objection_to_dial(identity: &StoredIdentity) -> Option<String> {
+    let member = identity.dialled_by.as_ref().filter(|_| has_always_been_alone(identity))?;
+    let ForeignMember { cluster, name, address } = member;
+    let [theirs, dialler, seed] = [cluster, name, address].map(|text| text.escape_debug());
+    let StoredIdentity { name, cluster, .. } = identity;
+    Some(format!(
+        "server {name} is a cluster of one, and server {dialler} of another cluster has dialled it \
+         as a member. To join that cluster, restart server {name} with an empty --data, which \
+         discards its entries, and with --replace --seeds {seed} --cluster-id {theirs}. Only if \
+         its own cluster is the one to keep, and no client uses both, restart it with --cluster-id \
+         {cluster}"
+    ))
 }

@@ -19,6 +19,7 @@ use super::bootstrap::Newcomer;
 use super::cluster::{Follower, NodeView, observe_usage, redial_rejected};
 use super::config::{Config, leads_to};
 use super::cp_slot::CpSlot;
+use super::directory::DirectoryWatch;
 use super::flags::{default_name, host_name};
 use super::identity::{self, ClusterRecord, IdentityError, IdentityStore, StoredIdentity};
 use super::monitor::Monitor;
@@ -81,6 +82,8 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
     #[cfg(any(test, feature = "injected-bugs"))]
     let env = super::injected_bugs::wrap_env(&config, env);
     let mut node = StartingNode::open(Arc::new(config), env).await?;
+    let directory = DirectoryWatch::new(&node.env, &node.config.data);
+    node.spawn(directory.clone().run());
     if node.store.current().node == NO_ID {
         node.bootstrap_or_join().await?;
     }
@@ -89,6 +92,8 @@ async fn start_node(config: Config, env: Env) -> Result<RunningNode, NodeError> 
     node.api_slot.set_cluster_id(&identity.cluster);
     let (peers, seed_requests) = node.connect_to_peers(&identity).await;
     let view = node.start_registries(&identity, &peers).await?;
+    // The files of `cp` have to be known before the first client's write.
+    waiting_for_disk(directory.check(), &node.config.data, &node.waiting).await;
     let removed = node.follow_cluster(identity.node, &view, seed_requests);
     let service = node.build_service(&view, peers.addresses);
     Ok(node.open_to_clients(identity, &view, service, removed))

@@ -1,5 +1,6 @@
 //! The start of a `cp` node: it opens its data, starts openraft, and spawns its tasks.
 
+use std::io;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -172,6 +173,11 @@ async fn start_consensus(
 
     let starting = Raft::new(config.node, Arc::new(raft_config), network, log.clone(), machine);
     let raft = starting.await.map_err(|error| match error {
+        // openraft keeps only the text of an error.
+        RaftError::Fatal(Fatal::StorageError(e)) if e.to_string().contains("(os error ") => {
+            let source = io::Error::other(e.to_string());
+            RaftStartError::Unusable { path: config.data_dir.clone(), source }
+        }
         RaftError::Fatal(Fatal::StorageError(e)) => {
             RaftStartError::Damaged { path: config.data_dir.clone(), reason: e.to_string() }
         }

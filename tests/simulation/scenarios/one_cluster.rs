@@ -12,6 +12,7 @@ use super::simulated;
 use crate::machines::{Process, Simulation};
 
 const FOREIGN: &str = "belongs to another cluster";
+const DIALLED: &str = "of another cluster has dialled it as a member";
 /// Longer than a node needs to bootstrap a cluster, or to be promoted to a voter.
 const A_WHILE: Duration = Duration::from_secs(5);
 
@@ -248,5 +249,64 @@ fn t11_a_cluster_of_one_waits_while_dns_has_only_its_own_address() {
             config.bootstrap_expect = None;
         });
         nodes.wait_unready(1, "its seeds lead to only 1").await;
+    });
+}
+
+/// Returns a cluster that has grown from node 1. That node has lost its disk, and has become a
+/// cluster of one again while the others could not reach it.
+async fn dialled_stray(simulation: &Simulation, test: &Process) -> Nodes {
+    let mut nodes = Nodes::new(simulation, test, 1).await;
+    nodes.disable_raft_checks();
+    for _ in 2..=3 {
+        let new = nodes.join();
+        nodes.wait_ready(new).await;
+    }
+    nodes.isolate(1);
+    nodes.wipe(1);
+    nodes.start(1);
+    nodes.wait_ready(1).await;
+    nodes.heal();
+    nodes.wait_unready(1, DIALLED).await;
+    nodes
+}
+
+#[test]
+fn t11_a_cluster_of_one_that_another_cluster_has_dialled_stops_serving_until_it_is_confirmed() {
+    simulated(async |simulation, test| {
+        let nodes = dialled_stray(&simulation, &test).await;
+        let cluster = nodes.status(1).await["cluster"].as_str().unwrap().to_owned();
+        nodes.isolate(1);
+        nodes.kill(1);
+        nodes.start_with(1, |config| config.seeds = Vec::new());
+        sleep(A_WHILE).await;
+        for path in ["/v1/cp/names/job", "/v1/ap/names/job"] {
+            let response = nodes.call(1, "PUT", path, r#"{"owner":"o"}"#).await;
+            assert!(response.status == 503 && response.body.contains(DIALLED), "{response:?}");
+        }
+
+        nodes.heal();
+        nodes.kill(1);
+        nodes.start_with(1, |config| config.cluster_id = Some(cluster));
+        sleep(A_WHILE).await;
+        assert!(nodes.nodes[&1].is_ready(None).await);
+    });
+}
+
+#[test]
+fn t11_a_cluster_of_one_joins_the_cluster_that_has_dialled_it_with_the_flags_that_it_names() {
+    simulated(async |simulation, test| {
+        let nodes = dialled_stray(&simulation, &test).await;
+        let advice = nodes.call(1, "GET", "/readyz", "").await.body;
+        let value = |flag: &str| {
+            let word = advice.split(' ').skip_while(|word| *word != flag).nth(1);
+            word.unwrap().trim_end_matches('.').to_owned()
+        };
+        nodes.wipe(1);
+        nodes.start_with(1, |config| {
+            config.replaces = true;
+            config.seeds = vec![value("--seeds")];
+            config.cluster_id = Some(value("--cluster-id"));
+        });
+        wait_for_one_cluster(&nodes, &[1, 2, 3]).await;
     });
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::env::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace};
+use crate::env::disk::{Database, DatabaseError, Disk, DiskFile, DiskSpace, FileId};
 
 /// A disk that ignores the syncs of the Raft log's WAL and database.
 pub struct UnsyncedLog {
@@ -38,6 +38,10 @@ impl Disk for UnsyncedLog {
 
     fn len(&self, path: &Path) -> Option<u64> {
         self.disk.len(path)
+    }
+
+    fn file_id(&self, path: &Path) -> io::Result<FileId> {
+        self.disk.file_id(path)
     }
 
     fn copy(&self, from: &Path, to: &Path) -> io::Result<()> {

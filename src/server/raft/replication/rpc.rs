@@ -201,7 +201,7 @@ impl RpcServer {
                 // Discard any incomplete snapshot on this connection.
                 *incoming = None;
                 let permit = self.snapshots.reserve().await;
-                match self.snapshots.on_disk(|store| store.draft()).await {
+                match self.snapshots.receive(|store| store.draft()).await {
                     Ok(draft) => {
                         let snapshot =
                             IncomingSnapshot { vote, meta, missing: pieces, draft, permit };
@@ -216,7 +216,7 @@ impl RpcServer {
                 else {
                     return Some(RaftResponse::Rejected("no snapshot was announced".into()));
                 };
-                match self.snapshots.on_disk(move |_| draft.push(&piece).map(|()| draft)).await {
+                match self.snapshots.receive(move |_| draft.push(&piece).map(|()| draft)).await {
                     Ok(draft) => {
                         let snapshot =
                             IncomingSnapshot { vote, meta, missing: missing - 1, draft, permit };
@@ -292,7 +292,7 @@ impl RpcServer {
         }
         let _permit = arrived.permit;
         // Validate the snapshot first, because an error in the state machine would stop this node.
-        let snapshot = match self.snapshots.on_disk(move |_| arrived.draft.finish()).await {
+        let snapshot = match self.snapshots.receive(move |_| arrived.draft.finish()).await {
             Ok(snapshot) => Snapshot { meta: arrived.meta, snapshot },
             Err(e) => {
                 return Some(RaftResponse::Rejected(format!("the snapshot cannot be read: {e}")));

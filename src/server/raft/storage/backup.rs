@@ -273,13 +273,10 @@ pub struct Survivor {
 /// Reads the table of a stopped node. All log entries are applied, even those that are not known to
 /// be committed, because they may have been acknowledged.
 pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, RaftStartError> {
-    let damaged = |reason: io::Error| RaftStartError::Damaged {
-        path: data.to_owned(),
-        reason: reason.to_string(),
-    };
+    let unreadable = |source| RaftStartError::of_read(data, source);
     let env = &offline_env();
     if !owner.check(&*env.disk, data)? {
-        return Err(damaged(io::Error::other("it has no table")));
+        return Err(unreadable(io::Error::other("it has no table")));
     }
     // This locks the directory, so that a running node is not read.
     let (mut log, closed) =
@@ -304,7 +301,7 @@ pub async fn read_survivor(data: &Path, owner: &DataOwner) -> Result<Survivor, R
         let last = view.now().leadership();
         Ok(Survivor { table, term: vote.max(last) })
     };
-    let survivor = read.await.map_err(damaged);
+    let survivor = read.await.map_err(unreadable);
     drop(log);
     closed.wait(CLOSE_TIMEOUT);
     survivor

@@ -27,6 +27,7 @@ use super::log::durable::{Barrier, RaftStartError, SledDatabase};
 use super::log::store::{CloseSignal, LogStore};
 use super::snapshot_format::{self, PIECE_LEN_MAX, SNAPSHOT_VERSION, SnapshotContent};
 use crate::env::Env;
+use crate::env::disk::{is_damage, is_disk_full};
 use crate::raft::types::{SnapshotMeta, TypeConfig};
 
 pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
@@ -130,14 +131,15 @@ impl SnapshotData {
         }
     }
 
-    /// Reads one piece.
+    /// Reads one piece. Stops the node if a piece that should be there cannot be read, because the
+    /// peer that needs it would wait forever, and the next start would fail too.
     pub fn piece(&self, at: u32) -> io::Result<Bytes> {
         match self {
             SnapshotData::Stored(StoredSnapshot { store, record }) => {
                 let piece = store.piece(record.id, at);
                 // Check after the read, because a concurrent deletion may have truncated the piece.
                 if store.keeps(record) {
-                    piece
+                    piece.map_err(|error| store.stop_node("read its snapshot", error))
                 } else {
                     Err(io::Error::other("the snapshot has been deleted"))
                 }
@@ -211,16 +213,16 @@ impl SnapshotStore {
         required: bool,
         barrier: Box<dyn Barrier>,
     ) -> Result<Arc<Self>, RaftStartError> {
-        let damaged = |reason: String| RaftStartError::Damaged { path: path.to_owned(), reason };
-        if required && !env.disk.exists(&path.join("db")) {
-            return Err(damaged("the snapshots are missing".into()));
+        let unreadable = |source| RaftStartError::of_read(path, source);
+        if required && !env.disk.exists(&path.join("db")).map_err(unreadable)? {
+            return Err(unreadable(io::Error::other("the snapshots are missing")));
         }
         let (_open, closed) = CloseSignal::new(env);
         let when_closed = Mutex::new(Some(closed));
         let disk = SledDatabase::open(&*env.disk, path, barrier)?;
-        let current = read_record(&disk).map_err(|e| damaged(e.to_string()))?;
+        let current = read_record(&disk).map_err(unreadable)?;
         let id = current.as_ref().map_or(0, |record| record.id);
-        delete_all_but(&disk, id).map_err(|e| damaged(e.to_string()))?;
+        delete_all_but(&disk, id).map_err(unreadable)?;
         let next_id = AtomicU64::new(id + 1);
         let garbage = Mutex::default();
         let draft_permit = Arc::default();
@@ -253,6 +255,25 @@ impl SnapshotStore {
         let store = self.clone();
         let done = self.env.spawn_blocking(move || work(&store));
         async { done.await? }
+    }
+
+    /// Runs a step of receiving a snapshot, as [`on_disk`](Self::on_disk) does. An invalid
+    /// snapshot is the sender's problem, but an error of this node's disk stops the node.
+    pub async fn receive<T, F>(self: &Arc<Self>, step: F) -> io::Result<T>
+    where
+        T: Send + 'static,
+        F: FnOnce(&Arc<Self>) -> io::Result<T> + Send + 'static,
+    {
+        self.on_disk(step).await.map_err(|error| match is_damage(&error) || is_disk_full(&error) {
+            true => error,
+            false => self.stop_node("store the leader's snapshot", error),
+        })
+    }
+
+    fn stop_node(&self, task: &str, cause: io::Error) -> io::Error {
+        let error = RaftStartError::of_read(&self.path, cause);
+        (self.env.fatal)(&format!("this server stops, because it cannot {task}: {error}"));
+        io::Error::other(error)
     }
 
     /// Checks that the log has all entries after the snapshot. openraft would start without the

@@ -16,7 +16,7 @@ use quorate_api::NodeId;
 use tokio::time::Instant;
 
 use super::layout::{CHUNK_LEN_MAX, DATA_FORMAT};
-use crate::env::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, advice};
+use crate::env::disk::{Database, DatabaseError, DatabaseRow, Disk, DiskFile, advice, is_damage};
 use crate::env::sled::SEGMENT_LEN;
 use crate::metrics::histogram;
 use crate::net::links::REPLACE_NODE;
@@ -68,6 +68,17 @@ pub enum RaftStartError {
     Damaged { path: PathBuf, reason: String },
     #[error("Raft cannot start: {0}")]
     Raft(String),
+}
+
+impl RaftStartError {
+    /// Classifies an error that occurred while the data in `path` was read (protocol S6).
+    pub fn of_read(path: &Path, source: io::Error) -> Self {
+        let path = path.to_owned();
+        match is_damage(&source) {
+            true => Self::Damaged { path, reason: source.to_string() },
+            false => Self::Unusable { path, source },
+        }
+    }
 }
 
 /// Makes written bytes durable. Tests replace the real one.

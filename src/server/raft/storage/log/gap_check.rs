@@ -39,10 +39,10 @@ pub struct GapCheck {
 }
 
 impl GapCheck {
-    /// Opens or creates the file. Also returns its content, if it can be read.
+    /// Opens or creates the file. Also returns its content, if that is valid.
     pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<(Self, Option<LogEnd>)> {
         let file = disk.open(path)?;
-        let note = disk.read(path).ok().and_then(|bytes| decode(bytes.first_chunk()?));
+        let note = disk.read(path)?.first_chunk().and_then(decode);
         Ok((Self { file, noted: note }, note))
     }
 
@@ -124,7 +124,7 @@ impl<'a> DatabaseCopy<'a> {
         let copying = directory.join("db.before.copying");
         // Remove a partial copy that an interrupted start may have left.
         disk.remove(&copying)?;
-        let inherited = disk.exists(&kept);
+        let inherited = disk.exists(&kept)?;
         if let Some(len) = disk.len(&db).filter(|_| !inherited) {
             let copied = match disk.space(directory).free >= len + SLACK_LEN {
                 true => disk.copy(&db, &copying).and_then(|()| disk.rename(&copying, &kept)),
@@ -150,7 +150,7 @@ impl<'a> DatabaseCopy<'a> {
     /// Restores the file. The database must be closed.
     pub fn put_back(&self) -> io::Result<()> {
         let kept = self.directory.join(Self::KEPT);
-        if self.inherited || !self.disk.exists(&kept) {
+        if self.inherited || !self.disk.exists(&kept)? {
             return Ok(());
         }
         // sled's index files may describe the modified file, and sled can usually rebuild them.

@@ -100,10 +100,10 @@ impl LogStore {
     ) -> Result<(Self, CloseSignal), RaftStartError> {
         let files = &*env.disk;
         let cache_bytes_max = limits.cache_bytes;
-        let damaged = |reason: String| RaftStartError::Damaged { path: path.to_owned(), reason };
+        let unreadable = |source| RaftStartError::of_read(path, source);
         let unusable = |source| RaftStartError::Unusable { path: path.to_owned(), source };
-        if required && !files.exists(&path.join("db")) {
-            return Err(damaged("the Raft log is missing".into()));
+        if required && !files.exists(&path.join("db")).map_err(unusable)? {
+            return Err(unreadable(io::Error::other("the Raft log is missing")));
         }
         files.create_directory(path).map_err(unusable)?;
         // Lock the directory before modifying anything. sled takes its own lock too late for that.
@@ -114,7 +114,7 @@ impl LogStore {
         let before = DatabaseCopy::keep(files, path).map_err(unusable)?;
         let (gap_check, note) = GapCheck::open(files, &path.join("log-end")).map_err(unusable)?;
         let checked = SledDatabase::open(files, path, barrier).and_then(|disk| {
-            let found = check(files, &disk, required, note, cache_bytes_max).map_err(damaged)?;
+            let found = check(files, &disk, required, note, cache_bytes_max).map_err(unreadable)?;
             Ok((disk, found))
         });
         let (disk, (cache, unfinished)) = match checked {
@@ -319,31 +319,28 @@ fn check(
     required: bool,
     note: Option<LogEnd>,
     cache_bytes_max: usize,
-) -> Result<(LogCache, Vec<LogEntry>), String> {
-    let get = |key| disk.get(key).map_err(|e| e.to_string());
-    let generation = get(layout::WAL_FILE)?;
-    match get(layout::META)?.as_deref() {
+) -> io::Result<(LogCache, Vec<LogEntry>)> {
+    let generation = disk.get(layout::WAL_FILE)?;
+    match disk.get(layout::META)?.as_deref() {
         Some([layout::DATA_FORMAT]) if generation.is_some() => {}
         // A new log, or one whose first start was interrupted.
         None if !required && note.is_none() => {}
         Some([layout::DATA_FORMAT]) | None => {
-            return Err("the beginning of the Raft log is missing".into());
+            return Err(io::Error::other("the beginning of the Raft log is missing"));
         }
-        Some(_) => return Err("its log has another format".into()),
+        Some(_) => return Err(io::Error::other("its log has another format")),
     }
     let mut cache = load(disk, cache_bytes_max)?;
     let unfinished = match generation {
-        Some(generation) => {
-            wal::read(files, &wal_of(disk.path()), &generation).map_err(|e| e.to_string())?
-        }
+        Some(generation) => wal::read(files, &wal_of(disk.path()), &generation)?,
         None => Vec::new(),
     };
-    let unfinished = append_wal(&mut cache, unfinished)?;
+    let unfinished = append_wal(&mut cache, unfinished).map_err(io::Error::other)?;
     let found = LogEnd { last: cache.last(), vote: cache.vote };
     match note.and_then(|note| note.missing(&found)) {
-        Some(missing) => Err(missing),
+        Some(missing) => Err(io::Error::other(missing)),
         None if required && note.is_none() => {
-            Err("its file log-end is unreadable, so entries may be missing".into())
+            Err(io::Error::other("its file log-end is unreadable, so entries may be missing"))
         }
         None => Ok((cache, unfinished)),
     }
@@ -370,7 +367,7 @@ fn append(cache: &mut LogCache, entry: LogEntry) -> Result<(), String> {
 }
 
 /// Reads all entries, and keeps the last ones in the cache.
-fn load(disk: &SledDatabase, cache_bytes_max: usize) -> Result<LogCache, String> {
+fn load(disk: &SledDatabase, cache_bytes_max: usize) -> io::Result<LogCache> {
     let mut cache = LogCache::default();
     cache.vote = value(disk, layout::VOTE)?;
     let committed = value::<LogId>(disk, layout::COMMITTED)?;
@@ -379,29 +376,29 @@ fn load(disk: &SledDatabase, cache_bytes_max: usize) -> Result<LogCache, String>
     }
     let begin = cache.begin();
     for chunk in ChunkReader::from(begin, disk.scan(&layout::chunk_key(0))) {
-        for entry in chunk.map_err(|e| e.to_string())? {
+        for entry in chunk? {
             let index = entry.log_id.index();
             // Purged, but not deleted yet.
             if index < begin {
                 continue;
             }
-            append(&mut cache, entry)?;
+            append(&mut cache, entry).map_err(io::Error::other)?;
         }
         cache.evict(cache_bytes_max, u64::MAX);
     }
     if committed > cache.last() {
-        return Err(
-            "the end of the log is missing: the commit index is beyond its last entry".into()
-        );
+        return Err(io::Error::other(
+            "the end of the log is missing: the commit index is beyond its last entry",
+        ));
     }
     cache.committed = committed;
     Ok(cache)
 }
 
-fn value<T: Encodable>(disk: &SledDatabase, key: &[u8]) -> Result<Option<T>, String> {
+fn value<T: Encodable>(disk: &SledDatabase, key: &[u8]) -> io::Result<Option<T>> {
     let name = String::from_utf8_lossy(key);
-    let Some(bytes) = disk.get(key).map_err(|e| e.to_string())? else { return Ok(None) };
-    T::decode(&bytes).map(Some).map_err(|e| format!("{name} is unreadable: {e}"))
+    let Some(bytes) = disk.get(key)? else { return Ok(None) };
+    T::decode(&bytes).map(Some).map_err(|e| io::Error::other(format!("{name} is unreadable: {e}")))
 }
 
 /// Returns the first index of a range, and the index after its last one.

@@ -25,7 +25,6 @@ use bytes::{Buf, BufMut, Bytes};
 use super::layout;
 use crate::env::Env;
 use crate::env::disk::{Disk, DiskFile};
-use crate::raft::storage::encoding::Damage;
 use crate::raft::types::LogEntry;
 
 /// The size of the WAL. It is small, so that moving all its entries to sled is quick.
@@ -55,7 +54,7 @@ impl Wal {
     /// until the next generation overwrites them.
     pub fn open(disk: &dyn Disk, path: &Path, len: usize) -> io::Result<Self> {
         let file = disk.open(path)?;
-        let filled = disk.len(path).unwrap_or(0) as usize;
+        let filled = disk.read(path)?.len();
         if filled < len {
             // Write page by page. Linux would cache one large write as one large page, and scan all
             // of it at each sync.
@@ -119,18 +118,19 @@ impl Wal {
 }
 
 /// Reads the entries of one generation.
-pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> Result<Vec<LogEntry>, Damage> {
-    let file = disk
-        .read(path)
-        .map_err(|e| Damage(format!("the write-ahead log (journal) cannot be read: {e}")))?;
+pub fn read(disk: &dyn Disk, path: &Path, generation: &[u8]) -> io::Result<Vec<LogEntry>> {
+    let file = disk.read(path).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => io::Error::other("the write-ahead log (journal) is missing"),
+        _ => error,
+    })?;
     let mut rest = Bytes::from(file);
     let mut entries = Vec::new();
     while let Some((first, record)) = next_record(&mut rest, generation) {
-        entries.extend(layout::get_entries(first, record)?);
+        entries.extend(layout::get_entries(first, record).map_err(io::Error::other)?);
     }
     // Only the last record may be torn, because each is written after its predecessor is durable.
     if rest.chunks(RECORD_ALIGN).skip(1).any(|piece| piece.starts_with(generation)) {
-        return Err(Damage("the write-ahead log (journal) is damaged in the middle".into()));
+        return Err(io::Error::other("the write-ahead log (journal) is damaged in the middle"));
     }
     Ok(entries)
 }

@@ -1,0 +1,101 @@
+//! The files of a data directory, and the check that they stay in place (protocol S6).
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::env::Env;
+use crate::env::disk::{Disk, FileId};
+use crate::net::links::REPLACE_NODE;
+
+pub const IDENTITY_FILE: &str = "identity.json";
+/// A file that marks the directory as a copy of a running node's directory (protocol T9).
+pub const COPY_MARK: &str = "is-a-copy";
+/// A file that a restore creates first, and finally renames to [`IDENTITY_FILE`].
+pub const RESTORE_MARK: &str = "restore-unfinished";
+/// The directory in which a restore opens a survivor's files.
+pub const SURVIVOR_COPY: &str = "survivor";
+/// Everything that a restore writes while its mark exists.
+pub const RESTORED: [&str; 5] = [SURVIVOR_COPY, "snap", "raft", "cp.new", "cp.owner"];
+/// Everything else that a node writes, always after its identity.
+const WRITTEN_BY_NODE: [&str; 3] = ["starts", "ap", COPY_MARK];
+
+/// The files that a running node keeps open. No other file can get the id of an open file.
+const KEPT_OPEN: [&str; 4] = ["starts", "raft/journal", "raft/log-end", "snap/db"];
+/// The files that the next start needs too. The node itself may replace them.
+const REPLACEABLE: [&str; 3] = [IDENTITY_FILE, "cp.owner", "raft/db"];
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
+
+/// Returns whether a directory has anything that Quorate writes, apart from an identity.
+pub fn has_data(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+    for name in RESTORED.iter().chain(&WRITTEN_BY_NODE) {
+        if disk.exists(&dir.join(name))? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The files that a running node has seen in its directory. Clones share them.
+///
+/// Writes and syncs of an open file still succeed after it has been deleted or replaced, so nothing
+/// else would stop the node from acknowledging writes that its next start cannot find.
+#[derive(Clone)]
+pub struct DirectoryWatch {
+    env: Env,
+    dir: PathBuf,
+    seen: Arc<Mutex<BTreeMap<&'static str, FileId>>>,
+}
+
+impl DirectoryWatch {
+    pub fn new(env: &Env, dir: &Path) -> Self {
+        Self { env: env.clone(), dir: dir.to_owned(), seen: Arc::default() }
+    }
+
+    /// Checks the files until the task is aborted.
+    pub async fn run(self) {
+        loop {
+            self.check().await;
+            sleep(CHECK_PERIOD).await;
+        }
+    }
+
+    /// Notes the files that exist, and stops the node if one was deleted or replaced.
+    pub async fn check(&self) {
+        let watch = self.clone();
+        if let Ok(Some(lost)) = self.env.spawn_blocking(move || watch.find_lost()).await {
+            (self.env.fatal)(&format!(
+                "{} was deleted or replaced while this server was running, so this server stops. \
+                 If its directory was only moved, start it with that directory as --data; \
+                 otherwise {REPLACE_NODE}",
+                lost.display()
+            ));
+        }
+    }
+
+    fn find_lost(&self) -> Option<PathBuf> {
+        let seen = || self.seen.lock().expect("no panic while held");
+        for name in KEPT_OPEN.into_iter().chain(REPLACEABLE) {
+            let path = self.dir.join(name);
+            // This comes first, because a concurrent check may find a file that is just created.
+            let was_seen = seen().contains_key(name);
+            let is_lost = match self.env.disk.file_id(&path) {
+                Ok(id) => *seen().entry(name).or_insert(id) != id && KEPT_OPEN.contains(&name),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => was_seen,
+                // The open files still work, and one mistaken `chmod` must not stop all servers.
+                Err(error) => {
+                    tracing::warn!("cannot check {}: {error}", path.display());
+                    return None;
+                }
+            };
+            if is_lost {
+                return Some(path);
+            }
+        }
+        None
+    }
+}
