@@ -39,6 +39,9 @@ const SUMMARY: &str = "quorate::repeated";
 /// The log target of a node's state changes, which the monitor logs once each. They are never
 /// suppressed, because the last line in the log would then show an outdated state.
 const STATE_CHANGES: &str = "quorate_server::node::monitor";
+/// The log target of reloads, which are state changes too. An operator waits for that line after
+/// each step of a rotation.
+const RELOADS: &str = "quorate_server::node::security";
 
 /// Starts logging. Without `RUST_LOG` a node logs events, and other commands log warnings.
 pub fn start(node: Option<LogFormat>) {
@@ -182,7 +185,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Filter<S> for Repeats {
         let level = *event.metadata().level();
         let target = event.metadata().target();
         // Debug lines are never suppressed, because debugging needs all of them.
-        if level > Level::INFO || [SUMMARY, STATE_CHANGES, AUDIT, AUDIT_WRITES].contains(&target) {
+        if level > Level::INFO
+            || [SUMMARY, STATE_CHANGES, RELOADS, AUDIT, AUDIT_WRITES].contains(&target)
+        {
             return true;
         }
         let mut cause = Cause::default();

@@ -64,6 +64,7 @@ mod old_copies;
 mod power;
 mod proxies;
 mod released;
+mod renewal;
 mod revocation;
 mod run;
 mod secure_join;

@@ -373,7 +373,7 @@ fn incompatible_security_flags_are_rejected_with_advice() {
 }
 
 /// Returns the flags that protect a cluster's links. Each node's certificate is `node-{id}.crt`.
-fn peer_flags(dir: &Path, authority: &Authority, nodes: u64) -> Vec<String> {
+pub fn peer_flags(dir: &Path, authority: &Authority, nodes: u64) -> Vec<String> {
     for id in 1..=nodes {
         authority.issue(dir, &format!("node-{id}"), &format!("node-{id}.quorate"));
     }

@@ -306,20 +306,7 @@ impl Scrape {
             "quorate_http_body_bytes_limit",
             "The share of --memory for request bodies; responses have an equal share",
             load.bytes_max,
-        )?;
-        let failed = meter
-            .reload_failures
-            .all()
-            .into_iter()
-            .map(|(file, failed)| ([("file", file)], failed));
-        let help = "1 while a file has changed and cannot be used; the label is the flag that \
-            names the file";
-        page.gauges("quorate_reload_failed", help, failed)?;
-        let ends =
-            meter.certificates.all().into_iter().map(|(file, ends_at)| ([("file", file)], ends_at));
-        let help = "When the first certificate in a file expires; the label is the flag that names \
-            the file";
-        page.gauges("quorate_certificate_expiry_timestamp_seconds", help, ends)
+        )
     }
 }
 
@@ -331,6 +318,7 @@ impl Collector for Scrape {
         self.disk(&mut page)?;
         self.memory(&mut page)?;
         self.http(&mut page)?;
+        files(&mut page, &self.meter)?;
         process(&mut page, &self.meter)
     }
 }
@@ -351,6 +339,7 @@ impl Collector for WaitingScrape {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
         let mut page = Page(encoder);
         overview(&mut page, env!("CARGO_PKG_VERSION"), false)?;
+        files(&mut page, &self.0)?;
         process(&mut page, &self.0)
     }
 }
@@ -370,6 +359,20 @@ fn overview(page: &mut Page, version: &str, has_quorum: bool) -> fmt::Result {
         "1 while this server reaches a majority of the voters",
         has_quorum,
     )
+}
+
+/// Adds the state of the certificates, credentials and keys, for which a node may be waiting.
+fn files(page: &mut Page, meter: &Meter) -> fmt::Result {
+    let failed =
+        meter.reload_failures.all().into_iter().map(|(file, failed)| ([("file", file)], failed));
+    let help = "1 while a file has changed and cannot be used; the label is the flag that \
+        names the file";
+    page.gauges("quorate_reload_failed", help, failed)?;
+    let ends =
+        meter.certificates.all().into_iter().map(|(file, ends_at)| ([("file", file)], ends_at));
+    let help = "When the first certificate in a file expires; the label is the flag that names \
+        the file";
+    page.gauges("quorate_certificate_expiry_timestamp_seconds", help, ends)
 }
 
 fn process(page: &mut Page, meter: &Meter) -> fmt::Result {

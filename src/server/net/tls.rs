@@ -23,12 +23,13 @@ use tokio_rustls::rustls::crypto::{
 };
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{
     NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
 };
 use tokio_rustls::rustls::{
-    self, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
-    version,
+    self, CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
+    SignatureScheme, version,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use x509_cert::Certificate;
@@ -70,6 +71,36 @@ pub fn http_server_config(
         config.map_err(|e| unfit(cert, format!("{e} (its key: {})", key.display())))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
+}
+
+/// Verifies what every client requires of the HTTP server's certificate: its validity period and
+/// its usage. The server does not know which CAs and names its clients accept.
+pub fn verify_http_certificate(cert: &Path) -> Result<(), TlsError> {
+    // The verifier checks the certificate itself before it looks for an issuer.
+    let verifier = AuthorityVerifier::new(RootCertStore::empty());
+    let error = verifier.verify_chain(&certificates(cert)?[..1], UnixTime::now()).err();
+    match error.as_ref().and_then(|error| explain(error, "serverAuth")) {
+        Some(reason) => Err(unfit(cert, format!("clients would reject it, because {reason}"))),
+        None => Ok(()),
+    }
+}
+
+/// Explains an error that does not depend on the issuer. The verifier's own text contains the time,
+/// so it would be logged again at every check.
+fn explain(error: &rustls::Error, usage: &str) -> Option<String> {
+    let rustls::Error::InvalidCertificate(error) = error else { return None };
+    match error {
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            Some("it has expired: renew it".to_owned())
+        }
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            Some("it is not valid yet: wait, or correct this machine's clock".to_owned())
+        }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            Some(format!("of its extended key usage: issue it for {usage}"))
+        }
+        _ => None,
+    }
 }
 
 /// Reads a certificate chain, which begins with the node's own certificate.
@@ -126,6 +157,11 @@ fn unfit(file: &Path, reason: impl ToString) -> TlsError {
 pub struct PeerTls {
     accepting: Arc<ServerConfig>,
     dialling: Arc<ClientConfig>,
+    /// This node's own certificate, and the verifiers for a peer that dials and for one that
+    /// accepts.
+    chain: Vec<CertificateDer<'static>>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    server_verifier: Arc<AuthorityVerifier>,
 }
 
 /// The certificate of a peer, signed by the cluster's CA.
@@ -154,29 +190,50 @@ impl PeerTls {
         let pair = |e: rustls::Error| unfit(cert, format!("{e} (its key: {})", key.display()));
         let versions = [&version::TLS13];
         let known = "the provider knows TLS 1.3";
-        let verifier =
+        let client_verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider())
-                .build();
+                .build()
+                .map_err(|e| unfit(ca, e))?;
         let mut accepting = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
             .expect(known)
-            .with_client_cert_verifier(verifier.map_err(|e| unfit(ca, e))?)
+            .with_client_cert_verifier(client_verifier.clone())
             .with_single_cert(chain.clone(), private_key(key)?)
             .map_err(pair)?;
-        let verifier =
-            AuthorityVerifier { roots, algorithms: provider().signature_verification_algorithms };
+        let server_verifier = Arc::new(AuthorityVerifier::new(roots));
         let mut dialling = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&versions)
             .expect(known)
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_auth_cert(chain, private_key(key)?)
+            .with_custom_certificate_verifier(server_verifier.clone())
+            .with_client_auth_cert(chain.clone(), private_key(key)?)
             .map_err(pair)?;
         // A resumed session would skip certificate verification, although the CA may have changed.
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         accepting.send_tls13_tickets = 0;
         dialling.resumption = Resumption::disabled();
-        Ok(Self { accepting: Arc::new(accepting), dialling: Arc::new(dialling) })
+        let accepting = Arc::new(accepting);
+        let dialling = Arc::new(dialling);
+        Ok(Self { accepting, dialling, chain, client_verifier, server_verifier })
+    }
+
+    /// Verifies this node's certificate as a peer with the same CA file would, in both directions.
+    /// The paths are for the error message.
+    pub fn verify(&self, cert: &Path, ca: &Path) -> Result<(), TlsError> {
+        let now = UnixTime::now();
+        let as_client =
+            self.client_verifier.verify_client_cert(&self.chain[0], &self.chain[1..], now);
+        let as_server = self.server_verifier.verify_chain(&self.chain, now);
+        as_client.and(as_server).map_err(|error| {
+            let reason = explain(&error, "both serverAuth and clientAuth").unwrap_or_else(|| {
+                format!(
+                    "it does not verify against {} ({error}): add its CA to that file on every \
+                     server, and put any intermediate certificates after it",
+                    ca.display()
+                )
+            });
+            unfit(cert, format!("peers would reject it, because {reason}"))
+        })
     }
 
     /// Performs the TLS handshake on a dialled connection. The caller must verify the peer's name.
@@ -184,10 +241,8 @@ impl PeerTls {
         &self,
         stream: (ReadHalf, WriteHalf),
     ) -> io::Result<(PeerCertificate, ReadHalf, WriteHalf)> {
-        // Any name will do, because the verifier checks only the CA.
-        let name = ServerName::try_from("quorate").expect("the name is well formed");
         let connector = TlsConnector::from(self.dialling.clone());
-        split(connector.connect(name, Duplex::new(stream)).await?.into())
+        split(connector.connect(any_name(), Duplex::new(stream)).await?.into())
     }
 
     /// Performs the TLS handshake on an accepted connection. The caller must verify the peer's
@@ -218,6 +273,22 @@ pub(super) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
 struct AuthorityVerifier {
     roots: RootCertStore,
     algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl AuthorityVerifier {
+    fn new(roots: RootCertStore) -> Self {
+        Self { roots, algorithms: provider().signature_verification_algorithms }
+    }
+
+    /// Verifies a chain that is not empty.
+    fn verify_chain(&self, chain: &[CertificateDer], now: UnixTime) -> Result<(), rustls::Error> {
+        self.verify_server_cert(&chain[0], &chain[1..], &any_name(), &[], now).map(drop)
+    }
+}
+
+/// Returns a name for an [`AuthorityVerifier`], which ignores it.
+fn any_name() -> ServerName<'static> {
+    ServerName::try_from("quorate").expect("the name is well formed")
 }
 
 impl fmt::Debug for AuthorityVerifier {

@@ -195,12 +195,15 @@ impl Security {
         };
         let files = vec![cert.clone(), key.clone(), ca.clone()];
         let expiries = meter.certificates.clone();
-        let tls = reloader.add("peer-cert", files, move || {
+        let tls = reloader.add("peer-cert", files, move |checks| {
             let read = PeerTls::read(&cert, &key, &ca, &me)?;
+            if checks == Checks::All {
+                read.verify(&cert, &ca)?;
+            }
             note_expiry(&expiries, [("peer-cert", Some(&cert)), ("peer-ca", Some(&ca))]);
             Ok::<_, TlsError>(read)
         });
-        let keys = reloader.add("cluster-key-file", vec![cluster_key.clone()], move || {
+        let keys = reloader.add("cluster-key-file", vec![cluster_key.clone()], move |_| {
             let text = std::fs::read_to_string(&cluster_key).map_err(|e| e.to_string());
             let keys = text.and_then(|text| ClusterKeys::parse(&text).map_err(|e| e.to_string()));
             keys.map_err(|error| format!("--cluster-key-file {}: {error}", cluster_key.display()))
@@ -219,7 +222,10 @@ impl Security {
         if let Some(HttpTlsFiles { cert, key, client_ca }) = self.http_tls.clone() {
             let files = [&cert, &key].into_iter().chain(&client_ca).cloned().collect();
             let expiries = meter.certificates.clone();
-            let read = move || {
+            let read = move |checks| {
+                if checks == Checks::All {
+                    tls::verify_http_certificate(&cert)?;
+                }
                 let read = tls::http_server_config(&cert, &key, client_ca.as_deref())?;
                 note_expiry(
                     &expiries,
@@ -242,7 +248,7 @@ impl Security {
                 };
                 let same_text = text.clone();
                 let name = file.display().to_string();
-                let read = move || {
+                let read = move |_| {
                     let named = |reason: String| format!("--credentials {name}: {reason}");
                     Credentials::parse(&text().map_err(|e| named(e.to_string()))?)
                         .map_err(|e| named(e.to_string()))
@@ -281,6 +287,15 @@ enum Trigger {
     Signal,
 }
 
+/// The checks that content must pass to be used.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Checks {
+    /// The content must be well formed.
+    Format,
+    /// A certificate must also be one that the other side would accept now.
+    All,
+}
+
 /// Inode, length and time of a file: a write, a rename or a changed link changes one of them.
 type Stamp = Option<(u64, u64, i64, i64)>;
 
@@ -291,11 +306,14 @@ impl FileReloader {
 
     /// Loads the files of a flag, and reloads them whenever they change. If the new content is
     /// invalid, the error is logged and the old content stays in effect.
+    ///
+    /// At startup there is no old content, so well-formed content is used and reported. A node
+    /// that exited instead would not recover when its clock is set or its certificate is renewed.
     fn add<T: Send + Sync + 'static, E: Display>(
         &mut self,
         flag: &'static str,
         files: Vec<PathBuf>,
-        read: impl Fn() -> Result<T, E> + Send + 'static,
+        read: impl Fn(Checks) -> Result<T, E> + Send + 'static,
     ) -> Result<Arc<ArcSwap<T>>, E> {
         self.add_with_salvage(flag, files, read, || None)
     }
@@ -306,22 +324,28 @@ impl FileReloader {
         &mut self,
         flag: &'static str,
         files: Vec<PathBuf>,
-        read: impl Fn() -> Result<T, E> + Send + 'static,
+        read: impl Fn(Checks) -> Result<T, E> + Send + 'static,
         salvage: impl Fn() -> Option<T> + Send + 'static,
     ) -> Result<Arc<ArcSwap<T>>, E> {
         // The stamps come first, so that a change during the read is seen at the next check.
         let mut last_stamps = stamps(&files);
-        let current = Arc::new(ArcSwap::from_pointee(read()?));
+        let mut last_error = None;
+        let first = read(Checks::All).or_else(|error| {
+            let value = read(Checks::Format)?;
+            tracing::error!("{error}; this server uses it until the files are valid");
+            last_error = Some(error.to_string());
+            Ok::<_, E>(value)
+        })?;
+        let current = Arc::new(ArcSwap::from_pointee(first));
         let reloaded = current.clone();
         let failures = self.failures.clone();
-        failures.note(flag, 0);
-        let mut last_error = None;
+        failures.note(flag, last_error.is_some().into());
         let mut is_salvaged = false;
         self.items.push(Box::new(move |trigger| {
             let stamps = stamps(&files);
             let has_changed = stamps != last_stamps;
             // After an error, retry on every check, because a new certificate may be written
-            // shortly before its key.
+            // shortly before its key, or become valid only later.
             if !has_changed && last_error.is_none() && trigger == Trigger::Timer {
                 return;
             }
@@ -329,7 +353,7 @@ impl FileReloader {
             is_salvaged &= !has_changed;
             let names =
                 files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
-            match read() {
+            match read(Checks::All) {
                 Ok(value) => {
                     reloaded.store(Arc::new(value));
                     last_error = None;
@@ -422,7 +446,7 @@ mod tests {
         let mut reloader = FileReloader::new(&Meter::default());
         let from = file.clone();
         let number = reloader
-            .add("number", vec![file.clone()], move || {
+            .add("number", vec![file.clone()], move |_| {
                 let text = std::fs::read_to_string(&from).map_err(|e| e.to_string())?;
                 text.parse::<u64>().map_err(|e| e.to_string())
             })

@@ -109,7 +109,6 @@ struct StartingNode {
     incarnation: u64,
     store: Arc<IdentityStore>,
     starts_file: StartsFile,
-    reloader: FileReloader,
     tasks: Vec<AbortHandle>,
 
     peer_port: BoundAddress,
@@ -181,13 +180,13 @@ impl StartingNode {
             store: Arc::new(IdentityStore::new(&env, &config.data, identity, starts)),
             budget: Budget::new(config.memory),
             faults: FaultTable::new(incarnation),
-            tasks: Vec::new(),
+            // A node may be waiting for its cluster only because one of its files is wrong.
+            tasks: Vec::from_iter(reloader.start().map(|task| task.abort_handle())),
             config,
             env,
             meter,
             incarnation,
             starts_file,
-            reloader,
             peer_port,
             peer_security,
             http,
@@ -422,7 +421,6 @@ impl StartingNode {
         view.gossip.open_to_clients();
         self.api_slot.set(api.clone());
         self.waiting.send_replace(String::new());
-        self.tasks.extend(self.reloader.start().map(|task| task.abort_handle()));
 
         RunningNode {
             id: identity.node,
