@@ -10,6 +10,7 @@ mod backup;
 mod bad_day;
 mod bootstrap;
 mod change_check;
+mod changes;
 mod cli;
 mod cli_streams;
 mod client;
