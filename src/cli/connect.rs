@@ -43,7 +43,7 @@ pub(super) struct Servers {
     #[arg(long, env = "QUORATE_CLUSTER_ID", value_name = "ID")]
     cluster_id: Option<String>,
     /// A file with your access token (or set QUORATE_CREDENTIAL to the token)
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "QUORATE_CREDENTIAL_FILE", value_name = "FILE")]
     credential_file: Option<PathBuf>,
     /// The CA certificate (PEM) to verify https servers with
     #[arg(long, env = "QUORATE_TLS_ROOTS", value_name = "FILE")]
@@ -54,15 +54,6 @@ pub(super) struct Servers {
     /// The private key of --tls-cert (PEM)
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-}
-
-/// The files with a client's credential and certificates.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct AccessFiles<'a> {
-    pub credential: Option<&'a Path>,
-    pub roots: Option<&'a Path>,
-    pub cert: Option<&'a Path>,
-    pub key: Option<&'a Path>,
 }
 
 /// A usage error that clap cannot detect.
@@ -151,13 +142,7 @@ impl Servers {
     }
 
     fn builder(&self, mode: Mode, timeout: Duration) -> Result<ClientBuilder, UsageError> {
-        let files = AccessFiles {
-            credential: self.credential_file.as_deref(),
-            roots: self.tls_roots.as_deref(),
-            cert: self.tls_cert.as_deref(),
-            key: self.tls_key.as_deref(),
-        };
-        if files.roots.is_none()
+        if self.tls_roots.is_none()
             && let Some(url) = self.endpoints.iter().find(|url| url.starts_with("https://"))
         {
             return Err(UsageError(format!(
@@ -166,32 +151,22 @@ impl Servers {
             )));
         }
         let cluster_id = self.cluster_id.as_deref().unwrap_or_default();
-        files.add_to(
-            Client::builder()
-                .endpoints(self.urls())
-                .cluster_id(cluster_id)
-                .mode(mode)
-                .timeout(timeout),
-        )
-    }
-}
-
-impl AccessFiles<'_> {
-    /// Reads the files into the settings of a client.
-    pub fn add_to(self, mut builder: ClientBuilder) -> Result<ClientBuilder, UsageError> {
-        let credential = match self.credential {
-            Some(file) => Some(String::from_utf8_lossy(&read(file)?).trim().to_owned()),
+        let mut builder = Client::builder()
+            .endpoints(self.urls())
+            .cluster_id(cluster_id)
+            .mode(mode)
+            .timeout(timeout);
+        if let Some(file) = &self.credential_file {
+            builder = builder.credential_file(file);
+        } else if let Ok(token) = std::env::var("QUORATE_CREDENTIAL") {
             // There is no flag for the token, because every user of a machine can read flags.
-            None => std::env::var("QUORATE_CREDENTIAL").ok(),
-        };
-        if let Some(token) = credential {
             builder = builder.credential(token);
         }
-        if let Some(roots) = self.roots {
-            builder = builder.tls_roots(read(roots)?);
+        if let Some(roots) = &self.tls_roots {
+            builder = builder.tls_roots_file(roots);
         }
-        if let (Some(certificate), Some(key)) = (self.cert, self.key) {
-            builder = builder.tls_identity(read(certificate)?, read(key)?);
+        if let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) {
+            builder = builder.tls_identity_files(certificate, key);
         }
         Ok(builder)
     }

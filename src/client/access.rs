@@ -2,34 +2,35 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use quorate_resolver::Host;
-use tokio_rustls::rustls::client::WantsClientCert;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
+use tokio_rustls::rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
 use tokio_rustls::rustls::crypto::{
     CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature,
 };
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{
-    ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use super::env::{self, ClientEnv};
-use super::error::{BoxedError, IoError};
+use super::error::{AccessError, BoxedError, IoError};
+use super::reload::{Reloadable, Source};
 
 /// The access token and TLS settings for connecting to servers. By default there is no access
 /// token, and no `https://` server is trusted.
 #[derive(Clone, Default)]
 pub struct Access {
-    credential: AccessToken,
+    credential: Reloadable<AccessToken>,
     cluster_id: Option<HeaderValue>,
-    tls: Option<Arc<ClientConfig>>,
+    tls: Option<Arc<TlsSettings>>,
     env: Option<Arc<dyn ClientEnv>>,
 }
 
@@ -56,20 +57,6 @@ impl AccessToken {
     }
 }
 
-/// Why a credential, cluster id or certificate cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum AccessError {
-    #[error("an access token may contain only visible ASCII characters")]
-    Token,
-    #[error("a cluster id may contain only visible ASCII characters")]
-    ClusterId,
-    #[error("cannot use the CA certificate: {0}")]
-    Roots(#[source] IoError),
-    #[error("cannot use the client certificate: {0}")]
-    Identity(#[source] IoError),
-}
-
 fn bad_roots(reason: impl Into<BoxedError>) -> AccessError {
     AccessError::Roots(IoError::other(reason))
 }
@@ -83,6 +70,12 @@ fn bad_identity(reason: impl Into<BoxedError>) -> AccessError {
 pub struct TlsIdentity<'a> {
     pub certificate: &'a [u8],
     pub key: &'a [u8],
+}
+
+impl TlsIdentity<'_> {
+    fn sources(self) -> [Source; 2] {
+        [self.certificate, self.key].map(|bytes| Source::Bytes(bytes.to_vec()))
+    }
 }
 
 impl fmt::Debug for TlsIdentity<'_> {
@@ -99,7 +92,7 @@ impl Access {
 
     /// Sends an access token with each request. Over `http://` it is sent unencrypted.
     pub fn credential(mut self, token: &str) -> Result<Self, AccessError> {
-        self.credential = AccessToken::new(token)?;
+        self.credential = Reloadable::Fixed(AccessToken::new(token)?);
         Ok(self)
     }
 
@@ -116,52 +109,111 @@ impl Access {
 
     /// Trusts servers whose certificates chain to one of these roots (PEM). `identity` is presented
     /// to servers that require a client certificate.
-    pub fn tls(
-        mut self,
-        roots: &[u8],
-        identity: Option<TlsIdentity<'_>>,
-    ) -> Result<Self, AccessError> {
-        let mut store = RootCertStore::empty();
-        for root in CertificateDer::pem_slice_iter(roots) {
-            store.add(root.map_err(bad_roots)?).map_err(bad_roots)?;
-        }
-        if store.is_empty() {
-            return Err(bad_roots("the file has no certificate"));
-        }
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(bad_roots)?
-            .with_root_certificates(store);
-        self.tls = Some(Arc::new(with_identity(builder, identity)?));
-        Ok(self)
+    pub fn tls(self, roots: &[u8], identity: Option<TlsIdentity<'_>>) -> Result<Self, AccessError> {
+        self.tls_from(Some(Source::Bytes(roots.to_vec())), identity.map(TlsIdentity::sources))
+    }
+
+    /// Trusts servers whose certificates chain to one of the roots in a file (PEM). The file is
+    /// read again for each new connection.
+    pub fn tls_roots_file(self, path: impl Into<PathBuf>) -> Result<Self, AccessError> {
+        self.tls_from(Some(Source::File(path.into())), None)
     }
 
     /// Trusts any server. Use this only for local health checks, where no secret is sent and the
     /// server's certificate may be issued for another name.
-    pub fn any_server(mut self, identity: Option<TlsIdentity<'_>>) -> Result<Self, AccessError> {
-        let provider = Arc::new(ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()
-            .map_err(bad_roots)?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyServer(provider)));
-        self.tls = Some(Arc::new(with_identity(builder, identity)?));
+    pub fn any_server(self, identity: Option<TlsIdentity<'_>>) -> Result<Self, AccessError> {
+        self.tls_from(None, identity.map(TlsIdentity::sources))
+    }
+
+    /// Sends the access token that is in a file, without the white space around it.
+    pub(super) fn credential_file(mut self, path: PathBuf) -> Result<Self, AccessError> {
+        let parse = |files: &[Vec<u8>]| AccessToken::new(String::from_utf8_lossy(&files[0]).trim());
+        self.credential = Reloadable::load(vec![Source::File(path)], parse)?;
+        Ok(self)
+    }
+
+    /// Enables TLS. Without `roots`, any server is trusted. `identity` is a certificate and a key.
+    pub(super) fn tls_from(
+        mut self,
+        roots: Option<Source>,
+        identity: Option<[Source; 2]>,
+    ) -> Result<Self, AccessError> {
+        let verifier = match roots {
+            Some(roots) => Reloadable::load(vec![roots], parse_roots)?,
+            None => {
+                let any: Verifier = Arc::new(AnyServer(Arc::new(ring::default_provider())));
+                Reloadable::Fixed(any)
+            }
+        };
+        let identity = identity.map(|sources| Reloadable::load(sources.into(), parse_identity));
+        let identity = identity.transpose()?;
+        self.tls = Some(Arc::new(TlsSettings { verifier, identity, built: Mutex::default() }));
         Ok(self)
     }
 }
 
-fn with_identity(
-    builder: ConfigBuilder<ClientConfig, WantsClientCert>,
-    identity: Option<TlsIdentity<'_>>,
-) -> Result<ClientConfig, AccessError> {
-    let Some(TlsIdentity { certificate, key }) = identity else {
-        return Ok(builder.with_no_client_auth());
-    };
-    let chain = CertificateDer::pem_slice_iter(certificate)
+type Verifier = Arc<dyn ServerCertVerifier>;
+type Identity = Arc<dyn ResolvesClientCert>;
+
+/// The certificates of both sides. They are reloaded separately, so that a mismatched key does not
+/// hold back a new CA.
+pub(super) struct TlsSettings {
+    verifier: Reloadable<Verifier>,
+    identity: Option<Reloadable<Identity>>,
+    /// The last configuration, which has the sessions that can be resumed, and its verifier.
+    built: Mutex<Option<(Arc<ClientConfig>, Verifier)>>,
+}
+
+impl TlsSettings {
+    /// Returns the configuration for a new connection. It is built again after a file has changed,
+    /// because a resumed session would skip the new certificates.
+    pub fn current(&self) -> Arc<ClientConfig> {
+        let verifier = self.verifier.current();
+        let identity = self.identity.as_ref().map(Reloadable::current);
+        let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((config, known)) = &*built
+            && Arc::ptr_eq(known, &verifier)
+            && identity.as_ref().is_none_or(|it| Arc::ptr_eq(it, &config.client_auth_cert_resolver))
+        {
+            return config.clone();
+        }
+
+        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("ring supports the default versions")
+            .dangerous()
+            .with_custom_certificate_verifier(verifier.clone());
+        let config = Arc::new(match identity {
+            Some(identity) => builder.with_client_cert_resolver(identity),
+            None => builder.with_no_client_auth(),
+        });
+        *built = Some((config.clone(), verifier));
+        config
+    }
+}
+
+fn parse_roots(files: &[Vec<u8>]) -> Result<Verifier, AccessError> {
+    let mut store = RootCertStore::empty();
+    for root in CertificateDer::pem_slice_iter(&files[0]) {
+        store.add(root.map_err(bad_roots)?).map_err(bad_roots)?;
+    }
+    if store.is_empty() {
+        return Err(bad_roots("the file has no certificate"));
+    }
+    let provider = Arc::new(ring::default_provider());
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider).build();
+    Ok(verifier.map_err(bad_roots)?)
+}
+
+/// Parses a certificate chain and its key. Fails if they do not belong together.
+fn parse_identity(files: &[Vec<u8>]) -> Result<Identity, AccessError> {
+    let chain = CertificateDer::pem_slice_iter(&files[0])
         .collect::<Result<Vec<_>, _>>()
         .map_err(bad_identity)?;
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(bad_identity)?;
-    builder.with_client_auth_cert(chain, key).map_err(bad_identity)
+    let key = PrivateKeyDer::from_pem_slice(&files[1]).map_err(bad_identity)?;
+    let certified =
+        CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(bad_identity)?;
+    Ok(Arc::new(SingleCertAndKey::from(certified)))
 }
 
 /// Checks that a server has the key of its certificate, but not whose certificate it is.
@@ -208,7 +260,7 @@ impl fmt::Debug for Access {
         write!(
             f,
             "Access {{ credential: {}, tls: {} }}",
-            self.credential.0.is_some(),
+            !matches!(self.credential, Reloadable::Fixed(AccessToken(None))),
             self.tls.is_some()
         )
     }
@@ -229,12 +281,12 @@ pub enum UrlError {
 pub(super) struct Endpoint {
     pub url: String,
     pub host: Host,
-    /// The address to connect to. With `None`, the first of the host's addresses to accept is used.
-    pub address: Option<SocketAddr>,
+    /// The addresses to use instead of all those of the host. The first one to accept is chosen.
+    pub addresses: Option<Arc<[SocketAddr]>>,
     /// The value of the `Host` header.
     pub authority: HeaderValue,
     pub tls: Option<Tls>,
-    pub credential: AccessToken,
+    pub credential: Reloadable<AccessToken>,
     /// The id of the cluster that the server has to belong to.
     pub cluster_id: Option<HeaderValue>,
     pub env: Arc<dyn ClientEnv>,
@@ -243,7 +295,7 @@ pub(super) struct Endpoint {
 /// The TLS settings of a server, and the name that its certificate must have.
 #[derive(Clone)]
 pub(super) struct Tls {
-    pub config: Arc<ClientConfig>,
+    pub settings: Arc<TlsSettings>,
     pub name: ServerName<'static>,
 }
 
@@ -275,12 +327,12 @@ impl Endpoint {
         let (tls, port) = match scheme {
             "http" => (None, 80),
             "https" => {
-                let config =
+                let settings =
                     access.tls.clone().ok_or_else(|| UrlError::NoRoots { url: url.to_owned() })?;
                 // An IPv6 address has brackets in a URL, but not in a certificate.
                 let name = authority.host().trim_matches(['[', ']']).to_owned();
                 let name = ServerName::try_from(name).map_err(|_| bad())?;
-                (Some(Tls { config, name }), 443)
+                (Some(Tls { settings, name }), 443)
             }
             _ => return Err(bad()),
         };
@@ -291,7 +343,7 @@ impl Endpoint {
                 authority.host(),
                 authority.port_u16().unwrap_or(port)
             )),
-            address: None,
+            addresses: None,
             authority: HeaderValue::from_str(authority.as_str()).map_err(|_| bad())?,
             tls,
             credential: access.credential.clone(),
@@ -303,7 +355,7 @@ impl Endpoint {
     /// Returns an endpoint for another URL with the same settings. Returns `None` if the URL is
     /// malformed, or if only one of the two endpoints uses TLS.
     pub fn at(&self, url: &str) -> Option<Self> {
-        let tls = self.tls.as_ref().map(|tls| tls.config.clone());
+        let tls = self.tls.as_ref().map(|tls| tls.settings.clone());
         let access = Access {
             credential: self.credential.clone(),
             cluster_id: self.cluster_id.clone(),

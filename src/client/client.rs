@@ -1,19 +1,21 @@
 //! The client of a cluster, which sends each request to an available server.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_api::{Action, Consistency, Mode, Outcome, Query, QueryResult, Reply, Revision};
 use tokio::time::Instant;
 
-use super::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};
+use super::access::{Access, AccessToken, UrlError};
 use super::call::{Call, Resend};
 use super::env::ClientEnv;
-use super::error::{CallError, CommandError, Error, IoError};
+use super::error::{AccessError, CallError, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::failover::{Attempt, Position, Servers};
 use super::options::CallOptions;
+use super::reload::Source;
 use super::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
 use super::server_client::ServerClient;
 
@@ -54,10 +56,10 @@ pub struct ClientBuilder {
     endpoints: Vec<String>,
     mode: Option<Mode>,
     timeout: Option<Duration>,
-    credential: Option<String>,
+    credential: Option<Source>,
     cluster_id: String,
-    roots: Option<Vec<u8>>,
-    identity: Option<(Vec<u8>, Vec<u8>)>,
+    roots: Option<Source>,
+    identity: Option<[Source; 2]>,
     events: EventHandler,
     env: Option<Arc<dyn ClientEnv>>,
 }
@@ -118,13 +120,30 @@ impl ClientBuilder {
 
     /// Sets the access token that is sent to the servers.
     pub fn credential(mut self, token: impl Into<String>) -> Self {
-        self.credential = Some(token.into());
+        self.credential = Some(Source::Bytes(token.into().into_bytes()));
+        self
+    }
+
+    /// Takes the access token from a file, which is read again for each request. Replacing the file
+    /// therefore rotates the access token.
+    ///
+    /// Every file must be valid when the client is built. If it is unreadable or invalid later, the
+    /// client logs one warning, and keeps using the previous content. A pipe is read only once.
+    pub fn credential_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.credential = Some(Source::File(path.into()));
         self
     }
 
     /// Sets the CA certificates (PEM) that verify servers at `https://`. There is no default.
     pub fn tls_roots(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.roots = Some(pem.into());
+        self.roots = Some(Source::Bytes(pem.into()));
+        self
+    }
+
+    /// Takes the CA certificates from a file, which is read again for each new connection. See
+    /// [`credential_file`](Self::credential_file) for invalid files.
+    pub fn tls_roots_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.roots = Some(Source::File(path.into()));
         self
     }
 
@@ -134,7 +153,18 @@ impl ClientBuilder {
         certificate: impl Into<Vec<u8>>,
         key: impl Into<Vec<u8>>,
     ) -> Self {
-        self.identity = Some((certificate.into(), key.into()));
+        self.identity = Some([certificate.into(), key.into()].map(Source::Bytes));
+        self
+    }
+
+    /// Takes the client's certificate chain and key from files, which are read again for each new
+    /// connection. While the two do not match, the client keeps using the previous pair.
+    pub fn tls_identity_files(
+        mut self,
+        certificate: impl Into<PathBuf>,
+        key: impl Into<PathBuf>,
+    ) -> Self {
+        self.identity = Some([certificate.into(), key.into()].map(Source::File));
         self
     }
 
@@ -154,14 +184,16 @@ impl ClientBuilder {
     /// Builds the client, without connecting.
     pub fn build(self) -> Result<Client, BuildError> {
         let mut access = Access::in_env(self.env).cluster_id(&self.cluster_id)?;
-        if let Some(token) = &self.credential {
-            access = access.credential(token)?;
+        match self.credential {
+            Some(Source::Bytes(token)) => {
+                access = access.credential(&String::from_utf8_lossy(&token))?;
+            }
+            Some(Source::File(path)) => access = access.credential_file(path)?,
+            None => {}
         }
-        let identity =
-            self.identity.as_ref().map(|(certificate, key)| TlsIdentity { certificate, key });
-        match &self.roots {
-            Some(roots) => access = access.tls(roots, identity)?,
-            None if identity.is_some() => {
+        match self.roots {
+            Some(roots) => access = access.tls_from(Some(roots), self.identity)?,
+            None if self.identity.is_some() => {
                 return Err(AccessError::Identity(IoError::other(
                     "a CA certificate is needed, too",
                 ))
@@ -349,6 +381,7 @@ impl Client {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::TlsIdentity;
 
     #[test]
     fn debug_output_contains_no_secret() {

@@ -56,22 +56,17 @@ impl Connection {
     /// Connects to a server.
     pub async fn open(to: &Endpoint) -> Result<Self, Cause> {
         let unreachable = |error: io::Error| Cause::Unreachable(error.into());
-        let stream = match to.address {
-            Some(address) => to.env.connect(address).await,
-            None => {
-                connect_to_any(
-                    &*to.env,
-                    &to.host.addresses().await.map_err(|error| Cause::Unreachable(error.into()))?,
-                )
-                .await
-            }
+        let addresses = match &to.addresses {
+            Some(addresses) => addresses.clone(),
+            None => to.host.addresses().await.map_err(unreachable)?,
         };
-        let stream = stream.map_err(unreachable)?;
+        let stream = connect_to_any(&*to.env, &addresses).await.map_err(unreachable)?;
         let stream: Pin<Box<dyn ByteStream>> = match &to.tls {
             None => stream,
             Some(tls) => {
-                let secured =
-                    TlsConnector::from(tls.config.clone()).connect(tls.name.clone(), stream).await;
+                let secured = TlsConnector::from(tls.settings.current())
+                    .connect(tls.name.clone(), stream)
+                    .await;
                 Box::pin(secured.map_err(|error| match is_not_tls(&error) {
                     true => {
                         unreachable(io::Error::other("the server does not speak TLS: use http://"))

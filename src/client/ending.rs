@@ -121,7 +121,7 @@ async fn revoke_once(
         .max_by_key(|result| (result.is_ok(), *result == Ok(DeleteOutcome::Now)))
     {
         Some(result) => result,
-        None if unknown.is_empty() => Err(Error::NotApplied(Causes::of_all(not_applied))),
+        None if unknown.is_empty() => Err(Error::NotApplied(Causes::ranked(not_applied))),
         None => Err(Error::Unknown(Causes::of_all([unknown, not_applied].concat()))),
     }
 }

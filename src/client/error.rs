@@ -1,7 +1,9 @@
 //! The errors of a request: across all servers ([`Error`]), and at one server ([`Cause`],
-//! [`CommandError`]).
+//! [`CommandError`]). Also the errors of a client's secrets ([`AccessError`]).
 
+use std::cmp::Reverse;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -51,6 +53,26 @@ impl From<IdentError> for Error {
     fn from(reason: IdentError) -> Self {
         Error::Invalid(reason)
     }
+}
+
+/// Why a credential, cluster id or certificate cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum AccessError {
+    #[error("an access token may contain only visible ASCII characters, and must not be empty")]
+    Token,
+    #[error("a cluster id may contain only visible ASCII characters")]
+    ClusterId,
+    #[error("cannot use the CA certificate: {0}")]
+    Roots(#[source] IoError),
+    #[error("cannot use the client certificate: {0}")]
+    Identity(#[source] IoError),
+    #[error("cannot read {}: {error}", path.display())]
+    File {
+        path: PathBuf,
+        #[source]
+        error: IoError,
+    },
 }
 
 pub(super) type BoxedError = Box<dyn std::error::Error + Send + Sync>;
@@ -142,6 +164,12 @@ impl Causes {
         Self(all)
     }
 
+    /// Wraps a non-empty list, and puts the most important cause first.
+    pub(super) fn ranked(mut all: Vec<(String, Cause)>) -> Self {
+        all.sort_by_key(|(_, cause)| Reverse(cause.rank()));
+        Self::of_all(all)
+    }
+
     /// Returns the URL of each server that was tried, with its cause.
     pub fn by_server(&self) -> &[(String, Cause)] {
         &self.0
@@ -207,6 +235,32 @@ impl Cause {
     /// rejection says nothing about how the expected cluster would respond.
     pub(super) fn is_wrong_cluster(&self) -> bool {
         matches!(self, Cause::Rejected { code: Code::WrongCluster, .. })
+    }
+
+    /// Returns whether a server rejected the client because of its own configuration, which may
+    /// differ from that of the other servers (protocol H9).
+    pub(super) fn is_local_rejection(&self) -> bool {
+        matches!(
+            self,
+            Cause::Rejected { code: Code::Unauthorized | Code::Forbidden | Code::UnknownHost, .. }
+        )
+    }
+
+    /// Ranks causes by how informative they are. Callers decide by the first cause whether to keep
+    /// waiting.
+    pub(super) fn rank(&self) -> u8 {
+        match self {
+            // One endpoint of another cluster must not make a candidate give up while its own
+            // cluster is down.
+            Cause::Rejected { .. } if self.is_wrong_cluster() => 0,
+            Cause::Unreachable(_) => 1,
+            Cause::Lost(_) | Cause::TimedOut => 2,
+            Cause::InvalidResponse(_) => 3,
+            // Nor must one misconfigured server, while the others are electing a leader.
+            Cause::Rejected { .. } if self.is_local_rejection() => 4,
+            Cause::Server(_) => 5,
+            Cause::Rejected { .. } => 6,
+        }
     }
 
     /// Returns whether a server of the expected cluster rejected the request.

@@ -11,6 +11,7 @@ use quorate_api::{CodeKind, FailureReason};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::access::AccessToken;
+use super::agreement::{Agreement, CONFIRM_TIMEOUT};
 use super::call::Resend;
 use super::env::ClientEnv;
 use super::error::{Cause, Causes, CommandError, Error};
@@ -134,6 +135,10 @@ impl Servers {
         }
     }
 
+    pub fn describe_all(&self) -> impl Iterator<Item = String> {
+        self.all().into_iter().map(|at| self.describe(at))
+    }
+
     /// Returns the server to ask after this one has failed.
     pub fn after(&self, failed: Position) -> Position {
         let host = self.endpoints[failed.endpoint].named.host();
@@ -207,6 +212,7 @@ impl Servers {
             at: first,
             backoff: Backoff::default(),
             failures: Vec::new(),
+            agreement: Agreement::default(),
         }
     }
 }
@@ -223,6 +229,7 @@ pub(super) struct Attempts<'s> {
     backoff: Backoff,
     /// The most important failure of each server, in the order in which they were tried.
     failures: Vec<(String, Failure)>,
+    agreement: Agreement,
 }
 
 #[derive(Debug)]
@@ -233,20 +240,8 @@ struct Failure {
 }
 
 impl Failure {
-    /// Ranks failures by how informative they are: a server's error response outranks a broken
-    /// connection.
     fn rank(&self) -> (bool, u8) {
-        let rank = match self.cause {
-            // Callers decide by the first cause whether to keep waiting. One endpoint of another
-            // cluster must not make a candidate give up while its own cluster is down.
-            Cause::Rejected { .. } if self.cause.is_wrong_cluster() => 0,
-            Cause::Rejected { .. } => 5,
-            Cause::Server(_) => 4,
-            Cause::InvalidResponse(_) => 3,
-            Cause::Lost(_) | Cause::TimedOut => 2,
-            Cause::Unreachable(_) => 1,
-        };
-        (self.may_be_applied, rank)
+        (self.may_be_applied, self.cause.rank())
     }
 }
 
@@ -261,14 +256,16 @@ pub(super) struct Attempt {
 impl Attempts<'_> {
     /// Returns the next attempt to make, or why the server cannot be asked.
     pub async fn next(&self) -> Result<Attempt, Cause> {
-        let caller = self.servers.caller(self.at, Instant::now() + self.share()).await?;
+        let is_confirming = self.agreement.is_pending();
+        let limit = || if is_confirming { self.share().min(CONFIRM_TIMEOUT) } else { self.share() };
+        let caller = self.servers.caller(self.at, Instant::now() + limit()).await?;
         // Probe first, because a frozen server still accepts connections and would leave the
         // outcome unknown.
-        if self.resend == Resend::IfNotApplied
+        let is_doubtful = self.resend == Resend::IfNotApplied
             && self.servers.count() > 1
-            && !caller.has_responded_recently()
-        {
-            caller.get("/livez", self.share()).await?;
+            && !caller.has_responded_recently();
+        if is_confirming || is_doubtful {
+            caller.get("/livez", limit()).await?;
         }
         let share = self.share();
         // A request that cannot be retried gets all the remaining time once it is sent.
@@ -310,6 +307,9 @@ impl Attempts<'_> {
         } && is_temporary(&failure.cause);
         // All servers hold the same data, so the next one is full, too.
         let may_resend = may_resend && failure.cause != Cause::Server(FailureReason::Full);
+        self.agreement.record(self.servers.describe(self.at), &failure.cause);
+        let may_resend = (may_resend || failure.cause.is_local_rejection())
+            && self.agreement.unanimous(self.servers.describe_all()).is_none();
         let is_silent = failure.cause == Cause::TimedOut;
         let server = self.servers.describe(self.at);
         // The last attempt is cut short by the deadline, and explains less than an earlier one.
@@ -530,6 +530,37 @@ mod tests {
         let result =
             servers.attempts(LONG, Resend::Always, false).finish(rejected(Code::TooLarge)).await;
         assert_eq!(kind(result), Some("not applied"));
+    }
+
+    #[tokio::test]
+    async fn a_rejection_of_the_client_is_final_only_if_all_responding_servers_agree() {
+        let servers = servers(3);
+        let down = || Err(CommandError::NotApplied(Cause::Unreachable(IoError::other("refused"))));
+        for code in [Code::Unauthorized, Code::Forbidden, Code::UnknownHost] {
+            for resend in [Resend::IfNotApplied, Resend::Always, Resend::UntilRejected] {
+                let mut attempts = servers.attempts(LONG, resend, false);
+                // A failure before the first rejection does not count.
+                for failure in [down(), rejected(code), down()] {
+                    assert_eq!(attempts.finish::<()>(failure).await, None);
+                }
+                let error = attempts.finish::<()>(down()).await.unwrap().unwrap_err();
+                assert!(matches!(error, Error::NotApplied(_)) && !error.is_transient(), "{error}");
+            }
+
+            // A server without a leader has accepted the client, so waiting may help.
+            let mut attempts = servers.attempts(LONG, Resend::Always, true);
+            for failure in [rejected(code), not_applied()] {
+                assert_eq!(attempts.finish::<()>(failure).await, None);
+            }
+            let error = attempts.finish::<()>(rejected(code)).await.unwrap().unwrap_err();
+            assert!(error.is_transient(), "{error}");
+
+            let mut attempts = servers.attempts(LONG, Resend::Always, false);
+            for failure in [rejected(code), unknown()] {
+                assert_eq!(attempts.finish::<()>(failure).await, None);
+            }
+            assert_eq!(kind(attempts.finish(rejected(code)).await), Some("unknown"));
+        }
     }
 
     #[tokio::test]

@@ -52,8 +52,10 @@ mod recipes;
 mod survey;
 mod watch;
 
-// Background machinery: the entries of a lease, revocation on all servers, failover, keep-alives,
-// the search for a sure server, stream failover, lease validity, and a watch's copy of the state.
+// Background machinery: the servers' agreement on a rejection, the entries of a lease, revocation
+// on all servers, failover, keep-alives, the search for a sure server, stream failover, lease
+// validity, and a watch's copy of the state.
+mod agreement;
 mod bindings;
 mod ending;
 mod failover;
@@ -68,6 +70,7 @@ mod access;
 mod call;
 mod connection;
 mod env;
+mod reload;
 mod request;
 mod response;
 mod server_client;
@@ -82,7 +85,7 @@ pub use quorate_api::{
     Rejection, Reply, Revision, Token, UnixMillis,
 };
 
-pub use crate::access::{Access, AccessError, AccessToken, TlsIdentity, UrlError};
+pub use crate::access::{Access, AccessToken, TlsIdentity, UrlError};
 pub use crate::backup::Download;
 pub use crate::bindings::NameLoss;
 pub use crate::call::Call;
@@ -90,7 +93,7 @@ pub use crate::can_stop::StopVerdict;
 pub use crate::client::{BuildError, Client, ClientBuilder};
 pub use crate::election::{Election, HeldEntry, HeldEntryLoss};
 pub use crate::entries::{GrantedEntry, IntoIdent, JoinRequest, ListPage, RegisterRequest};
-pub use crate::error::{CallError, Cause, Causes, CommandError, Error, IoError};
+pub use crate::error::{AccessError, CallError, Cause, Causes, CommandError, Error, IoError};
 pub use crate::event::{ClientEvent, MoveReason};
 pub use crate::group::{Group, HeldMembership};
 pub use crate::lease::Lease;

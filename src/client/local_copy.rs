@@ -1,6 +1,7 @@
 //! A copy of some entries, which a background task keeps up to date.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate_api::{Entry, Filter};
@@ -28,8 +29,14 @@ impl Client {
     ///
     /// Panics outside a tokio runtime.
     pub fn local_copy(&self, filter: Filter) -> LocalCopy {
+        self.holders_copy(filter, Duration::ZERO)
+    }
+
+    /// Starts the copy that a holder relies on. Like the holder's lease, it survives rejections for
+    /// up to `ttl` (protocol H9).
+    pub(crate) fn holders_copy(&self, filter: Filter, ttl: Duration) -> LocalCopy {
         let (sender, receiver) = watch::channel(None);
-        let watch = self.watch(filter).with_state();
+        let watch = self.watch(filter).with_state().with_grace(ttl);
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_api::sse::SentEvent;
 use quorate_api::{
-    CodeKind, DecodeError, GapBody, Group, IdentError, InboxMessage, InboxMessageBody,
-    MESSAGE_LEN_MAX, Mode, Name, Owner, Recipient, Token,
+    DecodeError, GapBody, Group, IdentError, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, Mode,
+    Name, Owner, Recipient, Token,
 };
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -195,17 +195,11 @@ impl Inbox {
                 }
                 Ok(())
             }
-            Err(cause) => match &cause {
-                Cause::Rejected { code, .. }
-                    if matches!(code.row().kind, CodeKind::RequestError | CodeKind::Rejection) =>
-                {
-                    Err(Error::NoResponse(self.stream.causes(cause)))
-                }
-                _ => {
-                    self.change_server(cause);
-                    Ok(())
-                }
-            },
+            Err(cause) => {
+                self.stream.check_rejection(&cause).map_err(Error::NoResponse)?;
+                self.change_server(cause);
+                Ok(())
+            }
         }
     }
 

@@ -21,6 +21,7 @@ use super::connection::{Connection, Response, ResponseStart};
 use super::env::ClientEnv;
 use super::error::{CallError, Cause, CommandError, IoError};
 use super::options::CallOptions;
+use super::reload::Reloadable;
 use super::request::PreparedRequest;
 
 /// A client of one server. It pools its connections, and supports any number of concurrent
@@ -55,11 +56,17 @@ impl ServerClient {
         &self.endpoint.host
     }
 
-    /// Returns a client of one address of this server's name. The `Host` header and the name in the
-    /// certificate stay the same.
+    /// Returns a client of one address of this server's name.
     pub(super) fn at_address(&self, address: SocketAddr) -> Self {
+        self.at_addresses(&[address])
+    }
+
+    /// Returns a client that connects to these addresses instead of resolving the server's name.
+    /// The `Host` header and the name in the certificate stay the same.
+    #[must_use = "this returns a copy, and leaves the client unchanged"]
+    pub fn at_addresses(&self, addresses: &[SocketAddr]) -> Self {
         Self {
-            endpoint: Endpoint { address: Some(address), ..self.endpoint.clone() },
+            endpoint: Endpoint { addresses: Some(addresses.into()), ..self.endpoint.clone() },
             idle: Mutex::default(),
         }
     }
@@ -72,7 +79,10 @@ impl ServerClient {
     /// Returns a client of the same server that sends another access token.
     pub(super) fn with_access_token(&self, token: &AccessToken) -> Self {
         Self {
-            endpoint: Endpoint { credential: token.clone(), ..self.endpoint.clone() },
+            endpoint: Endpoint {
+                credential: Reloadable::Fixed(token.clone()),
+                ..self.endpoint.clone()
+            },
             idle: Mutex::default(),
         }
     }
@@ -106,9 +116,8 @@ impl ServerClient {
         call: &Call<'_, T, E>,
         options: &CallOptions,
     ) -> Result<T, E> {
-        let token = call.token.unwrap_or(&self.endpoint.credential);
         let response = self
-            .exchange((call.request)(options)?, token, options)
+            .exchange((call.request)(options)?, call.token, options)
             .await
             .map_err(E::from_command_error)?;
         (call.read)(&response)
@@ -165,7 +174,7 @@ impl ServerClient {
         let response = self
             .exchange(
                 PreparedRequest::get(path.to_owned()),
-                &self.endpoint.credential,
+                None,
                 &CallOptions::with_timeout(timeout),
             )
             .await
@@ -177,7 +186,7 @@ impl ServerClient {
     /// body.
     pub async fn status(&self, path: &str, timeout: Duration) -> Result<u16, Cause> {
         let request = self
-            .http(PreparedRequest::get(path.to_owned()), &self.endpoint.credential)
+            .http(PreparedRequest::get(path.to_owned()), None)
             .map_err(Cause::from_command_error)?;
         Ok(self.head_of(request, timeout).await?.status.as_u16())
     }
@@ -210,9 +219,7 @@ impl ServerClient {
             headers: Vec::new(),
             body,
         };
-        let response = self
-            .exchange(prepared, &self.endpoint.credential, &CallOptions::with_timeout(timeout))
-            .await?;
+        let response = self.exchange(prepared, None, &CallOptions::with_timeout(timeout)).await?;
         Ok((response.status, response.body))
     }
 
@@ -220,20 +227,20 @@ impl ServerClient {
     async fn exchange(
         &self,
         prepared: PreparedRequest,
-        token: &AccessToken,
+        token: Option<&AccessToken>,
         options: &CallOptions,
     ) -> Result<Response, CommandError> {
         let now = Instant::now();
         let connect_by = now + options.connect_timeout.min(options.timeout);
         let request = self.http(prepared, token)?;
         let mut sent = false;
-        match timeout_at(now + options.timeout, self.exchange_once(request, connect_by, &mut sent))
-            .await
-        {
+        let exchange = self.exchange_once(request, connect_by, &mut sent);
+        let result = match timeout_at(now + options.timeout, exchange).await {
             Ok(result) => result,
             Err(_) if sent => Err(CommandError::Unknown(Cause::TimedOut)),
             Err(_) => Err(CommandError::NotApplied(Cause::TimedOut)),
-        }
+        };
+        result.inspect_err(|_| self.close_idle())
     }
 
     /// Sends one request whose response may be a stream, over a connection of its own.
@@ -243,22 +250,23 @@ impl ServerClient {
         timeout: Duration,
     ) -> Result<ResponseStart, Cause> {
         let deadline = Instant::now() + timeout;
-        let request =
-            self.http(prepared, &self.endpoint.credential).map_err(Cause::from_command_error)?;
+        let request = self.http(prepared, None).map_err(Cause::from_command_error)?;
         let start = async { self.connect(deadline).await?.start(request).await };
         timeout_at(deadline, start).await.unwrap_or(Err(Cause::TimedOut))
     }
 
+    /// Encodes a request, with `token` or else with the client's own access token.
     fn http(
         &self,
         prepared: PreparedRequest,
-        token: &AccessToken,
+        token: Option<&AccessToken>,
     ) -> Result<Request<Full<Bytes>>, CommandError> {
         let mut builder = Request::builder()
             .method(prepared.method)
             .uri(prepared.path)
             .header(HOST, &self.endpoint.authority);
-        if let Some(credential) = &token.0 {
+        let token = token.cloned().unwrap_or_else(|| self.endpoint.credential.current());
+        if let Some(credential) = token.0 {
             builder = builder.header(AUTHORIZATION, credential);
         }
         if let Some(id) = &self.endpoint.cluster_id {
@@ -327,6 +335,12 @@ impl ServerClient {
             .is_some_and(Connection::is_fresh)
     }
 
+    /// Empties the pool after a timeout or a broken connection. The other connections have probably
+    /// failed too, for example with a load balancer, and each would cost another timeout.
+    pub(super) fn close_idle(&self) {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
     fn take_idle(&self) -> Option<Connection> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()
     }
@@ -334,5 +348,40 @@ impl ServerClient {
     fn keep(&self, connection: Connection, response: Response) -> Response {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(connection);
         response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(60);
+
+    /// Responds to one request on each of `count` new connections, and returns them.
+    async fn respond(listener: &TcpListener, count: usize) -> Vec<TcpStream> {
+        let mut sockets = Vec::new();
+        for _ in 0..count {
+            sockets.push(listener.accept().await.unwrap().0);
+        }
+        for socket in &mut sockets {
+            assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
+            socket.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        }
+        sockets
+    }
+
+    #[tokio::test]
+    async fn after_a_timeout_no_other_idle_connection_is_used() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let caller = ServerClient::new(&listener.local_addr().unwrap().to_string()).unwrap();
+        let (first, second, _silent) =
+            tokio::join!(caller.get("/", LONG), caller.get("/", LONG), respond(&listener, 2));
+        assert!(first.is_ok() && second.is_ok());
+
+        assert_eq!(caller.get("/", Duration::from_millis(10)).await, Err(Cause::TimedOut));
+        assert!(caller.take_idle().is_none());
     }
 }

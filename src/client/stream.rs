@@ -6,10 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_api::event::read_message;
 use quorate_api::sse::{Decoder, SentEvent};
-use quorate_api::{Mode, WatchMessage, WatchRequest};
+use quorate_api::{CodeKind, Mode, WatchMessage, WatchRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::agreement::{Agreement, CONFIRM_TIMEOUT};
 use super::client::Client;
 use super::connection::{ResponseStart, StreamBody};
 use super::error::{Cause, Causes, IoError};
@@ -178,6 +179,14 @@ pub(super) struct FailoverStream {
     not_before: Instant,
     /// True if the current interruption has been reported.
     reported: bool,
+    /// The failures since the stream was last open, if a server has rejected the client.
+    agreement: Agreement,
+    /// How long all servers may reject a stream that has been open before it fails. A holder's
+    /// stream keeps trying for as long as its lease could (protocol H9).
+    pub grace: Duration,
+    has_opened: bool,
+    /// When the servers first agreed to reject the client, since the stream was last open.
+    rejected_since: Option<Instant>,
 }
 
 impl FailoverStream {
@@ -196,6 +205,10 @@ impl FailoverStream {
             stream: None,
             not_before: Instant::now(),
             reported: false,
+            agreement: Agreement::default(),
+            grace: Duration::ZERO,
+            has_opened: false,
+            rejected_since: None,
         }
     }
 
@@ -211,13 +224,40 @@ impl FailoverStream {
     pub async fn open(&mut self, prepared: PreparedRequest) -> Result<(), Cause> {
         sleep_until(self.not_before).await;
         let mode = self.client.mode();
+        if self.agreement.is_pending() {
+            let limit = self.client.options().timeout.min(CONFIRM_TIMEOUT);
+            let caller = self.client.servers().caller(self.server, Instant::now() + limit).await?;
+            caller.get("/livez", limit).await?;
+        }
         let deadline = Instant::now() + self.client.options().timeout;
         let caller = self.client.servers().caller(self.server, deadline).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         let stream =
             EventStream::open(&caller, mode, prepared, timeout, self.event_len_max).await?;
         self.stream = Some(EventStream { probed: Some(caller), ..stream });
+        self.agreement = Agreement::default();
+        self.has_opened = true;
+        self.rejected_since = None;
         Ok(())
+    }
+
+    /// Records why the stream could not be opened. Fails if trying further servers cannot help.
+    pub fn check_rejection(&mut self, cause: &Cause) -> Result<(), Causes> {
+        let servers = self.client.servers();
+        if let Cause::Rejected { code, .. } = cause
+            && matches!(code.row().kind, CodeKind::RequestError | CodeKind::Rejection)
+            && !cause.is_local_rejection()
+        {
+            return Err(Causes::of(servers.describe(self.server), cause.clone()));
+        }
+        self.agreement.record(servers.describe(self.server), cause);
+        let Some(causes) = self.agreement.unanimous(servers.describe_all()) else { return Ok(()) };
+        let since = *self.rejected_since.get_or_insert_with(Instant::now);
+        if self.has_opened && since.elapsed() < self.grace {
+            return Ok(());
+        }
+        self.agreement = Agreement::default();
+        Err(causes)
     }
 
     /// Returns the next event. After an error, call [`FailoverStream::change_server`]. Cancel-safe.
@@ -226,7 +266,12 @@ impl FailoverStream {
             return Err(Cause::Lost(IoError::other("there is no stream")));
         };
         tokio::select! {
-            event = stream.next() => event,
+            event = stream.next() => {
+                if let (Err(_), Some(caller)) = (&event, &stream.probed) {
+                    caller.close_idle();
+                }
+                event
+            }
             Some(Ok(sure)) = self.search.join_next() => {
                 self.found = Some(sure);
                 self.next_search = Instant::now() + SEARCH_PAUSE;
@@ -269,11 +314,6 @@ impl FailoverStream {
 
     pub fn stop_search(&mut self) {
         self.search = JoinSet::new();
-    }
-
-    /// Names the current server as the source of an error.
-    pub fn causes(&self, cause: Cause) -> Causes {
-        Causes::of(self.client.servers().describe(self.server), cause)
     }
 
     /// Ends an interruption, because the server has sent something. The next one is reported again.

@@ -2,10 +2,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_api::{
-    Change, ChangeSet, Code, CodeKind, Entry, Filter, Holder, Meta, Mode, Position, WatchEvent,
-    WatchFrom, WatchMessage, WatchRequest,
+    Change, ChangeSet, Code, Entry, Filter, Holder, Meta, Mode, Position, WatchEvent, WatchFrom,
+    WatchMessage, WatchRequest,
 };
 
 use super::client::Client;
@@ -50,7 +51,7 @@ pub enum WatchError {
     /// The requested position has been compacted, or belongs to another cluster.
     #[error("the history no longer reaches back to {after}")]
     Compacted { after: Position },
-    /// The server rejects the watch.
+    /// The servers reject the watch.
     #[error("{0}")]
     Rejected(Causes),
 }
@@ -111,6 +112,12 @@ impl Watch {
     pub fn with_state(mut self) -> Self {
         self.with_state = true;
         self.pages = Some(Vec::new());
+        self
+    }
+
+    /// Keeps trying for this long if the servers reject the watch after it has been open.
+    pub(super) fn with_grace(mut self, grace: Duration) -> Self {
+        self.stream.grace = grace;
         self
     }
 
@@ -349,22 +356,20 @@ impl Watch {
     }
 
     fn open_failed(&mut self, cause: Cause) -> Result<(), WatchError> {
-        if let Cause::Rejected { code, .. } = &cause {
-            match (code, &self.from, code.row().kind) {
-                (Code::RevisionCompacted, WatchFrom::After(after), _) => {
+        if let Cause::Rejected { code: Code::RevisionCompacted, .. } = &cause {
+            match &self.from {
+                WatchFrom::After(after) => {
                     return Err(WatchError::Compacted { after: after.clone() });
                 }
-                (Code::RevisionCompacted, WatchFrom::Resume(_), _) => {
+                WatchFrom::Resume(_) => {
                     self.from = WatchFrom::Now;
                     self.resync();
                     return Ok(());
                 }
-                (_, _, CodeKind::RequestError | CodeKind::Rejection) => {
-                    return Err(WatchError::Rejected(self.stream.causes(cause)));
-                }
-                (_, _, CodeKind::Deferral | CodeKind::Failure) => {}
+                WatchFrom::Now => {}
             }
         }
+        self.stream.check_rejection(&cause).map_err(WatchError::Rejected)?;
         self.stream.change_server();
         self.report_interruption(cause);
         Ok(())

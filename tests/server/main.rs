@@ -64,6 +64,7 @@ mod old_copies;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod power;
 mod proxies;
+mod reconnect;
 mod released;
 mod renewal;
 mod revocation;

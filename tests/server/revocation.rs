@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_client::{Client, PermitLoss, Semaphore};
 use quorate_server::{Rights, create_credential};
@@ -12,6 +12,8 @@ use serde_json::json;
 use test_support::nodes::Nodes;
 use test_support::stream::Stream;
 use test_support::{raw, temporary, until};
+
+use crate::agent::support;
 
 /// An access token as an `Authorization` header value, and its line for the credentials file.
 struct Credential {
@@ -173,15 +175,16 @@ async fn an_inbox_without_permission_for_a_message_is_not_counted_as_a_receiver(
 
 #[tokio::test]
 async fn a_permit_is_lost_when_its_holder_can_no_longer_watch_for_a_plain_lock() {
-    let worker = credential("worker", &[], true);
-    let other = credential("other", &[], true);
-    let node = Guarded::start(&[&worker.line, &other.line]);
-    let client = Client::builder()
-        .endpoints([node.addr.to_string()])
-        .credential(&worker.bearer["Bearer ".len()..]);
+    let worker = support::Credential::new("worker", &[], &["job"]);
+    let node = Guarded::start(&[&worker.line]);
+    let client = Client::builder().endpoints([node.addr.to_string()]).credential(&worker.token);
     let semaphore = Semaphore::new(&client.build().unwrap(), "job", "worker", 2).unwrap();
-    let permit = semaphore.ttl(Duration::from_secs(30)).acquire().await.unwrap();
+    let ttl = Duration::from_secs(5);
+    let permit = semaphore.ttl(ttl).acquire().await.unwrap();
 
-    node.rewrite(&[&other.line]);
+    // The keep-alives still succeed, so only the watch can end the permit.
+    let narrowed_at = Instant::now();
+    node.rewrite(&[&worker.line.replace(r#"["job"]"#, r#"["other"]"#)]);
     assert!(matches!(permit.lost().await, PermitLoss::WatchRejected(_)));
+    assert!(narrowed_at.elapsed() >= ttl, "a holder keeps trying for as long as its lease could");
 }

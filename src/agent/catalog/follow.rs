@@ -179,7 +179,7 @@ impl Follower {
                 format!("{error}; check --endpoints and --cluster-id")
             }
             Some(Cause::Rejected { .. }) => {
-                format!("{error}; restart the agent with a valid --credential-file")
+                format!("{error}; give the agent a valid access token in --credential-file")
             }
             Some(_) | None => {
                 format!("{error}; check --endpoints, and for https --tls-roots and --tls-cert")

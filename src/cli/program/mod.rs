@@ -47,7 +47,8 @@ pub use self::relay::{ReceivedSignal, SignalRelay};
 use super::Exit;
 
 /// The environment variables that would let the command authenticate as this program.
-const SECRETS: [&str; 3] = ["QUORATE_CREDENTIAL", "QUORATE_TLS_KEY", "QUORATE_TLS_CERT"];
+const SECRETS: [&str; 4] =
+    ["QUORATE_CREDENTIAL", "QUORATE_CREDENTIAL_FILE", "QUORATE_TLS_KEY", "QUORATE_TLS_CERT"];
 
 /// A running command. If this value is dropped, the guard kills the command.
 pub struct ChildProgram {

@@ -116,10 +116,10 @@ pub(crate) fn check_variables(program: &clap::Command, command: &str) -> Result<
         }
         let advice =
             format!("correct or remove it (`quorate {command} --help` lists the settings)");
-        // On a server, `QUORATE_CREDENTIAL` (a client's access token) is most likely a typo for
+        // On a server, a variable for a client's access token is most likely a typo for
         // `QUORATE_CREDENTIALS`.
         let is_likely_typo =
-            name == "QUORATE_CREDENTIAL" && env::var_os("QUORATE_CREDENTIALS").is_none();
+            name.starts_with("QUORATE_CREDENTIAL") && env::var_os("QUORATE_CREDENTIALS").is_none();
         if is_likely_typo || !reads_variable(program, &name) {
             return Err(format!("{name} is not a setting of `quorate {command}`: {advice}"));
         }

@@ -223,7 +223,7 @@ impl Semaphore {
             groups: vec![self.limit.group.clone()],
             ..Filter::default()
         };
-        let mut copy = self.client.local_copy(filter);
+        let mut copy = self.client.holders_copy(filter, self.ttl);
         let mut reported = None;
         loop {
             let entries = tokio::select! {

@@ -123,11 +123,9 @@ impl Shards {
             () = &mut shutdown => return Ok(()),
         };
         let groups = vec![self.count.group.clone()];
-        let mut copy = self.client.local_copy(Filter {
-            groups,
-            name_prefixes: vec![self.prefix.clone()],
-            ..Filter::default()
-        });
+        let filter =
+            Filter { groups, name_prefixes: vec![self.prefix.clone()], ..Filter::default() };
+        let mut copy = self.client.holders_copy(filter, self.ttl);
         let mut claims = Vec::<Claim>::new();
         let mut running = FuturesUnordered::new();
 
