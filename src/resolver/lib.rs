@@ -3,11 +3,12 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -28,18 +29,43 @@ pub trait NameService: Debug + Send + Sync + 'static {
 #[derive(Debug)]
 pub struct SystemNameService;
 
-impl NameService for SystemNameService {
-    fn start_lookup(&self, host: Host) {
+impl SystemNameService {
+    /// Starts a lookup, and keeps `permit` until it ends, so that a caller can limit its threads.
+    pub fn start_lookup_with(host: Host, permit: impl Send + 'static) {
         // Use a plain thread. A lookup that hangs in tokio's blocking pool would delay the disk
         // operations in that pool, and the runtime's shutdown.
         let for_thread = host.clone();
-        let look_up =
-            move || for_thread.end_lookup(for_thread.name.to_socket_addrs().map(Iterator::collect));
-        if let Err(error) = thread::Builder::new().name("quorate-lookup".to_owned()).spawn(look_up)
-        {
+        let run = move || {
+            for_thread.end_lookup(look_up(&for_thread.name));
+            drop(permit);
+        };
+        if let Err(error) = thread::Builder::new().name("quorate-lookup".to_owned()).spawn(run) {
             host.end_lookup(Err(error));
         }
     }
+}
+
+impl NameService for SystemNameService {
+    fn start_lookup(&self, host: Host) {
+        Self::start_lookup_with(host, ());
+    }
+}
+
+/// Resolves a `HOST:PORT`, and blocks for as long as the operating system takes.
+fn look_up(name: &str) -> io::Result<Vec<SocketAddr>> {
+    let parts = name.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = parts.ok_or_else(|| io::Error::other(format!("{name} is not HOST:PORT")))?;
+    let hints = AddrInfoHints { socktype: SockType::Stream.into(), ..AddrInfoHints::default() };
+    let found = getaddrinfo(Some(host), None, Some(hints)).map_err(|error| {
+        let kind = match error.kind() {
+            LookupErrorKind::NoName | LookupErrorKind::NoData => io::ErrorKind::NotFound,
+            _ => io::ErrorKind::Other,
+        };
+        io::Error::new(kind, error)
+    })?;
+    let mut addresses = found.flatten().map(|entry| entry.sockaddr).collect::<Vec<_>>();
+    addresses.iter_mut().for_each(|address| address.set_port(port));
+    Ok(addresses)
 }
 
 /// A `HOST:PORT` and its addresses. Clones share them.
@@ -61,6 +87,8 @@ struct Lookup {
     addresses: Arc<[SocketAddr]>,
     /// The error of the last lookup, if it failed.
     error: Option<io::Error>,
+    /// True from a response that the name does not exist until a lookup succeeds.
+    is_deleted: bool,
     /// When the last lookup began. `None` if the name is an IP address, or was never looked up.
     began: Option<Instant>,
     is_running: bool,
@@ -75,7 +103,8 @@ impl Host {
     /// Creates a host that `service` resolves, unless the name is an IP address with a port.
     pub fn with_service(name: &str, service: Arc<dyn NameService>) -> Self {
         let addresses = name.parse().into_iter().collect();
-        let lookup = Lookup { addresses, error: None, began: None, is_running: false };
+        let lookup =
+            Lookup { addresses, error: None, is_deleted: false, began: None, is_running: false };
         Self { name: name.into(), service, lookup: watch::Sender::new(lookup) }
     }
 
@@ -116,6 +145,16 @@ impl Host {
         }
     }
 
+    /// Returns the addresses as [`Host::addresses`] does, but fails if the name no longer exists.
+    /// This is for health checks, because a service that nobody can resolve is not healthy.
+    pub async fn addresses_unless_deleted(&self) -> io::Result<Arc<[SocketAddr]>> {
+        let addresses = self.addresses().await?;
+        match self.lookup.borrow().is_deleted {
+            true => Err(io::Error::new(io::ErrorKind::NotFound, "the host name no longer exists")),
+            false => Ok(addresses),
+        }
+    }
+
     /// Looks the name up again sooner than usual: its server may have moved.
     pub fn refresh_after_failure(&self) {
         self.refresh(AGE_AFTER_FAILURE_MAX);
@@ -147,7 +186,8 @@ impl Host {
         }
     }
 
-    /// Records the result of the lookup that [`NameService::start_lookup`] has started.
+    /// Records the result of the lookup that [`NameService::start_lookup`] has started. An error of
+    /// the kind [`io::ErrorKind::NotFound`] means that the name does not exist.
     pub fn end_lookup(&self, result: io::Result<Vec<SocketAddr>>) {
         let result = result.and_then(|found| match found.is_empty() {
             true => Err(io::Error::other(format!("{} has no address", self.name))),
@@ -159,6 +199,7 @@ impl Host {
                 Ok(found) => {
                     lookup.addresses = in_order(found, &lookup.addresses).into();
                     lookup.error = None;
+                    lookup.is_deleted = false;
                 }
                 Err(error) => {
                     // Without an address, the caller gets the error, and reports it.
@@ -168,6 +209,7 @@ impl Host {
                             self.name
                         );
                     }
+                    lookup.is_deleted |= error.kind() == io::ErrorKind::NotFound;
                     lookup.error = Some(error);
                 }
             }

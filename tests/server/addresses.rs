@@ -9,14 +9,17 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use serde_json::json;
 use test_support::certificates::Authority;
 use test_support::nodes::{Nodes, free_port, http, quorate_path, stderr};
 use test_support::{skipped, temporary, until};
 
+use super::agent::support::{self, Agent, web};
 use super::cli::stdout;
+use super::health_endpoint::HealthEndpoint;
 use super::security::SingleNode;
 
-/// Resolves the name `registry` to the addresses in the file named by ADDRESSES, or hangs.
+/// Resolves names that begin with `registry` to the addresses in the file ADDRESSES, or hangs.
 const RESOLVER: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -29,7 +32,7 @@ typedef int lookup(const char *, const char *, const struct addrinfo *, struct a
 int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints,
                 struct addrinfo **found) {
     lookup *real = (lookup *)dlsym(RTLD_NEXT, "getaddrinfo");
-    if (!name || strcmp(name, "registry") != 0) return real(name, port, hints, found);
+    if (!name || strncmp(name, "registry", 8) != 0) return real(name, port, hints, found);
     FILE *file = fopen(getenv("ADDRESSES"), "r");
     struct addrinfo **end = found;
     for (char address[64]; fscanf(file, "%63s", address) == 1;) {
@@ -194,6 +197,62 @@ fn a_hanging_dns_lookup_fails_at_the_deadline() {
     let failed = resolver.run("http://registry:1", &["whereis", "a", "--timeout-ms", "300"]);
     assert!(began.elapsed() < Duration::from_secs(30), "the program waited for the resolver");
     assert!(stderr(&failed).contains("the host name lookup timed out"), "{}", stderr(&failed));
+}
+
+/// Starts an agent with a passing check `service:web`, which probes the host `registry`.
+fn agent_with_check(resolver: &Resolver, nodes: &Nodes, health: &HealthEndpoint) -> Agent {
+    resolver.set("127.0.0.1");
+    let mut command = support::command(&[nodes.http_port(0)], &[]);
+    let agent = Agent::spawn(command.envs(resolver.environment()));
+    let url = format!("http://registry:{}/", health.address.port());
+    let check = json!({ "Check": { "HTTP": url, "Interval": "1s" } });
+    agent.put("service/register", &web("web", 80, check));
+    until("the check passes", || agent.check_status("service:web") == "passing");
+    agent
+}
+
+#[test]
+fn a_hanging_name_server_fails_only_the_checks_that_have_no_address() {
+    let Some(resolver) = Resolver::build() else { return };
+    let nodes = Nodes::start(1, &[]);
+    let health = HealthEndpoint::start(200);
+    let agent = agent_with_check(&resolver, &nodes, &health);
+    let threads = || fs::read_dir(format!("/proc/{}/task", agent.child.id())).unwrap().count();
+    let threads_before = threads();
+
+    resolver.set("hang");
+    for service in 0..5 {
+        let check = |index| {
+            let address = format!("registry-{service}-{index}:1");
+            json!({ "TCP": address, "Interval": "1s", "Timeout": "100ms" })
+        };
+        let checks = json!({ "Checks": (0..20).map(check).collect::<Vec<_>>() });
+        agent.put("service/register", &web(&format!("hanging-{service}"), 81 + service, checks));
+    }
+    until("all new checks have timed out", || {
+        agent.get("/v1/agent/checks").body.matches("timed out").count() == 100
+    });
+    let local = format!("localhost:{}", nodes.http_port(0));
+    let check = json!({ "Check": { "TCP": local, "Interval": "1s" } });
+    agent.put("service/register", &web("local", 90, check));
+    until("the local check passes", || agent.check_status("service:local") == "passing");
+
+    // These probes outlast the 5 s for which an address is used without a lookup.
+    health.wait_for_more_requests(6);
+    assert_eq!(agent.check_status("service:web"), "passing");
+    assert!(threads() < threads_before + 80, "{} threads", threads());
+}
+
+#[test]
+fn a_check_fails_while_its_host_name_does_not_exist() {
+    let Some(resolver) = Resolver::build() else { return };
+    let nodes = Nodes::start(1, &[]);
+    let health = HealthEndpoint::start(200);
+    let agent = agent_with_check(&resolver, &nodes, &health);
+    resolver.set("");
+    until("the check fails", || agent.check_status("service:web") == "critical");
+    resolver.set("127.0.0.1");
+    until("the check passes again", || agent.check_status("service:web") == "passing");
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! HTTP and TCP probes. Each one opens a new connection, because a server that accepts no more
 //! connections is not healthy.
 
-use std::sync::LazyLock;
+use std::net::SocketAddr;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,22 +19,27 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use url::{Position, Url};
 
+use super::hosts::with_addresses;
 use super::status::HealthStatus;
 
 const REDIRECTS_MAX: usize = 10;
 
-/// The CA certificates of this machine. `SSL_CERT_FILE` chooses another file.
-static SYSTEM_ROOTS: LazyLock<Result<Access, String>> = LazyLock::new(|| {
+/// Returns settings that trust the CA certificates of this machine, and follow changes of their
+/// file. `SSL_CERT_FILE` chooses another file.
+fn system_roots() -> Result<Access, String> {
+    static LOADED: OnceLock<Access> = OnceLock::new();
+    if let Some(access) = LOADED.get() {
+        return Ok(access.clone());
+    }
     let advice = "start the agent with SSL_CERT_FILE, or set TLSSkipVerify";
     let file = openssl_probe::probe()
         .cert_file
         .ok_or(format!("this machine has no CA certificates: {advice}"))?;
-    let roots = std::fs::read(&file)
-        .map_err(|error| format!("cannot read {}: {error}; {advice}", file.display()))?;
-    Access::default()
-        .tls(&roots, None)
-        .map_err(|error| format!("{}: {error}; {advice}", file.display()))
-});
+    let access = Access::default()
+        .tls_roots_file(&file)
+        .map_err(|error| format!("{}: {error}; {advice}", file.display()))?;
+    Ok(LOADED.get_or_init(|| access).clone())
+}
 
 /// A way to ask a server whether it is healthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,7 +120,12 @@ impl HealthProbe {
                     Ok((probe.status_of(code), format!("responded with {}", code.as_u16())))
                 }
                 Self::Tcp(address) => {
-                    TcpStream::connect(address).await.map_err(|error| error.to_string())?;
+                    let (host, port) = split_address(address)
+                        .ok_or_else(|| InvalidProbe::Address(address.clone()).to_string())?;
+                    let connect = |addresses: Vec<SocketAddr>| async move {
+                        TcpStream::connect(&*addresses).await.map_err(|error| error.to_string())
+                    };
+                    with_addresses(host, port, connect).await?;
                     Ok((HealthStatus::Passing, "accepted a connection".to_owned()))
                 }
             }
@@ -161,7 +172,13 @@ impl HttpProbe {
         let mut url = self.parse_url().map_err(|error| error.to_string())?;
         for _ in 0..=REDIRECTS_MAX {
             let (caller, request) = probe.prepare(&url).map_err(|error| error.to_string())?;
-            let head = caller.head_of(request, timeout).await.map_err(|error| error.to_string())?;
+            let send = |addresses: Vec<SocketAddr>| async move {
+                let caller = caller.at_addresses(&addresses);
+                caller.head_of(request, timeout).await.map_err(|error| error.to_string())
+            };
+            let host = url.host_str().unwrap_or_default();
+            let port = url.port_or_known_default().unwrap_or_default();
+            let head = with_addresses(host, port, send).await?;
             let follows = head.status.is_redirection() && self.redirects == Redirects::Follow;
             let location = head
                 .headers
@@ -187,9 +204,7 @@ impl HttpProbe {
 
     fn prepare(&self, url: &Url) -> Result<(ServerClient, Request<Full<Bytes>>), InvalidProbe> {
         let access = match url.scheme() {
-            "https" if self.verifies_certificate => {
-                SYSTEM_ROOTS.clone().map_err(InvalidProbe::Tls)?
-            }
+            "https" if self.verifies_certificate => system_roots().map_err(InvalidProbe::Tls)?,
             "https" => Access::default()
                 .any_server(None)
                 .map_err(|error| InvalidProbe::Tls(error.to_string()))?,

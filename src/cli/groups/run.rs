@@ -118,8 +118,6 @@ pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
             }
         }
     });
-    // Otherwise the runtime would wait for a DNS lookup that hangs.
-    runtime.shutdown_background();
     Ok(program::exit_as(end?.status().context("the guard process has stopped the program")?))
 }
 

@@ -175,7 +175,7 @@ pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
             result = serve(client, config, args.systemd.ready_timeout()) => result,
         }
     });
-    // Waiting for the DNS lookup of a check could make a restart outlast the agent's leases.
+    // Waiting for a slow disk could make a restart outlast the agent's leases.
     runtime.shutdown_background();
     result
 }
