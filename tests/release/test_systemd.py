@@ -216,11 +216,14 @@ class Package(unittest.TestCase):
         status = self.db1.shell(f"grep -E '^(Uid|Gid|Groups):' /proc/{self.db1.show('MainPID', 'quorate-agent')}/status")
         self.assertFalse(set(status.split()) & {"0", *self.db1.shell("id -u quorate; id -g quorate").split()})
 
+        self.db1.shell("install -m 600 admin.token /etc/quorate/agent.token; systemctl reload quorate-agent")
+        self.db1.shell("cmp admin.token /run/quorate-agent/QUORATE_CREDENTIAL_FILE; systemctl is-active quorate-agent")
+
         certificate = ["QUORATE_TLS_CERT=/operator/db1/node.crt", "QUORATE_TLS_KEY=/operator/db1/node.key"]
         with self.db1.settings("QUORATE_DNS=127.0.0.1:53", *certificate, file=AGENT_SETTINGS):
             self.db1.shell("systemctl restart quorate-agent; exec 3<>/dev/tcp/127.0.0.1/53")
             self.assertIn("Permission denied", self.db1.shell("runuser -u nobody ls /run/quorate-agent/", check=False))
-        for setting, seconds in {"QUORATE_TLS_ROOTS=/missing": 9, "QUORATE_CREDENTIAL=wrong": 25}.items():
+        for setting, seconds in {"QUORATE_TLS_ROOTS=/missing": 9, "QUORATE_CREDENTIAL_FILE=/etc/hostname": 25}.items():
             with self.db1.settings(setting, file=AGENT_SETTINGS):
                 self.assert_restart_fails(self.db1, within=seconds, unit="quorate-agent")
 

@@ -33,6 +33,37 @@ fn systemd_accepts_the_agents_unit_and_finds_it_hardened() {
     check_unit("quorate-agent.service", "agent");
 }
 
+#[test]
+fn reloading_the_agents_unit_replaces_all_copies_of_its_files_or_none() {
+    let unit = fs::read_to_string(deploy("quorate-agent.service")).unwrap();
+    let prefix = "ExecReload=+/usr/lib/quorate/unit-helper ";
+    let step = unit.lines().find_map(|line| line.strip_prefix(prefix)).expect("it can be reloaded");
+    let originals = temporary();
+    let copies = temporary();
+    let variables = ["QUORATE_TLS_ROOTS", "QUORATE_CREDENTIAL_FILE"];
+    let helper = |args: &[&str]| {
+        let mut command = Command::new(deploy("unit-helper"));
+        command.args(args).env("RUNTIME_DIRECTORY", copies.path());
+        run(command.envs(variables.map(|name| (name, originals.path().join(name))))).unwrap()
+    };
+    let seen_by_agent = || {
+        let script = "cat $QUORATE_TLS_ROOTS $QUORATE_CREDENTIAL_FILE";
+        helper(&["with_agent_files", "sh", "-c", script]).stdout
+    };
+    for text in ["a", "b"] {
+        for name in variables {
+            fs::write(originals.path().join(name), text).unwrap();
+        }
+        assert!(helper(&[step]).status.success());
+        assert_eq!(seen_by_agent(), text.repeat(2).as_bytes());
+    }
+
+    fs::write(originals.path().join(variables[0]), "c").unwrap();
+    fs::remove_file(originals.path().join(variables[1])).unwrap();
+    assert!(stderr(&helper(&[step])).contains("correct QUORATE_CREDENTIAL_FILE"));
+    assert_eq!(seen_by_agent(), b"bb");
+}
+
 fn check_unit(file: &str, command: &str) {
     let dir = temporary();
     let unit = dir.path().join(file);
