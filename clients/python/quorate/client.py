@@ -11,15 +11,17 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
+from .access import TlsFiles, token_source
+from .agreement import Agreement
 from .config import Config
-from .connection import Endpoint, Health, Origin, Request, TransportError, segment, tls_context
+from .connection import Endpoint, Health, Origin, Request, TransportError, segment
 from .election import Election
 from .endpoints import Endpoints
 from .entry import Entry, Meta, Token, member_path, name_path
 from .errors import Error, LeaseLost, NoAnswer, Refused
 from .group import Group
 from .lease import LEASE_GONE, Lease
-from .responses import TITLES, UNREADABLE, Reply, error_rank, failure, problem
+from .responses import LOCAL_REJECTIONS, TITLES, UNREADABLE, Reply, error_rank, failure, problem
 from .semaphore import Semaphore
 from .shards import Shards
 from .validity import now
@@ -48,6 +50,7 @@ class Client:
         timeout: float = 2.0,
         cluster_id: str | None = None,
         credential: str | None = None,
+        credential_file: str | None = None,
         tls_roots: str | None = None,
         tls_cert: str | None = None,
         tls_key: str | None = None,
@@ -55,27 +58,33 @@ class Client:
         """Creates a client without connecting.
 
         `endpoints` is a list or a comma-separated string of `http://HOST:PORT` or
-        `https://HOST:PORT`. Every address of a HOST counts as a server. `credential` is an access
-        token, and the `tls_` arguments are paths of PEM files. With a `cluster_id`, servers of
-        other clusters reject each request, and the client fails over to its other endpoints.
+        `https://HOST:PORT`. Every address of a HOST counts as a server. With a `cluster_id`,
+        servers of other clusters reject each request, and the client fails over.
+
+        `credential` is an access token, and `credential_file` is the path of one. The `tls_`
+        arguments are paths of PEM files. Replacing a file is enough to rotate its content.
         """
         if mode not in ("cp", "ap"):
             raise ValueError(f"mode must be 'cp' or 'ap', not {mode!r}")
         urls = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
         if not urls:
             raise ValueError("a client needs at least one endpoint")
-        if credential and not (credential.isascii() and credential.isprintable()):
-            # The error of http.client would print the access token.
-            raise ValueError("credential must contain only printable ASCII: strip any line break")
-        headers = {"Authorization": f"Bearer {credential}"} if credential else {}
+        token = token_source(credential, credential_file)
+        fixed_headers = {}
         if cluster_id:
             if not all("!" <= character <= "~" for character in cluster_id):
                 raise ValueError(f"cluster_id must contain only visible ASCII, not {cluster_id!r}")
-            headers["Quorate-Cluster-Id"] = cluster_id
+            fixed_headers["Quorate-Cluster-Id"] = cluster_id
+
+        def headers() -> dict[str, str]:
+            current = token()
+            bearer = {"Authorization": f"Bearer {current}"} if current else {}
+            return {**bearer, **fixed_headers}
+
         scheme = "https" if tls_roots else "http"
         urls = [url.strip() if "://" in url else f"{scheme}://{url.strip()}" for url in urls]
         is_secure = any(url.startswith("https:") for url in urls)
-        tls = tls_context(tls_roots, tls_cert, tls_key) if is_secure else None
+        tls = TlsFiles(tls_roots, tls_cert, tls_key) if is_secure else None
         self.endpoints = Endpoints(Origin.parse(url, tls, headers) for url in urls)
         self.mode = mode
         self.timeout = timeout
@@ -276,10 +285,18 @@ class Client:
         """Tries each server in turn until the registry accepts or rejects the request."""
         failed: dict[Endpoint, Error] = {}
         tries: Counter[Endpoint] = Counter()
+        agreement = Agreement(self.endpoints)
         while True:
             at = self.endpoints.pick(tries, deadline)
             try:
+                try:
+                    agreement.probe(at, deadline)
+                except TransportError as broken:
+                    # The request itself has not been sent.
+                    broken.is_sent = False
+                    raise failure(request, broken, at.name) from None
                 reply = self.ask(at, request, read, deadline)
+                agreement.accept()
                 self.endpoints.mark_responded(at)
                 return reply
             except Error as error:
@@ -288,7 +305,9 @@ class Client:
                 failed[at] = max(failed.get(at, error), error, key=error_rank)
                 tries[at] += 1
                 wait = self.endpoints.pause(tries)
-                if not error.retryable or time.monotonic() + wait >= deadline:
+                agreement.record(at, error)
+                may_retry = error.retryable or error.code in LOCAL_REJECTIONS
+                if not may_retry or agreement.unanimous() or time.monotonic() + wait >= deadline:
                     break
             time.sleep(wait)
         # If any attempt had an unknown outcome, the whole request has an unknown outcome.

@@ -15,8 +15,10 @@ import ssl
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
 from urllib.parse import quote, urlsplit
+
+from .access import TlsFiles
 
 #: Maximum idle time of a reused connection. This avoids racing with the server's 30 s idle timeout.
 IDLE_MAX = 10.0
@@ -98,35 +100,23 @@ class _TlsSocket(_DeadlineMixin, ssl.SSLSocket):
     pass
 
 
-def tls_context(roots: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
-    """Returns a TLS context that verifies servers and presents the client certificate, if any.
-    Without `roots`, it trusts the system's certificate authorities.
-    """
-    context = ssl.create_default_context(cafile=roots)
-    if roots:
-        # Python 3.13 requires extensions that many private CA certificates do not have.
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    if cert:
-        context.load_cert_chain(cert, key)
-    context.sslsocket_class = _TlsSocket
-    return context
-
-
 class Origin(NamedTuple):
-    """A configured URL, with the TLS context and headers for all connections to it."""
+    """A configured URL, with the certificates and headers for all connections to it."""
 
     url: str
     host: str
     port: int
-    tls: ssl.SSLContext | None
-    headers: Mapping[str, str]
+    tls: TlsFiles | None
+    #: Returns the headers of the next request, which contain the current access token.
+    headers: Callable[[], Mapping[str, str]]
 
     def __repr__(self) -> str:
-        # The headers contain the access token.
         return f"<Origin {self.url}>"
 
     @classmethod
-    def parse(cls, url: str, tls: ssl.SSLContext | None, headers: Mapping[str, str]) -> Origin:
+    def parse(
+        cls, url: str, tls: TlsFiles | None, headers: Callable[[], Mapping[str, str]]
+    ) -> Origin:
         if "@" in url:
             raise ValueError("an endpoint must not contain a user or password: pass credential=")
         parts = urlsplit(url)
@@ -169,9 +159,12 @@ class Endpoint:
         self.name = f"{origin.url} ({address.sockaddr[0]})" if address and is_named else origin.url
 
     def __del__(self) -> None:
-        self._close_idle()
+        self.close_idle()
 
-    def _close_idle(self) -> None:
+    def close_idle(self) -> None:
+        """Empties the pool. After a timeout or a broken connection, the other connections have
+        probably failed too, for example with a load balancer, and each would cost another timeout.
+        """
         # Other threads may take connections at the same time.
         with contextlib.suppress(IndexError):
             while True:
@@ -186,13 +179,22 @@ class Endpoint:
         is_stream: bool = False,
     ) -> Response:
         """Sends a request and reads its response."""
+        try:
+            return self._exchange(request, path, connect_by, deadline, is_stream)
+        except TransportError:
+            self.close_idle()
+            raise
+
+    def _exchange(
+        self, request: Request, path: str, connect_by: float, deadline: float, is_stream: bool
+    ) -> Response:
         body = None if request.body is None else encode(request.body)
         connection = self._take() or self._connect(connect_by)
         sock: Any = connection.sock
         with _closed_if_broken(connection):
             sock.deadline = deadline
             sock.settimeout(max(deadline - time.monotonic(), 0.001))
-            headers = {**self.origin.headers, **request.headers}
+            headers = {**self.origin.headers(), **request.headers}
             connection.request(request.method, path, body, headers)
             response = connection.getresponse()
             self.is_silent = False
@@ -209,7 +211,7 @@ class Endpoint:
         """Returns an idle connection that the server has not closed."""
         if self._process != os.getpid():
             # A forked process must not write to its parent's connections.
-            self._close_idle()
+            self.close_idle()
             self._process = os.getpid()
         while True:
             try:
@@ -235,8 +237,10 @@ class Endpoint:
                 sock.settimeout(max(deadline - time.monotonic(), 0.001))
                 sock.connect(self.address.sockaddr)
                 if tls:
+                    context = tls.context()
+                    context.sslsocket_class = _TlsSocket
                     sock.settimeout(max(deadline - time.monotonic(), 0.001))
-                    sock = tls.wrap_socket(sock, server_hostname=host)
+                    sock = context.wrap_socket(sock, server_hostname=host)
                 unless_connected.pop_all()
         except (OSError, UnicodeError) as error:
             raise _broken(error, False) from None

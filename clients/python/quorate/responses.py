@@ -18,6 +18,8 @@ TITLES = {
     "connection_lost": "The connection was lost.",
     "unreadable": "Cannot parse the response.",
 }
+#: The rejections that depend on one server's configuration, so that another server may accept.
+LOCAL_REJECTIONS = ("unauthorized", "forbidden", "unknown_host")
 #: The exceptions that parsing a malformed response can raise.
 UNREADABLE = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
 
@@ -96,7 +98,12 @@ def failure(request: Request, broken: TransportError, endpoint: str) -> Error:
 
 def error_rank(error: Error) -> tuple[bool, int]:
     """Ranks errors by how informative they are. An unknown outcome comes first."""
-    # An error from another cluster must not hide an error from the expected cluster.
-    codes = [*TITLES, "wrong_cluster"]
-    rank = codes.index(error.code) if error.code in codes else len(codes)
-    return error.outcome == "unknown", rank
+    return error.outcome == "unknown", cause_rank(error)
+
+
+def cause_rank(error: Error) -> int:
+    """Ranks errors by their codes alone."""
+    # An error from another cluster, or from one misconfigured server, must not hide an error from a
+    # server that has accepted the client.
+    codes = [*TITLES, "wrong_cluster", *LOCAL_REJECTIONS]
+    return codes.index(error.code) if error.code in codes else len(codes)

@@ -130,7 +130,8 @@ class _Waiter:
         semaphore = self._semaphore
         group = f"{semaphore.name}/waiters"
         member = f"{semaphore.owner}/{secrets.token_hex(8)}"
-        view = self._stop.closes(self._client.view(names=[semaphore.name], groups=[group]))
+        wanted = [("name", semaphore.name), ("group", group)]
+        view = self._stop.closes(View(self._client, wanted, grace=semaphore.ttl))
         permit = Permit(self._client, semaphore.ttl, self._time_left())
         try:
             meta = {"limit": semaphore.limit}

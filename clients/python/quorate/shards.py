@@ -20,6 +20,7 @@ from .election import Leader
 from .entry import Entry, check_recipe_name
 from .errors import Error, Incompatible, LeaseLost
 from .group import Membership
+from .view import View
 
 if TYPE_CHECKING:
     from .client import Client
@@ -186,7 +187,8 @@ class Shards:
 
     def _work(self) -> None:
         group = self._client.group(f"{self.pool}/workers")
-        view = self._client.view(groups=[group.name], name_prefixes=[self._prefix])
+        wanted = [("name_prefix", self._prefix), ("group", group.name)]
+        view = View(self._client, wanted, grace=self._ttl)
         meta = {"shards": self.count}
         with group.join(self._member, meta=meta, ttl=self._ttl) as membership, view:
             try:

@@ -31,8 +31,9 @@ class View:
     first read, and ends when the view is closed or garbage collected.
     """
 
-    def __init__(self, client: Client, wanted: list[tuple[str, str]]) -> None:
+    def __init__(self, client: Client, wanted: list[tuple[str, str]], grace: float = 0.0) -> None:
         self._client = client
+        self._grace = grace
         self._wanted = wanted
         #: The replicas by process id, because a forked process lacks its parent's thread.
         self._replicas: dict[int, _Replica] = {}
@@ -87,7 +88,10 @@ class View:
     def _replica(self) -> _Replica:
         process = os.getpid()
         if process not in self._replicas:
-            replica = _Replica(Watch(self._client, self._wanted, initial=True, position=None))
+            watch = Watch(
+                self._client, self._wanted, initial=True, position=None, grace=self._grace
+            )
+            replica = _Replica(watch)
             self._replicas.setdefault(process, replica)
             # A daemon thread may still be reading at exit, and must not see its view end.
             finalizer: Any = weakref.finalize(self, replica.close)

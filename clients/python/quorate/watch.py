@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from . import aio
+from .agreement import Agreement
 from .background import log
 from .connection import Endpoint, EventStream, Health, Request, TransportError
 from .entry import Change, Entry, Event
-from .responses import UNREADABLE, failure, problem
+from .errors import Error
+from .responses import LOCAL_REJECTIONS, UNREADABLE, failure, problem
 
 if TYPE_CHECKING:
     from .client import Client
@@ -38,7 +40,12 @@ class Watch:
     """
 
     def __init__(
-        self, client: Client, wanted: list[tuple[str, str]], initial: bool, position: str | None
+        self,
+        client: Client,
+        wanted: list[tuple[str, str]],
+        initial: bool,
+        position: str | None,
+        grace: float = 0.0,
     ) -> None:
         #: An opaque string from which another watch can resume.
         self.position = position
@@ -50,6 +57,12 @@ class Watch:
         self._has_state = not initial
         self._endpoint: Endpoint
         self._tries: Counter[Endpoint] = Counter()
+        self._agreement = Agreement(client.endpoints)
+        #: How long all servers may reject a watch that has been open. A holder's watch keeps trying
+        #: for as long as its lease could (protocol H9).
+        self._grace = grace
+        #: When a unanimous rejection becomes final. None until one follows an open stream.
+        self._give_up_at: float | None = -math.inf
         self._open_at = 0.0
         self._is_stalled = False
         self._is_stream_unsure = False
@@ -97,7 +110,8 @@ class Watch:
                 if self._is_closed:
                     break
                 if time.monotonic() < deadline:
-                    self._fail_over(str(failure(Request("GET", ""), broken, self._endpoint.name)))
+                    self._endpoint.close_idle()
+                    self._handle_error(failure(Request("GET", ""), broken, self._endpoint.name))
                 elif not stream:
                     # Count the attempt, or a reader with short timeouts would never fail over.
                     self._tries[self._endpoint] += 1
@@ -119,6 +133,7 @@ class Watch:
     def _open(self, deadline: float) -> None:
         """Opens the stream at the preferred server, resuming from `position` if possible."""
         endpoint = self._endpoint = self._client.endpoints.pick(self._tries, deadline)
+        self._agreement.probe(endpoint, deadline)
         deadline = self._client.endpoints.attempt_deadline(deadline)
         wanted = [*self._wanted] if self._has_state else [*self._wanted, ("initial", "true")]
         is_resumed = self._has_state and self.position
@@ -128,10 +143,23 @@ class Watch:
         response = endpoint.send(request, path, deadline, deadline, is_stream=True)
         self._stream, self._is_stream_unsure = response.events, False
         if not self._stream:
-            error = problem(request, response, endpoint.name)
-            if not error.retryable:
-                raise error
-            self._fail_over(str(error))
+            return self._handle_error(problem(request, response, endpoint.name))
+        self._agreement.accept()
+        self._give_up_at = None
+
+    def _handle_error(self, error: Error) -> None:
+        """Fails over, or raises an error that no other server can fix."""
+        if not error.retryable and error.code not in LOCAL_REJECTIONS:
+            raise error
+        self._agreement.record(self._endpoint, error)
+        rejection = self._agreement.unanimous()
+        if rejection:
+            if self._give_up_at is None:
+                self._give_up_at = time.monotonic() + self._grace
+            if time.monotonic() >= self._give_up_at:
+                self._agreement = Agreement(self._client.endpoints)
+                raise rejection
+        self._fail_over(str(error), is_rejected=error.code in LOCAL_REJECTIONS)
 
     def _handle_event(self, kind: str, position: str | None, data: str) -> None:
         """Updates the watch's state for one server-sent event, and queues it for the reader."""
@@ -210,9 +238,11 @@ class Watch:
             log(logging.WARNING, f"{self!r}: changes may arrive late: {reason}")
             self._events.append(Event("stalled"))
 
-    def _fail_over(self, reason: str) -> None:
+    def _fail_over(self, reason: str, is_rejected: bool = False) -> None:
         """Marks the server as failed, and backs off if all servers have been tried."""
-        self._client.endpoints.mark_failed(self._endpoint)
+        # A rejection is the fault of its server only if another server accepts the watch.
+        if not is_rejected:
+            self._client.endpoints.mark_failed(self._endpoint)
         self._tries[self._endpoint] += 1
         pause = self._client.endpoints.pause(self._tries)
         self._open_at = time.monotonic() + pause

@@ -172,6 +172,8 @@ class Server:
 
     def __init__(self, handler):
         self.requests = []
+        #: The TLS context for new connections, if any.
+        self.tls = None
         self._handler = handler
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
@@ -186,6 +188,8 @@ class Server:
             threading.Thread(target=self._serve, args=[connection], daemon=True).start()
 
     def _serve(self, connection):
+        if self.tls:
+            connection = self.tls.wrap_socket(connection, server_side=True)
         with connection:
             while request := connection.recv(65536):
                 while b"\r\n\r\n" not in request:
@@ -263,6 +267,10 @@ class Proxy:
     def cut(self):
         """Closes all connections, and stops accepting new ones."""
         self._listener.close()
+        self.disconnect()
+
+    def disconnect(self):
+        """Closes all connections."""
         for connection in self._connections:
             try:
                 connection.shutdown(socket.SHUT_RDWR)

@@ -10,7 +10,7 @@ from unittest import mock
 import quorate
 
 from .servers import SOON, ClusterTest, Server, address, responds
-from .test_failover import GOOD, is_silent
+from .test_failover import ENTRY, GOOD, is_silent
 
 STARTING = {"title": "Starting.", "code": "starting", "retryable": True, "outcome": "not_applied"}
 
@@ -84,7 +84,8 @@ class AddressesTest(unittest.TestCase):
         self.assertEqual(client.register("x", "a").owner, "a")
 
     def test_a_host_is_resolved_again_and_its_addresses_survive_a_dns_outage(self):
-        good = serves(self, GOOD)
+        # Each request needs a new connection.
+        good = serves(self, responds(200, json.dumps(ENTRY), "Connection: close\r\n"))
         answers = [lambda: [("127.0.0.1", 1)], lambda: [good]]
         hangs = self.hangs()
         resolve(self, "registry", lambda: (answers.pop(0) if answers else hangs)())
