@@ -51,7 +51,9 @@ defmodule Quorate do
     Queued requests fail early if no server has responded for the `:timeout`. Keep-alives bypass the
     queue.
   - `:credential`: the access token for servers that require one.
-  - `:ssl`: options of `:ssl.connect/3` for https, such as `cacertfile: "ca.crt"`.
+  - `:credential_file`: the path of a file with the access token, instead of `:credential`.
+  - `:ssl`: options of `:ssl.connect/3` for https, such as `cacertfile: "ca.crt"`. Replacing the
+    `:credential_file`, `:cacertfile`, `:certfile` or `:keyfile` is enough to rotate its content.
   - `:name`: an alias for an additional client, such as one in the other mode. Use it in the key, as
     in `{:via, Quorate, {MyClient, "cart-17"}}` and `Quorate.members({MyClient, "room-7"})`.
 

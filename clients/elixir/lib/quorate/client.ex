@@ -7,7 +7,7 @@ defmodule Quorate.Client do
   #
   # Later requests start at the server that responded, until a healthier one is found (`ap`).
 
-  alias Quorate.{HTTP, JSON, Limiter, Log, Servers}
+  alias Quorate.{Access, Agreement, HTTP, JSON, Limiter, Log, Servers}
 
   @options [
     :endpoints,
@@ -18,6 +18,7 @@ defmodule Quorate.Client do
     queue_timeout: 30_000,
     cluster_id: nil,
     credential: nil,
+    credential_file: nil,
     ssl: []
   ]
   @pause_max 500
@@ -78,9 +79,9 @@ defmodule Quorate.Client do
     config.queue_timeout in 1..86_400_000 ||
       invalid("queue_timeout", "1 to 86400000 ms", config.queue_timeout)
 
-    if config.credential, do: check_credential(config.credential.())
     ssl = if Enum.any?(endpoints, & &1.tls), do: ssl(config.ssl.()), else: []
-    config = %{config | ssl: fn -> ssl end, cluster_id: cluster_id(config.cluster_id)}
+    config = %{config | ssl: Access.ssl(config.name, ssl), credential: credential(config)}
+    config = %{config | cluster_id: cluster_id(config.cluster_id)}
     config = Map.merge(config, Servers.new(endpoints))
     Servers.refresh(config, 0)
     :persistent_term.put({Quorate, config.name}, config)
@@ -100,6 +101,17 @@ defmodule Quorate.Client do
       do: id,
       else: invalid("cluster_id", "the id that `quorate cluster` shows", id)
   end
+
+  defp credential(%{credential_file: nil, credential: token}) do
+    if token, do: check_credential(token.())
+    token
+  end
+
+  defp credential(%{credential: nil} = config),
+    do: Access.token(config.name, config.credential_file)
+
+  defp credential(_),
+    do: raise(ArgumentError, "Quorate: pass either credential or credential_file, not both")
 
   defp check_credential(text) do
     unless is_binary(text) and text =~ ~r/\A[ -~]*\z/ do
@@ -197,7 +209,7 @@ defmodule Quorate.Client do
   def call_once(config, method, path, body, headers) do
     deadline = System.monotonic_time(:millisecond) + config.timeout
     request = {method, path, JSON.encode(body), headers}
-    call = %{config: config, request: request, deadline: deadline}
+    call = %{config: config, request: request, deadline: deadline, agreement: %{}}
 
     isolated(fn ->
       try_in_turn(call, Servers.list(config), "could not resolve any server address")
@@ -206,9 +218,16 @@ defmodule Quorate.Client do
 
   defp try_in_turn(%{config: config} = call, servers, why) do
     cond do
+      rejection = Agreement.unanimous(call.agreement, config) ->
+        {_server, status, body} = rejection
+        {:ok, status, body}
+
       # An attempt with almost no time would only turn a certain failure into an unknown outcome.
       time_left(call) <= div(config.timeout, 10) ->
-        {:error, why}
+        case Agreement.undisputed(call.agreement) do
+          {_server, status, body} -> {:ok, status, body}
+          nil -> {:error, why}
+        end
 
       servers == [] ->
         Servers.refresh(config, @lookup_age_failing)
@@ -216,31 +235,26 @@ defmodule Quorate.Client do
         try_in_turn(call, Servers.list(config), why)
 
       true ->
-        [server | others] = servers
-
-        with {outcome, why} <- try_once(call, server) do
-          Servers.avoid(config, server)
-          why = "#{Servers.describe(server)}: #{why}"
-
-          if outcome == :not_applied,
-            do: try_in_turn(call, others, why),
-            else: {:error, {:unknown, "#{why}. Read the name to see whether it was written"}}
-        end
+        try_once(call, hd(servers), tl(servers))
     end
   end
 
-  defp try_once(%{request: {method, path, body, headers}} = call, server) do
-    timeout = max(time_left(call), 1)
-    path = with_timeout(path, timeout)
-    response = HTTP.request(call.config, server, method, path, body, timeout, headers)
+  defp try_once(%{config: config} = call, server, others) do
+    response = attempt(call, server, call.request)
 
     case classify(response) do
       {:ok, status, body, _health} ->
-        Limiter.responded(call.config)
+        Limiter.responded(config)
         {:ok, status, body}
 
       {:error, why} ->
-        {if(not_applied?(response), do: :not_applied, else: :unknown), why}
+        Servers.avoid(config, server)
+        why = "#{Servers.describe(server)}: #{why}"
+        call = %{call | agreement: Agreement.record(call.agreement, server, response)}
+
+        if not_applied?(response),
+          do: try_in_turn(call, others, why),
+          else: {:error, {:unknown, "#{why}. Read the name to see whether it was written"}}
     end
   end
 
@@ -322,7 +336,10 @@ defmodule Quorate.Client do
       # The servers with a request in flight, and each server's attempt count and last error.
       running: [],
       tries: %{},
-      failures: %{}
+      failures: %{},
+      agreement: %{},
+      # True if a failed attempt may have reached its server.
+      was_sent: false
     }
 
     isolated(fn -> start(call) end)
@@ -359,16 +376,30 @@ defmodule Quorate.Client do
     end
   end
 
-  defp idle_servers(call),
-    do: Enum.sort_by(Servers.list(call.config) -- call.running, &Map.get(call.tries, &1, 0))
+  defp idle_servers(call) do
+    # After a rejection, each server is asked only once, unless one of them disagrees.
+    asked = if Agreement.undisputed(call.agreement), do: Map.keys(call.agreement), else: []
 
-  defp start_attempt(%{config: config, request: {method, path, body}} = call, server) do
-    {parent, timeout} = {self(), max(time_left(call), 1)}
-    path = with_timeout(path, timeout)
+    Enum.sort_by(
+      Servers.list(call.config) -- (call.running ++ asked),
+      &Map.get(call.tries, &1, 0)
+    )
+  end
+
+  defp start_attempt(%{request: {method, path, body}} = call, server) do
+    parent = self()
 
     spawn_link(fn ->
-      send(parent, {server, classify(HTTP.request(config, server, method, path, body, timeout))})
+      response = attempt(call, server, {method, path, body, []})
+      send(parent, {server, classify(response), response})
     end)
+  end
+
+  defp attempt(%{config: config} = call, server, {method, path, body, headers}) do
+    with :ok <- Agreement.probe(call.agreement, config, server, time_left(call)) do
+      timeout = max(time_left(call), 1)
+      HTTP.request(config, server, method, with_timeout(path, timeout), body, timeout, headers)
+    end
   end
 
   # The server gets less time, so that its response arrives before the deadline.
@@ -377,16 +408,25 @@ defmodule Quorate.Client do
 
   defp await(call, time) do
     receive do
-      {server, {:error, why}} ->
+      {server, {:error, why}, response} ->
         # The last attempt may have had very little time, so its timeout must not hide an earlier
         # error.
         is_late = time_left(call) <= div(call.timeout, 10)
         failures = Map.update(call.failures, server, why, &if(is_late, do: &1, else: why))
         call = %{call | running: call.running -- [server], failures: failures}
-        next = List.first(idle_servers(call))
-        await(call, pause(Map.get(call.tries, next, 0)))
+        agreement = Agreement.record(call.agreement, server, response)
 
-      {server, {:ok, status, body, health}} ->
+        call = %{
+          call
+          | agreement: agreement,
+            was_sent: call.was_sent or not not_applied?(response)
+        }
+
+        if call.running == [] and Agreement.unanimous(agreement, call.config),
+          do: give_up(call),
+          else: await(call, pause(Map.get(call.tries, List.first(idle_servers(call)), 0)))
+
+      {server, {:ok, status, body, health}, _response} ->
         Servers.prefer(call.config, server, call.mark)
         Servers.set_silent(call.config, server, false)
         Limiter.responded(call.config)
@@ -397,8 +437,26 @@ defmodule Quorate.Client do
           Servers.refresh(call.config, @lookup_age_failing)
           try_next(call)
         else
-          {:error, why_failed(call)}
+          give_up(call)
         end
+    end
+  end
+
+  # A rejection must not hide that another attempt of a write may have been applied.
+  defp give_up(%{config: config, request: {method, _, _}} = call) do
+    case Agreement.undisputed(call.agreement) do
+      nil ->
+        {:error, why_failed(call)}
+
+      {server, status, body} ->
+        is_uncertain = call.was_sent or call.running != []
+        # Otherwise every request would begin at the same silent server, and end in the same way.
+        if is_uncertain, do: Servers.prefer(config, server, call.mark)
+        Limiter.responded(config)
+
+        if is_uncertain and method != "GET",
+          do: {:error, why_failed(call)},
+          else: {:ok, status, body, %{server: server, health: @sure}}
     end
   end
 
@@ -427,12 +485,18 @@ defmodule Quorate.Client do
     case JSON.decode(text) do
       {:ok, %{"retryable" => true} = problem} -> {:error, describe(problem)}
       {:ok, problem} when status >= 500 -> {:error, describe(problem)}
-      {:ok, body} -> {:ok, status, body, health(headers)}
+      {:ok, body} -> classify_body(status, body, headers)
       :error -> {:error, "the response (#{status}) is not JSON: is this a Quorate server?"}
     end
   end
 
   defp classify({_failure, why}), do: {:error, why}
+
+  defp classify_body(status, body, headers) do
+    if Agreement.local_rejection?(body),
+      do: {:error, describe(body)},
+      else: {:ok, status, body, health(headers)}
+  end
 
   @doc "Converts the result of a failed request to `{:error, {kind, why}}`."
   def failure({:ok, _status, problem}), do: {:error, {:refused, describe(problem)}}

@@ -106,8 +106,8 @@ defmodule Quorate.Release do
     case HTTP.request(config, server, method, path, body, config.timeout) do
       {:ok, status, _, _} ->
         Servers.set_silent(config, server, false)
-        # 421 comes from a server of another cluster, which has not released anything.
-        if status in [421, 429] or status >= 500, do: throw(:busy)
+        # A server of another cluster (421), or one that rejects the client, has released nothing.
+        if status in [401, 403, 421, 429] or status >= 500, do: throw(:busy)
         Limiter.responded(config)
         status
 

@@ -49,8 +49,9 @@ defmodule Quorate.Watcher do
     # The link alone would not stop this process if the receiver exits normally.
     Process.monitor(state.receiver)
     # `deadline`: when the stream counts as dead. `held_since`: when the view began to retain
-    # missing entries.
+    # missing entries. `rejected_at`: when the servers began to reject the watch.
     stream = %{server: nil, stream: nil, buffer: "", deadline: nil, failing: false}
+    stream = Map.put(stream, :rejected_at, nil)
     # `newest`: the entries of the last complete view, which outlast a broken stream.
     view = %{view: %View{}, held_since: nil, newest: nil, last_sent: :nothing}
     send(self(), :open)
@@ -61,6 +62,7 @@ defmodule Quorate.Watcher do
     case Limiter.run(config, fn -> probe(config, state.filters) end) do
       {:ok, server} ->
         state = %{state | server: server, failing: false, deadline: now() + config.timeout}
+        state = %{state | rejected_at: nil}
         path = "/watch?initial=true&" <> URI.encode_query(state.filters, :rfc3986)
 
         case HTTP.open(config, server, "GET", path, "", config.timeout) do
@@ -89,7 +91,15 @@ defmodule Quorate.Watcher do
   defp probe_path(:name_prefix, prefix), do: "/names?prefix=#{prefix}&limit=1&"
   defp probe_path(:group, group), do: "/groups/#{group}/members?limit=1&"
 
-  defp failed(state, {:error, {:refused, why}}), do: {:stop, {:quorate, :refused, why}, state}
+  # A holder stops with its watch, so a watch that has worked keeps trying for as long as a lease
+  # could (protocol H9).
+  defp failed(state, {:error, {:refused, why}}) do
+    state = %{state | rejected_at: state.rejected_at || now()}
+
+    if state.newest != nil and now() - state.rejected_at < state.config.ttl,
+      do: failed(state, {:error, {:unavailable, why}}),
+      else: {:stop, {:quorate, :refused, why}, state}
+  end
 
   defp failed(%{key: key} = state, {:error, {:unavailable, why}}) do
     unless state.failing,

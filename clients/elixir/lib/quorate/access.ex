@@ -1,0 +1,147 @@
+defmodule Quorate.Access do
+  @moduledoc false
+  # Access tokens and certificates that follow their files (protocol H8). A file is read whenever it
+  # is used. If it has become unreadable or invalid, the client logs one warning, and keeps the
+  # previous content.
+  #
+  # `:ssl` could read the files itself, but it caches them for minutes, and accepts a certificate
+  # that does not match its key.
+
+  alias Quorate.Log
+
+  @doc "Returns a function that returns the access token in a file. Raises if the file is invalid."
+  def token(client, path) do
+    current = follow({client, :token}, [path], &parse_token/1)
+
+    current.() ||
+      raise ArgumentError, "Quorate: credential_file #{path} has to contain one access token"
+
+    current
+  end
+
+  @doc """
+  Returns a function that returns the options for `:ssl`, with contents in place of paths. The CA
+  and the client certificate are separate, so that a mismatched key does not hold back a new CA.
+  """
+  def ssl(client, options) do
+    roots =
+      if options[:cacertfile] && !options[:cacerts],
+        do: {[:cacertfile], follow({client, :roots}, [options[:cacertfile]], &parse_roots/1)}
+
+    identity =
+      if options[:certfile] && !options[:cert] && !options[:key] do
+        paths = [options[:certfile], options[:keyfile] || options[:certfile]]
+        parse = &parse_identity(&1, options[:password])
+        {[:certfile, :keyfile], follow({client, :identity}, paths, parse)}
+      end
+
+    fn -> Enum.reduce(Enum.filter([roots, identity], & &1), options, &substitute/2) end
+  end
+
+  # A file that has never been valid is left to `:ssl`, which reports the reason to the caller.
+  defp substitute({keys, current}, options) do
+    case current.() do
+      nil -> options
+      contents -> Keyword.drop(options, keys) ++ contents
+    end
+  end
+
+  # Returns a function that returns the last valid result of `parse`, or `nil`.
+  defp follow(id, paths, parse) do
+    # The node may change its working directory later.
+    paths = Enum.map(paths, &Path.expand(to_string(&1)))
+    key = {__MODULE__, id}
+    :persistent_term.erase(key)
+    file = %{key: key, paths: paths, parse: parse, reported: :atomics.new(1, [])}
+    current(file)
+    fn -> current(file) end
+  end
+
+  defp current(file) do
+    contents = Enum.map(file.paths, &read/1)
+    digest = :crypto.hash(:sha256, :erlang.term_to_binary(contents))
+
+    case :persistent_term.get(file.key, {nil, fn -> nil end}) do
+      {^digest, value} ->
+        value.()
+
+      {_, previous} ->
+        # Concurrent requests may all notice the change, but only one of them reports it.
+        <<mark::63, _::bits>> = digest
+        is_first = :atomics.exchange(file.reported, 1, mark) != mark
+        value = parse(file, contents) || keep(file, previous.(), is_first)
+        # The function keeps the secret out of `:persistent_term.get/0`.
+        :persistent_term.put(file.key, {digest, fn -> value end})
+        value
+    end
+  end
+
+  # The reason is dropped, because an exception may contain the secret.
+  defp parse(file, contents) do
+    file.parse.(contents)
+  catch
+    _, _ -> nil
+  end
+
+  defp keep(%{paths: paths}, previous, is_first) do
+    if is_first and previous != nil do
+      Log.write(:warning, fn ->
+        "the previous content of #{paths |> Enum.uniq() |> Enum.join(" and ")} stays in use " <>
+          "until you correct the new content, which is unreadable, invalid or mismatched"
+      end)
+    end
+
+    previous
+  end
+
+  # Raw access bypasses the file server, where a keep-alive would wait for other processes' files.
+  defp read(path) do
+    with {:ok, info} <- :file.read_file_info(path, [:raw]),
+         %{type: :regular, size: size} <- File.Stat.from_record(info),
+         {:ok, {:ok, bytes}} <- File.open(path, [:raw, :read], &:file.read(&1, size + 1)) do
+      bytes
+    else
+      _ -> nil
+    end
+  end
+
+  defp parse_token([text]) do
+    token = String.trim(text)
+    if token =~ ~r/\A[!-~]+\z/, do: token
+  end
+
+  # Decoded certificates spare each connection from decoding them again.
+  defp parse_roots([pem]) do
+    [_ | _] = roots = certificates(pem)
+    [cacerts: for(der <- roots, do: {:cert, der, :public_key.pkix_decode_cert(der, :otp)})]
+  end
+
+  defp parse_identity([cert_pem, key_pem], password) do
+    [leaf | _] = chain = certificates(cert_pem)
+    is_key = &String.ends_with?(Atom.to_string(elem(&1, 0)), ["PrivateKey", "PrivateKeyInfo"])
+    entry = key_pem |> :public_key.pem_decode() |> Enum.find(is_key)
+    password = if is_function(password), do: password.(), else: password
+    key = :public_key.pem_entry_decode(entry, to_charlist(password))
+    encoded = {elem(key, 0), :public_key.der_encode(elem(key, 0), key)}
+    if matches?(leaf, key), do: [cert: chain, key: encoded]
+  end
+
+  defp certificates(pem),
+    do: for({:Certificate, der, :not_encrypted} <- :public_key.pem_decode(pem), do: der)
+
+  # Signs with the key, and verifies the signature with the certificate.
+  defp matches?(certificate, key) do
+    {:OTPCertificate, signed, _, _} = :public_key.pkix_decode_cert(certificate, :otp)
+    {:OTPSubjectPublicKeyInfo, {_, algorithm, parameters}, public} = elem(signed, 7)
+
+    {hash, public} =
+      case {public, algorithm} do
+        {{:RSAPublicKey, _, _}, _} -> {:sha256, public}
+        # Ed25519 and Ed448.
+        {_, {1, 3, 101, _}} -> {:none, {public, {:namedCurve, algorithm}}}
+        _ -> {:sha256, {public, parameters}}
+      end
+
+    :public_key.verify("quorate", hash, :public_key.sign("quorate", hash, key), public)
+  end
+end
