@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::call::Call;
 use super::client::Client;
-use super::error::{Cause, Causes, Error};
+use super::error::{Cause, Causes, Error, IoError};
 use super::options::CallOptions;
 use super::server_client::ServerClient;
 
@@ -86,7 +86,8 @@ impl Client {
         let others = Vec::from_iter(latest.voters().filter(|voter| Some(*voter) != target));
         let mut ready = responses.check_voters(&others, &revisions, &mut verdict).await;
         keep_connected(&mut ready, &mut verdict.problems);
-        if let Some(problem) = target.and_then(|it| responses.compare_credentials(it, &ready)) {
+        for problem in candidates.iter().filter_map(|it| responses.compare_credentials(it, &ready))
+        {
             verdict.problems.push(problem);
             has_objection = true;
         }
@@ -149,8 +150,9 @@ impl Responses {
                 // A server that is starting has not acknowledged any write.
                 Err(Cause::Server(FailureReason::Starting)) => {}
                 Err(cause) if self.members.values().any(is_seen) => {
+                    let advice = advice_for_running(&cause);
                     verdict.problems.push(format!(
-                        "{name} is running, but its ap writes are unknown ({cause}): {ADD_URL}"
+                        "{name} may be running, and its ap writes are unknown ({cause}): {advice}"
                     ));
                 }
                 Err(_) if verdict.server.is_some() => verdict.notes.push(format!(
@@ -193,8 +195,12 @@ impl Responses {
                     "{name} lacks ap writes that the stop could lose: wait, and check the network \
                      between the servers if this does not change"
                 )),
+                // A server that is draining or suspended also responds with this code.
+                Err(Cause::Server(FailureReason::Starting)) => verdict
+                    .problems
+                    .push(format!("{name} is not ready: its /readyz and its log say why")),
                 Err(cause) => {
-                    let advice = self.advice_for(voter);
+                    let advice = self.advice_for(voter, &cause);
                     verdict.problems.push(format!("{name} is not ready ({cause}): {advice}"));
                 }
             }
@@ -232,12 +238,12 @@ impl Responses {
     fn find(&self, member: &NodeStatus) -> Result<&(ServerClient, ClusterStatus), Cause> {
         self.members.get(&member.id).ok_or_else(|| {
             let failure = member.http.as_ref().and_then(|url| self.failures.get(url)).cloned();
-            let unknown = || Cause::InvalidResponse("it responds at none of the known URLs".into());
-            failure.unwrap_or_else(unknown)
+            let unknown = || IoError::other("it responds at none of the known URLs");
+            failure.unwrap_or_else(|| Cause::Unreachable(unknown()))
         })
     }
 
-    fn advice_for(&self, voter: &NodeStatus) -> String {
+    fn advice_for(&self, voter: &NodeStatus, cause: &Cause) -> String {
         // Without a quorum, no member can be removed.
         let has_quorum = self.members.values().any(|(_, status)| status.leader.is_some());
         if self.members.contains_key(&voter.id) {
@@ -248,7 +254,7 @@ impl Responses {
                 "bring it back or, if it is gone permanently, run `quorate cluster remove {id}`"
             )
         } else {
-            ADD_URL.to_owned()
+            advice_for_running(cause).to_owned()
         }
     }
 
@@ -259,8 +265,9 @@ impl Responses {
         ready: &BTreeMap<NodeId, ReadyVoter<'_>>,
     ) -> Option<String> {
         let (_, own) = self.members.get(&target.id)?;
+        let mut others = ready.values().filter(|voter| voter.status.node != target.id).peekable();
         let differs = |voter: &ReadyVoter<'_>| own.has_other_credentials_than(voter.status);
-        (!ready.is_empty() && ready.values().all(differs)).then(|| {
+        (others.peek().is_some() && others.all(differs)).then(|| {
             format!(
                 "no other voter has the same credentials as {}, so they may reject its clients: \
                  give all servers the same --credentials file",
@@ -270,8 +277,17 @@ impl Responses {
     }
 }
 
-const ADD_URL: &str =
-    "see its log or, if this machine reaches it at another URL, add that URL to --endpoints";
+/// Returns the advice for a server that its peers see, but that has not responded to this client.
+fn advice_for_running(cause: &Cause) -> &'static str {
+    match cause {
+        Cause::Rejected { code: Code::Unauthorized, .. } => {
+            "give all servers the same --credentials file"
+        }
+        _ => {
+            "see its log or, if this machine reaches it at another URL, add that URL to --endpoints"
+        }
+    }
+}
 
 /// Returns the revision of a read that any access token may make.
 async fn read_ap(caller: &ServerClient, options: CallOptions) -> Result<Revision, Cause> {

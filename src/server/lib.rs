@@ -54,6 +54,7 @@ mod tests;
 pub use crate::env::Env;
 pub use crate::http::message_body;
 pub use crate::log_queue::{LogQueue, STDERR, STDOUT};
+pub use crate::metrics::AUDIT;
 pub use crate::net::identity::{RELEASE, Versions};
 pub use crate::node::config::{Config, ConflictPolicy, LogFormat, ServeArgs};
 pub use crate::node::flags::{host_pattern, node_name, number, peer_address};
@@ -65,7 +66,7 @@ pub use crate::node::restore::{
 };
 pub use crate::panics::end_process_on_panic;
 pub use crate::raft::storage::backup::{BackupCheck, BackupDefect, BackupError, BackupHead};
-pub use crate::service::{AUDIT, AUDIT_WRITES, Rights, create_credential};
+pub use crate::service::{AUDIT_WRITES, Rights, create_credential};
 
 pub mod identity {
     pub use crate::node::identity::read;

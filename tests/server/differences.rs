@@ -44,6 +44,14 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
     });
     let verdict = String::from_utf8(cluster(&["can-stop", "node-1"]).stdout).unwrap();
     assert!(verdict.starts_with("no") && verdict.contains("same credentials"), "{verdict}");
+    assert!(!cluster(&["can-stop"]).status.success());
+
+    // Only the first server knows the other access token.
+    fs::write(file("other-token"), &extra.token).unwrap();
+    let first = format!("--endpoints=http://127.0.0.1:{}", nodes.http_port(0));
+    let warnings =
+        stderr(&quorate(&["cluster", &first, "--credential-file", &file("other-token")]));
+    assert!(warnings.contains("different credentials (you are rejected by node-"), "{warnings}");
 
     // Follow the advice. Different budgets are only worth a note.
     fs::write(file("1"), &common.line).unwrap();

@@ -33,8 +33,8 @@ pub struct ClusterStatus {
     /// sees them. Release 0.2.0 does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_tolerance: Option<u64>,
-    /// The reason why this server serves neither mode. Present only in a single-server cluster
-    /// whose seeds may belong to another cluster.
+    /// The reason why this server serves neither mode. Present only if it may be a stray cluster of
+    /// one, or may have been removed from its cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspended: Option<String>,
     pub term: u64,
@@ -97,7 +97,11 @@ impl ClusterStatus {
         let TableLimit { bytes, server, resource, .. } =
             self.table_limits.iter().find(|limit| limit.mode == mode)?;
         let used = self.table_bytes(mode);
+        let is_down = self.nodes.iter().any(|node| node.name == *server && !node.responds());
         let (cause, remedy) = match resource {
+            LimitedResource::Memory if is_down => {
+                ("--memory", "start that server with more --memory, remove it if it is gone")
+            }
             LimitedResource::Memory => ("--memory", "give that server more --memory"),
             LimitedResource::Disk => ("free disk space", "make room on that disk"),
         };

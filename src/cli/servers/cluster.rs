@@ -165,9 +165,9 @@ fn show(connect: &Connect) -> anyhow::Result<Exit> {
             Ok(statuses) => statuses,
             Err(exit) => return Ok(exit),
         };
-        survey::ask_other_members(&client, &mut statuses).await;
+        let rejecting = survey::ask_other_members(&client, &mut statuses).await;
         let status = with_leaders_stalls(&statuses);
-        let differences = differences::find(&statuses);
+        let differences = differences::find(&statuses, &rejecting);
         match connect.format() {
             Format::Json => print_json(&write::bytes(512, &status)),
             Format::Text => print_cluster(&status, &statuses),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::{ClusterStatus, NodeStatus};
+use quorate_api::{ClusterStatus, Code, NodeStatus};
 use quorate_client::{Call, Cause, Client, ServerReport};
 
 use crate::cli::Exit;
@@ -21,26 +21,39 @@ Stop the other servers, and start them with an empty --data, and with the --seed
 Their entries are not merged, so save what you need first.";
 
 /// Adds the status of the running members that are not among the endpoints, and drops duplicates.
-pub(crate) async fn ask_other_members(client: &Client, statuses: &mut Vec<ClusterStatus>) {
+/// Returns the names of the members that reject the client's access token.
+pub(crate) async fn ask_other_members(
+    client: &Client,
+    statuses: &mut Vec<ClusterStatus>,
+) -> Vec<String> {
     let first = statuses[0].clone();
     let is_missing = |statuses: &[ClusterStatus], member: &NodeStatus| {
         member.responds() && statuses.iter().all(|status| status.node != member.id)
     };
     let missing = first.nodes.iter().filter(|member| is_missing(statuses, member));
     let reports = client.survey_members(missing, client.options().timeout).await;
-    let responses = reports.into_iter().filter_map(|report| report.status.ok());
+    let responses = reports.iter().filter_map(|report| report.status.clone().ok());
     statuses.extend(responses.filter(|status| status.cluster == first.cluster));
     let mut seen = BTreeSet::new();
     statuses.retain(|status| seen.insert(status.node));
 
+    let mut rejecting = Vec::new();
     for member in first.nodes.iter().filter(|member| is_missing(statuses, member)) {
-        eprintln!(
-            "note: could not ask {} for its settings and its view: if this machine reaches it at \
-             another URL than {}, add that URL to --endpoints",
-            member.name,
-            member.http.as_deref().unwrap_or("the one that it advertises")
-        );
+        let report = reports.iter().find(|report| Some(&report.endpoint) == member.http.as_ref());
+        match report.and_then(|report| report.status.as_ref().err()) {
+            Some(Cause::Rejected { code: Code::Unauthorized, .. }) => {
+                rejecting.push(member.name.clone())
+            }
+            cause => eprintln!(
+                "note: could not ask {} for its settings and its view{}: if this machine reaches \
+                 it at another URL than {}, add that URL to --endpoints",
+                member.name,
+                cause.map(|cause| format!(" ({cause})")).unwrap_or_default(),
+                member.http.as_deref().unwrap_or("the one that it advertises")
+            ),
+        }
     }
+    rejecting
 }
 
 /// Returns the status from each server that responds, in the order of the endpoints. If there is no

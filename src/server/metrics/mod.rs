@@ -22,6 +22,9 @@ use quorate_api::Mode;
 
 use self::histogram::Histogram;
 
+/// The log target of all lines of the audit log.
+pub const AUDIT: &str = "audit";
+
 /// Counters and histograms of a node. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Meter {

@@ -29,6 +29,7 @@ use crate::gossip::GossipNode;
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::identity::{RELEASE, Versions};
 use crate::net::links::{Links, Purpose, removed_from_cluster};
+use crate::net::peers::PeerRejection;
 use crate::raft::node::{MemberStatus, RaftStatus};
 use crate::raft::types::Membership;
 use crate::registry::{CommandFailure, CommandOptions};
@@ -47,6 +48,8 @@ pub struct NodeView {
     pub faults_enabled: bool,
     pub budget: Budget,
     pub suspension: watch::Receiver<Option<String>>,
+    /// The reason to stop serving because this node has probably been removed (protocol T3).
+    pub reported_removal: watch::Sender<Option<String>>,
     pub started: Instant,
     pub default_mode: Mode,
     pub credentials: Option<CurrentCredentials>,
@@ -238,7 +241,7 @@ impl Cluster for NodeView {
     }
 
     fn suspension(&self) -> Option<String> {
-        self.suspension.borrow().clone()
+        self.suspension.borrow().clone().or_else(|| self.reported_removal.borrow().clone())
     }
 
     async fn change(
@@ -360,6 +363,9 @@ pub async fn redial_rejected(links: Links, identity: Arc<IdentityStore>) {
 
 /// The interval at which rejections are rechecked against the voters, if no new rejection arrives.
 const REJECTIONS_CHECK_PERIOD: Duration = Duration::from_secs(1);
+/// How long a node ignores a peer's report of its removal after it last had a leader. This covers
+/// an ordinary election.
+const LEADER_GRACE: Duration = Duration::from_secs(10);
 
 /// Propagates membership changes from the Raft log to gossip, the links and the data directory.
 pub struct Follower {
@@ -372,6 +378,8 @@ pub struct Follower {
     pub cp: Arc<CpSlot>,
     /// Set to a message for the operator when this node is removed.
     pub removed: watch::Sender<Option<String>>,
+    /// See [`NodeView::reported_removal`].
+    pub reported_removal: watch::Sender<Option<String>>,
 }
 
 impl Follower {
@@ -393,6 +401,7 @@ impl Follower {
     /// (protocol T3).
     async fn rejected_as_removed(&self) -> String {
         let mut rejections = self.links.rejections();
+        let mut had_leader = None;
         loop {
             let by_peers = rejections.borrow_and_update().by_peers.clone();
             let by = by_peers
@@ -407,10 +416,30 @@ impl Follower {
             {
                 return rejection.reason.clone();
             }
+
+            // Most of the voters that this node remembers may be gone for good.
+            if self.cp.get().is_some_and(|cp| cp.registry.working_leader().is_some()) {
+                had_leader = Some(Instant::now());
+            }
+            let is_cut_off = had_leader.is_none_or(|at| at.elapsed() > LEADER_GRACE);
+            self.suspend_if_reported(by.first_key_value().filter(|_| is_cut_off));
+
             // The first rejections may come before the log has the voters.
             if let Ok(Err(_)) = timeout(REJECTIONS_CHECK_PERIOD, rejections.changed()).await {
                 return pending().await;
             }
+        }
+    }
+
+    /// Suspends this node while a peer reports its removal. Its `ap` writes would reach nobody.
+    fn suspend_if_reported(&self, report: Option<(&NodeId, &PeerRejection)>) {
+        let reason = report.map(|(peer, rejection)| {
+            format!("it has no leader, and server {peer} reports that {}", rejection.reason)
+        });
+        if self.reported_removal.send_replace(reason.clone()) != reason
+            && let Some(reason) = reason
+        {
+            tracing::warn!("this server does not serve: {reason}");
         }
     }
 

@@ -17,13 +17,13 @@ use super::seeds::{
     ask, wrong_cluster_id,
 };
 use crate::cluster::{MembershipChange, MembershipOutcome, MembershipRejection};
+use crate::metrics::AUDIT;
 use crate::net::link::{Link, from_payload, to_payload};
 use crate::panics::contained;
 use crate::raft::RaftNode;
 use crate::raft::node::MemberStatus;
 use crate::raft::types::ClusterMember;
 use crate::registry::CommandOptions;
-use crate::service::AUDIT;
 
 /// How long a member must be unreachable before another node may replace it.
 const REPLACE_AFTER: Duration = Duration::from_secs(10);

@@ -326,6 +326,7 @@ impl StartingNode {
             faults_enabled: self.config.faults_enabled,
             budget: self.budget.clone(),
             suspension: peers.suspension.clone(),
+            reported_removal: watch::Sender::default(),
             started: Instant::now(),
             default_mode: self.config.mode,
             credentials: self.credentials.clone(),
@@ -355,6 +356,7 @@ impl StartingNode {
             gossip: view.gossip.clone(),
             cp: view.cp.clone(),
             removed,
+            reported_removal: view.reported_removal.clone(),
         };
         self.spawn(follower.run());
 

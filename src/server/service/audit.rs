@@ -15,10 +15,9 @@ use tokio::time::sleep;
 use tracing::Level;
 
 use super::principal::Principal;
+use crate::metrics::AUDIT;
 use crate::registry::CommandFailure;
 
-/// The log target of all lines of the audit log.
-pub const AUDIT: &str = "audit";
 /// The log target of ordinary writes, which a subscriber should normally disable. They cannot use
 /// the level `debug`, because optimised builds of the program compile that level out.
 pub const AUDIT_WRITES: &str = "audit::writes";

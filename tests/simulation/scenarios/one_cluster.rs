@@ -240,6 +240,28 @@ fn t12_dead_voters_do_not_accumulate_when_each_successor_starts_first() {
 }
 
 #[test]
+fn t3_a_removed_node_does_not_serve_if_most_voters_that_it_remembers_are_gone() {
+    simulated(async |simulation, test| {
+        let mut nodes = Nodes::new(&simulation, &test, 3).await;
+        for old in [3, 2] {
+            let new = nodes.join();
+            nodes.wait_ready(new).await;
+            nodes.kill(old);
+            let path = format!("/v1/cluster/nodes/{old}");
+            until("the old server is removed", async || {
+                nodes.change(1, "DELETE", &path, "").await.is_some_and(|it| it.status == 200)
+            })
+            .await;
+        }
+        // Of the voters 1 to 4, only two reject server 3.
+        nodes.start(3);
+        nodes.wait_unready(3, "reports that server 3 was removed").await;
+        let write = nodes.call(3, "PUT", "/v1/ap/names/lost", r#"{"owner":"o"}"#).await;
+        assert_eq!(write.status, 503, "{write:?}");
+    });
+}
+
+#[test]
 fn t11_a_cluster_of_one_waits_while_dns_has_only_its_own_address() {
     simulated(async |simulation, test| {
         let nodes = strays(&simulation, &test).await;

@@ -9,6 +9,7 @@ use quorate_api::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{MembershipChange, one_more_raises_quorum};
+use crate::metrics::AUDIT;
 use crate::raft::registry::RaftRegistry;
 
 /// How often the leader looks for a change to make.
@@ -65,6 +66,8 @@ impl RaftRegistry {
                         "server {dead} is removed, because it has been down for longer than \
                          --remove-dead-after-ms"
                     );
+                    let on = format!("node {dead}");
+                    tracing::info!(target: AUDIT, on, result = "done", "remove");
                 }
                 break;
             }
