@@ -17,7 +17,7 @@ const META_LEN: usize = 16_000;
 /// The number of service instances. Together they exceed the minimum quota of a credential.
 const INSTANCES: usize = 3;
 const INSTANCE_META_LEN: usize = 8_000;
-/// In a third of a smaller table, the minimum quota of a credential would not hold a lease of `ap`.
+/// In a third of a smaller table, the minimum quota of a credential would hold too few leases.
 const FALLING_TABLE_BYTES_MIN: usize = 1 << 20;
 
 /// Limits each table to `table_bytes` and fills it. Then hands over a lock and deploys a service.
@@ -47,10 +47,10 @@ pub async fn check(cluster: &Cluster, table_bytes: usize) -> anyhow::Result<()> 
         // The limit falls far below the data, as it does when a server returns with less memory.
         sleep(REQUEST_TIMEOUT).await;
         cluster.nodes.values().for_each(|node| node.limit_tables(table_bytes / 3));
-        for mode in Mode::ALL {
-            for version in ["older", "newer"] {
-                deploy(caller, mode, version, 0).await?;
-            }
+        for version in ["older", "newer"] {
+            // The minimum quota of so small a table holds only one lease of `ap`, which the run's
+            // other clients may take.
+            deploy(caller, Mode::Cp, version, 0).await?;
         }
         cluster.nodes.values().for_each(|node| node.limit_tables(table_bytes));
         Ok(())

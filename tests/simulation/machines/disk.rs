@@ -34,6 +34,8 @@ pub struct DiskState {
     pub sync_ms_max: u64,
     /// Each sync takes this much longer.
     pub sync_delay_ms: u64,
+    /// Upper bound of the random delay of work on another thread, as on a busy machine.
+    pub thread_delay_ms_max: u64,
     /// True if writes and syncs block.
     pub hangs: bool,
     /// The name of a file whose reads block.

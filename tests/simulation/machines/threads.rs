@@ -62,7 +62,8 @@ impl Threads for SimulatedThreads {
 
     fn spawn_blocking(&self, work: BlockingWork) {
         // Work takes no simulated time, so sometimes delay it to expose races.
-        let delay_ms_max = self.drive.state.borrow().sync_ms_max.max(1);
+        let state = *self.drive.state.borrow();
+        let delay_ms_max = state.sync_ms_max.max(state.thread_delay_ms_max).max(1);
         let mut random = lock(&self.random);
         let delay_ms = random.random_ratio(1, 4).then(|| random.random_range(1..=delay_ms_max));
         tokio::spawn(async move {

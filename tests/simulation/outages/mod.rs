@@ -38,6 +38,8 @@ pub struct Outages {
     pub has_bulk_writer: bool,
     /// True if a client keeps creating leases, which it never renews.
     abandons_leases: bool,
+    /// Longer than a commit, so that requests overtake the work with which a leadership begins.
+    thread_delay_ms_max: u64,
 }
 
 /// Two overlapping faults.
@@ -58,7 +60,8 @@ impl Outages {
         Self {
             episodes,
             has_bulk_writer: random.random_ratio(1, 3),
-            abandons_leases: random.random(),
+            abandons_leases: random.random_ratio(2, 3),
+            thread_delay_ms_max: pick(random, &[0, 200, 200]),
         }
     }
 
@@ -75,6 +78,11 @@ impl Outages {
     /// Runs the episodes on a cluster whose nodes have this memory budget.
     pub async fn check(&self, cluster: &Arc<Cluster>, memory: usize) -> anyhow::Result<()> {
         cluster.simulation.note("THE OUTAGES BEGIN");
+        let delay_threads = |ms| {
+            let machines = cluster.nodes.values().map(|node| &node.machine);
+            machines.for_each(|it| it.change_disk(|disk| disk.thread_delay_ms_max = ms));
+        };
+        delay_threads(self.thread_delay_ms_max);
         let mut faults = ActiveFaults::new(cluster);
         self.check_progress(cluster, &faults).await?;
 
@@ -105,6 +113,7 @@ impl Outages {
                 }
             }
             abandoning.shutdown().await;
+            delay_threads(0);
             sleep(AFTERMATH).await;
             if let Some(bulk) = bulk {
                 bulk.delete_all().await?;
@@ -185,8 +194,9 @@ impl fmt::Display for Outages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "  then outages, with a bulk writer: {}, with abandoned leases: {}",
-            self.has_bulk_writer, self.abandons_leases
+            "  then outages, with a bulk writer: {}, with abandoned leases: {}, with threads \
+             delayed by up to {} ms",
+            self.has_bulk_writer, self.abandons_leases, self.thread_delay_ms_max
         )?;
         self.episodes.iter().try_for_each(|episode| writeln!(f, "    {episode:?}"))
     }
