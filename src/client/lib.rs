@@ -53,12 +53,13 @@ mod survey;
 mod watch;
 
 // Background machinery: the servers' agreement on a rejection, the entries of a lease, revocation
-// on all servers, failover, keep-alives, the search for a sure server, stream failover, lease
-// validity, and a watch's copy of the state.
+// on all servers, failover, hedged requests, keep-alives, the search for a sure server, stream
+// failover, lease validity, and a watch's copy of the state.
 mod agreement;
 mod bindings;
 mod ending;
 mod failover;
+mod hedge;
 mod renewer;
 mod search;
 mod stream;

@@ -328,7 +328,7 @@ impl LeaseRenewer {
         let seen = self.bindings().seen();
         let client = self.client.with_timeout(self.client.options().timeout.min(self.remaining()));
         let (reply, server) =
-            client.call_at(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
+            client.call_hedged(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
         let standing = Standing::of(&reply.provenance);
         if standing > Standing::NoMajority {
             client.servers().note_majority(server);

@@ -23,8 +23,9 @@ use crate::service::RejectedClients;
 
 /// How long a stopping node waits for requests in progress.
 const REQUESTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stopping leader waits for its successor to be elected.
-const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stopping leader waits for its successor to be elected. Between distant regions, the
+/// dial to the successor alone takes almost half of this.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node that serves its clients.
 pub struct RunningNode {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
     Action, BATCH_LEN_MAX, Command, Consistency, DeleteOutcome, FailureReason, Filter, Holder,
@@ -66,6 +67,8 @@ pub struct RaftRegistry {
     pub(super) log: LogStore,
     pub(super) leadership: Arc<Leadership>,
     pub(super) links: Links,
+    /// Opens a new election connection to a peer, and returns when the dial has ended.
+    pub(super) dial_for_election: Box<dyn Fn(NodeId) -> BoxFuture<'static, ()> + Send + Sync>,
     pub(super) forwarder: Forwarder,
     pub(super) reads: Arc<Reads>,
     /// Commands to propose while this node leads.

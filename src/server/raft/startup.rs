@@ -18,7 +18,7 @@ use super::node::{
     RaftConfig, RaftNode, end_node_when_raft_fails, openraft_config, stop_on_failure,
 };
 use super::registry::RaftRegistry;
-use super::replication::network::NetworkFactory;
+use super::replication::network::{ElectionLinks, NetworkFactory};
 use super::replication::rpc::RpcServer;
 use super::requests::backlog::Backlog;
 use super::requests::forward::{self, Forwarder};
@@ -152,6 +152,7 @@ struct Consensus {
     lease_clock: Arc<LeaseClock>,
     contacts: Arc<Contacts>,
     slow_followers: Arc<SlowFollowers>,
+    election_links: ElectionLinks,
 }
 
 async fn start_consensus(
@@ -164,6 +165,7 @@ async fn start_consensus(
     let contacts = Arc::new(Contacts::default());
     let network = NetworkFactory::new(links.clone(), contacts.clone(), config.timing.election_max);
     let slow_followers = network.slow_followers();
+    let election_links = network.election_links();
 
     let lease_clock = Arc::new(LeaseClock::default());
     let durable = Some(log.durable());
@@ -183,7 +185,7 @@ async fn start_consensus(
         }
         other => RaftStartError::Raft(other.to_string()),
     })?;
-    Ok(Consensus { raft, log, view, lease_clock, contacts, slow_followers })
+    Ok(Consensus { raft, log, view, lease_clock, contacts, slow_followers, election_links })
 }
 
 /// Builds the parts that serve clients.
@@ -193,7 +195,7 @@ fn build_registry(
     consensus: Consensus,
     leader_status: watch::Receiver<LeaderStatus>,
 ) -> RaftRegistry {
-    let Consensus { raft, log, view, lease_clock, contacts, .. } = consensus;
+    let Consensus { raft, log, view, lease_clock, contacts, election_links, .. } = consensus;
     let leadership = Arc::new(Leadership::new(
         config.node,
         &raft,
@@ -238,6 +240,7 @@ fn build_registry(
         keep_alives: renewer.batcher(),
         renewer,
         links: links.clone(),
+        dial_for_election: Box::new(move |peer| Box::pin(election_links.clone().reopen(peer))),
         forwarder,
         reads,
         env: config.env.clone(),

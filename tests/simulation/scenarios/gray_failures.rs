@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use quorate_api::{Mode, NodeId};
-use tokio::time::{Instant, sleep};
+use quorate_client::Election;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::nodes::{Nodes, until};
 use super::simulated;
+use crate::machines::Route;
 
 fn drop_large_packets(nodes: &Nodes, from: NodeId, to: impl IntoIterator<Item = NodeId>) {
     for to in to {
@@ -136,5 +138,22 @@ fn m2_a_lock_passes_on_while_a_snapshot_fits_and_a_rejection_names_the_disk() {
         let body = r#"{"owner":"o","ttl_ms":10000}"#;
         let lock = nodes.call(1, "PUT", "/v1/cp/names/lock", body).await;
         assert_eq!(lock.status, 201, "{lock:?}");
+    });
+}
+
+#[test]
+fn h10_a_lock_is_kept_while_each_server_needs_most_of_the_timeout() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        let client = nodes.client_of(&[1, 2, 3].map(|id| nodes.url(id)), Mode::Cp);
+        let client = client.with_timeout(Duration::from_secs(2));
+        let election = Election::new(&client, "job", "holder").unwrap();
+        let held = election.campaign().await.unwrap();
+        for id in 1..=3 {
+            let slow_down = |route: &mut Route| route.delay_ms = 1_200;
+            simulation.change_route(nodes.machine(id), test.machine(), slow_down);
+        }
+        let loss = timeout(Duration::from_secs(30), held.lost()).await;
+        assert!(loss.is_err(), "{loss:?}");
     });
 }

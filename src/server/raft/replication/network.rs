@@ -4,7 +4,7 @@
 //! shutdown. Every request therefore has a timeout, and fails when openraft stops.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -270,11 +270,29 @@ async fn call_shared(
     connection.call(request, vote, deadline - Instant::now()).await
 }
 
+/// The shared connections to each peer that openraft has contacted. Clones share them.
+#[derive(Clone, Default)]
+pub struct ElectionLinks(Arc<std::sync::Mutex<BTreeMap<NodeId, Weak<SharedConnections>>>>);
+
+impl ElectionLinks {
+    /// Opens a new election connection to a peer, and returns when the dial has ended. The old
+    /// connection may be dead, because it is idle between elections.
+    pub async fn reopen(self, peer: NodeId) {
+        let shared = self.0.lock().expect("no panic while held").get(&peer).and_then(Weak::upgrade);
+        if let Some(shared) = shared {
+            let mut election = shared.election.lock().await;
+            election.link = None;
+            drop(election.open().await);
+        }
+    }
+}
+
 /// Creates openraft's network clients.
 pub struct NetworkFactory {
     links: Links,
     contacts: Arc<Contacts>,
     shared: BTreeMap<NodeId, Arc<SharedConnections>>,
+    election_links: ElectionLinks,
     acknowledged: BTreeMap<NodeId, AcknowledgedEntry>,
     slow_followers: Arc<SlowFollowers>,
     election_timeout: Duration,
@@ -288,6 +306,7 @@ impl NetworkFactory {
             links,
             contacts,
             shared: Default::default(),
+            election_links: Default::default(),
             acknowledged: Default::default(),
             slow_followers: Default::default(),
             election_timeout,
@@ -300,6 +319,10 @@ impl NetworkFactory {
         self.slow_followers.clone()
     }
 
+    pub fn election_links(&self) -> ElectionLinks {
+        self.election_links.clone()
+    }
+
     fn client(&mut self, peer: NodeId, node: &ClusterMember, purpose: Purpose) -> PeerClient {
         let known = self.shared.get(&peer).filter(|shared| shared.addr == node.addr).cloned();
         let shared = known.unwrap_or_else(|| {
@@ -309,6 +332,8 @@ impl NetworkFactory {
             Arc::new(SharedConnections { addr: node.addr.clone(), election, heartbeat })
         });
         self.shared.insert(peer, shared.clone());
+        let election_links = &self.election_links.0;
+        election_links.lock().expect("no panic while held").insert(peer, Arc::downgrade(&shared));
         let connection = PeerConnection::new(self, peer, &node.addr, purpose);
         let acknowledged = self.acknowledged.entry(peer).or_default().clone();
         let slow_followers = self.slow_followers.clone();
