@@ -417,7 +417,7 @@ impl Follower {
                 return rejection.reason.clone();
             }
 
-            // Most of the voters that this node remembers may be gone for good.
+            // Most of the voters that this node remembers may be gone permanently.
             if self.cp.get().is_some_and(|cp| cp.registry.working_leader().is_some()) {
                 had_leader = Some(Instant::now());
             }
