@@ -1,7 +1,8 @@
 //! Raft's traffic between nodes, and the nodes that take part in it.
 //!
 //! - [`message`]: the messages, and their encoding
-//! - [`network`]: the sending side
+//! - [`validate`]: the checks of what peers send
+//! - [`connection`], [`network`]: the sending side
 //! - [`rpc`]: the receiving side
 //! - [`progress`]: whether the leader's entries reach its followers
 //! - [`staleness`]: how old this node's state may be
@@ -9,9 +10,11 @@
 //! - [`autopilot`]: promotes new nodes and removes dead ones, without an operator
 
 pub mod autopilot;
+pub mod connection;
 pub mod members;
 pub mod message;
 pub mod network;
 pub mod progress;
 pub mod rpc;
 pub mod staleness;
+pub mod validate;

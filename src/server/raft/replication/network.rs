@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use openraft::OptionalSend;
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
@@ -18,15 +18,13 @@ use openraft::raft::{
 };
 use quorate_api::NodeId;
 use tokio::sync::{Mutex, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::message::{self, AppendResponse, CAPACITY_SINCE_VERSION, RaftResponse, SmallRequest};
-use super::rpc;
-use crate::net::link::Link;
+use super::connection::{CallError, PeerConnection, failed, timed_out, unexpected};
+use super::message::{self, AppendResponse, RaftResponse, SmallRequest};
+use super::validate;
 use crate::net::links::{Links, Purpose, older_copy};
 use crate::raft::election::leadership::{Contacts, DISK_TIMEOUT};
-use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::storage::snapshot::{Snapshot, SnapshotData};
 use crate::raft::storage::trim::SlowFollowers;
 use crate::raft::types::{ClusterMember, LogId, TypeConfig, Vote};
@@ -37,11 +35,6 @@ use crate::raft::types::{ClusterMember, LogId, TypeConfig, Vote};
 const REPLICATION_TIMEOUT: Duration = DISK_TIMEOUT;
 /// The timeout of a snapshot's last piece. A follower responds once the snapshot is on its disk.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time after which a dial is abandoned and retried.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of abandoned requests that still await a response. Beyond that, the connection is
-/// reopened.
-const ABANDONED_MAX: u32 = 1;
 /// How long a new commit index waits for entries to piggyback on.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// The number of commit index updates that are sent without that delay, both initially and after a
@@ -49,173 +42,7 @@ const COMMIT_DELAY: Duration = Duration::from_millis(1);
 const PROMPT_COMMITS: u32 = 32;
 
 type Append = AppendEntriesRequest<TypeConfig>;
-type CallError = RPCError<TypeConfig>;
 type AppendReply = Result<AppendResult<TypeConfig>, CallError>;
-
-/// A connection that carries one request at a time. It is opened when needed.
-pub struct PeerConnection {
-    links: Links,
-    contacts: Arc<Contacts>,
-    peer: NodeId,
-    addr: String,
-    purpose: Purpose,
-    /// Closes when openraft stops.
-    running: watch::Receiver<()>,
-    /// Used only through `&mut`. The lock is there because openraft requires `Sync`.
-    link: Option<std::sync::Mutex<Link>>,
-    /// At most one dial. It outlives the RPC that started it, because a dial may take longer than
-    /// the timeout of a heartbeat.
-    dialling: JoinSet<Result<Link, String>>,
-    /// The number of outstanding responses. Responses arrive in order, so those to abandoned
-    /// requests can be skipped by counting.
-    outstanding: u32,
-}
-
-impl PeerConnection {
-    fn new(factory: &NetworkFactory, peer: NodeId, addr: &str, purpose: Purpose) -> Self {
-        let links = factory.links.clone();
-        let contacts = factory.contacts.clone();
-        Self {
-            links,
-            contacts,
-            peer,
-            addr: addr.to_owned(),
-            purpose,
-            running: factory.running.subscribe(),
-            link: None,
-            dialling: JoinSet::new(),
-            outstanding: 0,
-        }
-    }
-
-    /// Sends a request under this vote, and returns the response. Cancelling loses only the
-    /// response.
-    async fn call(
-        &mut self,
-        request: &[u8],
-        vote: &Vote,
-        time_limit: Duration,
-    ) -> Result<RaftResponse, CallError> {
-        if self.outstanding > ABANDONED_MAX {
-            self.link = None;
-        }
-        self.begin_dial();
-        // An existing connection is dead if the peer has restarted, so retry once on a new one.
-        // Snapshots are not retried, because the new connection would lack their earlier pieces.
-        let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
-        let mut running = self.running.clone();
-        let exchange = async {
-            match self.exchange(request).await {
-                Err(_) if perhaps_dead => {
-                    self.link = None;
-                    self.exchange(request).await
-                }
-                result => result,
-            }
-        };
-        let result = tokio::select! {
-            biased;
-            result = timeout(time_limit, exchange) => result,
-            // A replication task holds the log open, so it would delay the end of the node.
-            _ = running.changed() => return Err(failed("this server is stopping")),
-        };
-        match result {
-            Ok(Ok(RaftResponse::Rejected(error))) => Err(failed(error)),
-            Ok(Ok(mut response)) => rpc::check_response(&mut response, self.peer, vote)
-                .map(|()| response)
-                .map_err(|error| {
-                    tracing::warn!(peer = self.peer, "a Raft response was rejected: {error}");
-                    failed(error)
-                }),
-            Ok(Err(e)) => {
-                self.link = None;
-                Err(e)
-            }
-            Err(_) => Err(timed_out(time_limit)),
-        }
-    }
-
-    async fn exchange(&mut self, request: &[u8]) -> Result<RaftResponse, CallError> {
-        let link = self.open().await?;
-        // If this is cancelled in the middle of a frame, the writer rejects further frames, and the
-        // next RPC opens a new connection.
-        link.writer.send(request).await.map_err(failed)?;
-        self.outstanding += 1;
-        self.response().await
-    }
-
-    /// Returns the response to the last request.
-    async fn response(&mut self) -> Result<RaftResponse, CallError> {
-        let Some(Ok(link)) = self.link.as_mut().map(std::sync::Mutex::get_mut) else {
-            return Err(failed("the connection is gone"));
-        };
-        loop {
-            let bytes = tokio::select! {
-                biased;
-                received = link.reader.recv() => received.map_err(failed)?,
-                // A peer that loses power does not close its connections, and the timeouts are
-                // long.
-                () = self.contacts.restarted(self.peer, link.peer_incarnation) => {
-                    return Err(failed("the peer has restarted"));
-                }
-            };
-            self.contacts.heard(self.peer);
-            let Some(outstanding) = self.outstanding.checked_sub(1) else {
-                return Err(unexpected());
-            };
-            self.outstanding = outstanding;
-            if outstanding == 0 {
-                return match message::decode_response(&bytes).map_err(failed)? {
-                    RaftResponse::WithCapacity(capacity, response) => {
-                        self.contacts.heard_capacity(self.peer, capacity);
-                        Ok(*response)
-                    }
-                    response => Ok(response),
-                };
-            }
-        }
-    }
-
-    /// Starts a dial, unless there is a connection or a dial is in progress.
-    fn begin_dial(&mut self) {
-        // Ignore the error of an abandoned dial, because it is out of date.
-        if let Some(Ok(Ok(link))) = self.dialling.try_join_next() {
-            self.use_link(link);
-        }
-        if self.link.is_none() && self.dialling.is_empty() {
-            let links = self.links.clone();
-            let peer = self.peer;
-            let addr = self.addr.clone();
-            let purpose = self.purpose;
-            self.dialling.spawn(async move {
-                let dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)).await;
-                dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
-            });
-        }
-    }
-
-    fn use_link(&mut self, link: Link) {
-        self.contacts.note_incarnation(self.peer, link.peer_incarnation);
-        // The peer may have been downgraded to a release that would never update its last report.
-        if link.version < CAPACITY_SINCE_VERSION {
-            self.contacts.heard_capacity(self.peer, DiskCapacity::UNLIMITED);
-        }
-        self.link = Some(std::sync::Mutex::new(link));
-        self.outstanding = 0;
-    }
-
-    async fn open(&mut self) -> Result<&mut Link, CallError> {
-        self.begin_dial();
-        if self.link.is_none() {
-            let dialled = self.dialling.join_next().await.expect("a dial is under way");
-            let link = dialled.unwrap_or_else(|e| Err(e.to_string()));
-            let link =
-                link.map_err(|error| RPCError::Unreachable(Unreachable::from_string(error)))?;
-            self.use_link(link);
-        }
-        Ok(self.link.as_mut().expect("just opened").get_mut().expect("never locked"))
-    }
-}
 
 /// The last entry that a peer has acknowledged in one term. openraft assumes that a peer never
 /// loses an acknowledged entry, and this type is used to verify that.
@@ -281,7 +108,7 @@ impl ElectionLinks {
         let shared = self.0.lock().expect("no panic while held").get(&peer).and_then(Weak::upgrade);
         if let Some(shared) = shared {
             let mut election = shared.election.lock().await;
-            election.link = None;
+            election.close();
             drop(election.open().await);
         }
     }
@@ -323,10 +150,15 @@ impl NetworkFactory {
         self.election_links.clone()
     }
 
+    fn connection(&self, peer: NodeId, addr: &str, purpose: Purpose) -> PeerConnection {
+        let running = self.running.subscribe();
+        PeerConnection::new(self.links.clone(), self.contacts.clone(), running, peer, addr, purpose)
+    }
+
     fn client(&mut self, peer: NodeId, node: &ClusterMember, purpose: Purpose) -> PeerClient {
         let known = self.shared.get(&peer).filter(|shared| shared.addr == node.addr).cloned();
         let shared = known.unwrap_or_else(|| {
-            let new = |purpose| Mutex::new(PeerConnection::new(self, peer, &node.addr, purpose));
+            let new = |purpose| Mutex::new(self.connection(peer, &node.addr, purpose));
             let election = new(Purpose::Election);
             let heartbeat = new(Purpose::Heartbeat);
             Arc::new(SharedConnections { addr: node.addr.clone(), election, heartbeat })
@@ -334,7 +166,7 @@ impl NetworkFactory {
         self.shared.insert(peer, shared.clone());
         let election_links = &self.election_links.0;
         election_links.lock().expect("no panic while held").insert(peer, Arc::downgrade(&shared));
-        let connection = PeerConnection::new(self, peer, &node.addr, purpose);
+        let connection = self.connection(peer, &node.addr, purpose);
         let acknowledged = self.acknowledged.entry(peer).or_default().clone();
         let slow_followers = self.slow_followers.clone();
         let election_timeout = self.election_timeout;
@@ -461,23 +293,11 @@ fn too_far_behind(peer: NodeId) -> CallError {
     failed("the follower is too far behind")
 }
 
-fn timed_out(time_limit: Duration) -> CallError {
-    RPCError::Unreachable(Unreachable::from_string(format!("no response within {time_limit:?}")))
-}
-
-fn unexpected() -> CallError {
-    failed("the peer sent an unexpected response")
-}
-
-fn failed(reason: impl ToString) -> CallError {
-    RPCError::Network(NetworkError::from_string(reason))
-}
-
 impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(&mut self, rpc: Append, option: RPCOption) -> AppendReply {
-        rpc::check_append(&rpc).map_err(failed)?;
+        validate::check_append(&rpc).map_err(failed)?;
         if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
             return Err(too_far_behind(self.connection.peer));
         }
@@ -603,6 +423,6 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             closed = cancel => Err(StreamingError::Closed(closed)),
         };
         // A partial snapshot must not be followed by another snapshot on the same connection.
-        sent.inspect_err(|_| self.connection.link = None)
+        sent.inspect_err(|_| self.connection.close())
     }
 }

@@ -15,7 +15,9 @@ use crate::raft::election::leadership::Contacts;
 use crate::raft::replication::message::{
     self, AppendResponse, RaftRequest, RaftResponse, SmallRequest,
 };
-use crate::raft::replication::rpc::{LogProgress, check_append, check_request, check_response};
+use crate::raft::replication::validate::{
+    LogProgress, check_append, check_request, check_response,
+};
 use crate::raft::requests::forward::{self, ForwardReply, ForwardRequest, Forwarder};
 use crate::raft::storage::encoding::Encodable;
 use crate::raft::types::{

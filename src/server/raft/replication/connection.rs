@@ -1,0 +1,212 @@
+//! One outgoing connection for Raft's RPCs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::errors::{NetworkError, RPCError, Unreachable};
+use quorate_api::NodeId;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::message::{self, CAPACITY_SINCE_VERSION, RaftResponse};
+use super::validate;
+use crate::net::link::Link;
+use crate::net::links::{Links, Purpose};
+use crate::raft::election::leadership::Contacts;
+use crate::raft::storage::disk_budget::DiskCapacity;
+use crate::raft::types::{TypeConfig, Vote};
+
+/// The time after which a dial is abandoned and retried.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of abandoned requests that still await a response. Beyond that, the connection is
+/// reopened.
+const ABANDONED_MAX: u32 = 1;
+
+pub type CallError = RPCError<TypeConfig>;
+
+/// A connection that carries one request at a time. It is opened when needed.
+pub struct PeerConnection {
+    pub links: Links,
+    pub contacts: Arc<Contacts>,
+    pub peer: NodeId,
+    addr: String,
+    pub purpose: Purpose,
+    /// Closes when openraft stops.
+    running: watch::Receiver<()>,
+    /// Used only through `&mut`. The lock is there because openraft requires `Sync`.
+    link: Option<std::sync::Mutex<Link>>,
+    /// At most one dial. It outlives the RPC that started it, because a dial may take longer than
+    /// the timeout of a heartbeat.
+    dialling: JoinSet<Result<Link, String>>,
+    /// The number of outstanding responses. Responses arrive in order, so those to abandoned
+    /// requests can be skipped by counting.
+    outstanding: u32,
+}
+
+impl PeerConnection {
+    pub fn new(
+        links: Links,
+        contacts: Arc<Contacts>,
+        running: watch::Receiver<()>,
+        peer: NodeId,
+        addr: &str,
+        purpose: Purpose,
+    ) -> Self {
+        Self {
+            links,
+            contacts,
+            peer,
+            addr: addr.to_owned(),
+            purpose,
+            running,
+            link: None,
+            dialling: JoinSet::new(),
+            outstanding: 0,
+        }
+    }
+
+    /// Sends a request under this vote, and returns the response. Cancelling loses only the
+    /// response.
+    pub async fn call(
+        &mut self,
+        request: &[u8],
+        vote: &Vote,
+        time_limit: Duration,
+    ) -> Result<RaftResponse, CallError> {
+        if self.outstanding > ABANDONED_MAX {
+            self.link = None;
+        }
+        self.begin_dial();
+        // An existing connection is dead if the peer has restarted, so retry once on a new one.
+        // Snapshots are not retried, because the new connection would lack their earlier pieces.
+        let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
+        let mut running = self.running.clone();
+        let exchange = async {
+            match self.exchange(request).await {
+                Err(_) if perhaps_dead => {
+                    self.link = None;
+                    self.exchange(request).await
+                }
+                result => result,
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = timeout(time_limit, exchange) => result,
+            // A replication task holds the log open, so it would delay the end of the node.
+            _ = running.changed() => return Err(failed("this server is stopping")),
+        };
+        match result {
+            Ok(Ok(RaftResponse::Rejected(error))) => Err(failed(error)),
+            Ok(Ok(mut response)) => validate::check_response(&mut response, self.peer, vote)
+                .map(|()| response)
+                .map_err(|error| {
+                    tracing::warn!(peer = self.peer, "a Raft response was rejected: {error}");
+                    failed(error)
+                }),
+            Ok(Err(e)) => {
+                self.link = None;
+                Err(e)
+            }
+            Err(_) => Err(timed_out(time_limit)),
+        }
+    }
+
+    async fn exchange(&mut self, request: &[u8]) -> Result<RaftResponse, CallError> {
+        let link = self.open().await?;
+        // If this is cancelled in the middle of a frame, the writer rejects further frames, and the
+        // next RPC opens a new connection.
+        link.writer.send(request).await.map_err(failed)?;
+        self.outstanding += 1;
+        self.response().await
+    }
+
+    /// Returns the response to the last request.
+    async fn response(&mut self) -> Result<RaftResponse, CallError> {
+        let Some(Ok(link)) = self.link.as_mut().map(std::sync::Mutex::get_mut) else {
+            return Err(failed("the connection is gone"));
+        };
+        loop {
+            let bytes = tokio::select! {
+                biased;
+                received = link.reader.recv() => received.map_err(failed)?,
+                // A peer that loses power does not close its connections, and the timeouts are
+                // long.
+                () = self.contacts.restarted(self.peer, link.peer_incarnation) => {
+                    return Err(failed("the peer has restarted"));
+                }
+            };
+            self.contacts.heard(self.peer);
+            let Some(outstanding) = self.outstanding.checked_sub(1) else {
+                return Err(unexpected());
+            };
+            self.outstanding = outstanding;
+            if outstanding == 0 {
+                return match message::decode_response(&bytes).map_err(failed)? {
+                    RaftResponse::WithCapacity(capacity, response) => {
+                        self.contacts.heard_capacity(self.peer, capacity);
+                        Ok(*response)
+                    }
+                    response => Ok(response),
+                };
+            }
+        }
+    }
+
+    /// Starts a dial, unless there is a connection or a dial is in progress.
+    pub fn begin_dial(&mut self) {
+        // Ignore the error of an abandoned dial, because it is out of date.
+        if let Some(Ok(Ok(link))) = self.dialling.try_join_next() {
+            self.use_link(link);
+        }
+        if self.link.is_none() && self.dialling.is_empty() {
+            let links = self.links.clone();
+            let peer = self.peer;
+            let addr = self.addr.clone();
+            let purpose = self.purpose;
+            self.dialling.spawn(async move {
+                let dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)).await;
+                dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+            });
+        }
+    }
+
+    pub fn close(&mut self) {
+        self.link = None;
+    }
+
+    fn use_link(&mut self, link: Link) {
+        self.contacts.note_incarnation(self.peer, link.peer_incarnation);
+        // The peer may have been downgraded to a release that would never update its last report.
+        if link.version < CAPACITY_SINCE_VERSION {
+            self.contacts.heard_capacity(self.peer, DiskCapacity::UNLIMITED);
+        }
+        self.link = Some(std::sync::Mutex::new(link));
+        self.outstanding = 0;
+    }
+
+    pub async fn open(&mut self) -> Result<&mut Link, CallError> {
+        self.begin_dial();
+        if self.link.is_none() {
+            let dialled = self.dialling.join_next().await.expect("a dial is under way");
+            let link = dialled.unwrap_or_else(|e| Err(e.to_string()));
+            let link =
+                link.map_err(|error| RPCError::Unreachable(Unreachable::from_string(error)))?;
+            self.use_link(link);
+        }
+        Ok(self.link.as_mut().expect("just opened").get_mut().expect("never locked"))
+    }
+}
+
+pub fn timed_out(time_limit: Duration) -> CallError {
+    RPCError::Unreachable(Unreachable::from_string(format!("no response within {time_limit:?}")))
+}
+
+pub fn unexpected() -> CallError {
+    failed("the peer sent an unexpected response")
+}
+
+pub fn failed(reason: impl ToString) -> CallError {
+    RPCError::Network(NetworkError::from_string(reason))
+}

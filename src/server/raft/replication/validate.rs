@@ -1,0 +1,160 @@
+//! Validates Raft's messages from peers (protocol T2).
+
+use openraft::EntryPayload;
+use openraft::raft::AppendEntriesRequest;
+use quorate_api::NodeId;
+
+use super::message::{AppendResponse, RaftRequest, RaftResponse, SmallRequest};
+use crate::raft::types::{
+    LOG_COMMAND_LEN_MAX, LogEntry, LogId, RaftMembership, SnapshotMeta, TypeConfig, Vote,
+};
+
+/// How far a peer's term may be ahead of this node's term. No real cluster has that many elections.
+const TERMS_AHEAD_MAX: u64 = 1 << 40;
+/// The highest allowed log index, so that later indexes cannot overflow.
+const INDEX_MAX: u64 = 1 << 63;
+
+/// This node's term, and the last entry that it knows to be committed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogProgress {
+    pub term: u64,
+    pub committed: Option<LogId>,
+}
+
+/// Validates a request from this peer. openraft trusts its peers: a gap in the entries would crash
+/// its task, and a term close to `u64::MAX` would prevent all later elections.
+pub fn check_request(request: &RaftRequest, peer: NodeId, own: LogProgress) -> Result<(), String> {
+    match request {
+        RaftRequest::Append(append) | RaftRequest::Heartbeat(append, _) => {
+            check_vote(&append.vote, true, peer, own.term)?;
+            check_append(append)
+        }
+        RaftRequest::Other(SmallRequest::Vote(election) | SmallRequest::PreVote(election)) => {
+            check_vote(&election.vote, false, peer, own.term)?;
+            check_term(election.last_log_id, &election.vote)
+        }
+        RaftRequest::Other(SmallRequest::Transfer(transfer)) => {
+            check_vote(transfer.from_leader(), true, peer, own.term)
+        }
+        RaftRequest::Other(SmallRequest::Snapshot { vote, meta, .. }) => {
+            check_vote(vote, true, peer, own.term)?;
+            check_snapshot(vote, meta, own.committed)
+        }
+        RaftRequest::Piece(_) => Ok(()),
+    }
+}
+
+/// Validates this peer's response to a request that was sent under this vote, and corrects an
+/// impossible vote in it.
+pub fn check_response(
+    response: &mut RaftResponse,
+    peer: NodeId,
+    sent: &Vote,
+) -> Result<(), String> {
+    let vote = match response {
+        RaftResponse::Append(AppendResponse::HigherVote(vote)) => vote,
+        RaftResponse::Vote(reply) => &mut reply.vote,
+        RaftResponse::Snapshot(reply) => &mut reply.vote,
+        RaftResponse::WithCapacity(_, response) => return check_response(response, peer, sent),
+        RaftResponse::Append(AppendResponse::Success | AppendResponse::Conflict)
+        | RaftResponse::Transfer(_)
+        | RaftResponse::Alive { .. }
+        | RaftResponse::Rejected(_) => return Ok(()),
+    };
+    let term = vote.leader_id().term;
+    let own = sent.leader_id();
+    // If the response has a vote for this node in a later term, keep only the term. A leader that
+    // adopted that vote would stop leading, while its heartbeats would still prevent an election.
+    if vote.leader_id().voted_for == own.voted_for && term > own.term {
+        *vote = Vote::new(term, peer);
+    }
+    check_distance(term, own.term)
+}
+
+/// Checks that the entries are consecutive, and that none has a later term than their sender.
+pub fn check_append(append: &AppendEntriesRequest<TypeConfig>) -> Result<(), String> {
+    // The request of a deposed 0.3.0 leader may carry the commit index of a newer leader (openraft
+    // #2245). The follower would then treat its own, different entry at that index as committed.
+    check_term(append.leader_commit, &append.vote)?;
+    let mut last = append.prev_log_id;
+    for entry in &append.entries {
+        let next = last.map_or(Some(0), |last| last.index().checked_add(1));
+        if Some(entry.log_id.index()) != next || term(entry.log_id) < last.map_or(0, term) {
+            return Err(format!(
+                "entry {} does not follow the one before it",
+                entry.log_id.index()
+            ));
+        }
+        check_payload(entry)?;
+        last = Some(entry.log_id);
+    }
+    check_term(last, &append.vote)
+}
+
+fn check_payload(entry: &LogEntry) -> Result<(), String> {
+    match &entry.payload {
+        EntryPayload::Normal(proposal) if proposal.bytes().len() > LOG_COMMAND_LEN_MAX => {
+            Err(format!("entry {} is too long", entry.log_id.index()))
+        }
+        EntryPayload::Membership(membership) => check_membership(membership),
+        EntryPayload::Normal(_) | EntryPayload::Blank => Ok(()),
+    }
+}
+
+/// Checks that there is a set of voters. Decoding has checked that no set is empty, and that each
+/// voter has an address.
+fn check_membership(membership: &RaftMembership) -> Result<(), String> {
+    if membership.get_joint_config().is_empty() {
+        Err("a membership without voters".to_owned())
+    } else {
+        Ok(())
+    }
+}
+
+fn check_snapshot(
+    vote: &Vote,
+    meta: &SnapshotMeta,
+    committed: Option<LogId>,
+) -> Result<(), String> {
+    check_term(meta.last_log_id, vote)?;
+    check_membership(meta.last_membership.membership())?;
+    let Some(last) = meta.last_log_id else {
+        return Err("the snapshot covers no log entries".to_owned());
+    };
+    let contradicts =
+        committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
+    if contradicts || last.index() > INDEX_MAX {
+        return Err(format!("the snapshot ends at the impossible index {}", last.index()));
+    }
+    Ok(())
+}
+
+/// Checks that a peer presents its own vote, as a leader or as a candidate.
+fn check_vote(vote: &Vote, leads: bool, peer: NodeId, own_term: u64) -> Result<(), String> {
+    let candidate = vote.leader_id();
+    if candidate.voted_for != peer || vote.is_committed() != leads {
+        return Err(format!("the peer sent a vote that is not its own: {vote}"));
+    }
+    check_distance(candidate.term, own_term)
+}
+
+fn check_distance(term: u64, own_term: u64) -> Result<(), String> {
+    if term > own_term.saturating_add(TERMS_AHEAD_MAX) {
+        return Err(format!("its term {term} is too far ahead of {own_term}"));
+    }
+    Ok(())
+}
+
+/// Checks that an entry is not newer than the vote of the peer that mentions it.
+fn check_term(entry: Option<LogId>, vote: &Vote) -> Result<(), String> {
+    match entry {
+        Some(entry) if term(entry) > vote.leader_id().term => {
+            Err(format!("entry {} has a later term than {vote}", entry.index()))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub fn term(entry: LogId) -> u64 {
+    entry.committed_leader_id().term
+}
