@@ -1,5 +1,7 @@
 //! Hedged requests (Dean and Barroso, "The Tail at Scale", 2013), for keep-alives (protocol H10).
 
+use std::time::Duration;
+
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, timeout};
@@ -13,14 +15,16 @@ use super::options::CallOptions;
 
 impl Client {
     /// Works like `call_at`, but keeps waiting for a slow server while it asks the next one. The
-    /// request must be safe to apply several times, in any order.
+    /// request must be safe to apply several times, in any order. It may take until `time_limit`,
+    /// and the client's timeout only determines when the next server is asked.
     pub(super) async fn call_hedged<T>(
         &self,
         call: Call<'_, T, CommandError>,
+        time_limit: Duration,
     ) -> Result<(T, Position), Error> {
         let call = &call;
-        let deadline = Instant::now() + self.options().timeout;
-        let mut attempts = self.servers().attempts(self.options().timeout, call.resend, false);
+        let deadline = Instant::now() + time_limit;
+        let mut attempts = self.servers().attempts(time_limit, call.resend, false);
         let first = attempts.server();
         let mut slow = FuturesUnordered::new();
         loop {
@@ -38,7 +42,8 @@ impl Client {
                         let server = caller.clone();
                         let mut request =
                             Box::pin(async move { server.attempt(call, &options).await });
-                        timeout(share, &mut request).await.unwrap_or_else(|_| {
+                        let delay = share.min(self.options().timeout / 2);
+                        timeout(delay, &mut request).await.unwrap_or_else(|_| {
                             caller.close_idle();
                             unfinished = Some(request.map(move |result| (result, at)));
                             Err(CommandError::Unknown(Cause::TimedOut))

@@ -35,6 +35,8 @@ use super::validity::{LeaseLoss, LeaseValidity};
 const RETRY_SHARE: u32 = 20;
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
+/// The time that a keep-alive may take even if the client's timeout is shorter (protocol H10).
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long deleting an abandoned grant may delay notifying the owner that its name is lost.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of entries that are bound again concurrently.
@@ -326,9 +328,10 @@ impl LeaseRenewer {
     async fn ask(&self, tokens: &[Token]) -> Result<KeepAliveReply, Error> {
         let id = self.id();
         let seen = self.bindings().seen();
-        let client = self.client.with_timeout(self.client.options().timeout.min(self.remaining()));
-        let (reply, server) =
-            client.call_hedged(Call::keep_alive_reply(client.mode(), &id, tokens, &seen)).await?;
+        let client = &self.client;
+        let call = Call::keep_alive_reply(client.mode(), &id, tokens, &seen);
+        let time_limit = client.options().timeout.max(KEEP_ALIVE_TIMEOUT).min(self.remaining());
+        let (reply, server) = client.call_hedged(call, time_limit).await?;
         let standing = Standing::of(&reply.provenance);
         if standing > Standing::NoMajority {
             client.servers().note_majority(server);

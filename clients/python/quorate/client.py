@@ -20,6 +20,7 @@ from .endpoints import Endpoints
 from .entry import Entry, Meta, Token, member_path, name_path
 from .errors import Error, LeaseLost, NoAnswer, Refused
 from .group import Group
+from .hedge import Hedge
 from .lease import LEASE_GONE, Lease
 from .responses import LOCAL_REJECTIONS, TITLES, UNREADABLE, Reply, error_rank, failure, problem
 from .semaphore import Semaphore
@@ -31,6 +32,8 @@ from .watch import Watch
 T = TypeVar("T")
 #: Maximum request timeout that a server accepts, in seconds.
 SERVER_TIMEOUT_MAX = 30.0
+#: The seconds that a keep-alive may take even if the client's timeout is shorter (protocol H10).
+KEEP_ALIVE_TIMEOUT = 5.0
 
 
 class Client:
@@ -279,8 +282,20 @@ class Client:
                     return self._send_with_failover(request, read, deadline)
         return reply
 
+    def call_hedged(self, request: Request, read: Callable[[Any], T], timeout: float) -> Reply[T]:
+        """Sends a keep-alive, and keeps waiting for a slow server while it asks the next one."""
+        deadline = time.monotonic() + min(max(self.timeout, KEEP_ALIVE_TIMEOUT), timeout)
+        reply = self._send_with_failover(request, read, deadline, Hedge(self.timeout / 2))
+        if reply.health < Health.SURE:
+            self.endpoints.find_better(Health.UNSURE, 0)
+        return reply
+
     def _send_with_failover(
-        self, request: Request, read: Callable[[Any], T], deadline: float
+        self,
+        request: Request,
+        read: Callable[[Any], T],
+        deadline: float,
+        hedge: Hedge | None = None,
     ) -> Reply[T]:
         """Tries each server in turn until the registry accepts or rejects the request."""
         failed: dict[Endpoint, Error] = {}
@@ -295,7 +310,10 @@ class Client:
                     # The request itself has not been sent.
                     broken.is_sent = False
                     raise failure(request, broken, at.name) from None
-                reply = self.ask(at, request, read, deadline)
+                if hedge:
+                    at, reply = self._ask_hedged(hedge, at, request, read, deadline)
+                else:
+                    reply = self.ask(at, request, read, deadline)
                 agreement.accept()
                 self.endpoints.mark_responded(at)
                 return reply
@@ -319,13 +337,39 @@ class Client:
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
     ) -> Reply[T]:
         """Sends a request to one server, without changing the client's current server."""
-        sent = now()
         share = self.endpoints.attempt_deadline(deadline)
         # A non-idempotent request cannot be retried once sent, so it gets all the remaining time.
         whole = share if request.is_idempotent else deadline
+        return self._exchange(endpoint, request, read, share, whole)
+
+    def _ask_hedged(
+        self,
+        hedge: Hedge,
+        at: Endpoint,
+        request: Request,
+        read: Callable[[Any], T],
+        deadline: float,
+    ) -> tuple[Endpoint, Reply[T]]:
+        def send(until: float) -> Reply[T]:
+            return self._exchange(at, request, read, until, until)
+
         try:
-            path = self.path(request.path, whole - time.monotonic())
-            response = endpoint.send(request, path, share, whole)
+            return hedge.ask(at, send, self.endpoints.attempt_deadline(deadline), deadline)
+        except TransportError as late:
+            raise failure(request, late, at.name) from None
+
+    def _exchange(
+        self,
+        endpoint: Endpoint,
+        request: Request,
+        read: Callable[[Any], T],
+        connect_by: float,
+        deadline: float,
+    ) -> Reply[T]:
+        sent = now()
+        try:
+            path = self.path(request.path, deadline - time.monotonic())
+            response = endpoint.send(request, path, connect_by, deadline)
         except TransportError as broken:
             raise failure(request, broken, endpoint.name) from None
         if response.status >= 300:

@@ -554,8 +554,8 @@ class Lease:
     def _send_keep_alive(self, tokens: list[str]) -> Reply[KeepAliveResult]:
         body = {key: values for key, values in [("tokens", tokens), ("seen", self._seen)] if values}
         request = Request("POST", f"leases/{segment(self.id)}/keepalive", body or None)
-        timeout = self._validity.remaining(now()) or None
-        reply = self._client.call_timed(request, KeepAliveResult.read, timeout)
+        timeout = self._validity.remaining(now()) or self._client.timeout
+        reply = self._client.call_hedged(request, KeepAliveResult.read, timeout)
         kept = reply.result
         if isinstance(kept, Refused):
             return reply

@@ -48,6 +48,20 @@ class FailoverTest(unittest.TestCase):
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.02)
 
+    def test_a_lease_is_kept_while_each_server_needs_more_than_the_timeout(self):
+        body = json.dumps({"lease": "slow", "expires_in_ms": 60_000, "digest": "0"})
+        handlers = iter([responds(201, body)])
+
+        def is_slow(connection):
+            time.sleep(0.3)
+            return responds(200, body)(connection)
+
+        client = self.client(lambda connection: next(handlers, is_slow)(connection), is_slow)
+        lease = client.lease(60)
+        self.addCleanup(lease.close)
+        client.timeout = 0.2
+        self.assertEqual(lease._send_keep_alive([]).get().expires_in, 60)
+
     def test_a_silent_server_does_not_use_up_the_time_of_the_others(self):
         client = self.client(is_silent, GOOD)
         self.assertEqual(client.whereis("x").owner, "a")

@@ -39,6 +39,9 @@ pub use super::peers::LEAVE_TIMEOUT;
 pub const REPLACE_NODE: &str = "start the server with an empty --data, with --replace, and with \
     other servers as --seeds. If no majority of the servers is left, see `quorate restore --help`";
 
+/// The timeout of a dial. With TLS, a dial takes four round trips of up to 400 ms.
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Maximum number of accepted connections that wait for their receiver. More wait in the kernel.
 const ACCEPTED_MAX: usize = 64;
 /// The time within which a peer's known incarnation must respond to count as running (protocol T9).

@@ -14,7 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 
 use super::identity::Purpose;
 use super::link::{FRAME_LEN_MAX, Link, LinkReader, LinkWriter};
-use super::links::Links;
+use super::links::{DIAL_TIMEOUT, Links};
 use crate::panics::contained;
 
 const ID_LEN: usize = 8;
@@ -34,7 +34,6 @@ const LATE_CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// An overdue response closes the connection only after this long without any response. With a
 /// shorter time, one caller's short deadline would fail the requests of all callers.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
-const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason why a request got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

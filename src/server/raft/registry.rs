@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::BoxFuture;
 use quorate_api::injected_bugs::InjectedBugs;
 use quorate_api::{
     Action, BATCH_LEN_MAX, Command, Consistency, DeleteOutcome, FailureReason, Filter, Holder,
@@ -20,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::election::leadership::{Contacts, KnownLeader, Leadership, Timing};
 use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
+use super::replication::pool::ConnectionPool;
 use super::requests::backlog::Backlog;
 use super::requests::forward::{
     ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply,
@@ -67,8 +67,7 @@ pub struct RaftRegistry {
     pub(super) log: LogStore,
     pub(super) leadership: Arc<Leadership>,
     pub(super) links: Links,
-    /// Opens a new election connection to a peer, and returns when the dial has ended.
-    pub(super) dial_for_election: Box<dyn Fn(NodeId) -> BoxFuture<'static, ()> + Send + Sync>,
+    pub(super) pool: Arc<ConnectionPool>,
     pub(super) forwarder: Forwarder,
     pub(super) reads: Arc<Reads>,
     /// Commands to propose while this node leads.

@@ -18,7 +18,8 @@ use super::node::{
     RaftConfig, RaftNode, end_node_when_raft_fails, openraft_config, stop_on_failure,
 };
 use super::registry::RaftRegistry;
-use super::replication::network::{ElectionLinks, NetworkFactory};
+use super::replication::network::NetworkFactory;
+use super::replication::pool::ConnectionPool;
 use super::replication::rpc::RpcServer;
 use super::requests::backlog::Backlog;
 use super::requests::forward::{self, Forwarder};
@@ -53,7 +54,7 @@ async fn start_parts(config: RaftConfig, links: Links) -> Result<RaftNode, RaftS
     // Register the acceptors first, so that a peer that connects during recovery waits instead of
     // being rejected.
     let purposes = [Purpose::Replication, Purpose::Heartbeat, Purpose::Election, Purpose::Snapshot];
-    let incoming = purposes.map(|purpose| links.accept(purpose));
+    let incoming = purposes.map(|purpose| (purpose, links.accept(purpose)));
     let forwarded = links.accept(Purpose::Forward);
 
     let disk_fault = DiskFaultSwitch::default();
@@ -152,7 +153,7 @@ struct Consensus {
     lease_clock: Arc<LeaseClock>,
     contacts: Arc<Contacts>,
     slow_followers: Arc<SlowFollowers>,
-    election_links: ElectionLinks,
+    pool: Arc<ConnectionPool>,
 }
 
 async fn start_consensus(
@@ -165,7 +166,7 @@ async fn start_consensus(
     let contacts = Arc::new(Contacts::default());
     let network = NetworkFactory::new(links.clone(), contacts.clone(), config.timing.election_max);
     let slow_followers = network.slow_followers();
-    let election_links = network.election_links();
+    let pool = network.pool();
 
     let lease_clock = Arc::new(LeaseClock::default());
     let durable = Some(log.durable());
@@ -185,7 +186,7 @@ async fn start_consensus(
         }
         other => RaftStartError::Raft(other.to_string()),
     })?;
-    Ok(Consensus { raft, log, view, lease_clock, contacts, slow_followers, election_links })
+    Ok(Consensus { raft, log, view, lease_clock, contacts, slow_followers, pool })
 }
 
 /// Builds the parts that serve clients.
@@ -195,7 +196,7 @@ fn build_registry(
     consensus: Consensus,
     leader_status: watch::Receiver<LeaderStatus>,
 ) -> RaftRegistry {
-    let Consensus { raft, log, view, lease_clock, contacts, election_links, .. } = consensus;
+    let Consensus { raft, log, view, lease_clock, contacts, pool, .. } = consensus;
     let leadership = Arc::new(Leadership::new(
         config.node,
         &raft,
@@ -240,7 +241,7 @@ fn build_registry(
         keep_alives: renewer.batcher(),
         renewer,
         links: links.clone(),
-        dial_for_election: Box::new(move |peer| Box::pin(election_links.clone().reopen(peer))),
+        pool,
         forwarder,
         reads,
         env: config.env.clone(),
@@ -260,7 +261,7 @@ fn build_registry(
 fn serve_peers(
     registry: &Arc<RaftRegistry>,
     snapshots: &Arc<SnapshotStore>,
-    incoming: [mpsc::Receiver<Link>; 4],
+    incoming: [(Purpose, mpsc::Receiver<Link>); 4],
     forwarded: mpsc::Receiver<Link>,
 ) -> Vec<AbortHandle> {
     let elector = Arc::new(Elector::new(registry.clone()));
@@ -280,7 +281,12 @@ fn serve_peers(
         async move { registry.respond_to_peer(request, deadline).await }
     };
 
-    let mut tasks = incoming.map(|links| spawn(server.clone().serve(links))).to_vec();
+    let serve = |(purpose, links)| {
+        let registry = registry.clone();
+        spawn(server.clone().serve(links, move |peer| registry.clone().dial_ahead(peer, purpose)))
+    };
+
+    let mut tasks = incoming.map(serve).to_vec();
     tasks.push(spawn(elector.run()));
     tasks.push(spawn(forward::serve(forwarded, registry.contacts.clone(), respond)));
     tasks

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_api::{Action, Holder, Meta, Mode, NodeId, Page, Query, QueryResult, Token};
 use quorate_client::{Call, CallOptions, Client, Election, Group};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::faults::Deployment;
 use crate::cluster::client_of;
@@ -36,7 +36,15 @@ impl Clients {
         let held = Arc::<Mutex<Option<Token>>>::default();
         let urls = Vec::from_iter(deployment.voters().map(|id| nodes.url(id).to_owned()));
         let holders_token = held.clone();
-        nodes.simulation.add_machine("application").start(move |process| {
+        let application = nodes.simulation.add_machine("application");
+        // The application is in the region of the first server.
+        for server in deployment.voters().skip(1).map(|id| nodes.machine(id)) {
+            for (from, to) in [(&application, server), (server, &application)] {
+                let delay_ms = deployment.round_trip_ms / 2 - 1;
+                nodes.simulation.change_route(from, to, |route| route.delay_ms = delay_ms);
+            }
+        }
+        application.start(move |process| {
             for mode in Mode::ALL {
                 tokio::spawn(serve(client_of(&urls, &process).with_mode(mode)));
             }
@@ -114,8 +122,11 @@ async fn hold(client: Client, token: Arc<Mutex<Option<Token>>>) -> String {
     loop {
         let held = election.campaign().await.expect("all errors here are transient");
         *lock(&token) = Some(held.token());
-        let reason = held.lost().await;
-        tracing::warn!("the lock is lost: {reason}");
+        // `quorate lock` stops its command this early, so that the command has time to exit.
+        while held.remaining() > TTL / 5 {
+            let _ = timeout(held.remaining() - TTL / 5, held.lost()).await;
+        }
+        tracing::warn!("the lock is lost");
         *lock(&token) = None;
     }
 }

@@ -142,7 +142,7 @@ fn m2_a_lock_passes_on_while_a_snapshot_fits_and_a_rejection_names_the_disk() {
 }
 
 #[test]
-fn h10_a_lock_is_kept_while_each_server_needs_most_of_the_timeout() {
+fn h10_a_lock_is_kept_while_each_server_needs_more_than_the_timeout() {
     simulated(async |simulation, test| {
         let nodes = Nodes::new(&simulation, &test, 3).await;
         let client = nodes.client_of(&[1, 2, 3].map(|id| nodes.url(id)), Mode::Cp);
@@ -150,7 +150,7 @@ fn h10_a_lock_is_kept_while_each_server_needs_most_of_the_timeout() {
         let election = Election::new(&client, "job", "holder").unwrap();
         let held = election.campaign().await.unwrap();
         for id in 1..=3 {
-            let slow_down = |route: &mut Route| route.delay_ms = 1_200;
+            let slow_down = |route: &mut Route| route.delay_ms = 2_200;
             simulation.change_route(nodes.machine(id), test.machine(), slow_down);
         }
         let loss = timeout(Duration::from_secs(30), held.lost()).await;

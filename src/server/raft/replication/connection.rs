@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use quorate_api::NodeId;
 use tokio::sync::watch;
@@ -12,13 +13,11 @@ use tokio::time::timeout;
 use super::message::{self, CAPACITY_SINCE_VERSION, RaftResponse};
 use super::validate;
 use crate::net::link::Link;
-use crate::net::links::{Links, Purpose};
+use crate::net::links::{DIAL_TIMEOUT, Links, Purpose};
 use crate::raft::election::leadership::Contacts;
 use crate::raft::storage::disk_budget::DiskCapacity;
 use crate::raft::types::{TypeConfig, Vote};
 
-/// The time after which a dial is abandoned and retried.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of abandoned requests that still await a response. Beyond that, the connection is
 /// reopened.
 const ABANDONED_MAX: u32 = 1;
@@ -155,29 +154,51 @@ impl PeerConnection {
     }
 
     /// Starts a dial, unless there is a connection or a dial is in progress.
-    pub fn begin_dial(&mut self) {
+    fn begin_dial(&mut self) {
         // Ignore the error of an abandoned dial, because it is out of date.
         if let Some(Ok(Ok(link))) = self.dialling.try_join_next() {
             self.use_link(link);
         }
-        if self.link.is_none() && self.dialling.is_empty() {
+        if self.is_closed() {
             let links = self.links.clone();
+            let contacts = self.contacts.clone();
             let peer = self.peer;
             let addr = self.addr.clone();
             let purpose = self.purpose;
             self.dialling.spawn(async move {
                 let dialled = timeout(DIAL_TIMEOUT, links.dial(peer, &addr, purpose)).await;
-                dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+                let link = dialled.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+                // A link that was dialled ahead may first be used after the peer's next restart.
+                contacts.note_incarnation(peer, link.peer_incarnation);
+                Ok(link)
             });
         }
     }
 
+    /// Starts a dial, unless the connection still works. Nobody reads an idle connection, so it may
+    /// have been closed long ago.
+    pub fn dial_ahead(&mut self) {
+        self.begin_dial();
+        // The first call may only consume the response to an abandoned request.
+        while let Some(result) = self.response().now_or_never() {
+            if result.is_err() {
+                self.link = None;
+                return self.begin_dial();
+            }
+        }
+    }
+
+    /// Returns whether there is neither a connection nor a dial.
+    pub fn is_closed(&self) -> bool {
+        self.link.is_none() && self.dialling.is_empty()
+    }
+
     pub fn close(&mut self) {
         self.link = None;
+        self.dialling = JoinSet::new();
     }
 
     fn use_link(&mut self, link: Link) {
-        self.contacts.note_incarnation(self.peer, link.peer_incarnation);
         // The peer may have been downgraded to a release that would never update its last report.
         if link.version < CAPACITY_SINCE_VERSION {
             self.contacts.heard_capacity(self.peer, DiskCapacity::UNLIMITED);

@@ -195,10 +195,9 @@ impl RaftRegistry {
         change: &MembershipChange,
         deadline: Instant,
     ) -> Result<Decision, CommandFailure> {
-        // This node serves nothing once the transfer has begun, so it dials first. A dial takes two
-        // round trips, and must leave time for the transfer itself.
+        // The announcement must leave time for the transfer itself.
         let left = deadline.saturating_duration_since(Instant::now());
-        let _ = tokio::time::timeout(left / 2, (self.dial_for_election)(to)).await;
+        let _ = tokio::time::timeout(left * 2 / 3, self.announce_transfer(to)).await;
         if let Err(error) = self.raft.trigger().transfer_leader(to).await {
             return Err(CommandFailure::NotApplied(FailureReason::Internal(error.to_string())));
         }

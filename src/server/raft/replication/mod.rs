@@ -2,18 +2,21 @@
 //!
 //! - [`message`]: the messages, and their encoding
 //! - [`validate`]: the checks of what peers send
-//! - [`connection`], [`network`]: the sending side
+//! - [`connection`], [`pool`], [`network`]: the sending side
 //! - [`rpc`]: the receiving side
 //! - [`progress`]: whether the leader's entries reach its followers
 //! - [`staleness`]: how old this node's state may be
+//! - [`handover`]: dials ahead of a change of leader
 //! - [`members`]: adds and removes nodes
 //! - [`autopilot`]: promotes new nodes and removes dead ones, without an operator
 
 pub mod autopilot;
 pub mod connection;
+pub mod handover;
 pub mod members;
 pub mod message;
 pub mod network;
+pub mod pool;
 pub mod progress;
 pub mod rpc;
 pub mod staleness;

@@ -4,7 +4,7 @@
 //! shutdown. Every request therefore has a timeout, and fails when openraft stops.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -17,11 +17,12 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_api::NodeId;
-use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
-use super::connection::{CallError, PeerConnection, failed, timed_out, unexpected};
+use super::connection::{CallError, PeerConnection, failed, unexpected};
 use super::message::{self, AppendResponse, RaftResponse, SmallRequest};
+use super::pool::{ConnectionPool, SharedConnections, call_shared};
 use super::validate;
 use crate::net::links::{Links, Purpose, older_copy};
 use crate::raft::election::leadership::{Contacts, DISK_TIMEOUT};
@@ -64,80 +65,25 @@ impl AcknowledgedEntry {
     }
 }
 
-/// The connections to one peer that all its clients share, because openraft creates a new client
-/// for every election and every term as leader.
-struct SharedConnections {
-    addr: String,
-    election: Mutex<PeerConnection>,
-    heartbeat: Mutex<PeerConnection>,
-}
-
-impl SharedConnections {
-    /// Opens the heartbeat connection while this node is still a candidate. A dial takes several
-    /// round trips, and if the voters did not hear from the winner for that long, they would elect
-    /// another leader.
-    fn prepare_to_lead(&self) {
-        if let Ok(mut heartbeat) = self.heartbeat.try_lock() {
-            heartbeat.begin_dial();
-        }
-    }
-}
-
-/// Sends a request over a shared connection. The time limit includes the wait for earlier requests,
-/// which would otherwise pile up while the peer is silent.
-async fn call_shared(
-    connection: &Mutex<PeerConnection>,
-    request: &[u8],
-    vote: &Vote,
-    time_limit: Duration,
-) -> Result<RaftResponse, CallError> {
-    let deadline = Instant::now() + time_limit;
-    let mut connection =
-        timeout_at(deadline, connection.lock()).await.map_err(|_| timed_out(time_limit))?;
-    connection.call(request, vote, deadline - Instant::now()).await
-}
-
-/// The shared connections to each peer that openraft has contacted. Clones share them.
-#[derive(Clone, Default)]
-pub struct ElectionLinks(Arc<std::sync::Mutex<BTreeMap<NodeId, Weak<SharedConnections>>>>);
-
-impl ElectionLinks {
-    /// Opens a new election connection to a peer, and returns when the dial has ended. The old
-    /// connection may be dead, because it is idle between elections.
-    pub async fn reopen(self, peer: NodeId) {
-        let shared = self.0.lock().expect("no panic while held").get(&peer).and_then(Weak::upgrade);
-        if let Some(shared) = shared {
-            let mut election = shared.election.lock().await;
-            election.close();
-            drop(election.open().await);
-        }
-    }
-}
-
 /// Creates openraft's network clients.
 pub struct NetworkFactory {
-    links: Links,
-    contacts: Arc<Contacts>,
-    shared: BTreeMap<NodeId, Arc<SharedConnections>>,
-    election_links: ElectionLinks,
+    pool: Arc<ConnectionPool>,
     acknowledged: BTreeMap<NodeId, AcknowledgedEntry>,
     slow_followers: Arc<SlowFollowers>,
     election_timeout: Duration,
     /// openraft drops its factory when it stops, which closes this channel.
-    running: watch::Sender<()>,
+    _running: watch::Sender<()>,
 }
 
 impl NetworkFactory {
     pub fn new(links: Links, contacts: Arc<Contacts>, election_timeout: Duration) -> Self {
+        let running = watch::Sender::new(());
         Self {
-            links,
-            contacts,
-            shared: Default::default(),
-            election_links: Default::default(),
+            pool: Arc::new(ConnectionPool::new(links, contacts, running.subscribe())),
             acknowledged: Default::default(),
             slow_followers: Default::default(),
             election_timeout,
-            running: watch::Sender::new(()),
+            _running: running,
         }
     }
 
@@ -146,31 +92,23 @@ impl NetworkFactory {
         self.slow_followers.clone()
     }
 
-    pub fn election_links(&self) -> ElectionLinks {
-        self.election_links.clone()
-    }
-
-    fn connection(&self, peer: NodeId, addr: &str, purpose: Purpose) -> PeerConnection {
-        let running = self.running.subscribe();
-        PeerConnection::new(self.links.clone(), self.contacts.clone(), running, peer, addr, purpose)
+    pub fn pool(&self) -> Arc<ConnectionPool> {
+        self.pool.clone()
     }
 
     fn client(&mut self, peer: NodeId, node: &ClusterMember, purpose: Purpose) -> PeerClient {
-        let known = self.shared.get(&peer).filter(|shared| shared.addr == node.addr).cloned();
-        let shared = known.unwrap_or_else(|| {
-            let new = |purpose| Mutex::new(self.connection(peer, &node.addr, purpose));
-            let election = new(Purpose::Election);
-            let heartbeat = new(Purpose::Heartbeat);
-            Arc::new(SharedConnections { addr: node.addr.clone(), election, heartbeat })
-        });
-        self.shared.insert(peer, shared.clone());
-        let election_links = &self.election_links.0;
-        election_links.lock().expect("no panic while held").insert(peer, Arc::downgrade(&shared));
-        let connection = self.connection(peer, &node.addr, purpose);
+        let shared = self.pool.shared(peer, &node.addr);
+        let connection = self.pool.connection(peer, &node.addr, purpose);
         let acknowledged = self.acknowledged.entry(peer).or_default().clone();
         let slow_followers = self.slow_followers.clone();
         let election_timeout = self.election_timeout;
         PeerClient { connection, shared, acknowledged, slow_followers, election_timeout }
+    }
+}
+
+impl Drop for NetworkFactory {
+    fn drop(&mut self) {
+        self.pool.clear();
     }
 }
 
@@ -308,6 +246,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             Purpose::Heartbeat => self.heartbeat(&rpc, option).await?,
             _ => {
                 let peer = self.connection.peer;
+                self.shared.take_replication(&mut self.connection);
                 let request = message::encode_append(&rpc);
                 tokio::select! {
                     biased;

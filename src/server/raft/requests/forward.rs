@@ -19,7 +19,7 @@ use super::batcher::{BatchLimits, Batcher};
 use crate::cluster::{MembershipOutcome, MembershipRejection};
 use crate::net::batch_timer::BatchTimer;
 use crate::net::link::Link;
-use crate::net::links::{Links, Purpose};
+use crate::net::links::{DIAL_TIMEOUT, Links, Purpose};
 use crate::net::rpc::{self, LateResponse, RpcClient, RpcError, RpcQueue};
 use crate::raft::election::leadership::Contacts;
 use crate::raft::log_command::CommandResult;
@@ -34,8 +34,6 @@ pub const KEEP_ALIVE_SPACING_MS: u64 = 50;
 /// client sends more. An id has at most [`ID_LEN_MAX`](quorate_api::ID_LEN_MAX) bytes, so a request
 /// stays far below the frame limit.
 pub const IDS_MAX: usize = 10_000;
-/// The timeout of a dial, which takes four round trips with TLS.
-const DIAL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum weight of the response to a client's batch, where one unit is the size of a result with
 /// the largest possible metadata. That amounts to 1 MiB of metadata and about as much other data,
 /// so the response to one RPC stays far below the frame limit.
@@ -177,6 +175,11 @@ impl Forwarder {
             keep_alives,
             batch_results: Arc::new(Semaphore::new(BATCH_RESULTS_IN_FLIGHT_MAX)),
         }
+    }
+
+    /// Opens the connection to a peer that may soon lead, by sending an RPC without requests.
+    pub async fn dial_ahead(&self, peer: NodeId) {
+        let _ = self.connections.ask(peer, &[], Instant::now() + DIAL_TIMEOUT).await;
     }
 
     /// Sends a request to this peer, and returns its response.

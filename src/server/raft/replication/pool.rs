@@ -1,0 +1,113 @@
+//! The connections that outlive an election, and that are opened ahead of one (protocol C19).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_api::NodeId;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, timeout_at};
+
+use super::connection::{CallError, PeerConnection, timed_out};
+use super::message::RaftResponse;
+use crate::net::links::{Links, Purpose};
+use crate::raft::election::leadership::Contacts;
+use crate::raft::types::Vote;
+
+/// The shared connections to every peer.
+pub struct ConnectionPool {
+    links: Links,
+    contacts: Arc<Contacts>,
+    /// Closes when openraft stops.
+    running: watch::Receiver<()>,
+    peers: std::sync::Mutex<BTreeMap<NodeId, Arc<SharedConnections>>>,
+}
+
+impl ConnectionPool {
+    pub fn new(links: Links, contacts: Arc<Contacts>, running: watch::Receiver<()>) -> Self {
+        Self { links, contacts, running, peers: Default::default() }
+    }
+
+    /// Returns a connection that is neither open nor shared.
+    pub fn connection(&self, peer: NodeId, addr: &str, purpose: Purpose) -> PeerConnection {
+        let running = self.running.clone();
+        PeerConnection::new(self.links.clone(), self.contacts.clone(), running, peer, addr, purpose)
+    }
+
+    /// Returns the connections to a peer, which are replaced when its address changes.
+    pub fn shared(&self, peer: NodeId, addr: &str) -> Arc<SharedConnections> {
+        let mut peers = self.peers.lock().expect("no panic while held");
+        if let Some(known) = peers.get(&peer).filter(|known| known.addr == addr) {
+            return known.clone();
+        }
+
+        let new = |purpose| Mutex::new(self.connection(peer, addr, purpose));
+        let shared = Arc::new(SharedConnections {
+            addr: addr.to_owned(),
+            election: new(Purpose::Election),
+            heartbeat: new(Purpose::Heartbeat),
+            next_replication: new(Purpose::Replication),
+        });
+        peers.insert(peer, shared.clone());
+        shared
+    }
+
+    /// Drops all connections. Their closing tells the followers that this node no longer leads.
+    pub fn clear(&self) {
+        self.peers.lock().expect("no panic while held").clear();
+    }
+}
+
+/// The connections to one peer that all its clients share, because openraft creates a new client
+/// for every election and every term as leader.
+pub struct SharedConnections {
+    addr: String,
+    pub election: Mutex<PeerConnection>,
+    pub heartbeat: Mutex<PeerConnection>,
+    /// The connection that the next term takes over. Terms do not share one, because a term would
+    /// then wait for the last request of its predecessor.
+    next_replication: Mutex<PeerConnection>,
+}
+
+impl SharedConnections {
+    /// Begins to open every connection that a candidate and a leader need. A dial takes several
+    /// round trips, and if the voters did not hear from the winner for that long, they would elect
+    /// another leader.
+    pub fn prepare_to_lead(&self) {
+        for connection in [&self.election, &self.heartbeat, &self.next_replication] {
+            if let Ok(mut connection) = connection.try_lock() {
+                connection.dial_ahead();
+            }
+        }
+    }
+
+    /// Replaces a closed replication connection with the one that was dialled ahead.
+    pub fn take_replication(&self, own: &mut PeerConnection) {
+        if own.is_closed()
+            && let Ok(mut next) = self.next_replication.try_lock()
+        {
+            std::mem::swap(own, &mut next);
+        }
+    }
+
+    /// Opens a new election connection, and returns when the dial has ended.
+    pub async fn reopen_election(self: Arc<Self>) {
+        let mut election = self.election.lock().await;
+        election.close();
+        let _ = election.open().await;
+    }
+}
+
+/// Sends a request over a shared connection. The time limit includes the wait for earlier requests,
+/// which would otherwise pile up while the peer is silent.
+pub async fn call_shared(
+    connection: &Mutex<PeerConnection>,
+    request: &[u8],
+    vote: &Vote,
+    time_limit: Duration,
+) -> Result<RaftResponse, CallError> {
+    let deadline = Instant::now() + time_limit;
+    let mut connection =
+        timeout_at(deadline, connection.lock()).await.map_err(|_| timed_out(time_limit))?;
+    connection.call(request, vote, deadline - Instant::now()).await
+}
