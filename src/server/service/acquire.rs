@@ -4,18 +4,26 @@
 //! need not be atomic: the client learns the lease's id only from a successful response, and a
 //! lease that nobody keeps alive expires. The outcome of the request is that of the entry alone.
 
+use std::time::Duration;
+
 use quorate_api::{
     Action, Condition, Consistency, FailureReason, LeaseId, Mode, Outcome, Query, QueryResult,
     Rejection, Reply,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
 use super::principal::{Forbidden, Principal};
 use super::requests::{CommandResult, WriteOptions};
+use crate::panics::contained;
 use crate::registry::{CommandFailure, CommandOptions, QueryFailure, QueryOptions};
 
 const TOO_LATE: CommandFailure = CommandFailure::NotApplied(FailureReason::Timeout);
+/// An older copy is ignored, because each poll at a lagging node would otherwise cause writes.
+const STALENESS_MS_MAX: u64 = 1_600;
+const LOCAL_POLL_PERIOD: Duration = Duration::from_millis(20);
+/// The time limit of the revocation after a failed request, which continues after the response.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Service {
     /// Creates a lease, and applies a registration or a join under it. All steps share one
@@ -35,6 +43,7 @@ impl Service {
 
         // A peer that acknowledges the entry also has the lease, which this node created earlier.
         let create = Action::CreateLease { lease: None, ttl_ms, credential: None };
+        let began = Instant::now();
         let lease =
             match self.execute(caller, mode, create, WriteOptions { acks: 1, ..options }).await? {
                 Ok(Reply { value: Outcome::LeaseCreated { lease, .. }, .. }) => lease,
@@ -47,7 +56,9 @@ impl Service {
                 // Even if the lease may exist, the entry has certainly not been written.
                 Err(failure) => return Ok(Err(CommandFailure::NotApplied(failure.into()))),
             };
-        if Instant::now() >= options.deadline {
+        // The entry takes about as long as the lease. Without that time, its outcome would be
+        // unknown. The empty lease simply expires.
+        if Instant::now() + began.elapsed() >= options.deadline {
             return Ok(Err(TOO_LATE));
         }
 
@@ -93,7 +104,15 @@ impl Service {
         };
 
         let query = Query::Whereis { name: name.clone(), token: None };
-        Ok(match self.query(caller, mode, query, &read).await? {
+        let result = tokio::select! {
+            biased;
+            // The registration itself decides, so a wrong guess only costs its writes.
+            () = self.wait_until_free_locally(&query, &read), if mode == Mode::Cp => {
+                return Ok(None);
+            }
+            result = self.query(caller, mode, query.clone(), &read) => result?,
+        };
+        Ok(match result {
             Ok(Reply { value: QueryResult::Entry(current), revision, provenance }) => {
                 let rejection = match condition {
                     Condition::Absent => Rejection::NameExists { current },
@@ -106,14 +125,30 @@ impl Service {
         })
     }
 
+    /// Returns once this node's copy of `cp` is recent and lacks a name. Between regions, a release
+    /// reaches the copy long before a linearizable read returns.
+    async fn wait_until_free_locally(&self, query: &Query, read: &QueryOptions) {
+        let stale = QueryOptions::new(read.deadline, Consistency::Stale);
+        loop {
+            if let Ok(reply) = self.registry(Mode::Cp).query(query.clone(), &stale).await
+                && matches!(reply.value, QueryResult::Rejected(Rejection::NotFound))
+                && reply.provenance.staleness_ms.is_some_and(|age| age <= STALENESS_MS_MAX)
+            {
+                return;
+            }
+            sleep(LOCAL_POLL_PERIOD).await;
+        }
+    }
+
     /// Revokes the lease of a failed request. If that fails too, the lease expires after its TTL.
     /// The audit log is bypassed, because it would report that an admin had revoked a lease.
     async fn discard_lease(&self, mode: Mode, lease: LeaseId, deadline: Instant) {
         let revoke = Action::RevokeLease { lease, by: None };
-        let _ = timeout_at(
-            deadline,
-            self.registry(mode).execute(revoke, &CommandOptions::new(deadline)),
-        )
-        .await;
+        let registry = self.shared_registry(mode).clone();
+        let options = CommandOptions::new(Instant::now() + DISCARD_TIMEOUT);
+        let revoking = tokio::spawn(contained(async move {
+            let _ = timeout_at(options.deadline, registry.execute(revoke, &options)).await;
+        }));
+        let _ = timeout_at(deadline, revoking).await;
     }
 }

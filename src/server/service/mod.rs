@@ -119,9 +119,13 @@ impl Service {
     }
 
     fn registry(&self, mode: Mode) -> &dyn Registry {
+        &**self.shared_registry(mode)
+    }
+
+    fn shared_registry(&self, mode: Mode) -> &Arc<dyn Registry> {
         match mode {
-            Mode::Cp => &*self.backends.cp,
-            Mode::Ap => &*self.backends.ap,
+            Mode::Cp => &self.backends.cp,
+            Mode::Ap => &self.backends.ap,
         }
     }
 }

@@ -7,6 +7,7 @@
 //! - [`degraded_nodes`], [`lease_nodes`], [`hidden_entries`], [`watches`]: slow disks, pauses and
 //!   partitions
 //! - [`gray_failures`]: faults that heartbeats do not notice
+//! - [`regions`]: the round trips that requests take between distant servers
 //! - [`membership`]: a cluster that grows and shrinks under load
 //! - [`replacing`], [`upgrades`]: automatic replacement after disk loss, and rolling upgrades
 //! - [`one_cluster`]: bootstrap by DNS, stray single-node clusters, and joins while voters are down
@@ -31,6 +32,7 @@ mod one_cluster;
 mod raft;
 mod recipes;
 mod recovery;
+mod regions;
 mod replacing;
 mod requests;
 mod starts;

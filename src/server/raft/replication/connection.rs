@@ -24,7 +24,7 @@ const ABANDONED_MAX: u32 = 1;
 
 pub type CallError = RPCError<TypeConfig>;
 
-/// A connection that carries one request at a time. It is opened when needed.
+/// A connection whose responses arrive in the order of its requests. It is opened when needed.
 pub struct PeerConnection {
     pub links: Links,
     pub contacts: Arc<Contacts>,
@@ -73,56 +73,76 @@ impl PeerConnection {
         vote: &Vote,
         time_limit: Duration,
     ) -> Result<RaftResponse, CallError> {
-        if self.outstanding > ABANDONED_MAX {
-            self.link = None;
-        }
+        self.close_if_congested();
         self.begin_dial();
         // An existing connection is dead if the peer has restarted, so retry once on a new one.
         // Snapshots are not retried, because the new connection would lack their earlier pieces.
         let perhaps_dead = self.link.is_some() && self.purpose != Purpose::Snapshot;
-        let mut running = self.running.clone();
+        let running = self.running.clone();
         let exchange = async {
             match self.exchange(request).await {
-                Err(_) if perhaps_dead => {
-                    self.link = None;
-                    self.exchange(request).await
-                }
+                Err(_) if perhaps_dead => self.exchange(request).await,
                 result => result,
             }
         };
-        let result = tokio::select! {
-            biased;
-            result = timeout(time_limit, exchange) => result,
-            // A replication task holds the log open, so it would delay the end of the node.
-            _ = running.changed() => return Err(failed("this server is stopping")),
-        };
-        match result {
-            Ok(Ok(RaftResponse::Rejected(error))) => Err(failed(error)),
-            Ok(Ok(mut response)) => validate::check_response(&mut response, self.peer, vote)
-                .map(|()| response)
-                .map_err(|error| {
-                    tracing::warn!(peer = self.peer, "a Raft response was rejected: {error}");
-                    failed(error)
-                }),
-            Ok(Err(e)) => {
-                self.link = None;
-                Err(e)
-            }
-            Err(_) => Err(timed_out(time_limit)),
+        let response = within(time_limit, running, exchange).await?;
+        self.check(response, vote)
+    }
+
+    /// Sends a request without waiting for earlier responses.
+    pub async fn send(&mut self, request: &[u8], time_limit: Duration) -> Result<(), CallError> {
+        within(time_limit, self.running.clone(), self.write(request)).await
+    }
+
+    /// Returns the response to the request that `later` others have followed. This method is cancel
+    /// safe.
+    pub async fn receive(
+        &mut self,
+        later: u32,
+        vote: &Vote,
+        time_limit: Duration,
+    ) -> Result<RaftResponse, CallError> {
+        let response = within(time_limit, self.running.clone(), self.response(later)).await?;
+        self.check(response, vote)
+    }
+
+    /// Closes the connection if a new request would wait behind several abandoned ones.
+    pub fn close_if_congested(&mut self) {
+        if self.outstanding > ABANDONED_MAX {
+            self.link = None;
         }
     }
 
-    async fn exchange(&mut self, request: &[u8]) -> Result<RaftResponse, CallError> {
-        let link = self.open().await?;
-        // If this is cancelled in the middle of a frame, the writer rejects further frames, and the
-        // next RPC opens a new connection.
-        link.writer.send(request).await.map_err(failed)?;
-        self.outstanding += 1;
-        self.response().await
+    fn check(&self, mut response: RaftResponse, vote: &Vote) -> Result<RaftResponse, CallError> {
+        if let RaftResponse::Rejected(error) = response {
+            return Err(failed(error));
+        }
+        if let Err(error) = validate::check_response(&mut response, self.peer, vote) {
+            tracing::warn!(peer = self.peer, "a Raft response was rejected: {error}");
+            return Err(failed(error));
+        }
+        Ok(response)
     }
 
-    /// Returns the response to the last request.
-    async fn response(&mut self) -> Result<RaftResponse, CallError> {
+    async fn exchange(&mut self, request: &[u8]) -> Result<RaftResponse, CallError> {
+        self.write(request).await?;
+        self.response(0).await
+    }
+
+    async fn write(&mut self, request: &[u8]) -> Result<(), CallError> {
+        // If this is cancelled in the middle of a frame, the writer rejects further frames, and the
+        // next RPC opens a new connection.
+        let written = self.open().await?.writer.send(request).await;
+        written.inspect_err(|_| self.link = None).map_err(failed)?;
+        self.outstanding += 1;
+        Ok(())
+    }
+
+    async fn response(&mut self, later: u32) -> Result<RaftResponse, CallError> {
+        self.read(later).await.inspect_err(|_| self.link = None)
+    }
+
+    async fn read(&mut self, later: u32) -> Result<RaftResponse, CallError> {
         let Some(Ok(link)) = self.link.as_mut().map(std::sync::Mutex::get_mut) else {
             return Err(failed("the connection is gone"));
         };
@@ -141,7 +161,7 @@ impl PeerConnection {
                 return Err(unexpected());
             };
             self.outstanding = outstanding;
-            if outstanding == 0 {
+            if outstanding == later {
                 return match message::decode_response(&bytes).map_err(failed)? {
                     RaftResponse::WithCapacity(capacity, response) => {
                         self.contacts.heard_capacity(self.peer, capacity);
@@ -180,12 +200,8 @@ impl PeerConnection {
     pub fn dial_ahead(&mut self) {
         self.begin_dial();
         // The first call may only consume the response to an abandoned request.
-        while let Some(result) = self.response().now_or_never() {
-            if result.is_err() {
-                self.link = None;
-                return self.begin_dial();
-            }
-        }
+        while let Some(Ok(_)) = self.response(0).now_or_never() {}
+        self.begin_dial();
     }
 
     /// Returns whether there is neither a connection nor a dial.
@@ -217,6 +233,20 @@ impl PeerConnection {
             self.use_link(link);
         }
         Ok(self.link.as_mut().expect("just opened").get_mut().expect("never locked"))
+    }
+}
+
+/// Runs an exchange until its time limit, or until openraft stops.
+async fn within<T>(
+    time_limit: Duration,
+    mut running: watch::Receiver<()>,
+    exchange: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
+    tokio::select! {
+        biased;
+        result = timeout(time_limit, exchange) => result.map_err(|_| timed_out(time_limit))?,
+        // A replication task holds the log open, so it would delay the end of the node.
+        _ = running.changed() => Err(failed("this server is stopping")),
     }
 }
 

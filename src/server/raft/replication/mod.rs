@@ -3,7 +3,8 @@
 //! - [`message`]: the messages, and their encoding
 //! - [`validate`]: the checks of what peers send
 //! - [`connection`], [`pool`], [`network`]: the sending side
-//! - [`rpc`]: the receiving side
+//! - [`window`]: when the leader may send its next entries
+//! - [`inbox`], [`rpc`]: the receiving side
 //! - [`progress`]: whether the leader's entries reach its followers
 //! - [`staleness`]: how old this node's state may be
 //! - [`handover`]: dials ahead of a change of leader
@@ -13,6 +14,7 @@
 pub mod autopilot;
 pub mod connection;
 pub mod handover;
+pub mod inbox;
 pub mod members;
 pub mod message;
 pub mod network;
@@ -21,3 +23,4 @@ pub mod progress;
 pub mod rpc;
 pub mod staleness;
 pub mod validate;
+pub mod window;

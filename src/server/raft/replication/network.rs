@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use futures_util::stream::{self, BoxStream, Fuse, Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
@@ -18,12 +18,13 @@ use openraft::raft::{
 };
 use quorate_api::NodeId;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::{CallError, PeerConnection, failed, unexpected};
 use super::message::{self, AppendResponse, RaftResponse, SmallRequest};
 use super::pool::{ConnectionPool, SharedConnections, call_shared};
 use super::validate;
+use super::window::{SendWindow, SentAppend};
 use crate::net::links::{Links, Purpose, older_copy};
 use crate::raft::election::leadership::{Contacts, DISK_TIMEOUT};
 use crate::raft::storage::snapshot::{Snapshot, SnapshotData};
@@ -150,11 +151,8 @@ impl PeerClient {
     }
 
     /// Sends a heartbeat, and records what the response says about the peer's disk.
-    async fn heartbeat(
-        &mut self,
-        rpc: &Append,
-        option: RPCOption,
-    ) -> Result<RaftResponse, CallError> {
+    async fn heartbeat(&mut self, rpc: &Append, option: RPCOption) -> AppendReply {
+        let sent = self.prepare(rpc)?;
         let contacts = self.connection.contacts.clone();
         let peer = self.connection.peer;
         let request = message::encode_heartbeat(rpc, contacts.report());
@@ -169,7 +167,55 @@ impl PeerClient {
                 response => (response, 0),
             };
         contacts.heard_stall(peer, Duration::from_millis(stall_ms));
-        Ok(response)
+        self.shared.round_trip().record(sent.sent_at.elapsed());
+        self.reply(&sent, response)
+    }
+
+    /// Checks a request, and returns the facts that are needed to interpret its response.
+    fn prepare(&self, rpc: &Append) -> Result<SentAppend, CallError> {
+        validate::check_append(rpc).map_err(failed)?;
+        if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
+            return Err(too_far_behind(self.connection.peer));
+        }
+        Ok(SentAppend {
+            vote: rpc.vote,
+            previous: rpc.prev_log_id,
+            last: rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id),
+            // Check this before sending, because the peer may receive the entry over another
+            // connection after it has responded.
+            is_previous_acknowledged: self.acknowledged.covers(&rpc.vote, rpc.prev_log_id),
+            bytes: 0,
+            sent_at: Instant::now(),
+        })
+    }
+
+    /// Records a follower's response, and converts it for openraft.
+    fn reply(&self, sent: &SentAppend, response: RaftResponse) -> AppendReply {
+        let RaftResponse::Append(response) = response else { return Err(unexpected()) };
+
+        let peer = self.connection.peer;
+        let result = match (response, sent.previous) {
+            (AppendResponse::HigherVote(vote), _) => return Ok(Err(AppendError::HigherVote(vote))),
+            (AppendResponse::Conflict, Some(log_id)) if !sent.is_previous_acknowledged => {
+                if self.connection.purpose != Purpose::Heartbeat {
+                    self.connection.contacts.replication().note_conflict(peer, Instant::now());
+                }
+                Err(AppendError::Conflict { log_id, hint: None })
+            }
+            (AppendResponse::Conflict, _) => {
+                self.connection.links.reject(peer, &older_copy(peer));
+                return Err(failed("the peer has lost log entries that it acknowledged"));
+            }
+            (AppendResponse::Success, _) => {
+                // A follower may respond to a heartbeat without checking its log.
+                if self.connection.purpose != Purpose::Heartbeat {
+                    self.acknowledged.note(&sent.vote, sent.last);
+                }
+                Ok(sent.last)
+            }
+        };
+        self.connection.contacts.heard_follower(peer);
+        Ok(result)
     }
 
     async fn send_snapshot(
@@ -205,6 +251,81 @@ impl PeerClient {
     }
 }
 
+/// Sends AppendEntries requests without waiting for earlier responses (protocol C20).
+///
+/// A pipeline must be dropped after any reply other than a success. Its requests therefore all use
+/// one link, and the connection counts those that are left as abandoned.
+struct Pipeline<'c> {
+    client: &'c mut PeerClient,
+    requests: Fuse<BoxStream<'static, Append>>,
+    window: SendWindow,
+    last_response: Instant,
+}
+
+impl<'c> Pipeline<'c> {
+    fn new(client: &'c mut PeerClient, requests: BoxStream<'static, Append>) -> Self {
+        client.connection.close_if_congested();
+        client.shared.take_replication(&mut client.connection);
+        let window = SendWindow::new(client.shared.round_trip().estimate());
+        Self { client, requests: requests.fuse(), window, last_response: Instant::now() }
+    }
+
+    /// Sends requests until the next response arrives. Returns `None` after the last response.
+    async fn next_reply(&mut self) -> Result<Option<AppendResult<TypeConfig>>, CallError> {
+        loop {
+            let Some(oldest) = self.window.oldest() else {
+                let Some(request) = self.requests.next().await else { return Ok(None) };
+                self.send(request).await?;
+                continue;
+            };
+
+            // openraft builds a request when it is taken, with all entries that exist by then.
+            let next_request = async {
+                let delay = self.window.delay(Instant::now())?;
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
+                self.requests.next().await
+            };
+            let waited = oldest.sent_at.max(self.last_response).elapsed();
+            let time_limit = REPLICATION_TIMEOUT.saturating_sub(waited);
+            let later = self.window.later_count();
+            tokio::select! {
+                biased;
+                response = self.client.connection.receive(later, &oldest.vote, time_limit) => {
+                    self.last_response = Instant::now();
+                    let round_trip = self.client.shared.round_trip().estimate();
+                    self.window.complete(round_trip, self.last_response);
+                    return self.client.reply(&oldest, response?).map(Some);
+                }
+                () = self.client.slow_followers.give_up_on(oldest.previous) => {
+                    return Err(too_far_behind(self.client.connection.peer));
+                }
+                Some(request) = next_request => self.send(request).await?,
+            }
+        }
+    }
+
+    async fn send(&mut self, request: Append) -> Result<(), CallError> {
+        let mut sent = self.client.prepare(&request)?;
+        let encoded = message::encode_append(&request);
+        sent.bytes = encoded.len();
+        // This request's response is read only if the previous request has succeeded.
+        sent.is_previous_acknowledged |= self.window.oldest().is_some();
+
+        let oldest = self.window.oldest().unwrap_or(sent);
+        tokio::select! {
+            biased;
+            result = self.client.connection.send(&encoded, REPLICATION_TIMEOUT) => result?,
+            () = self.client.slow_followers.give_up_on(oldest.previous) => {
+                return Err(too_far_behind(self.client.connection.peer));
+            }
+        }
+        self.window.push(sent);
+        Ok(())
+    }
+}
+
 /// Drops a request that carries only a commit index if the next request follows immediately. This
 /// halves the number of messages under a steady write load (protocol C9).
 fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
@@ -213,9 +334,8 @@ fn piggyback_commits(requests: impl Stream<Item = Append> + Unpin) -> impl Strea
         if request.entries.is_empty() && prompt > 0 {
             prompt -= 1;
         } else if request.entries.is_empty() {
-            // Always send the last request that was taken from the stream. openraft treats a
-            // response as proof that it was the leader when it created that request, and reads rely
-            // on this.
+            // Only an earlier request is ever dropped, so no response acknowledges a request that
+            // is newer than the one that was sent. Reads rely on this.
             match timeout(COMMIT_DELAY, requests.next()).await {
                 Ok(Some(next)) => request = next,
                 Ok(None) | Err(_) => prompt = PROMPT_COMMITS,
@@ -235,56 +355,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(&mut self, rpc: Append, option: RPCOption) -> AppendReply {
-        validate::check_append(&rpc).map_err(failed)?;
-        if !rpc.entries.is_empty() && self.slow_followers.includes(rpc.prev_log_id) {
-            return Err(too_far_behind(self.connection.peer));
+        if self.connection.purpose == Purpose::Heartbeat {
+            return self.heartbeat(&rpc, option).await;
         }
-        // Check this before sending, because the peer may receive the entry over another connection
-        // after it has responded.
-        let was_acknowledged = self.acknowledged.covers(&rpc.vote, rpc.prev_log_id);
-        let response = match self.connection.purpose {
-            Purpose::Heartbeat => self.heartbeat(&rpc, option).await?,
-            _ => {
-                let peer = self.connection.peer;
-                self.shared.take_replication(&mut self.connection);
-                let request = message::encode_append(&rpc);
-                tokio::select! {
-                    biased;
-                    response = self.connection.call(&request, &rpc.vote, REPLICATION_TIMEOUT) => {
-                        response?
-                    }
-                    () = self.slow_followers.give_up_on(rpc.prev_log_id) => {
-                        return Err(too_far_behind(peer));
-                    }
-                }
-            }
-        };
-        let RaftResponse::Append(response) = response else { return Err(unexpected()) };
-
-        let peer = self.connection.peer;
-        let result = match (response, rpc.prev_log_id) {
-            (AppendResponse::HigherVote(vote), _) => return Ok(Err(AppendError::HigherVote(vote))),
-            (AppendResponse::Conflict, Some(log_id)) if !was_acknowledged => {
-                if self.connection.purpose != Purpose::Heartbeat {
-                    self.connection.contacts.replication().note_conflict(peer, Instant::now());
-                }
-                Err(AppendError::Conflict { log_id, hint: None })
-            }
-            (AppendResponse::Conflict, _) => {
-                self.connection.links.reject(peer, &older_copy(peer));
-                return Err(failed("the peer has lost log entries that it acknowledged"));
-            }
-            (AppendResponse::Success, previous) => {
-                let last = rpc.entries.last().map(|entry| entry.log_id).or(previous);
-                // A follower may respond to a heartbeat without checking its log.
-                if self.connection.purpose != Purpose::Heartbeat {
-                    self.acknowledged.note(&rpc.vote, last);
-                }
-                Ok(last)
-            }
-        };
-        self.connection.contacts.heard_follower(peer);
-        Ok(result)
+        let mut pipeline = Pipeline::new(self, stream::iter([rpc]).boxed());
+        pipeline.next_reply().await?.ok_or_else(unexpected)
     }
 
     fn stream_append<'s, S: Stream<Item = Append> + OptionalSend + Unpin + 'static>(
@@ -292,7 +367,17 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         requests: S,
         option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, AppendReply>, CallError>> {
-        stream_append_sequential(self, piggyback_commits(requests).boxed(), option)
+        if self.connection.purpose == Purpose::Heartbeat {
+            return stream_append_sequential(self, requests, option);
+        }
+        let pipeline = Pipeline::new(self, piggyback_commits(requests).boxed());
+        let replies = stream::unfold(Some(pipeline), async |pipeline| {
+            let mut pipeline = pipeline?;
+            let reply = pipeline.next_reply().await.transpose()?;
+            let rest = matches!(reply, Ok(Ok(_))).then_some(pipeline);
+            Some((reply, rest))
+        });
+        Box::pin(std::future::ready(Ok(replies.boxed())))
     }
 
     async fn vote(

@@ -1,7 +1,7 @@
 //! The connections that outlive an election, and that are opened ahead of one (protocol C19).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use quorate_api::NodeId;
@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::connection::{CallError, PeerConnection, timed_out};
 use super::message::RaftResponse;
+use super::window::RoundTrip;
 use crate::net::links::{Links, Purpose};
 use crate::raft::election::leadership::Contacts;
 use crate::raft::types::Vote;
@@ -47,6 +48,7 @@ impl ConnectionPool {
             election: new(Purpose::Election),
             heartbeat: new(Purpose::Heartbeat),
             next_replication: new(Purpose::Replication),
+            round_trip: Default::default(),
         });
         peers.insert(peer, shared.clone());
         shared
@@ -67,9 +69,14 @@ pub struct SharedConnections {
     /// The connection that the next term takes over. Terms do not share one, because a term would
     /// then wait for the last request of its predecessor.
     next_replication: Mutex<PeerConnection>,
+    round_trip: std::sync::Mutex<RoundTrip>,
 }
 
 impl SharedConnections {
+    pub fn round_trip(&self) -> MutexGuard<'_, RoundTrip> {
+        self.round_trip.lock().expect("no panic while held")
+    }
+
     /// Begins to open every connection that a candidate and a leader need. A dial takes several
     /// round trips, and if the voters did not hear from the winner for that long, they would elect
     /// another leader.

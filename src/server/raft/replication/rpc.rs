@@ -1,6 +1,6 @@
 //! The server side of Raft's RPCs.
 //!
-//! A connection carries one request at a time. Each purpose has its own connection, so that
+//! A connection's requests are handled in order. Each purpose has its own connection, so that
 //! heartbeats and votes do not wait behind a megabyte of log entries.
 
 use std::cmp::Ordering;
@@ -13,6 +13,7 @@ use quorate_api::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
+use super::inbox::RequestInbox;
 use super::message::{
     AppendResponse, CAPACITY_SINCE_VERSION, LeaderReport, RaftRequest, RaftResponse, SmallRequest,
     decode_request, encode_response,
@@ -74,20 +75,25 @@ impl RpcServer {
     }
 
     async fn serve_link(&self, mut link: Link) {
+        let mut inbox = RequestInbox::new(link.reader);
         let mut incoming = None;
         loop {
             let received = match incoming {
-                Some(_) => timeout(PIECE_TIMEOUT, link.reader.recv())
+                Some(_) => timeout(PIECE_TIMEOUT, inbox.recv())
                     .await
                     .unwrap_or_else(|late| Err(late.into())),
-                None => link.reader.recv().await,
+                None => inbox.recv().await,
             };
             let Ok(bytes) = received else { return };
             self.contacts.heard(link.peer);
-            let request = match decode_request(bytes) {
+            let mut request = match decode_request(bytes) {
                 Ok(request) => request,
                 Err(e) => return tracing::warn!(peer = link.peer, "{e}"),
             };
+            let mut request_count = 1;
+            if let RaftRequest::Append(append) = &mut request {
+                request_count += inbox.merge_into(append);
+            }
             let own = self.progress();
             let reports_capacity = matches!(request, RaftRequest::Heartbeat(..))
                 && link.version >= CAPACITY_SINCE_VERSION;
@@ -111,7 +117,8 @@ impl RpcServer {
                 response =
                     RaftResponse::WithCapacity(self.disk.state().capacity, Box::new(response));
             }
-            if link.writer.send(&encode_response(&response)).await.is_err() {
+            let responses = vec![encode_response(&response).into(); request_count];
+            if link.writer.send_all(&responses).await.is_err() {
                 return;
             }
         }

@@ -1,22 +1,22 @@
 //! openraft's connections to its peers: opened when needed, and opened again.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use openraft::entry::RaftEntry;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 
 use crate::net::fault::{Direction, InjectedFault};
 use crate::net::link::Link;
 use crate::net::links::{Links, Purpose};
 use crate::net::tests::rpc::links;
 use crate::raft::election::leadership::Contacts;
+use crate::raft::replication::inbox::RequestInbox;
 use crate::raft::replication::message::{self, AppendResponse, RaftRequest, RaftResponse};
 use crate::raft::replication::network::{NetworkFactory, PeerClient};
-use crate::raft::types::{ClusterMember, LogEntry, LogId, Vote};
+use crate::raft::types::{ClusterMember, LogEntry, LogId, TypeConfig, Vote};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -149,12 +149,7 @@ async fn commit_indexes_piggyback_on_the_next_entry_and_the_last_is_sent_alone()
     let write = move |index| {
         [request(index - 1, vec![LogEntry::new_blank(id(index))]), request(index, Vec::new())]
     };
-    let taken = Arc::new(AtomicUsize::new(0));
-    let counter = taken.clone();
-    let requests =
-        stream::iter((1..=WRITES).flat_map(write)).chain(stream::pending()).inspect(move |_| {
-            counter.fetch_add(1, Ordering::Relaxed);
-        });
+    let requests = stream::iter((1..=WRITES).flat_map(write)).chain(stream::pending());
 
     let one = links(1).await;
     let two = links(2).await;
@@ -170,13 +165,6 @@ async fn commit_indexes_piggyback_on_the_next_entry_and_the_last_is_sent_alone()
             let request = message::decode_request(link.reader.recv().await.unwrap()).unwrap();
             let RaftRequest::Append(append) = request else { panic!("not an append") };
             committed = append.leader_commit.unwrap().index();
-            // Otherwise openraft would mistake this for the response to a later request.
-            let number = 2 * committed as usize + append.entries.len();
-            assert_eq!(
-                number,
-                taken.load(Ordering::Relaxed),
-                "the last request taken is the one sent"
-            );
             commits_alone += u64::from(append.entries.is_empty());
             entries.extend(append.entries.iter().map(|entry| entry.log_id.index()));
             let success = message::encode_response(&RaftResponse::Append(AppendResponse::Success));
@@ -194,4 +182,65 @@ async fn commit_indexes_piggyback_on_the_next_entry_and_the_last_is_sent_alone()
     };
     assert_eq!(entries, (1..=WRITES).collect::<Vec<_>>());
     assert!(commits_alone < WRITES / 4, "{commits_alone} commits were sent alone");
+}
+
+/// Returns a request of the first term with this many entries after an index.
+fn append_after(previous: u64, count: u64) -> AppendEntriesRequest<TypeConfig> {
+    let id = |index| LogId::new_term_index(1, index);
+    AppendEntriesRequest {
+        vote: Vote::new_committed(1, 1),
+        prev_log_id: Some(id(previous)),
+        entries: (1..=count).map(|offset| LogEntry::new_blank(id(previous + offset))).collect(),
+        leader_commit: Some(id(previous)),
+    }
+}
+
+/// openraft would take such a response as proof that the follower has entries that it lacks.
+#[tokio::test]
+async fn a_response_is_never_mistaken_for_that_to_a_later_request() {
+    let two = links(2).await;
+    let mut accepted = two.accept(Purpose::Replication);
+    let (mut client, _factory) = client(links(1).await, &two, Purpose::Replication).await;
+    let follower = async {
+        let mut link = accepted.recv().await.unwrap();
+        for _ in 0..2 {
+            link.reader.recv().await.unwrap();
+        }
+        let success = message::encode_response(&RaftResponse::Append(AppendResponse::Success));
+        link.writer.send(&success).await.unwrap();
+
+        link.reader.recv().await.unwrap();
+        link.writer.send(&success).await.unwrap();
+        let conflict = message::encode_response(&RaftResponse::Append(AppendResponse::Conflict));
+        link.writer.send(&conflict).await.unwrap();
+        link
+    };
+    let leader = async {
+        let requests = stream::iter([append_after(1, 0), append_after(1, 1)]);
+        let mut replies = client.stream_append(requests, RPCOption::new(SOON)).await.unwrap();
+        let acknowledged = replies.next().await.unwrap().unwrap().unwrap();
+        assert_eq!(acknowledged, Some(LogId::new_term_index(1, 1)));
+        drop(replies);
+        client.append_entries(append_after(7, 1), RPCOption::new(SOON)).await
+    };
+    let (reply, _link) = tokio::join!(leader, follower);
+    assert!(matches!(reply, Ok(Err(AppendError::Conflict { .. }))), "{reply:?}");
+}
+
+#[tokio::test]
+async fn a_follower_merges_queued_requests_until_one_does_not_continue_them() {
+    let two = links(2).await;
+    let mut accepted = two.accept(Purpose::Replication);
+    let address = two.local_addr().to_string();
+    let mut link = links(1).await.dial(2, &address, Purpose::Replication).await.unwrap();
+    let frames = [(0, 1), (1, 0), (1, 2), (9, 1)]
+        .map(|(previous, count)| message::encode_append(&append_after(previous, count)).into());
+    link.writer.send_all(&frames).await.unwrap();
+
+    let mut inbox = RequestInbox::new(accepted.recv().await.unwrap().reader);
+    assert_eq!(inbox.recv().await.unwrap(), frames[0]);
+    let mut merged = append_after(0, 1);
+    assert_eq!(inbox.merge_into(&mut merged), 2);
+    assert_eq!((merged.entries.len(), merged.leader_commit.unwrap().index()), (3, 1));
+    assert_eq!(inbox.recv().await.unwrap(), frames[3]);
 }

@@ -1,0 +1,59 @@
+//! Reads a peer's requests, and merges the entries that have queued up, so that they share one sync
+//! (protocol C20).
+
+use std::io;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use openraft::raft::AppendEntriesRequest;
+
+use super::message::{RaftRequest, decode_request};
+use super::window::{BYTES_MAX, REQUESTS_MAX};
+use crate::net::link::LinkReader;
+use crate::raft::types::TypeConfig;
+
+/// The incoming requests of one connection.
+pub struct RequestInbox {
+    reader: LinkReader,
+    /// A frame that was read, but could not be merged.
+    left_over: Option<io::Result<Bytes>>,
+}
+
+impl RequestInbox {
+    pub fn new(reader: LinkReader) -> Self {
+        Self { reader, left_over: None }
+    }
+
+    pub async fn recv(&mut self) -> io::Result<Bytes> {
+        match self.left_over.take() {
+            Some(frame) => frame,
+            None => self.reader.recv().await,
+        }
+    }
+
+    /// Extends a request with those that continue it and have already arrived, and returns their
+    /// number. Each of them needs a copy of the response.
+    pub fn merge_into(&mut self, append: &mut AppendEntriesRequest<TypeConfig>) -> usize {
+        let mut count = 0;
+        let mut bytes = 0;
+        while count < REQUESTS_MAX
+            && bytes < BYTES_MAX
+            && let Some(frame) = self.recv().now_or_never()
+        {
+            let last = append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id);
+            if let Ok(frame) = &frame
+                && let Ok(RaftRequest::Append(next)) = decode_request(frame.clone())
+                && (next.vote, next.prev_log_id) == (append.vote, last)
+            {
+                append.entries.extend(next.entries);
+                append.leader_commit = append.leader_commit.max(next.leader_commit);
+                count += 1;
+                bytes += frame.len();
+            } else {
+                self.left_over = Some(frame);
+                break;
+            }
+        }
+        count
+    }
+}

@@ -1,0 +1,145 @@
+//! Requests between distant servers, measured in round trips.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_api::NodeId;
+use tokio::time::{Instant, sleep};
+
+use super::nodes::Nodes;
+use super::simulated;
+use crate::machines::{Process, Simulation};
+
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+const JOB: &str = "/v1/cp/names/job";
+const ACQUIRE: &str = r#"{"owner":"a","ttl_ms":60000}"#;
+
+/// Three servers at the same distance from each other. The test is close to all of them.
+struct Regions {
+    nodes: Nodes,
+    round_trip: Duration,
+    leader: NodeId,
+    follower: NodeId,
+}
+
+impl Regions {
+    async fn start(simulation: &Simulation, test: &Process, round_trip_ms: u64) -> Self {
+        let nodes = Nodes::unstarted(simulation, test, 3, |_| {});
+        for from in 1..=3 {
+            for to in (1..=3).filter(|to| *to != from) {
+                // The network adds a millisecond of its own.
+                simulation.change_route(nodes.machine(from), nodes.machine(to), |route| {
+                    route.delay_ms = round_trip_ms / 2 - 1
+                });
+            }
+        }
+        nodes.start_and_wait().await;
+        sleep(SETTLE_TIME).await;
+
+        let leader = nodes.leader_known_to(1).await;
+        let round_trip = Duration::from_millis(round_trip_ms);
+        Self { nodes, round_trip, leader, follower: leader % 3 + 1 }
+    }
+
+    /// Registers a free name, and returns the number of round trips that this took.
+    async fn register(&self, server: NodeId, path: &str, body: &str) -> f64 {
+        let began = Instant::now();
+        let response = self.nodes.call(server, "PUT", path, body).await;
+        assert_eq!(response.status, 201, "{response:?}");
+        began.elapsed().div_duration_f64(self.round_trip)
+    }
+
+    /// Returns the mean round trips of writes by clients that do not keep in step.
+    async fn mean_write(&self, server: NodeId, clients: u64) -> f64 {
+        const WRITES: u64 = 5;
+        let totals = join_all((0..clients).map(async |client| {
+            let mut total = 0.0;
+            for write in 0..WRITES {
+                sleep(Duration::from_millis(3 * client)).await;
+                let path = format!("{JOB}-{server}-{clients}-{client}-{write}");
+                total += self.register(server, &path, r#"{"owner":"a"}"#).await;
+            }
+            total
+        }));
+        totals.await.iter().sum::<f64>() / (clients * WRITES) as f64
+    }
+
+    async fn revision(&self) -> String {
+        let head = self.nodes.call(self.leader, "GET", JOB, "").await.head;
+        head.lines()
+            .find(|line| line.to_lowercase().starts_with("quorate-revision"))
+            .unwrap()
+            .into()
+    }
+}
+
+#[test]
+fn c19_writes_pause_for_few_round_trips_during_a_rolling_restart() {
+    simulated(async |simulation, test| {
+        let Regions { nodes, round_trip, .. } = Regions::start(&simulation, &test, 400).await;
+        for _ in 0..3 {
+            let leader = nodes.leader().unwrap();
+            let began = Instant::now();
+            let writes = join_all((0..60).map(async |number| {
+                sleep(Duration::from_millis(100 * number)).await;
+                let server = (leader + number % 2) % 3 + 1;
+                nodes.retry_until_known(server, "PUT", JOB, r#"{"owner":"a"}"#).await;
+                began.elapsed()
+            }));
+            let (mut times, _) = tokio::join!(writes, nodes.nodes[&leader].terminate());
+            times.sort();
+            let pause = times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
+            assert!(pause <= 4 * round_trip, "no write succeeded for {pause:?}");
+
+            nodes.start(leader);
+            nodes.wait_ready(leader).await;
+            sleep(SETTLE_TIME).await;
+        }
+    });
+}
+
+#[test]
+fn c20_a_write_takes_one_round_trip_at_the_leader_and_two_at_a_follower() {
+    simulated(async |simulation, test| {
+        let regions = Regions::start(&simulation, &test, 200).await;
+        for clients in [1, 64] {
+            for (server, limit) in [(regions.leader, 1.2), (regions.follower, 2.3)] {
+                let round_trips = regions.mean_write(server, clients).await;
+                assert!(round_trips <= limit, "{clients} clients: {round_trips:.2} round trips");
+            }
+        }
+    });
+}
+
+#[test]
+fn h7_a_distant_follower_grants_a_free_name_in_time_and_writes_nothing_for_a_taken_one() {
+    simulated(async |simulation, test| {
+        let regions = Regions::start(&simulation, &test, 400).await;
+        let Regions { nodes, leader, follower, .. } = &regions;
+        regions.register(*follower, JOB, ACQUIRE).await;
+
+        let before = regions.revision().await;
+        assert_eq!(nodes.call(*follower, "PUT", JOB, ACQUIRE).await.status, 409);
+        assert_eq!(regions.revision().await, before);
+
+        // The follower's copy still has the name when the next request arrives.
+        let entry = nodes.call(*leader, "GET", JOB, "").await.json();
+        let release = format!("{JOB}?token={}", entry["token"].as_str().unwrap());
+        assert_eq!(nodes.call(*leader, "DELETE", &release, "").await.status, 200);
+        regions.register(*follower, JOB, ACQUIRE).await;
+    });
+}
+
+#[test]
+fn h7_a_request_without_time_for_both_writes_leaves_the_name_free() {
+    simulated(async |simulation, test| {
+        let Regions { nodes, follower, .. } = Regions::start(&simulation, &test, 400).await;
+        for timeout_ms in [1_200, 1_500] {
+            let path = format!("{JOB}?timeout_ms={timeout_ms}");
+            let response = nodes.call(follower, "PUT", &path, ACQUIRE).await;
+            assert_eq!(response.json()["outcome"], "not_applied");
+            sleep(SETTLE_TIME).await;
+            assert_eq!(nodes.call(follower, "GET", JOB, "").await.status, 404);
+        }
+    });
+}
