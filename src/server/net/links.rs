@@ -39,7 +39,7 @@ pub use super::peers::LEAVE_TIMEOUT;
 pub const REPLACE_NODE: &str = "start the server with an empty --data, with --replace, and with \
     other servers as --seeds. If no majority of the servers is left, see `quorate restore --help`";
 
-/// The timeout of a dial. With TLS, a dial takes four round trips of up to 400 ms.
+/// The timeout of a dial. With TLS, a dial takes three round trips of up to 400 ms.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of accepted connections that wait for their receiver. More wait in the kernel.
@@ -547,6 +547,8 @@ impl Shared {
             };
             return Ok(Admission::Rejected(reason));
         }
+        // `known` may be out of date, and a handshake must not end the link of a concurrent one.
+        let has_restarted = rule.last_start(peer).is_some_and(|last| last != start);
         // Two copies of a directory list the same incarnations. Only the first to respond is
         // admitted.
         if !rule.note_start(peer, known, start) {
@@ -554,7 +556,7 @@ impl Shared {
                 "another process has connected as server {peer} in the meantime"
             )));
         }
-        if known.is_some_and(|known| known != start) {
+        if has_restarted {
             // The previous incarnation may still be running on another copy of the directory.
             self.open.end(peer);
         }

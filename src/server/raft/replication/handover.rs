@@ -44,7 +44,7 @@ impl RaftRegistry {
         let voters = self.view.membership().borrow().voters();
         let others = self.connections_to(voters.iter().copied());
         if voters.contains(&self.node) {
-            others.iter().for_each(|(_, connections)| connections.prepare_to_lead());
+            others.iter().for_each(|(_, connections)| connections.redial());
         }
         join_all(others.iter().map(|(voter, _)| self.forwarder.dial_ahead(*voter))).await;
     }

@@ -81,11 +81,19 @@ impl SharedConnections {
     /// round trips, and if the voters did not hear from the winner for that long, they would elect
     /// another leader.
     pub fn prepare_to_lead(&self) {
-        for connection in [&self.election, &self.heartbeat, &self.next_replication] {
-            if let Ok(mut connection) = connection.try_lock() {
-                connection.dial_ahead();
-            }
-        }
+        self.unused().for_each(|mut connection| connection.dial_ahead());
+    }
+
+    /// Replaces those connections even if they look open, for when there is time to spare. A peer
+    /// or a firewall may have dropped them silently.
+    pub fn redial(&self) {
+        self.unused().for_each(|mut connection| connection.close());
+        self.prepare_to_lead();
+    }
+
+    fn unused(&self) -> impl Iterator<Item = tokio::sync::MutexGuard<'_, PeerConnection>> {
+        let all = [&self.election, &self.heartbeat, &self.next_replication];
+        all.into_iter().filter_map(|connection| connection.try_lock().ok())
     }
 
     /// Replaces a closed replication connection with the one that was dialled ahead.
