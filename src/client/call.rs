@@ -68,6 +68,8 @@ pub(crate) enum Resend {
     IfNotApplied,
     /// Even if the attempt may have been applied, because the request is idempotent (protocol C6).
     Always,
+    /// Like `Always`, but without the long backoff after `overloaded`, because a lease is at stake.
+    Promptly,
     /// Like `Always`, but any rejection is final, even a transient one.
     UntilRejected,
 }
@@ -240,7 +242,7 @@ impl<'a> Call<'a, (), ()> {
     ) -> Call<'a, Reply<Result<KeepAliveReply, Rejection>>, CommandError> {
         let path = move || format!("/v1/{mode}/leases/{}/keepalive", quote(id.as_str()));
         Call::new(
-            Resend::Always,
+            Resend::Promptly,
             move |options| {
                 Ok(request::post(mode, path(), lease::keep_alive(tokens, seen), options))
             },
@@ -259,7 +261,7 @@ impl<'a> Call<'a, (), ()> {
         let path = move || format!("/v1/{mode}/leases/keepalive");
         let read = move |body: &[u8]| lease::read_kept_alive_each(mode, ids, body);
         Call::new(
-            Resend::Always,
+            Resend::Promptly,
             move |options| {
                 Ok(request::post(mode, path(), lease::keep_alive_each(ids, seen), options))
             },

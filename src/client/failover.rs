@@ -302,7 +302,7 @@ impl Attempts<'_> {
         };
         let may_resend = match self.resend {
             Resend::IfNotApplied => !failure.may_be_applied,
-            Resend::Always => true,
+            Resend::Always | Resend::Promptly => true,
             Resend::UntilRejected => !failure.cause.is_rejected_by_cluster(),
         } && is_temporary(&failure.cause);
         // All servers hold the same data, so the next one is full, too.
@@ -310,6 +310,8 @@ impl Attempts<'_> {
         self.agreement.record(self.servers.describe(self.at), &failure.cause);
         let may_resend = (may_resend || failure.cause.is_local_rejection())
             && self.agreement.unanimous(self.servers.describe_all()).is_none();
+        self.backoff.is_overloaded = self.resend != Resend::Promptly
+            && failure.cause == Cause::Server(FailureReason::Overloaded);
         let is_silent = failure.cause == Cause::TimedOut;
         let server = self.servers.describe(self.at);
         // The last attempt is cut short by the deadline, and explains less than an earlier one.
@@ -383,6 +385,8 @@ pub(super) fn is_temporary(cause: &Cause) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
     attempts: usize,
+    /// Skips the short delays, which would only add to the servers' load (protocol M6).
+    is_overloaded: bool,
 }
 
 impl Backoff {
@@ -391,6 +395,7 @@ impl Backoff {
         self.attempts += 1;
         match (self.attempts / servers) as u32 {
             0 => Duration::ZERO,
+            _ if self.is_overloaded => PAUSE_MAX.mul_f64(env.jitter(0.5..1.0)),
             round => {
                 let longest = PAUSE_MAX.min(PAUSE_MIN.saturating_mul(1 << (round - 1).min(16)));
                 longest.mul_f64(env.jitter(0.5..1.0))
@@ -636,6 +641,21 @@ mod tests {
             MoveReason::Failed,
         );
         assert!(several.attempts(SPLIT_MIN, Resend::IfNotApplied, false).next().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn overloaded_servers_get_the_longest_backoff_except_from_keep_alives() {
+        let servers = servers(2);
+        for (resend, pauses) in [
+            (Resend::Always, PAUSE_MAX / 2..=PAUSE_MAX),
+            (Resend::Promptly, PAUSE_MIN / 2..=PAUSE_MIN),
+        ] {
+            let mut attempts = servers.attempts(LONG, resend, false);
+            let overloaded = CommandError::NotApplied(Cause::Server(FailureReason::Overloaded));
+            assert_eq!(attempts.finish::<()>(Err(overloaded)).await, None);
+            assert_ne!(attempts.server(), attempts.first);
+            assert!(pauses.contains(&attempts.backoff.next(2, servers.env())), "{resend:?}");
+        }
     }
 
     #[test]

@@ -322,7 +322,8 @@ class Client:
                     self.endpoints.mark_failed(at)
                 failed[at] = max(failed.get(at, error), error, key=error_rank)
                 tries[at] += 1
-                wait = self.endpoints.pause(tries)
+                is_urgent = request.path.endswith("/keepalive")
+                wait = self.endpoints.pause(tries, error.code == "overloaded" and not is_urgent)
                 agreement.record(at, error)
                 may_retry = error.retryable or error.code in LOCAL_REJECTIONS
                 if not may_retry or agreement.unanimous() or time.monotonic() + wait >= deadline:

@@ -27,6 +27,8 @@ REFRESH_TIMEOUT = 0.1
 SEARCH_TIMEOUT = 1.0
 #: Callers stop waiting this many seconds after a search has started, because servers may hang.
 SEARCH_WAIT_MAX = 0.25
+#: The longest backoff between two attempts, in seconds.
+PAUSE_MAX = 0.5
 
 
 class Host:
@@ -191,12 +193,14 @@ class Endpoints:
         for host in self.hosts:
             host.has_failed |= host.origin is endpoint.origin
 
-    def pause(self, tries: Counter[Endpoint]) -> float:
+    def pause(self, tries: Counter[Endpoint], is_overloaded: bool = False) -> float:
         """Returns the backoff before the next attempt: zero until every endpoint has been tried,
         and then exponential. Jitter keeps the clients of a failed server from retrying in step.
+        Overloaded servers get the longest backoff from the start (protocol M6).
         """
         rounds = min(tries[endpoint] for endpoint in self.known())
-        return min(0.01 * 2 ** min(rounds, 16), 0.5) * random.uniform(0.5, 1) if rounds else 0.0
+        longest = PAUSE_MAX if is_overloaded else min(0.01 * 2 ** min(rounds, 16), PAUSE_MAX)
+        return longest * random.uniform(0.5, 1) if rounds else 0.0
 
     def known(self) -> list[Endpoint]:
         return [endpoint for host in self.hosts for endpoint in host.endpoints]

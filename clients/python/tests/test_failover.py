@@ -4,8 +4,10 @@ import json
 import os
 import time
 import unittest
+from unittest import mock
 
 import quorate
+from quorate.connection import Request
 
 from .servers import Server, responds
 
@@ -28,6 +30,18 @@ class FailoverTest(unittest.TestCase):
         for server in self.servers:
             self.addCleanup(server.close)
         return quorate.Client([server.url for server in self.servers], timeout=timeout)
+
+    def test_overloaded_servers_get_the_longest_backoff_except_from_keep_alives(self):
+        problem = {"title": "Busy.", "status": 429, "code": "overloaded", "retryable": True}
+        busy = responds(429, json.dumps({**problem, "outcome": "not_applied"}))
+        for path, longest in [("leases", 0.5), ("leases/a/keepalive", 0.02)]:
+            handlers = iter([busy, GOOD])
+            client = self.client(lambda connection: next(handlers)(connection), busy, timeout=30)
+            with mock.patch("quorate.client.time", wraps=time) as clock:
+                client.call(Request("POST", path), dict)
+            failover, backoff = [call.args[0] for call in clock.sleep.call_args_list]
+            self.assertEqual(failover, 0)
+            self.assertTrue(longest / 2 <= backoff <= longest, (path, backoff))
 
     def test_a_lost_lease_is_kept_alive_while_a_full_registry_rejects_a_new_one(self):
         created = responds(201, json.dumps({"lease": "old", "expires_in_ms": 200}))

@@ -424,7 +424,7 @@ defmodule Quorate.Client do
 
         if call.running == [] and Agreement.unanimous(agreement, call.config),
           do: give_up(call),
-          else: await(call, pause(Map.get(call.tries, List.first(idle_servers(call)), 0)))
+          else: await(call, pause(call, response))
 
       {server, {:ok, status, body, health}, _response} ->
         Servers.prefer(call.config, server, call.mark)
@@ -477,8 +477,21 @@ defmodule Quorate.Client do
   end
 
   # There is no backoff until every server has been tried once.
-  defp pause(0), do: 0
-  defp pause(round), do: :rand.uniform(min(20 * 2 ** min(round, 10), @pause_max))
+  # Overloaded servers then get the longest backoff, unless a lease is at stake (protocol M6).
+  defp pause(%{request: {_, path, _}} = call, response) do
+    round = Map.get(call.tries, List.first(idle_servers(call)), 0)
+
+    cond do
+      round == 0 ->
+        0
+
+      match?({:ok, 429, _, _}, response) and not String.ends_with?(path, "/keepalive?") ->
+        @pause_max - :rand.uniform(div(@pause_max, 2))
+
+      true ->
+        :rand.uniform(min(20 * 2 ** min(round, 10), @pause_max))
+    end
+  end
 
   # Returns an error if the request should be retried, either at another server or later.
   defp classify({:ok, status, headers, text}) do
