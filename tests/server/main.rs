@@ -60,6 +60,7 @@ mod metrics;
 #[cfg(target_os = "linux")]
 mod mounts;
 mod old_copies;
+mod overload;
 // The recorder knows the system calls of this architecture.
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod power;

@@ -210,7 +210,10 @@ impl WatchStream for GossipWatch {
             match self.stage {
                 Stage::Scanning => {
                     self.push_page();
-                    tokio::task::yield_now().await;
+                    // A page is encoded in the same turn in which it was read (protocol M6).
+                    if self.pending.is_empty() {
+                        tokio::task::yield_now().await;
+                    }
                 }
                 Stage::Following => {
                     if self.follow() && self.pending.is_empty() {

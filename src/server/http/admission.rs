@@ -202,10 +202,18 @@ impl StreamPermit {
     }
 }
 
-/// Returns whether a path is exempt from all limits, so that health checks and healing faults work
-/// under overload.
+/// Returns whether a path is exempt from the limits on requests and connections, so that health
+/// checks and healing faults work under overload.
 pub(super) fn is_unlimited(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz" | "/metrics" | "/v1/faults")
+}
+
+/// Returns whether requests to a path are rejected while their client has too many that wait for
+/// the CPU. Rejecting the others would do more harm than letting them wait.
+pub(super) fn may_shed(path: &str) -> bool {
+    !(matches!(path, "/livez" | "/readyz" | "/v1/faults")
+        || path.ends_with("/keepalive")
+        || path.ends_with("/watch"))
 }
 
 /// Returns whether web pages from this origin are allowed: `--allow-origin` and the nodes' own

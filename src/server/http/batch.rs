@@ -14,6 +14,11 @@ use super::response::json;
 use super::route::{FAILURES, HandlerResult, Route};
 use crate::registry::{REJECTED_META_LEN_MAX, limit_rejected_metas};
 
+/// A batch of at most this many bytes costs about as much as any other request.
+const SHORT_BATCH_BYTES: usize = 2 * 1024;
+/// The typical size of a batch that deletes a full page.
+const DELETION_BYTES: usize = 64 * 1024;
+
 pub fn routes() -> Vec<Route> {
     vec![
         Route::post("/batch", apply)
@@ -62,6 +67,7 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
         return Err(RequestError::malformed(reason));
     }
     request.caller().check_write(&deletion.prefix)?;
+    let _room = request.begin_bulk_command(DELETION_BYTES, options.deadline).await?;
     // The request is short, but the node holds a whole page until the batch is applied.
     request.permit().take_or_reject(Resource::ResponseBytes, PAGE_BYTES_MAX)?;
 
@@ -73,6 +79,10 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
 
 async fn apply(request: HttpRequest) -> HandlerResult {
     let (options, _, sent) = request.read_command().await?;
+    let _room = match sent.len() > SHORT_BATCH_BYTES {
+        true => request.begin_bulk_command(sent.len(), options.deadline).await?,
+        false => None,
+    };
     let actions = actions(&request, sent)?;
     let mut result =
         request.service().batch(request.caller(), request.mode, actions, options).await?;

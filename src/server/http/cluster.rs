@@ -124,7 +124,9 @@ async fn credential(request: HttpRequest) -> HandlerResult {
 }
 
 async fn usage(request: HttpRequest) -> HandlerResult {
-    Ok(match request.service().usage(request.caller(), request.deadline()?).await? {
+    let deadline = request.deadline()?;
+    let scan = request.service().usage(request.caller(), deadline);
+    Ok(match request.read_in_bulk(deadline, scan).await?? {
         Ok(usage) => json(200, write::bytes(1_024, &usage)),
         Err(reason) => node_failure(&reason),
     })

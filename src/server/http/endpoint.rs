@@ -7,6 +7,7 @@ use quorate_api::Mode;
 
 use super::ApiContext;
 use super::admission::Permit;
+use super::cpu::ConnectionTurns;
 use super::params::Param;
 use crate::service::ConnectionTicket;
 
@@ -15,6 +16,7 @@ use crate::service::ConnectionTicket;
 pub(super) struct RequestSource {
     pub address: Option<IpAddr>,
     pub ticket: ConnectionTicket,
+    pub turns: Arc<ConnectionTurns>,
 }
 
 /// The state of one route's middleware. The fallbacks for an unknown path or method also have one,

@@ -170,7 +170,10 @@ async fn http_sd(request: HttpRequest) -> HandlerResult {
             "allow_unsure= is only valid in ap: cp is never unsure",
         ));
     }
-    let result = all_targets(&request, request.segment(&GROUP)?, &options).await?;
+    let group = request.segment::<Group>(&GROUP)?;
+    let list = Query::Members { group: group.clone(), page: Page::default(), node: None };
+    let reading = all_targets(&request, group, &options);
+    let result = request.read_list(&list, options.deadline, reading).await??;
     let is_unsure = result.as_ref().is_ok_and(|reply| reply.provenance.is_sure == Some(false));
     Ok(request.found(result, |targets, _| match is_unsure && !allow_unsure {
         true => {
@@ -214,5 +217,7 @@ async fn all_targets(
         }
         first = Some((revision, provenance));
         after = next;
+        // A local read never waits, so one turn would otherwise cover all pages.
+        tokio::task::yield_now().await;
     }
 }

@@ -8,6 +8,7 @@ use quorate_api::{
     KeptAliveEachBody, LeaseBody, LeaseId, LeaseStatusBody, LeasesBody, Outcome, Query, Rejection,
     Reply, RevokedLeasesBody, TTL_MS_MAX, TTL_MS_MIN, Token, lease, write,
 };
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::params::{
     AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS,
@@ -16,6 +17,7 @@ use super::request::{HttpRequest, parse_json, parse_optional_json};
 use super::request_error::RequestError;
 use super::response::json;
 use super::route::{FAILURES, HandlerResult, LEASE_REJECTIONS, Route};
+use super::windows::WindowKind;
 use crate::registry::KeepAlive;
 use crate::service::WriteOptions;
 
@@ -30,6 +32,8 @@ const HELD_TOKEN: Param = TOKEN.described(
     "Fail with 412 unless the lease still holds the entry with this fencing token. The lease is \
      renewed in either case.",
 );
+/// A keep-alive with at most this many ids never waits for larger ones.
+const FEW_IDS: usize = 16;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -185,6 +189,7 @@ async fn revoke_all(request: HttpRequest) -> HandlerResult {
 
 async fn keep_alive(request: HttpRequest) -> HandlerResult {
     let (options, mut params, sent) = request.read_command().await?;
+    let _room = reserve_ids(&request, &sent, options).await?;
     let KeepAliveBody { tokens, seen } = parse_optional_json(&sent)?;
     let required = params.token()?;
     let mut tokens = parse_list("tokens", &tokens, |text| Token::parse(request.mode, text))?;
@@ -205,6 +210,7 @@ async fn keep_alive(request: HttpRequest) -> HandlerResult {
 
 async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
     let (options, _, sent) = request.read_command().await?;
+    let _room = reserve_ids(&request, &sent, options).await?;
     let KeepAliveEachBody { leases, seen } = parse_json(&sent)?;
     if leases.is_empty() {
         return Err(RequestError::malformed("leases must contain at least one id"));
@@ -220,6 +226,20 @@ async fn keep_alive_each(request: HttpRequest) -> HandlerResult {
     Ok(request.respond(result, true, |results, _| {
         json(200, lease::kept_alive_each(request.mode, &leases, results))
     }))
+}
+
+/// Reserves room for the ids in the body of a keep-alive (protocol M7).
+async fn reserve_ids(
+    request: &HttpRequest,
+    sent: &[u8],
+    options: WriteOptions,
+) -> Result<Option<OwnedSemaphorePermit>, RequestError> {
+    // This is an upper bound. Parsing the body would make a rejection expensive.
+    let ids = 1 + sent.iter().filter(|byte| **byte == b',').count();
+    if ids <= FEW_IDS {
+        return Ok(None);
+    }
+    request.reserve_window(WindowKind::KeepAliveIds, ids, options.deadline).await
 }
 
 /// Parses a list in the body of a keep-alive.

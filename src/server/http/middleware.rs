@@ -13,6 +13,7 @@ use quorate_api::{Code, header};
 
 use super::admission::{self, Permit, Resource};
 use super::auth;
+use super::cpu::WorkClass;
 use super::endpoint::{Admitted, Endpoint, RequestSource};
 use super::request_error::RequestError;
 use super::response::is_command;
@@ -40,6 +41,10 @@ pub(super) async fn admit_and_count(
 
     let mut response = match endpoint.admit(&request, known_origin.is_some()) {
         Ok(permit) => {
+            // The current turn may be that of a new connection, or of an earlier request.
+            if let Some(from) = request.extensions().get::<Arc<RequestSource>>() {
+                from.turns.job(WorkClass::Request).turn().await;
+            }
             let caller = permit.caller().clone();
             let admitted = Arc::new(Admitted { endpoint: endpoint.clone(), permit });
             request.extensions_mut().insert(admitted.clone());
@@ -111,6 +116,13 @@ impl Endpoint {
         {
             service.connections().note_rejection(&caller);
             return Err(reject(error));
+        }
+        if let Some(from) = from {
+            from.turns.attribute_to(&caller);
+            if from.turns.is_congested(WorkClass::Request) && admission::may_shed(&self.template) {
+                service.connections().note_rejection(&caller);
+                return Err(reject(RequestError::congested()));
+            }
         }
         if self.mode.is_some()
             && let Some(reason) = service.suspension()

@@ -3,6 +3,7 @@
 //! - [`serve`]: connections and their timeouts, and responses while the node starts
 //! - [`socket`]: the timeouts of a connection's socket, and how it is closed
 //! - [`buffers`]: the memory that a connection holds
+//! - [`cpu`], [`wakeups`]: when a connection may run
 //! - [`mod@router`]: axum's router, with all routes
 //! - [`middleware`], [`endpoint`]: what happens before and after every handler
 //! - [`unread_body`]: keeps a connection usable if a handler has not read its body
@@ -12,6 +13,7 @@
 //! - [`route`], [`params`]: a route and its parameters, declared once for serving and describing
 //! - [`request`], [`request_error`]: the extractor for path, parameters and body, and its errors
 //! - [`pipeline`]: the steps from a request to the [`Service`] that the routes of a mode share
+//! - [`bulk`], [`windows`]: where large requests wait, so that they delay no others
 //! - [`response`]: responses, errors and streams
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
 //! - [`cluster`], [`nodes`], [`health`], [`page`]: resources of the node
@@ -21,8 +23,10 @@ mod admission;
 mod auth;
 mod batch;
 mod buffers;
+mod bulk;
 mod cluster;
 mod cluster_id;
+mod cpu;
 mod endpoint;
 mod groups;
 mod health;
@@ -43,7 +47,9 @@ mod router;
 mod serve;
 mod socket;
 mod unread_body;
+mod wakeups;
 mod watch;
+mod windows;
 
 #[cfg(test)]
 mod tests;
@@ -61,6 +67,7 @@ pub use self::messages::message_body;
 use self::page::LivePage;
 pub use self::router::{HttpApi, router};
 pub use self::serve::{ApiSlot, ServeOptions, serve_with};
+use self::windows::PartyWindows;
 use crate::metrics::requests::RequestCounts;
 use crate::service::Service;
 
@@ -97,6 +104,7 @@ struct ApiContext {
     cluster_id: ClusterIdHeader,
     streams: Streams,
     limits: Arc<Limits>,
+    windows: PartyWindows,
     page: LivePage,
     requests: Arc<RequestCounts>,
     /// The text of `/openapi.json`.
@@ -111,6 +119,7 @@ impl ApiContext {
             cluster_id: ClusterIdHeader::new(&state.cluster_id),
             streams: Streams::new(state.service.connections().clone(), state.max_streams),
             limits: Limits::new(state.max_in_flight, state.max_body_bytes),
+            windows: PartyWindows::default(),
             page: LivePage::new(state.control),
             requests: Arc::new(RequestCounts::new(paths)),
             description,

@@ -7,6 +7,7 @@ use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use quorate_api::path::unquote;
 use quorate_api::{Action, Consistency, Query, Revision};
 
+use super::bulk::long_page;
 use super::leases::check_ttl;
 use super::params::{self, GROUP, MIN_REVISION, NAME, Param, Params};
 use super::request::HttpRequest;
@@ -118,10 +119,17 @@ impl HttpRequest {
     }
 
     /// Executes a query, and returns the response.
-    pub async fn query(&self, query: Query, options: &QueryOptions) -> HandlerResult {
+    pub async fn query(&self, mut query: Query, options: &QueryOptions) -> HandlerResult {
         let group =
             if let Query::Members { group, .. } = &query { Some(group.clone()) } else { None };
-        let result = self.service().query(self.caller(), self.mode, query, options).await?;
+        let read = |query| self.service().query(self.caller(), self.mode, query, options);
+        let result = match long_page(&mut query) {
+            // Boxed, so that the future of a lookup does not grow.
+            Some(_) => {
+                Box::pin(self.read_list(&query, options.deadline, read(query.clone()))).await??
+            }
+            None => read(query).await?,
+        };
         Ok(self.query_response(group.as_ref(), result))
     }
 }

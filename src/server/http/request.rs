@@ -17,7 +17,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::ApiContext;
 use super::admission::{Permit, Resource};
-use super::endpoint::Admitted;
+use super::cpu::ConnectionTurns;
+use super::endpoint::{Admitted, RequestSource};
 use super::params::{Param, Params};
 use super::request_error::RequestError;
 use crate::service::{Principal, Service};
@@ -66,6 +67,11 @@ impl HttpRequest {
 
     pub fn permit(&self) -> &Permit {
         &self.admitted.permit
+    }
+
+    /// Returns the turns of the request's connection. A request from within the process has none.
+    pub fn turns(&self) -> Option<&Arc<ConnectionTurns>> {
+        self.head.extensions.get::<Arc<RequestSource>>().map(|from| &from.turns)
     }
 
     /// Parses the query string. A route that never calls this ignores its query string.

@@ -33,6 +33,11 @@ impl RequestError {
         Self { code: Code::Overloaded, detail: detail.into() }
     }
 
+    /// Rejects a request because its client asks for more than its share of the server's time.
+    pub fn congested() -> Self {
+        Self::overloaded("too many requests of this client are waiting; try again in a moment")
+    }
+
     pub fn body_late() -> Self {
         Self { code: Code::BodyLate, detail: "nothing was applied".into() }
     }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use axum::body::{Body, HttpBody};
 use axum::http::{Request, Response, StatusCode};
-use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -26,6 +25,7 @@ use tokio_rustls::rustls::ServerConfig;
 
 use super::buffers::ConnectionBuffers;
 use super::cluster_id::ClusterIdHeader;
+use super::cpu::{ConnectionTurns, CpuScheduler};
 use super::endpoint::RequestSource;
 use super::health::waiting_metrics;
 use super::request_error::RequestError;
@@ -33,10 +33,11 @@ use super::response::{StreamHandle, close_after, json};
 use super::router::HttpApi;
 use super::socket::{IdleTimer, Socket, WriteTimeout};
 use super::unread_body::UnreadBody;
+use super::wakeups::poll_when_woken;
 use crate::budget::ConnectionLimits;
 use crate::env::network::{ClientListener, ClientStream};
 use crate::panics::contained;
-use crate::service::{ConnectionTicket, OpenConnections, WaitingService};
+use crate::service::{ConnectionTicket, OpenConnections, Party, Principal, WaitingService};
 
 /// Maximum size of a request head. An encoded name has at most 1.5 KiB, and a cursor 8 KiB.
 const HEAD_LEN_MAX: usize = 32 * 1024;
@@ -90,6 +91,10 @@ pub async fn serve_with(
     let (stop, stopping) = watch::channel(false);
     let mut connections = JoinSet::new();
     api.connections.set_limits(options.limits);
+    let scheduler = CpuScheduler::new(api.connections.meter().cpu_waits.clone());
+    // Dropping the set ends the task.
+    let mut rounds = JoinSet::new();
+    rounds.spawn(scheduler.clone().run_rounds());
     let accepting = async {
         loop {
             let accepted = tokio::select! {
@@ -105,6 +110,7 @@ pub async fn serve_with(
                     let serving = Box::pin(serve_stream(
                         stream,
                         ticket,
+                        scheduler.clone(),
                         api.clone(),
                         options.clone(),
                         stopping.clone(),
@@ -148,11 +154,14 @@ enum Encryption {
 async fn serve_stream(
     stream: Box<dyn ClientStream>,
     ticket: ConnectionTicket,
+    scheduler: Arc<CpuScheduler>,
     api: ApiSlot,
     options: Arc<ServeOptions>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let from = Arc::new(RequestSource { address: stream.client_ip(), ticket });
+    let address = stream.client_ip();
+    let turns = ConnectionTurns::new(scheduler, Party::of(&Principal::unknown().at(address)));
+    let from = Arc::new(RequestSource { address, ticket, turns });
     let ticket = &from.ticket;
     let buffers = ConnectionBuffers::new(Socket::new(stream));
     let connection = HttpConnection {
@@ -164,6 +173,7 @@ async fn serve_stream(
     };
     let mut is_aborted = {
         let serving = pin!(connection.serve(&buffers.socket, stopping.clone()));
+        let serving = pin!(from.turns.run(serving));
         let aborted = pin!(async {
             tokio::select! {
                 biased;
@@ -192,12 +202,6 @@ async fn serve_stream(
     if is_aborted {
         buffers.socket.reset();
     }
-}
-
-/// Waits for a rare event. `select!` polls all its branches two or three times for each request,
-/// and such a poll takes locks. `FuturesUnordered` polls a future only after it has been woken.
-async fn poll_when_woken(event: impl Future<Output = ()>) {
-    FuturesUnordered::from_iter([event]).next().await;
 }
 
 /// Returns when the connection's stream is evicted, its access token is revoked, or its reader is
@@ -243,6 +247,7 @@ impl HttpConnection<'_> {
             .store(response.body().size_hint().lower() as usize, Ordering::Relaxed);
         if let Some(stream) = response.extensions_mut().remove::<StreamHandle>() {
             let _ = self.buffers.stream.set(stream);
+            self.from.turns.begin_stream();
         }
 
         let may_stay =

@@ -3,17 +3,19 @@
 use std::str::FromStr;
 
 use bytes::Bytes;
-use futures_util::stream::{self, FuturesUnordered, Stream, StreamExt};
+use futures_util::stream::{self, Stream};
 use quorate_api::{
     Code, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event,
 };
 
 use super::admission::StreamKind;
+use super::cpu::{CpuJob, WorkClass};
 use super::openapi::WatchEventSchema;
 use super::params::{Kind, Param, Params, TIMEOUT};
 use super::request::HttpRequest;
 use super::request_error::RequestError;
 use super::route::{FAILURES, HandlerResult, Route};
+use super::wakeups::poll_when_woken;
 use crate::registry::WatchItem;
 use crate::service::{Principal, VisibleWatch};
 
@@ -49,6 +51,8 @@ const FILTER_LEN_MAX: usize = 256;
 /// The bytes that a watch sends before other tasks get a turn. Without a limit, a request would
 /// wait until a thousand watchers have each sent their whole backlog.
 const TURN_LEN_MAX: usize = 64 * 1024;
+/// A state of up to this many bytes does not queue behind larger ones.
+const SMALL_STATE_LEN: usize = 32 * 1024;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -98,7 +102,12 @@ async fn watch(request: HttpRequest) -> HandlerResult {
     let wants_state = wanted.initial;
     Ok(match request.service().watch(request.caller(), request.mode, wanted, deadline).await? {
         Ok(messages) => {
-            request.event_stream(permit, messages.backlog(), events(messages, wants_state))
+            let loading = request.turns().filter(|_| wants_state).map(|turns| StateJobs {
+                beginning: turns.job(WorkClass::Stream),
+                rest: turns.job(WorkClass::State),
+                sent_len: 0,
+            });
+            request.event_stream(permit, messages.backlog(), events(messages, wants_state, loading))
         }
         Err(failure) => request.watch_failure(&failure),
     })
@@ -162,9 +171,14 @@ fn last_event_id(request: &HttpRequest) -> Result<Option<Position>, RequestError
 }
 
 /// Writes the messages of a watch as events.
-fn events(messages: VisibleWatch, wants_state: bool) -> impl Stream<Item = Bytes> + Send {
+fn events(
+    messages: VisibleWatch,
+    wants_state: bool,
+    loading: Option<StateJobs>,
+) -> impl Stream<Item = Bytes> + Send {
     // Boxed, because the state of the stream is moved for each event.
-    let writer = Box::new(WatchWriter { messages, wants_state, has_ended: false, turn_len: 0 });
+    let writer =
+        Box::new(WatchWriter { messages, wants_state, loading, has_ended: false, turn_len: 0 });
     stream::unfold(writer, |mut writer| async move { Some((writer.next().await?, writer)) })
 }
 
@@ -173,9 +187,18 @@ struct WatchWriter {
     /// True until the first `state` event, if the client has asked for the state. There is such an
     /// event even if nothing is registered, because some clients wait for it.
     wants_state: bool,
+    /// Present until the whole state has been encoded.
+    loading: Option<StateJobs>,
     has_ended: bool,
     /// The bytes that were sent since the watch last yielded.
     turn_len: usize,
+}
+
+/// The jobs that encode a watch's state, one page in each turn (protocol M6).
+struct StateJobs {
+    beginning: CpuJob,
+    rest: CpuJob,
+    sent_len: usize,
 }
 
 impl WatchWriter {
@@ -185,8 +208,9 @@ impl WatchWriter {
         }
         if self.turn_len >= TURN_LEN_MAX {
             self.turn_len = 0;
-            yield_to_scheduler().await;
+            poll_when_woken(tokio::task::yield_now()).await;
         }
+        self.wait_for_turn().await;
 
         let bytes = match self.messages.next().await? {
             WatchItem::Shared(shared) => shared.bytes.clone(),
@@ -194,6 +218,15 @@ impl WatchWriter {
         };
         self.turn_len += bytes.len();
         Some(bytes)
+    }
+
+    /// Waits until the next page of the state may be encoded. The stream's heartbeats continue.
+    async fn wait_for_turn(&mut self) {
+        match &mut self.loading {
+            Some(jobs) if jobs.sent_len <= SMALL_STATE_LEN => jobs.beginning.turn().await,
+            Some(jobs) => jobs.rest.turn().await,
+            None => {}
+        }
     }
 
     fn encode(&mut self, message: &WatchMessage) -> Bytes {
@@ -204,12 +237,10 @@ impl WatchWriter {
         }
         self.wants_state &= !matches!(message.event, WatchEvent::State(_) | WatchEvent::Synced);
         self.has_ended = message.event == WatchEvent::Overflow;
+        self.loading.take_if(|_| message.event == WatchEvent::Synced);
+        if let Some(jobs) = &mut self.loading {
+            jobs.sent_len += bytes.len();
+        }
         bytes.into()
     }
-}
-
-/// Lets other tasks run. `yield_now` alone would not, because it is ready when it is polled again,
-/// and hyper polls a body again after each chunk. A `FuturesUnordered` waits for the wakeup.
-async fn yield_to_scheduler() {
-    FuturesUnordered::from_iter([tokio::task::yield_now()]).next().await;
 }

@@ -287,6 +287,8 @@ impl Scrape {
         page.gauge("quorate_http_connection_bytes", help, meter.connection_bytes.get())?;
         let help = "The share of --memory for connections";
         page.gauge("quorate_http_connection_bytes_limit", help, meter.connection_bytes_max.get())?;
+        let help = "How long connections queued for the CPU, which they do only at a busy server";
+        page.histograms("quorate_http_cpu_wait_seconds", help, [(NONE, &*meter.cpu_waits)])?;
         let streams = [("watch", load.watches), ("inbox", load.inboxes)]
             .map(|(kind, open)| ([("kind", kind)], open));
         page.gauges("quorate_http_streams", "Open watches and inboxes", streams)?;

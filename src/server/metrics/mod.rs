@@ -35,6 +35,8 @@ pub struct Meter {
     pub leases_expired: Counter,
     /// Requests that were rejected with `overloaded`.
     pub overloaded: Counter,
+    /// The time that connections have waited for their turns (protocol M6).
+    pub cpu_waits: Arc<Histogram>,
     pub connections: Gauge,
     pub connections_max: Gauge,
     /// Connections beyond the limit.

@@ -21,19 +21,24 @@ use crate::metrics::Meter;
 /// The number of evicted connections that may still be open before all others wait for them.
 const CLOSING_MAX: usize = 4;
 
-/// The party that connections and streams are attributed to.
+/// The party that connections, streams and CPU time are attributed to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Party {
+pub enum Party {
     Credential(CredentialName),
     /// The source of a client without a credential, if it is known.
     Address(Option<IpAddr>),
 }
 
 impl Party {
-    fn of(caller: &Principal) -> Self {
+    pub fn of(caller: &Principal) -> Self {
         caller
             .name()
             .map_or_else(|| Self::Address(caller.address().map(source_of)), Self::Credential)
+    }
+
+    /// Returns whether a client has this party's credential, or neither has one.
+    pub fn has_credential_of(&self, caller: &Principal) -> bool {
+        self.credential() == caller.rights().map(|rights| &rights.name)
     }
 
     fn credential(&self) -> Option<&CredentialName> {
@@ -120,6 +125,10 @@ impl OpenConnections {
             epoch,
             meter,
         })
+    }
+
+    pub fn meter(&self) -> &Meter {
+        &self.meter
     }
 
     pub fn set_limits(&self, limits: ConnectionLimits) {
@@ -281,8 +290,7 @@ impl ConnectionTicket {
     /// uses one connection for many credentials. Returns false if the client has used up its share.
     pub fn admit(&self, caller: &Principal) -> bool {
         let mut place = self.place();
-        let name = caller.rights().map(|rights| &rights.name);
-        if place.party.as_ref().is_some_and(|party| party.credential() == name) {
+        if place.party.as_ref().is_some_and(|party| party.has_credential_of(caller)) {
             return true;
         }
 

@@ -36,7 +36,7 @@ use quorate_api::Mode;
 use tokio::time::{Instant, sleep_until};
 
 pub use self::audit::{AUDIT_WRITES, RejectedClients};
-pub use self::connections::{ConnectionTicket, OpenConnections, StreamTicket};
+pub use self::connections::{ConnectionTicket, OpenConnections, Party, StreamTicket};
 pub use self::credentials::{Credentials, CurrentCredentials, Revocation, create_credential};
 pub use self::principal::{Forbidden, Principal, Rights, Usage};
 pub use self::requests::WriteOptions;

@@ -1,0 +1,237 @@
+//! The order of turns: start-time fair queueing (Goyal, Vin and Cheng, 1996), first among the
+//! classes of work, and then among the parties within a class.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::service::Party;
+
+/// The classes of work. Those that have waiters get equal shares of the time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WorkClass {
+    /// All requests that are in no other class, including keep-alives.
+    Request,
+    /// A connection that has not been admitted yet, including its TLS handshake.
+    Opening,
+    /// Events, messages, the pieces of a backup, and the beginning of a watch's state.
+    Stream,
+    /// A request whose cost grows with the data, such as a long list.
+    Bulk,
+    /// The rest of a watch's state. It is never rejected, so it must not delay bulk requests.
+    State,
+}
+
+/// The work of one party in one class.
+pub type Flow = (WorkClass, Party);
+
+/// The order within a flow: the time when a job first had to wait, and a unique number. The oldest
+/// job goes first, because otherwise all jobs would advance together, and all would finish late.
+pub type Seniority = (Instant, u64);
+
+/// The waiters of all flows. A class or a party is ready exactly as long as it has a waiter.
+pub struct FairQueue<W> {
+    classes: FairShares<WorkClass>,
+    parties: BTreeMap<WorkClass, FairShares<Party>>,
+    waiters: BTreeMap<Flow, BTreeMap<Seniority, W>>,
+}
+
+impl<W> FairQueue<W> {
+    pub fn new() -> Self {
+        Self { classes: FairShares::new(), parties: BTreeMap::new(), waiters: BTreeMap::new() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.waiters.is_empty()
+    }
+
+    pub fn contains(&self, flow: &Flow, seniority: Seniority) -> bool {
+        self.waiters.get(flow).is_some_and(|waiters| waiters.contains_key(&seniority))
+    }
+
+    /// Returns the waiters of a flow, beginning with the next one.
+    pub fn waiters_of(&self, flow: &Flow) -> impl Iterator<Item = &W> {
+        self.waiters.get(flow).into_iter().flat_map(BTreeMap::values)
+    }
+
+    pub fn push(&mut self, flow: &Flow, seniority: Seniority, waiter: W) {
+        let (class, party) = flow;
+        if !self.waiters.contains_key(flow) {
+            self.classes.set_ready(class);
+            self.parties_of(*class).set_ready(party);
+        }
+        self.waiters.entry(flow.clone()).or_default().insert(seniority, waiter);
+    }
+
+    /// Removes the waiter whose turn is next.
+    pub fn pop(&mut self) -> Option<W> {
+        let class = self.classes.choose()?;
+        let party = self.parties_of(class).choose().expect("a ready class has a ready party");
+        let flow = (class, party);
+        let oldest = *self.waiters[&flow].keys().next().expect("a ready party has a waiter");
+        self.remove(&flow, oldest)
+    }
+
+    pub fn remove(&mut self, flow: &Flow, seniority: Seniority) -> Option<W> {
+        let waiters = self.waiters.get_mut(flow)?;
+        let waiter = waiters.remove(&seniority)?;
+        if waiters.is_empty() {
+            self.waiters.remove(flow);
+            let (class, party) = flow;
+            let parties = self.parties_of(*class);
+            parties.set_idle(party);
+            if parties.ready.is_empty() {
+                self.classes.set_idle(class);
+            }
+        }
+        Some(waiter)
+    }
+
+    /// Records the time that a turn has taken.
+    pub fn charge(&mut self, (class, party): &Flow, time: Duration) {
+        self.classes.charge(class, time);
+        self.parties_of(*class).charge(party, time);
+    }
+
+    /// Forgets idle parties that owe no time, so that many addresses cannot grow the queue.
+    pub fn forget_idle(&mut self) {
+        self.parties.values_mut().for_each(FairShares::forget_idle);
+    }
+
+    fn parties_of(&mut self, class: WorkClass) -> &mut FairShares<Party> {
+        self.parties.entry(class).or_insert_with(FairShares::new)
+    }
+}
+
+/// The time that each competitor has used. The ready competitor that has used the least is next.
+struct FairShares<K> {
+    /// The usage of the competitor that was chosen last. A newcomer starts here, so that it goes
+    /// first, but has saved nothing up while it was idle.
+    virtual_time: Duration,
+    used: BTreeMap<K, Duration>,
+    ready: BTreeSet<(Duration, K)>,
+}
+
+impl<K: Clone + Ord> FairShares<K> {
+    fn new() -> Self {
+        Self { virtual_time: Duration::ZERO, used: BTreeMap::new(), ready: BTreeSet::new() }
+    }
+
+    fn set_ready(&mut self, key: &K) {
+        let used = self.used.entry(key.clone()).or_default();
+        if !self.ready.contains(&(*used, key.clone())) {
+            *used = self.virtual_time.max(*used);
+            self.ready.insert((*used, key.clone()));
+        }
+    }
+
+    /// Returns whether the competitor was ready.
+    fn set_idle(&mut self, key: &K) -> bool {
+        self.used.get(key).is_some_and(|used| self.ready.remove(&(*used, key.clone())))
+    }
+
+    fn choose(&mut self) -> Option<K> {
+        let (used, key) = self.ready.first()?;
+        self.virtual_time = self.virtual_time.max(*used);
+        Some(key.clone())
+    }
+
+    fn charge(&mut self, key: &K, time: Duration) {
+        let was_ready = self.set_idle(key);
+        let used = self.used.entry(key.clone()).or_insert(self.virtual_time);
+        *used += time;
+        if was_ready {
+            self.ready.insert((*used, key.clone()));
+        } else {
+            // Otherwise an endless series of newcomers would starve everybody else.
+            self.virtual_time += time / self.used.len() as u32;
+        }
+    }
+
+    fn forget_idle(&mut self) {
+        if self.ready.is_empty() {
+            self.used.clear();
+        }
+        self.used.retain(|key, used| {
+            *used > self.virtual_time || self.ready.contains(&(*used, key.clone()))
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flow(class: WorkClass, name: &str) -> Flow {
+        (class, Party::Credential(name.parse().unwrap()))
+    }
+
+    /// Adds 100 waiters whose turns each take this many milliseconds.
+    fn flood(queue: &mut FairQueue<(Flow, u64)>, flow: &Flow, cost_ms: u64) {
+        for number in 0..100 {
+            queue.push(flow, (Instant::now(), number), (flow.clone(), cost_ms));
+        }
+    }
+
+    /// Gives out turns, and returns how many of them one flow got.
+    fn turns_of(queue: &mut FairQueue<(Flow, u64)>, wanted: &Flow, turns: usize) -> usize {
+        let mut count = 0;
+        for _ in 0..turns {
+            let (flow, cost_ms) = queue.pop().unwrap();
+            queue.charge(&flow, Duration::from_millis(cost_ms));
+            queue.forget_idle();
+            count += usize::from(flow == *wanted);
+        }
+        count
+    }
+
+    #[test]
+    fn credentials_get_equal_time_and_save_none_up_while_they_are_idle() {
+        let mut queue = FairQueue::new();
+        let heavy = flow(WorkClass::Request, "heavy");
+        flood(&mut queue, &heavy, 9);
+        assert_eq!(turns_of(&mut queue, &heavy, 50), 50);
+
+        flood(&mut queue, &flow(WorkClass::Request, "light"), 1);
+        assert_eq!(turns_of(&mut queue, &heavy, 50), 5);
+    }
+
+    #[test]
+    fn the_bulk_work_of_many_credentials_gets_only_one_share() {
+        let mut queue = FairQueue::new();
+        for name in ["a", "b", "c", "d"] {
+            flood(&mut queue, &flow(WorkClass::Bulk, name), 1);
+        }
+        let small = flow(WorkClass::Request, "a");
+        flood(&mut queue, &small, 1);
+        assert_eq!(turns_of(&mut queue, &small, 100), 50);
+    }
+
+    #[test]
+    fn newcomers_do_not_starve_a_party() {
+        let mut queue = FairQueue::new();
+        let regular = flow(WorkClass::Opening, "regular");
+        flood(&mut queue, &regular, 1);
+        let mut turns = 0;
+        for number in 0..100 {
+            let newcomer = flow(WorkClass::Opening, &format!("new-{number}"));
+            queue.push(&newcomer, (Instant::now(), 0), (newcomer.clone(), 1));
+            turns += turns_of(&mut queue, &regular, 1);
+        }
+        assert!(turns > 3, "{turns}");
+    }
+
+    #[test]
+    fn a_party_whose_waiters_have_left_is_forgotten() {
+        let mut queue = FairQueue::new();
+        let flow = flow(WorkClass::Bulk, "a");
+        let seniority = (Instant::now(), 0);
+        queue.push(&flow, seniority, ());
+        assert_eq!(queue.remove(&flow, seniority), Some(()));
+        assert_eq!(queue.pop(), None);
+
+        queue.forget_idle();
+        assert!(queue.is_empty() && queue.parties_of(WorkClass::Bulk).used.is_empty());
+    }
+}

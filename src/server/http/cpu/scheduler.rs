@@ -1,0 +1,184 @@
+//! Limits the time that connections get before the runtime's other tasks have run.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::yield_now;
+use tokio::time::Instant;
+
+use super::queue::{FairQueue, Flow, Seniority};
+use crate::metrics::histogram::Histogram;
+
+/// The time that connections may use in one round, for each worker thread.
+pub const ROUND_BUDGET: Duration = Duration::from_millis(4);
+/// The granted turns for each worker thread: one that runs, and one that is ready to run.
+const TURNS_PER_WORKER: usize = 2;
+/// Maximum charge for one turn. A longer turn was probably preempted, which is nobody's fault.
+const CHARGE_MAX: Duration = Duration::from_millis(20);
+/// Maximum number of yields between two rounds, so that other tasks cannot starve connections.
+const YIELDS_MAX: usize = 64;
+/// A flow is congested if this many of its jobs wait, and the last of these has waited for
+/// [`CONGESTED_WAIT`]. The wait alone could also come from a pause of the process.
+const CONGESTED_LEN: usize = 16;
+const CONGESTED_WAIT: Duration = Duration::from_millis(250);
+
+/// The scheduler of all connections of a server.
+///
+/// - While the round has time left and nobody waits, connections run without taking the lock.
+/// - A turn is one poll, so nobody keeps a turn while waiting for a client, a peer or a disk.
+/// - While anybody waits, a turn is under way or a new round is due. Both grant further turns.
+pub struct CpuScheduler {
+    budget_ns: u64,
+    turns_max: usize,
+    /// The time that connections have used in this round.
+    spent_ns: AtomicU64,
+    has_waiters: AtomicBool,
+    round_is_due: Notify,
+    state: Mutex<SchedulerState>,
+    waits: Arc<Histogram>,
+}
+
+struct SchedulerState {
+    queue: FairQueue<TurnWaiter>,
+    /// The number of turns that have been granted and have not ended.
+    granted: usize,
+    next_number: u64,
+}
+
+struct TurnWaiter {
+    wakers: Vec<Waker>,
+    since: Instant,
+}
+
+impl CpuScheduler {
+    /// Creates a scheduler for the current runtime. A task has to call [`Self::run_rounds`].
+    pub fn new(waits: Arc<Histogram>) -> Arc<Self> {
+        let workers = Handle::current().metrics().num_workers();
+        let state = SchedulerState { queue: FairQueue::new(), granted: 0, next_number: 0 };
+        Arc::new(Self {
+            budget_ns: ROUND_BUDGET.as_nanos() as u64 * workers as u64,
+            turns_max: TURNS_PER_WORKER * workers,
+            spent_ns: AtomicU64::new(0),
+            has_waiters: AtomicBool::new(false),
+            round_is_due: Notify::new(),
+            state: Mutex::new(state),
+            waits,
+        })
+    }
+
+    /// Begins each new round once the runtime has polled its sockets and timers, and has run other
+    /// tasks. That takes no time if a worker is idle, so connections can use all spare CPU time.
+    pub async fn run_rounds(self: Arc<Self>) {
+        let runtime = Handle::current().metrics();
+        loop {
+            self.round_is_due.notified().await;
+            for _ in 0..YIELDS_MAX {
+                yield_now().await;
+                // A yield does not wait for the tasks that have overflowed from a worker's queue.
+                if runtime.global_queue_depth() == 0 {
+                    break;
+                }
+            }
+
+            let mut state = self.state();
+            self.spent_ns.store(0, Relaxed);
+            state.queue.forget_idle();
+            self.grant_turns(&mut state);
+        }
+    }
+
+    /// Returns whether a connection has to queue for its turn.
+    pub(super) fn is_busy(&self) -> bool {
+        self.has_waiters.load(Relaxed) || self.spent_ns.load(Relaxed) >= self.budget_ns
+    }
+
+    /// Counts the time of a poll against the round.
+    pub(super) fn spend(&self, time: Duration) {
+        let time_ns = time.as_nanos() as u64;
+        let before = self.spent_ns.fetch_add(time_ns, Relaxed);
+        // Ask for the next round early, so that nobody queues at a server that keeps up.
+        let threshold = self.budget_ns / 2;
+        if before < threshold && before + time_ns >= threshold {
+            self.round_is_due.notify_one();
+        }
+    }
+
+    pub(super) fn has_waiters_of(&self, flow: &Flow) -> bool {
+        self.state().queue.waiters_of(flow).next().is_some()
+    }
+
+    /// Returns whether a flow has more work than it gets time for.
+    pub(super) fn is_congested(&self, flow: &Flow) -> bool {
+        let state = self.state();
+        let waiter = state.queue.waiters_of(flow).nth(CONGESTED_LEN - 1);
+        waiter.is_some_and(|waiter| waiter.since.elapsed() >= CONGESTED_WAIT)
+    }
+
+    /// Queues for a turn. `first_wait` is the time when the job first had to wait.
+    pub(super) fn enqueue(
+        self: &Arc<Self>,
+        flow: Flow,
+        first_wait: Instant,
+        wakers: Vec<Waker>,
+    ) -> TurnTicket {
+        let waiter = TurnWaiter { wakers, since: Instant::now() };
+        let mut state = self.state();
+        let seniority = (first_wait, state.next_number);
+        state.next_number += 1;
+        state.queue.push(&flow, seniority, waiter);
+        self.grant_turns(&mut state);
+        TurnTicket { scheduler: self.clone(), flow, seniority, used: Duration::ZERO }
+    }
+
+    /// Wakes the next waiters. Every change of the state ends with this call.
+    fn grant_turns(&self, state: &mut SchedulerState) {
+        while state.granted < self.turns_max
+            && self.spent_ns.load(Relaxed) < self.budget_ns
+            && let Some(waiter) = state.queue.pop()
+        {
+            state.granted += 1;
+            self.waits.record(waiter.since.elapsed());
+            waiter.wakers.into_iter().for_each(Waker::wake);
+        }
+        self.has_waiters.store(!state.queue.is_empty(), Relaxed);
+    }
+
+    fn state(&self) -> MutexGuard<'_, SchedulerState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A place in the queue, which later becomes a turn. Dropping the ticket gives up either.
+pub(super) struct TurnTicket {
+    scheduler: Arc<CpuScheduler>,
+    pub flow: Flow,
+    seniority: Seniority,
+    used: Duration,
+}
+
+impl TurnTicket {
+    pub fn is_granted(&self) -> bool {
+        !self.scheduler.state().queue.contains(&self.flow, self.seniority)
+    }
+
+    /// Ends the turn, and charges its time to its flow.
+    pub fn finish(mut self, time: Duration) {
+        self.used = time.min(CHARGE_MAX);
+    }
+}
+
+impl Drop for TurnTicket {
+    fn drop(&mut self) {
+        let mut state = self.scheduler.state();
+        if state.queue.remove(&self.flow, self.seniority).is_none() {
+            state.granted -= 1;
+            state.queue.charge(&self.flow, self.used);
+        }
+        self.scheduler.grant_turns(&mut state);
+    }
+}

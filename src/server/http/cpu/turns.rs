@@ -1,0 +1,254 @@
+//! The turns of one connection, and of the handler or stream that runs within it.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use tokio::time::Instant;
+
+use super::queue::{Flow, WorkClass};
+use super::scheduler::{CpuScheduler, ROUND_BUDGET, TurnTicket};
+use crate::service::{Party, Principal};
+
+/// The turns of a connection.
+///
+/// The connection and its [`CpuJob`] queue separately, so that timeouts and heartbeats work while
+/// the job waits in a long queue. The connection ends the job's turn as well as its own, because
+/// hyper does not poll a stream whose reader is slow, and that stream would keep the turn.
+pub struct ConnectionTurns {
+    scheduler: Arc<CpuScheduler>,
+    /// Only the connection's task takes this lock.
+    state: Mutex<TurnState>,
+}
+
+struct TurnState {
+    flow: Flow,
+    /// Wakes the connection's task.
+    waker: Waker,
+    ticket: Option<TurnTicket>,
+    job_ticket: Option<TurnTicket>,
+    poll_began: Instant,
+    /// The class for which the current poll was granted, until a job has used that turn.
+    granted: Option<WorkClass>,
+}
+
+impl ConnectionTurns {
+    pub fn new(scheduler: Arc<CpuScheduler>, source: Party) -> Arc<Self> {
+        let state = TurnState {
+            flow: (WorkClass::Opening, source),
+            waker: Waker::noop().clone(),
+            ticket: None,
+            job_ticket: None,
+            poll_began: Instant::now(),
+            granted: None,
+        };
+        Arc::new(Self { scheduler, state: Mutex::new(state) })
+    }
+
+    /// Runs a connection, which is polled only in its turns.
+    pub async fn run(&self, mut serving: Pin<&mut impl Future<Output = ()>>) {
+        let _leave = LeaveQueue(self);
+        poll_fn(|cx| self.poll_in_turn(cx, serving.as_mut())).await;
+    }
+
+    fn poll_in_turn(
+        &self,
+        cx: &mut Context<'_>,
+        serving: Pin<&mut impl Future<Output = ()>>,
+    ) -> Poll<()> {
+        let now = Instant::now();
+        let mut state = self.state();
+        let job_turn = state.job_ticket.take_if(|ticket| ticket.is_granted());
+        let turn = job_turn.or_else(|| state.ticket.take_if(|ticket| ticket.is_granted()));
+        if turn.is_none() && self.scheduler.is_busy() {
+            if state.ticket.is_none() {
+                let wakers = vec![cx.waker().clone()];
+                state.ticket = Some(self.scheduler.enqueue(state.flow.clone(), now, wakers));
+            }
+            return Poll::Pending;
+        }
+        // One poll does everything for which the connection has been woken.
+        state.ticket = None;
+        state.waker.clone_from(cx.waker());
+        state.poll_began = now;
+        state.granted = turn.as_ref().map(|turn| turn.flow.0);
+        drop(state);
+
+        let served = serving.poll(cx);
+
+        let time = now.elapsed();
+        self.scheduler.spend(time);
+        if let Some(turn) = turn {
+            turn.finish(time);
+        }
+        served
+    }
+
+    /// Charges all further turns to the client of the latest request.
+    pub fn attribute_to(&self, caller: &Principal) {
+        let mut state = self.state();
+        let (class, party) = &state.flow;
+        if *class != WorkClass::Request || !party.has_credential_of(caller) {
+            state.flow = (WorkClass::Request, Party::of(caller));
+            state.granted = None;
+        }
+    }
+
+    /// Charges all further turns as those of a stream.
+    pub fn begin_stream(&self) {
+        self.state().flow.0 = WorkClass::Stream;
+    }
+
+    /// Returns whether any work of this class and of this connection's party is waiting.
+    pub fn has_waiters(&self, class: WorkClass) -> bool {
+        self.scheduler.is_busy() && self.scheduler.has_waiters_of(&self.state().flow_in(class))
+    }
+
+    /// Returns whether this connection's party has more work of this class than it gets time for.
+    pub fn is_congested(&self, class: WorkClass) -> bool {
+        self.scheduler.is_busy() && self.scheduler.is_congested(&self.state().flow_in(class))
+    }
+
+    /// Begins a job. Only one job of a connection may wait at a time.
+    pub fn job(self: &Arc<Self>, class: WorkClass) -> CpuJob {
+        CpuJob { turns: self.clone(), class, first_wait: None }
+    }
+
+    fn state(&self) -> MutexGuard<'_, TurnState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl TurnState {
+    fn flow_in(&self, class: WorkClass) -> Flow {
+        (class, self.flow.1.clone())
+    }
+}
+
+/// Gives up the tickets of a connection that is no longer polled, and would never end its turn.
+struct LeaveQueue<'a>(&'a ConnectionTurns);
+
+impl Drop for LeaveQueue<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        state.ticket = None;
+        state.job_ticket = None;
+    }
+}
+
+/// Work within a connection that needs a turn of its class for each step.
+pub struct CpuJob {
+    turns: Arc<ConnectionTurns>,
+    class: WorkClass,
+    first_wait: Option<Instant>,
+}
+
+impl CpuJob {
+    /// Waits for a turn, which lasts until the job next has to wait for anything.
+    pub async fn turn(&mut self) {
+        poll_fn(|cx| self.poll_turn(cx)).await;
+    }
+
+    pub fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let scheduler = &self.turns.scheduler;
+        let mut state = self.turns.state();
+        let is_granted = state.granted.take_if(|class| *class == self.class).is_some();
+        // One poll can cover many pages, or many pipelined requests.
+        if is_granted || (!scheduler.is_busy() && state.poll_began.elapsed() < ROUND_BUDGET) {
+            state.job_ticket = None;
+            return Poll::Ready(());
+        }
+
+        if state.job_ticket.is_none() {
+            let first_wait = *self.first_wait.get_or_insert_with(Instant::now);
+            // The job's waker may be that of a combinator, which passes on only the first wakeup
+            // between two polls. The connection would then never learn of the turn, and keep it.
+            let wakers = vec![cx.waker().clone(), state.waker.clone()];
+            let ticket = scheduler.enqueue(state.flow_in(self.class), first_wait, wakers);
+            state.job_ticket = Some(ticket);
+        }
+        Poll::Pending
+    }
+}
+
+impl Drop for CpuJob {
+    fn drop(&mut self) {
+        if self.first_wait.is_some() {
+            self.turns.state().job_ticket = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::pin::pin;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::FutureExt;
+    use tokio::task::{JoinSet, yield_now};
+
+    use super::*;
+
+    fn connection(scheduler: &Arc<CpuScheduler>, name: &str) -> Arc<ConnectionTurns> {
+        ConnectionTurns::new(scheduler.clone(), Party::Credential(name.parse().unwrap()))
+    }
+
+    #[tokio::test]
+    async fn other_tasks_and_other_credentials_do_not_wait_for_a_flood() {
+        let scheduler = CpuScheduler::new(Arc::default());
+        tokio::spawn(scheduler.clone().run_rounds());
+        let served = Arc::new(AtomicUsize::new(0));
+        let mut flood = JoinSet::new();
+        for _ in 0..200 {
+            let turns = connection(&scheduler, "greedy");
+            let served = served.clone();
+            flood.spawn(async move {
+                let work = async {
+                    turns.scheduler.spend(ROUND_BUDGET);
+                    served.fetch_add(1, Ordering::Relaxed);
+                };
+                turns.run(pin!(work)).await;
+            });
+        }
+
+        let turns = connection(&scheduler, "honest");
+        let honest = tokio::spawn(async move {
+            turns.run(pin!(async {})).await;
+            served.load(Ordering::Relaxed)
+        });
+        let served_before = honest.await.unwrap();
+        assert!(served_before < 20, "{served_before}");
+        flood.join_all().await;
+    }
+
+    #[tokio::test]
+    async fn neither_a_slow_reader_nor_a_closed_connection_keeps_a_turn() {
+        let scheduler = CpuScheduler::new(Arc::default());
+        tokio::spawn(scheduler.clone().run_rounds());
+        let mut closed = Vec::new();
+        for _ in 0..10 {
+            scheduler.spend(ROUND_BUDGET);
+            let turns = connection(&scheduler, "a");
+            assert_eq!(turns.run(pin!(async {})).now_or_never(), None);
+            closed.push(turns);
+
+            let turns = connection(&scheduler, "a");
+            tokio::spawn(async move {
+                let stream = async {
+                    turns.scheduler.spend(ROUND_BUDGET);
+                    let mut job = turns.job(WorkClass::State);
+                    assert_eq!(job.turn().now_or_never(), None);
+                    pending().await
+                };
+                turns.run(pin!(stream)).await;
+            });
+        }
+
+        for _ in 0..1_000 {
+            yield_now().await;
+        }
+        assert!(!scheduler.is_busy());
+    }
+}
