@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_buf, sink};
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of requests in progress, each of which has a connection.
 const IN_FLIGHT_MAX: usize = 9_000;
+/// Maximum number of overdue requests. A generator that is further behind skips the rest.
+const BURST_MAX: usize = 1_000;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of clients that measure the capacity.
 const POLITE_CLIENTS: usize = 48;
@@ -51,7 +53,11 @@ impl Load {
                 Some(rate) => (began.elapsed().as_secs_f64() * rate) as usize,
                 None => sent + POLITE_CLIENTS - requests.len(),
             };
-            for number in (sent..due).take(IN_FLIGHT_MAX - requests.len()) {
+            for number in (sent..due).take(BURST_MAX.min(IN_FLIGHT_MAX - requests.len())) {
+                // A generator that cannot keep up must still read its responses.
+                if number % 8 == 0 {
+                    yield_now().await;
+                }
                 let sent_at = Instant::now();
                 let sending = timeout(TIMEOUT, self.clone().send(number));
                 requests.spawn(async move { (sending.await, sent_at.elapsed()) });

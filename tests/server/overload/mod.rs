@@ -14,6 +14,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use test_support::nodes::{Nodes, free_port};
 use test_support::{raw, until};
+use tokio::runtime::Builder;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use self::load::Load;
@@ -188,8 +190,13 @@ async fn withstands(flood: &Flood, time: Duration) -> bool {
 
     let capacity = load.run(None, time / 3).await.successful;
     let twice = load.run(Some(2.0 * capacity), time / 2).await;
-    let (fivefold, honest) =
-        tokio::join!(load.run(Some(5.0 * capacity), time), probe.run(Some(PROBE_RATE), time));
+    // The probe has its own thread, so that it does not wait for the load generator.
+    let probing = spawn_blocking(move || {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(probe.run(Some(PROBE_RATE), time))
+    });
+    let fivefold = load.run(Some(5.0 * capacity), time).await;
+    let honest = probing.await.unwrap();
     drop(load);
     // A holder needs a moment to stop its command, and the servers to work off their queues.
     sleep(Duration::from_secs(3)).await;

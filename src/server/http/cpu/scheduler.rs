@@ -16,6 +16,9 @@ use crate::metrics::histogram::Histogram;
 
 /// The time that connections may use in one round, for each worker thread.
 pub const ROUND_BUDGET: Duration = Duration::from_millis(4);
+/// The budgets that one round may use while nobody waits. Queueing has a cost, so a burst of small
+/// requests or one preempted thread must not start it.
+pub const BURST_ROUNDS: u32 = 5;
 /// The granted turns for each worker thread: one that runs, and one that is ready to run.
 const TURNS_PER_WORKER: usize = 2;
 /// Maximum charge for one turn. A longer turn was probably preempted, which is nobody's fault.
@@ -94,7 +97,8 @@ impl CpuScheduler {
 
     /// Returns whether a connection has to queue for its turn.
     pub(super) fn is_busy(&self) -> bool {
-        self.has_waiters.load(Relaxed) || self.spent_ns.load(Relaxed) >= self.budget_ns
+        self.has_waiters.load(Relaxed)
+            || self.spent_ns.load(Relaxed) >= u64::from(BURST_ROUNDS) * self.budget_ns
     }
 
     /// Counts the time of a poll against the round.

@@ -189,6 +189,7 @@ mod tests {
     use futures_util::FutureExt;
     use tokio::task::{JoinSet, yield_now};
 
+    use super::super::scheduler::BURST_ROUNDS;
     use super::*;
 
     fn connection(scheduler: &Arc<CpuScheduler>, name: &str) -> Arc<ConnectionTurns> {
@@ -206,7 +207,7 @@ mod tests {
             let served = served.clone();
             flood.spawn(async move {
                 let work = async {
-                    turns.scheduler.spend(ROUND_BUDGET);
+                    turns.scheduler.spend(BURST_ROUNDS * ROUND_BUDGET);
                     served.fetch_add(1, Ordering::Relaxed);
                 };
                 turns.run(pin!(work)).await;
@@ -229,7 +230,7 @@ mod tests {
         tokio::spawn(scheduler.clone().run_rounds());
         let mut closed = Vec::new();
         for _ in 0..10 {
-            scheduler.spend(ROUND_BUDGET);
+            scheduler.spend(BURST_ROUNDS * ROUND_BUDGET);
             let turns = connection(&scheduler, "a");
             assert_eq!(turns.run(pin!(async {})).now_or_never(), None);
             closed.push(turns);
@@ -237,7 +238,7 @@ mod tests {
             let turns = connection(&scheduler, "a");
             tokio::spawn(async move {
                 let stream = async {
-                    turns.scheduler.spend(ROUND_BUDGET);
+                    turns.scheduler.spend(BURST_ROUNDS * ROUND_BUDGET);
                     let mut job = turns.job(WorkClass::State);
                     assert_eq!(job.turn().now_or_never(), None);
                     pending().await
