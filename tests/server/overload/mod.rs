@@ -213,7 +213,7 @@ async fn withstands(flood: &Flood, time: Duration) -> bool {
 }
 
 #[tokio::test]
-#[ignore = "takes ten minutes, and needs the whole machine"]
+#[ignore = "long: takes ten minutes, and needs the whole machine"]
 async fn no_kind_of_request_costs_another_credential_its_locks() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
