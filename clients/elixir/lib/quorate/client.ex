@@ -209,7 +209,14 @@ defmodule Quorate.Client do
   def call_once(config, method, path, body, headers) do
     deadline = System.monotonic_time(:millisecond) + config.timeout
     request = {method, path, JSON.encode(body), headers}
-    call = %{config: config, request: request, deadline: deadline, agreement: %{}}
+
+    call = %{
+      config: config,
+      request: request,
+      deadline: deadline,
+      agreement: %{},
+      overloaded: false
+    }
 
     isolated(fn ->
       try_in_turn(call, Servers.list(config), "could not resolve any server address")
@@ -231,7 +238,7 @@ defmodule Quorate.Client do
 
       servers == [] ->
         Servers.refresh(config, @lookup_age_failing)
-        Process.sleep(min(pause(3), time_left(call)))
+        Process.sleep(min(pause(call, 3), time_left(call)))
         try_in_turn(call, Servers.list(config), why)
 
       true ->
@@ -250,7 +257,8 @@ defmodule Quorate.Client do
       {:error, why} ->
         Servers.avoid(config, server)
         why = "#{Servers.describe(server)}: #{why}"
-        call = %{call | agreement: Agreement.record(call.agreement, server, response)}
+        agreement = Agreement.record(call.agreement, server, response)
+        call = %{call | agreement: agreement, overloaded: overloaded?(response)}
 
         if not_applied?(response),
           do: try_in_turn(call, others, why),
@@ -338,6 +346,7 @@ defmodule Quorate.Client do
       tries: %{},
       failures: %{},
       agreement: %{},
+      overloaded: false,
       # True if a failed attempt may have reached its server.
       was_sent: false
     }
@@ -419,12 +428,13 @@ defmodule Quorate.Client do
         call = %{
           call
           | agreement: agreement,
+            overloaded: overloaded?(response),
             was_sent: call.was_sent or not not_applied?(response)
         }
 
         if call.running == [] and Agreement.unanimous(agreement, call.config),
           do: give_up(call),
-          else: await(call, pause(call, response))
+          else: await(call, pause(call, Map.get(call.tries, List.first(idle_servers(call)), 0)))
 
       {server, {:ok, status, body, health}, _response} ->
         Servers.prefer(call.config, server, call.mark)
@@ -478,20 +488,15 @@ defmodule Quorate.Client do
 
   # There is no backoff until every server has been tried once.
   # Overloaded servers then get the longest backoff, unless a lease is at stake (protocol M6).
-  defp pause(%{request: {_, path, _}} = call, response) do
-    round = Map.get(call.tries, List.first(idle_servers(call)), 0)
+  defp pause(_call, 0), do: 0
 
-    cond do
-      round == 0 ->
-        0
-
-      match?({:ok, 429, _, _}, response) and not String.ends_with?(path, "/keepalive?") ->
-        @pause_max - :rand.uniform(div(@pause_max, 2))
-
-      true ->
-        :rand.uniform(min(20 * 2 ** min(round, 10), @pause_max))
-    end
+  defp pause(%{request: {_, path, _}} = call, round) do
+    if call.overloaded and not String.ends_with?(path, "/keepalive?"),
+      do: @pause_max - :rand.uniform(div(@pause_max, 2)),
+      else: :rand.uniform(min(20 * 2 ** min(round, 10), @pause_max))
   end
+
+  defp overloaded?(response), do: match?({:ok, 429, _, _}, response)
 
   # Returns an error if the request should be retried, either at another server or later.
   defp classify({:ok, status, headers, text}) do
