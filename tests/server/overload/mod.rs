@@ -121,10 +121,15 @@ impl LockedCluster {
         let mut cluster = Self { nodes, ports, greedy_token, honest_token, holders: Vec::new() };
         for mode in ["cp", "ap"] {
             let lease = json!({"lease": "greedy", "ttl_ms": 600_000}).to_string();
-            cluster.ask("POST", &format!("/v1/{mode}/leases"), &lease).await;
+            cluster.ask(&cluster.greedy_token, "POST", &format!("/v1/{mode}/leases"), &lease).await;
             for group in 0..10 {
                 cluster
-                    .ask("POST", &format!("/v1/{mode}/batch"), &joins(group, 500).to_string())
+                    .ask(
+                        &cluster.greedy_token,
+                        "POST",
+                        &format!("/v1/{mode}/batch"),
+                        &joins(group, 500).to_string(),
+                    )
                     .await;
             }
         }
@@ -142,9 +147,9 @@ impl LockedCluster {
         until("the lock is held", || started.exists());
     }
 
-    async fn ask(&self, method: &str, path: &str, body: &str) -> Value {
+    async fn ask(&self, token: &str, method: &str, path: &str, body: &str) -> Value {
         let address = SocketAddr::from(([127, 0, 0, 1], self.ports[0]));
-        let bearer = format!("Bearer {}", self.greedy_token);
+        let bearer = format!("Bearer {token}");
         let headers = [("Authorization", bearer.as_str())];
         let response = raw::send(address, method, path, &headers, body.as_bytes()).await;
         assert!(response.status < 300, "{response:?}");
@@ -152,7 +157,7 @@ impl LockedCluster {
     }
 
     async fn term(&self) -> u64 {
-        self.ask("GET", "/v1/cluster", "").await["term"].as_u64().unwrap()
+        self.ask(&self.honest_token, "GET", "/v1/cluster", "").await["term"].as_u64().unwrap()
     }
 
     /// Returns the number of lost locks, each of which has ended its command.
