@@ -50,7 +50,7 @@ pub use crate::model::call::{
 pub use crate::model::command::{Action, BATCH_LEN_MAX, Command, Condition};
 pub use crate::model::entry::{ConflictRecord, Contender, Entry, Holder, UnixMillis};
 pub use crate::model::event::{
-    Change, ChangeSet, EndReason, Filter, Subject, WatchEvent, WatchMessage,
+    Change, ChangeSet, EndReason, FILTER_LEN_MAX, Filter, Subject, WatchEvent, WatchMessage,
 };
 pub use crate::model::ident::{
     ApToken, CredentialName, Group, ID_LEN_MAX, IDENT_LEN_MAX, IdentError, LeaseId, META_LEN_MAX,
@@ -88,7 +88,7 @@ pub use crate::wire::command::{
 pub use crate::wire::deletion::{DeletePrefixBody, DeletedPageBody, PrefixTarget};
 pub use crate::wire::discovery::{PrometheusTargetGroup, PrometheusTargets};
 pub use crate::wire::error::DecodeError;
-pub use crate::wire::event::{ChangeBody, ChangesBody, PositionBody, StateBody};
+pub use crate::wire::event::{ChangeBody, ChangesBody, HeartbeatBody, PositionBody, StateBody};
 pub use crate::wire::faults::{DiskFault, Faults, LinkFault, PeerFaults};
 pub use crate::wire::json::NumberText;
 pub use crate::wire::lease::{
@@ -124,7 +124,7 @@ pub mod event {
 /// Response headers.
 pub mod header {
     pub use crate::wire::header::{
-        ACKS, CLUSTER_ID, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share,
+        ACKS, CLUSTER_ID, HEARTBEATS, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share,
     };
 }
 

@@ -219,6 +219,7 @@ impl Election {
             match update {
                 Ok(WatchUpdate::Synced | WatchUpdate::Change(_)) if !is_taken => break,
                 Ok(WatchUpdate::Interrupted(_)) => absent_since = None,
+                Ok(WatchUpdate::Behind | WatchUpdate::CaughtUp | WatchUpdate::Reloading) => {}
                 Ok(_) => {
                     absent_since =
                         watch.is_holding_back().then(|| absent_since.unwrap_or_else(Instant::now))

@@ -43,6 +43,7 @@ mod entries;
 mod error;
 mod event;
 mod group;
+mod lag;
 mod lease;
 mod lease_requests;
 mod local_copy;
@@ -54,7 +55,7 @@ mod watch;
 
 // Background machinery: the servers' agreement on a rejection, the entries of a lease, revocation
 // on all servers, failover, hedged requests, keep-alives, the search for a sure server, stream
-// failover, lease validity, and a watch's copy of the state.
+// failover, lease validity, and a watch's lag and copy of the state.
 mod agreement;
 mod bindings;
 mod ending;

@@ -1,6 +1,7 @@
 //! A copy of some entries, which a background task keeps up to date.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -20,7 +21,10 @@ type CopyState = Option<Result<Arc<[Entry]>, Error>>;
 /// one watch, which ends when the last clone is dropped.
 #[derive(Clone, Debug)]
 #[must_use = "dropping a copy ends its watch"]
-pub struct LocalCopy(watch::Receiver<CopyState>);
+pub struct LocalCopy {
+    state: watch::Receiver<CopyState>,
+    is_current: Arc<AtomicBool>,
+}
 
 impl Client {
     /// Starts to keep a copy of the entries that a filter selects.
@@ -37,13 +41,17 @@ impl Client {
     pub(crate) fn holders_copy(&self, filter: Filter, ttl: Duration) -> LocalCopy {
         let (sender, receiver) = watch::channel(None);
         let watch = self.watch(filter).with_state().with_grace(ttl);
+        let is_current = Arc::new(AtomicBool::new(false));
+        let copy = LocalCopy { state: receiver, is_current: is_current.clone() };
         tokio::spawn(async move {
             tokio::select! {
                 () = sender.closed() => {}
-                error = follow(watch, &sender) => drop(sender.send_replace(Some(Err(error)))),
+                error = follow(watch, &sender, &is_current) => {
+                    sender.send_replace(Some(Err(error)));
+                }
             }
         });
-        LocalCopy(receiver)
+        copy
     }
 }
 
@@ -55,7 +63,13 @@ impl LocalCopy {
     ///
     /// Fails if a server has rejected the watch.
     pub fn entries(&self) -> Result<Option<Arc<[Entry]>>, Error> {
-        self.0.borrow().clone().transpose()
+        self.state.borrow().clone().transpose()
+    }
+
+    /// Returns false while the copy is loading, is more than 4 s behind, or has no server that is
+    /// sure (`ap`) or reaches a majority (`cp`).
+    pub fn is_current(&self) -> bool {
+        self.is_current.load(Ordering::Acquire)
     }
 
     /// Waits for the first state, or for a change since the last call, and returns the newest
@@ -65,8 +79,8 @@ impl LocalCopy {
     ///
     /// Fails if a server has rejected the watch, for example for lack of permission.
     pub async fn changed(&mut self) -> Result<Arc<[Entry]>, Error> {
-        let has_ended = self.0.changed().await.is_err();
-        let state = self.0.borrow_and_update().clone();
+        let has_ended = self.state.changed().await.is_err();
+        let state = self.state.borrow_and_update().clone();
         match state {
             Some(Err(error)) => Err(error),
             Some(Ok(entries)) if !has_ended => Ok(entries),
@@ -77,12 +91,17 @@ impl LocalCopy {
 }
 
 /// Publishes the entries after each batch of changes. Returns when a server rejects the watch.
-async fn follow(mut watch: Watch, sender: &watch::Sender<CopyState>) -> Error {
+async fn follow(
+    mut watch: Watch,
+    sender: &watch::Sender<CopyState>,
+    is_current: &AtomicBool,
+) -> Error {
     let mut has_changed = false;
     loop {
         // All changes that have arrived are applied first, so that a burst costs only one copy.
         let update =
             if has_changed { watch.next().now_or_never() } else { Some(watch.next().await) };
+        is_current.fetch_and(watch.is_current(), Ordering::Release);
         match update {
             None => {
                 sender.send_replace(Some(Ok(watch.entries().cloned().collect())));
@@ -98,6 +117,10 @@ async fn follow(mut watch: Watch, sender: &watch::Sender<CopyState>) -> Error {
             Some(Err(WatchError::Compacted { .. })) => {
                 unreachable!("the watch has asked for no position")
             }
+        }
+        // The copy becomes current only after the watch's entries have been published.
+        if !has_changed {
+            is_current.store(watch.is_current(), Ordering::Release);
         }
     }
 }

@@ -26,6 +26,7 @@ use super::server_client::ServerClient;
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// How long a stream may be silent before its server is probed, and the timeout of the probe. A
 /// paused or unreachable server does not close its connections, so only a probe detects it quickly.
+/// The heartbeats of a watch are more frequent, so a healthy watch needs no second connection.
 const PROBE_PERIOD: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a watch event. One event may contain 10,000 entries that expire with the same

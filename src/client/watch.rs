@@ -4,14 +4,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::header::HeaderName;
 use quorate_api::{
-    Change, ChangeSet, Code, Entry, Filter, Holder, Meta, Mode, Position, WatchEvent, WatchFrom,
-    WatchMessage, WatchRequest,
+    Change, ChangeSet, Code, Entry, Filter, HeartbeatBody, Holder, Meta, Mode, Position,
+    WatchEvent, WatchFrom, WatchMessage, WatchRequest, header,
 };
+use tokio::time::{Instant, timeout_at};
 
 use super::client::Client;
 use super::error::{Cause, Causes};
 use super::failover::SEARCH_PAUSE;
+use super::lag::LagMeter;
 use super::request::{self, PreparedRequest};
 use super::stream::{FailoverStream, WATCH_EVENT_LEN_MAX, watch_message};
 use super::view::WatchView;
@@ -42,6 +45,13 @@ pub enum WatchUpdate {
     Resync,
     /// The stream broke, and has not been resumed yet. No change has been missed so far.
     Interrupted(Cause),
+    /// Changes may be more than 4 s late, because the network, the server or this reader is slow.
+    /// No change has been missed so far.
+    Behind,
+    /// The watch is no longer [behind](Self::Behind).
+    CaughtUp,
+    /// The state is being read again. The entries are stale until [`Synced`](Self::Synced).
+    Reloading,
 }
 
 /// Why a watch has failed permanently.
@@ -79,6 +89,7 @@ pub struct Watch {
     is_unsure: bool,
     /// `cp`: true if the server last reported that changes may be late.
     is_stalled: bool,
+    lag: LagMeter,
     streams: u64,
     ready: VecDeque<WatchUpdate>,
 }
@@ -96,6 +107,7 @@ impl Client {
             view: None,
             is_unsure: false,
             is_stalled: false,
+            lag: LagMeter::default(),
             streams: 0,
             ready: VecDeque::new(),
         }
@@ -164,11 +176,25 @@ impl Watch {
         self.view.iter().flat_map(WatchView::entries)
     }
 
-    /// Returns whether the [entries](Watch::entries) are up to date: the state is complete, and the
-    /// watch is connected to a server that is sure (`ap`) or reaches a majority (`cp`).
+    /// Returns whether the [entries](Watch::entries) are up to date: the watch is
+    /// [synced](Watch::is_synced), and not [behind](WatchUpdate::Behind).
     pub fn is_current(&self) -> bool {
+        self.is_synced() && !self.lag.is_behind()
+    }
+
+    /// Returns whether the state is complete, and the watch is connected to a server that is sure
+    /// (`ap`) or reaches a majority (`cp`).
+    pub fn is_synced(&self) -> bool {
         let is_complete = self.view.is_some() && self.pages.is_none() && self.position().is_some();
         is_complete && self.stream.is_open() && !self.is_unsure && !self.is_stalled
+    }
+
+    /// Changes the filter. A watch [with the state](Watch::with_state) reads the state again, and
+    /// returns the differences. Any other watch continues at its position.
+    pub fn set_filter(&mut self, filter: Filter) {
+        self.filter = filter;
+        self.pages = self.with_state.then(Vec::new);
+        self.stream.close();
     }
 
     /// Returns how many streams the watch has opened. A server closes a stream when the rights of
@@ -191,15 +217,16 @@ impl Watch {
             if !self.stream.is_open() {
                 let request = self.request();
                 match self.stream.open(request).await {
-                    Ok(()) => self.streams += 1,
+                    Ok(()) => {
+                        self.streams += 1;
+                        self.lag.begin_stream();
+                    }
                     Err(cause) => self.open_failed(cause)?,
                 }
                 continue;
             }
-            let mode = self.stream.client().mode();
-            match self.stream.next().await.and_then(|event| watch_message(mode, &event)) {
-                Ok(Some(message)) => self.receive(message),
-                Ok(None) => {}
+            match self.read_event().await {
+                Ok(()) => self.report_lag(),
                 Err(cause) => {
                     tracing::debug!(%cause, "a watch was interrupted");
                     self.change_server();
@@ -209,13 +236,47 @@ impl Watch {
         }
     }
 
+    /// Handles the next event. Returns without one when the watch falls behind.
+    async fn read_event(&mut self) -> Result<(), Cause> {
+        let event = match self.lag.deadline().filter(|_| self.pages.is_none()) {
+            None => self.stream.next().await?,
+            Some(deadline) => match timeout_at(deadline, self.stream.next()).await {
+                Ok(event) => event?,
+                Err(_) => return Ok(()),
+            },
+        };
+        if event.event == HeartbeatBody::EVENT {
+            let heartbeat = serde_json::from_str(&event.data)
+                .map_err(|error| Cause::InvalidResponse(error.to_string()))?;
+            self.lag.record(heartbeat, Instant::now());
+        } else if let Some(message) = watch_message(self.stream.client().mode(), &event)? {
+            self.receive(message);
+        }
+        Ok(())
+    }
+
+    fn report_lag(&mut self) {
+        // A watch that is reading the state is already known not to be current.
+        if self.pages.is_none()
+            && let Some(is_behind) = self.lag.update(Instant::now())
+        {
+            self.ready.push_back(if is_behind {
+                WatchUpdate::Behind
+            } else {
+                WatchUpdate::CaughtUp
+            });
+        }
+    }
+
     fn request(&self) -> PreparedRequest {
         // Restart an incomplete state, because pages from two servers would be inconsistent.
         let initial = self.pages.is_some();
         let from = if initial { WatchFrom::Now } else { self.from.clone() };
         let watch = WatchRequest { filter: self.filter.clone(), from, initial };
         let client = self.stream.client();
-        request::watch(client.mode(), &watch, client.options().timeout)
+        let mut request = request::watch(client.mode(), &watch, client.options().timeout);
+        request.headers.push((HeaderName::from_static(header::HEARTBEATS), true.to_string()));
+        request
     }
 
     fn receive(&mut self, WatchMessage { event, position }: WatchMessage) {
@@ -337,7 +398,9 @@ impl Watch {
     /// Reads the state again if it was asked for, and otherwise reports that changes were missed.
     fn resync(&mut self) {
         if self.with_state {
-            self.pages = Some(Vec::new());
+            if self.pages.replace(Vec::new()).is_none() {
+                self.ready.push_back(WatchUpdate::Reloading);
+            }
             self.stream.close();
         } else {
             self.ready.push_back(WatchUpdate::Resync);

@@ -1,6 +1,7 @@
 //! The trait that both registries implement, and the options and results of its calls.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -122,6 +123,9 @@ impl WatchItem {
     }
 }
 
+/// A function that returns the age of the oldest change that a watch has not sent (protocol M4).
+pub type WatchLag = Box<dyn Fn() -> Duration + Send>;
+
 /// The messages of a watch.
 #[async_trait]
 pub trait WatchStream: Send {
@@ -133,6 +137,12 @@ pub trait WatchStream: Send {
     #[cfg(any(test, feature = "injected-bugs"))]
     async fn next(&mut self) -> Option<WatchMessage> {
         self.next_item().await.map(WatchItem::into_message)
+    }
+
+    /// Returns a function that measures the watch's lag. Its result is accurate right after the
+    /// watch was polled.
+    fn lag(&self) -> WatchLag {
+        Box::new(|| Duration::ZERO)
     }
 
     /// Returns a function that measures the watch's memory, if that can grow while nobody reads the

@@ -152,8 +152,8 @@ pub enum WatchEvent {
     Sure,
     /// `ap`: the following events may omit live entries (protocol A15).
     Unsure,
-    /// The history no longer has the position, or the watcher has fallen behind: read the state
-    /// again. Later changes follow the position of this message.
+    /// The history no longer has the position: read the state again. Later changes follow
+    /// the position of this message.
     Resync,
     /// The watcher was too slow and has missed changes. This is the last event of the stream.
     Overflow,
@@ -174,6 +174,10 @@ impl<'a> Subject<'a> {
         }
     }
 }
+
+/// Maximum number of names, groups and prefixes in a filter. Every event is compared with all of
+/// them.
+pub const FILTER_LEN_MAX: usize = 256;
 
 /// The keys that a watch selects. An empty filter matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

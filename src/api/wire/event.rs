@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -82,6 +83,23 @@ pub struct PositionBody {
     /// `cp`, with `progress`: whether the server can reach a majority of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quorum: Option<bool>,
+}
+
+/// `event: heartbeat`: every change that the server had `elapsed_ms - lag_ms` after the stream
+/// began precedes this event.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct HeartbeatBody {
+    /// The time since the stream began, on the server's clock.
+    pub elapsed_ms: u64,
+    /// The age of the oldest change that the server has not sent yet, or 0.
+    pub lag_ms: u64,
+}
+
+impl HeartbeatBody {
+    pub const EVENT: &str = "heartbeat";
+    /// The longest time between two heartbeats, unless the connection is congested.
+    pub const PERIOD: Duration = Duration::from_secs(2);
 }
 
 /// Serialises one message as a server-sent event.

@@ -21,3 +21,6 @@ pub fn parse_share(text: &str) -> Option<(usize, usize)> {
     let (have, of) = text.split_once('/')?;
     Some((have.parse().ok()?, of.parse().ok()?))
 }
+/// In the request of a watch: `true` asks for `heartbeat` events. It is a header because older
+/// servers reject unknown parameters.
+pub const HEARTBEATS: &str = "quorate-heartbeats";

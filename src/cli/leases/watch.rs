@@ -151,6 +151,7 @@ fn json_lines(update: &WatchUpdate, position: Option<&Position>) -> Vec<String> 
         WatchUpdate::Sure => WatchEvent::Sure,
         WatchUpdate::Resync => WatchEvent::Resync,
         WatchUpdate::Interrupted(cause) => return note(&interruption(cause)),
+        WatchUpdate::Behind | WatchUpdate::CaughtUp => return text_lines(update),
         _ => return Vec::new(),
     };
     let data = String::from_utf8(event::data(&watch_event, position)).expect("JSON is UTF-8");
@@ -173,6 +174,8 @@ fn text_lines(update: &WatchUpdate) -> Vec<String> {
             changes.changes.iter().map(|change| change_line(changes, change)).collect()
         }
         WatchUpdate::Stalled => note("note: this server has no leader; trying another server"),
+        WatchUpdate::Behind => note("note: changes may be more than 4 s late"),
+        WatchUpdate::CaughtUp => note("note: the watch has caught up"),
         WatchUpdate::Unsure => note(UNSURE_NOTE),
         WatchUpdate::Sure => note("note: the watch is now connected to a sure server"),
         WatchUpdate::Resync => {

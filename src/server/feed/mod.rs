@@ -5,13 +5,12 @@
 //! want the event. The more readers an event wakes, the longer each of them pauses before it reads
 //! its next batch of events (protocol M4).
 //!
-//! The first reader that sends an event encodes it, and all others copy those bytes. A reader that
-//! cannot keep up with the writers skips its backlog.
+//! The first reader that sends an event encodes it, and all others copy those bytes.
 //!
 //! This file has the ring buffer. Read the others in this order:
 //!
 //! - [`marks`]: how a writer finds and wakes the readers that want an event
-//! - [`reader`]: a reader's position, its pauses, and when it has fallen too far behind
+//! - [`reader`]: a reader's position, its pauses, and its lag
 
 mod marks;
 mod reader;
@@ -40,8 +39,6 @@ pub struct Feed<E> {
 pub struct FeedEvent<E> {
     pub number: u64,
     pub content: Arc<E>,
-    /// The weight of the content.
-    weight: usize,
     appended_at: Instant,
     /// Empty until a reader sends the whole event, so that writers never pay for encoding.
     encoded: OnceLock<Arc<EncodedMessage>>,
@@ -209,13 +206,8 @@ impl<E> Feed<E> {
             ring.appended += weight as u64;
 
             let content = Arc::new(event);
-            let event = FeedEvent {
-                number: ring.next(),
-                content,
-                weight,
-                appended_at,
-                encoded: OnceLock::new(),
-            };
+            let event =
+                FeedEvent { number: ring.next(), content, appended_at, encoded: OnceLock::new() };
             ring.events.push_back(RingSlot { event: Arc::new(event), charged: weight });
             ring.trim();
         }

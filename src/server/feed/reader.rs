@@ -1,17 +1,17 @@
 //! A reader of the history: its position, its pauses between wakeups, and its lag (protocol M4).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_api::{Change, ChangeSet, Filter, Position, WatchEvent, WatchMessage, event};
+use quorate_api::{ChangeSet, Filter, Position, WatchEvent, WatchMessage, event};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::marks::{Mark, NONE};
-use super::{ENCODED_BYTES, Feed, FeedEvent, Gone, SEARCH_LEN_MAX};
-use crate::registry::{EncodedMessage, WatchItem};
+use super::{ENCODED_BYTES, Feed, FeedEvent, Gone};
+use crate::registry::{EncodedMessage, WatchItem, WatchLag};
 
 /// The pause between two wakeups of a reader, for each reader that was woken with it. Each wakeup
 /// takes time from the writers.
@@ -21,15 +21,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Maximum bytes of events per read. A stalled reader keeps these events in memory after the
 /// history has dropped them.
 const READ_BYTES_MAX: usize = 64 * 1024;
-/// The time by which a reader may fall behind, compared with the smallest lag that it has had.
-const LAG_MAX: Duration = Duration::from_secs(1);
-/// A backlog up to this weight is never skipped, however late it is (for example after the process
-/// was paused).
-const SMALL_BACKLOG_BYTES: usize = 128 * 1024;
-/// Events that follow a reader's next event within this time count as one burst, such as a batch.
-const BURST_TIME: Duration = Duration::from_millis(100);
-/// The interval between measurements of a lagging reader's backlog. Each one scans the history.
-const BACKLOG_CHECK_PERIOD: Duration = Duration::from_millis(250);
 
 /// The reason why a watch cannot continue with its next event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,12 +44,12 @@ pub struct Reader {
     /// The reader is not woken again before this time.
     pause_ends: Instant,
     /// The number of the first event that was published after the reader's creation. A watcher
-    /// reads earlier events only because it has asked for them, so they do not count as late.
+    /// reads earlier events only because it has asked for them.
     first_live: u64,
-    /// The smallest lag so far. None until the watcher has read the state or the history that it
-    /// asked for. A large state leaves a large lag, and a resync for that would repeat forever.
-    least_lag: Option<Duration>,
-    backlog_check_due: Instant,
+    /// True once the watcher has read the state or the history that it asked for.
+    is_live: bool,
+    /// The time of the oldest event or state that is being sent. `None` if all have been sent.
+    unsent_since: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Feed<ChangeSet> {
@@ -83,8 +74,8 @@ impl Feed<ChangeSet> {
             end: next,
             pause_ends: now,
             first_live: next,
-            least_lag: None,
-            backlog_check_due: now,
+            is_live: false,
+            unsent_since: Arc::new(Mutex::new(Some(now))),
         }
     }
 }
@@ -106,6 +97,7 @@ impl Reader {
         // The filter was not checked against events that were published before.
         if next < readers.published {
             self.mark.wants(next, 1);
+            self.set_unsent(&self.feed.read_within(next, 1, usize::MAX).unwrap_or_default());
         }
     }
 
@@ -135,64 +127,39 @@ impl Reader {
         Ok(events)
     }
 
-    /// Returns events as [`read`](Self::read) does, unless the watcher has fallen too far behind
-    /// (protocol M4).
-    pub fn follow(
-        &mut self,
-        max: usize,
-        now: Instant,
-    ) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, FollowError> {
+    /// Returns events as [`read`](Self::read) does, after the watcher has sent the previous ones.
+    /// However late the watcher is, this fails only if the history lacks its next event.
+    pub fn follow(&mut self, max: usize) -> Result<Vec<Arc<FeedEvent<ChangeSet>>>, FollowError> {
         let events = match self.read(max) {
             Ok(events) => events,
-            Err(Gone { replaced: false, .. }) if self.least_lag.is_none() => {
+            Err(Gone { replaced: false, .. }) if !self.is_live => {
                 return Err(FollowError::Overflow);
             }
             Err(_) => return Err(FollowError::Resync),
         };
-        if events.first().is_some_and(|oldest| oldest.number < self.first_live) {
-            return Ok(events);
-        }
-
-        let lag = events.first().map_or(Duration::ZERO, |oldest| now - oldest.appended_at);
-        let least_lag = self.least_lag.map_or(lag, |least| least.min(lag));
-        self.least_lag = Some(least_lag);
-        if lag > least_lag + LAG_MAX && now >= self.backlog_check_due {
-            self.backlog_check_due = now + BACKLOG_CHECK_PERIOD;
-            if self.has_large_backlog(now - lag + BURST_TIME) {
-                return Err(FollowError::Resync);
-            }
-        }
+        self.is_live |= events.first().is_none_or(|oldest| oldest.number >= self.first_live);
+        self.set_unsent(&events);
         Ok(events)
     }
 
-    /// Returns whether the wanted part of the unread events that were appended after this time
-    /// exceeds [`SMALL_BACKLOG_BYTES`].
-    fn has_large_backlog(&self, after: Instant) -> bool {
-        let is_wanted =
-            |change: &&Change| change.subject().is_some_and(|subject| self.filter.wants(subject));
-        let (_, end) = self.feed.bounds();
-        let mut backlog = 0;
-        for from in (self.next..end).step_by(SEARCH_LEN_MAX as usize) {
-            let Ok(events) = self.feed.read_within(from, SEARCH_LEN_MAX as usize, usize::MAX)
-            else {
-                return true;
-            };
-            for event in events.iter().filter(|event| event.appended_at > after) {
-                let changes = &event.content.changes;
-                backlog +=
-                    event.weight / changes.len().max(1) * changes.iter().filter(is_wanted).count();
-            }
-            if backlog > SMALL_BACKLOG_BYTES {
-                return true;
-            }
-        }
-        false
+    fn set_unsent(&self, events: &[Arc<FeedEvent<ChangeSet>>]) {
+        let since = events.first().map(|oldest| oldest.appended_at);
+        *self.unsent_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
+    }
+
+    /// Returns a function that measures the age of the oldest event or state that is being sent.
+    pub fn lag(&self) -> WatchLag {
+        let unsent_since = self.unsent_since.clone();
+        Box::new(move || {
+            let since = *unsent_since.lock().unwrap_or_else(PoisonError::into_inner);
+            since.map_or(Duration::ZERO, |since| since.elapsed())
+        })
     }
 
     /// Skips all events in the history, for a watcher that is sent `resync`.
     pub fn seek_to_end(&mut self) {
         self.seek(self.feed.bounds().1);
-        self.least_lag = Some(Duration::ZERO);
+        self.is_live = true;
     }
 
     /// Returns the message with the wanted changes of an event, if it has any. `position` returns

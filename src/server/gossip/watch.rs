@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::runtime::GossipRuntime;
 use crate::feed::{FollowError, Reader};
-use crate::registry::{WatchFailure, WatchItem, WatchStream};
+use crate::registry::{WatchFailure, WatchItem, WatchLag, WatchStream};
 
 /// Maximum number of events per read.
 const READ_LEN_MAX: usize = 256;
@@ -159,7 +159,7 @@ impl GossipWatch {
     /// Reads the next events. Returns whether there were none.
     fn follow(&mut self) -> bool {
         let first = self.events.next();
-        let events = match self.events.follow(READ_LEN_MAX, Instant::now()) {
+        let events = match self.events.follow(READ_LEN_MAX) {
             Ok(events) => events,
             Err(FollowError::Resync) => {
                 self.events.seek_to_end();
@@ -199,6 +199,10 @@ impl GossipWatch {
 
 #[async_trait]
 impl WatchStream for GossipWatch {
+    fn lag(&self) -> WatchLag {
+        self.events.lag()
+    }
+
     async fn next_item(&mut self) -> Option<WatchItem> {
         loop {
             if let Some(message) = self.pending.pop_front() {

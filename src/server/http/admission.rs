@@ -272,7 +272,7 @@ pub(super) fn preflight() -> Response<Body> {
         ACCESS_CONTROL_ALLOW_HEADERS,
         HeaderValue::from_static(
             "Authorization, Content-Type, If-Match, If-None-Match, Last-Event-ID, \
-             Quorate-Cluster-Id",
+             Quorate-Heartbeats, Quorate-Cluster-Id",
         ),
     );
     headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));

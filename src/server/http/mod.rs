@@ -16,6 +16,7 @@
 //! - [`bulk`], [`windows`]: where large requests wait, so that they delay no others
 //! - [`response`]: responses, errors and streams
 //! - [`names`], [`groups`], [`leases`], [`batch`], [`watch`], [`messages`]: resources of each mode
+//! - [`heartbeats`]: the events from which a watcher measures its lag
 //! - [`cluster`], [`nodes`], [`health`], [`page`]: resources of the node
 //! - [`openapi`]: the description of the API
 
@@ -30,6 +31,7 @@ mod cpu;
 mod endpoint;
 mod groups;
 mod health;
+mod heartbeats;
 mod leases;
 mod messages;
 mod middleware;

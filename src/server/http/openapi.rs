@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::body::Bytes;
 use axum::http::Method;
 use quorate_api::{
-    ChangesBody, Code, EntryBody, FailureOutcome, GapBody, InboxMessageBody, MembersBody,
-    NamesBody, PositionBody, ProblemBody, REDIRECT_STATUS, StateBody,
+    ChangesBody, Code, EntryBody, FailureOutcome, GapBody, HeartbeatBody, InboxMessageBody,
+    MembersBody, NamesBody, PositionBody, ProblemBody, REDIRECT_STATUS, StateBody,
 };
 use serde_json::{Value, json};
 use utoipa::openapi::extensions::Extensions;
@@ -262,6 +262,7 @@ impl PartialSchema for WatchEventSchema {
                 event::<PositionBody>(&[
                     "synced", "progress", "stalled", "sure", "unsure", "resync", "overflow",
                 ]),
+                event::<HeartbeatBody>(&[HeartbeatBody::EVENT]),
             ],
         )
     }
@@ -276,6 +277,7 @@ impl ToSchema for WatchEventSchema {
         add_schema::<StateBody>(schemas);
         add_schema::<ChangesBody>(schemas);
         add_schema::<PositionBody>(schemas);
+        add_schema::<HeartbeatBody>(schemas);
     }
 }
 

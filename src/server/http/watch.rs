@@ -5,11 +5,13 @@ use std::str::FromStr;
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use quorate_api::{
-    Code, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage, WatchRequest, event,
+    Code, FILTER_LEN_MAX, Filter, IdentError, Position, WatchEvent, WatchFrom, WatchMessage,
+    WatchRequest, event, header,
 };
 
 use super::admission::StreamKind;
 use super::cpu::{CpuJob, WorkClass};
+use super::heartbeats::with_heartbeats;
 use super::openapi::WatchEventSchema;
 use super::params::{Kind, Param, Params, TIMEOUT};
 use super::request::HttpRequest;
@@ -45,9 +47,11 @@ const LAST_EVENT_ID: Param = Param::header(
     "Resume after this position. Overrides after and initial. If the position is gone, the first \
      event is resync.",
 );
-/// Maximum number of names, groups and prefixes in a filter. Every event is compared with all of
-/// them.
-const FILTER_LEN_MAX: usize = 256;
+const HEARTBEATS: Param = Param::header(
+    header::HEARTBEATS,
+    "With true, the stream has a `heartbeat` event every 2 s, which shows whether the reader is \
+     behind.",
+);
 /// The bytes that a watch sends before other tasks get a turn. Without a limit, a request would
 /// wait until a thousand watchers have each sent their whole backlog.
 const TURN_LEN_MAX: usize = 64 * 1024;
@@ -68,7 +72,8 @@ pub fn routes() -> Vec<Route> {
                  one revision with all its changes. You can resume from any `id` with \
                  `Last-Event-ID` or `after=`: in `cp` at any server, in `ap` at the same process. \
                  In `ap` a stream begins with `sure` or `unsure`, after `resync` if there is one, \
-                 and sends another when that changes. A reader that falls behind gets `resync`. A \
+                 and sends another when that changes. A reader gets `resync` if the history no \
+                 longer has its next change. A \
                  reader that is too slow to read the state or the history that it requested gets \
                  `overflow` and is disconnected. A reader that reads nothing for 30 s is \
                  disconnected without an event.",
@@ -82,10 +87,12 @@ pub fn routes() -> Vec<Route> {
                 GROUPS,
                 GROUP_PREFIXES,
                 LAST_EVENT_ID,
+                HEARTBEATS,
             ])
             .events::<WatchEventSchema>(
                 "The stream: events `state` (StateBody), `change` (ChangesBody), and `synced`, \
-                 `progress`, `stalled`, `sure`, `unsure`, `resync`, `overflow` (PositionBody).",
+                 `progress`, `stalled`, `sure`, `unsure`, `resync`, `overflow` (PositionBody), and \
+                 on request `heartbeat` (HeartbeatBody).",
             )
             .problems(&[FAILURES, &[Code::RevisionCompacted]]),
     ]
@@ -107,7 +114,14 @@ async fn watch(request: HttpRequest) -> HandlerResult {
                 rest: turns.job(WorkClass::State),
                 sent_len: 0,
             });
-            request.event_stream(permit, messages.backlog(), events(messages, wants_state, loading))
+            let backlog = messages.backlog();
+            let lag = messages.lag();
+            let events = events(messages, wants_state, loading);
+            if request.head.headers.get(HEARTBEATS.name).is_some_and(|value| value == "true") {
+                request.event_stream(permit, backlog, with_heartbeats(events, lag))
+            } else {
+                request.event_stream(permit, backlog, events)
+            }
         }
         Err(failure) => request.watch_failure(&failure),
     })

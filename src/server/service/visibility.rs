@@ -9,7 +9,7 @@ use quorate_api::{
 
 use super::principal::Principal;
 use crate::registry::{
-    QueryFailure, QueryOptions, Registry, StreamBacklog, WatchItem, WatchStream,
+    QueryFailure, QueryOptions, Registry, StreamBacklog, WatchItem, WatchLag, WatchStream,
 };
 
 /// A watch that has only what its client may read.
@@ -23,6 +23,10 @@ pub struct VisibleWatch {
 impl VisibleWatch {
     pub(super) fn new(messages: Box<dyn WatchStream>, caller: Principal) -> Self {
         Self { messages, caller, skipped: None }
+    }
+
+    pub fn lag(&self) -> WatchLag {
+        self.messages.lag()
     }
 
     pub fn backlog(&self) -> Option<StreamBacklog> {

@@ -123,9 +123,9 @@ fn a_history_of_large_metadata_is_short() {
 }
 
 /// Returns the bytes of all unread events.
-fn encode_all(reader: &mut Reader, now: Instant) -> Vec<bytes::Bytes> {
+fn encode_all(reader: &mut Reader) -> Vec<bytes::Bytes> {
     let mut all = Vec::new();
-    while let Some(event) = reader.follow(1, now).unwrap().pop() {
+    while let Some(event) = reader.follow(1).unwrap().pop() {
         let item = reader.select(&event, || Revision::Cp(event.number).into());
         let Some(WatchItem::Shared(shared)) = item else { panic!("{item:?}") };
         all.push(shared.bytes.clone());
@@ -148,30 +148,13 @@ impl TimedFeed {
     fn followed(filter: &Filter) -> (Self, Reader) {
         let timed = Self::new(usize::MAX);
         let mut reader = timed.feed.reader(filter);
-        assert_eq!(reader.follow(1, timed.now), Ok(Vec::new()));
+        assert_eq!(reader.follow(1), Ok(Vec::new()));
         (timed, reader)
     }
 
     fn publish(&self, event: ChangeSet, copies: usize) {
         self.feed.append_at(vec![event; copies], self.now);
         self.feed.publish();
-    }
-
-    /// Lets a tenth of a second pass for each round, in which this many events are written and
-    /// read.
-    fn race(
-        &mut self,
-        reader: &mut Reader,
-        rounds: usize,
-        written: usize,
-        read: usize,
-    ) -> Result<(), FollowError> {
-        for _ in 0..rounds {
-            self.publish(name("busy"), written);
-            self.now += Duration::from_millis(100);
-            (0..read).try_for_each(|_| reader.follow(1, self.now).map(drop))?;
-        }
-        Ok(())
     }
 }
 
@@ -183,13 +166,13 @@ fn m4_an_event_is_encoded_once_however_far_apart_its_readers_are() {
     timed.publish(name("busy"), 2_000);
     let unencoded_weight = timed.feed.weight();
 
-    let sent = encode_all(&mut first, timed.now);
+    let sent = encode_all(&mut first);
     assert!(sent[1_999].starts_with(b"event: change\nid: 2000\n"));
     let encoded_weight = timed.feed.weight();
     assert!(encoded_weight >= unencoded_weight + sent.concat().len());
 
     assert!(
-        encode_all(&mut second, timed.now)
+        encode_all(&mut second)
             .iter()
             .map(|bytes| bytes.as_ptr())
             .eq(sent.iter().map(|bytes| bytes.as_ptr()))
@@ -205,54 +188,31 @@ fn m1_encoded_events_stay_within_the_share_of_the_history() {
     let mut reader = timed.feed.reader(&Filter::default());
     reader.seek(oldest);
 
-    assert_eq!(encode_all(&mut reader, timed.now).len() as u64, end - oldest);
+    assert_eq!(encode_all(&mut reader).len() as u64, end - oldest);
     assert!(timed.feed.weight() <= 100_000 && timed.feed.bounds().0 > oldest);
 }
 
 #[test]
-fn m4_a_reader_that_falls_a_second_behind_skips_its_backlog() {
-    let (mut timed, mut reader) = TimedFeed::followed(&Filter::default());
-    assert_eq!(timed.race(&mut reader, 10, 500, 50), Ok(()));
-    assert_eq!(timed.race(&mut reader, 3, 500, 50), Err(FollowError::Resync));
-    reader.seek_to_end();
-    assert_eq!(timed.race(&mut reader, 20, 500, 500), Ok(()));
-}
-
-#[test]
-fn m4_a_late_reader_still_gets_one_large_event_and_one_full_batch() {
-    let (mut timed, mut reader) = TimedFeed::followed(&Filter::default());
-    let large =
-        ChangeSet { changes: vec![name("leased").changes.remove(0); 10_000], ..name("leased") };
-    timed.publish(large, 1);
+fn m4_a_reader_resyncs_when_the_history_has_dropped_its_next_event() {
+    let timed = TimedFeed::new(100_000);
+    let mut reader = timed.feed.reader(&Filter::default());
+    assert_eq!(reader.follow(1), Ok(Vec::new()));
     timed.publish(name("busy"), 1_000);
-    timed.now += Duration::from_secs(10);
-    assert_eq!(timed.race(&mut reader, 30, 1, 50), Ok(()));
+    assert_eq!(reader.follow(1), Err(FollowError::Resync));
 }
 
 #[test]
-fn m4_unwanted_events_do_not_count_as_backlog() {
-    let (mut timed, mut reader) =
-        TimedFeed::followed(&Filter { names: vec!["quiet".parse().unwrap()], ..Filter::default() });
-    timed.publish(name("quiet"), 1);
-    assert_eq!(timed.race(&mut reader, 30, 500, 1), Ok(()));
-}
-
-#[test]
-fn m4_a_requested_history_is_delivered_however_slowly_it_is_read() {
+fn m4_a_resumed_reader_lags_until_it_has_sent_what_it_missed() {
+    let age = Duration::from_secs(10);
     let mut timed = TimedFeed::new(usize::MAX);
-    timed.publish(name("busy"), 5_000);
+    timed.now -= age;
+    timed.publish(name("busy"), 2);
     let mut reader = timed.feed.reader(&Filter::default());
+    let lag = reader.lag();
     reader.seek(1);
-    assert_eq!(timed.race(&mut reader, 50, 100, 100), Ok(()));
-    assert_eq!(reader.next(), 5_001);
-}
-
-#[test]
-fn m4_the_lag_after_a_large_state_is_tolerated_unless_it_grows() {
-    let mut timed = TimedFeed::new(usize::MAX);
-    let mut reader = timed.feed.reader(&Filter::default());
-    // The watcher reads the state for five seconds.
-    assert_eq!(timed.race(&mut reader, 50, 200, 0), Ok(()));
-    assert_eq!(timed.race(&mut reader, 30, 200, 300), Ok(()));
-    assert_eq!(timed.race(&mut reader, 15, 200, 1), Err(FollowError::Resync));
+    assert!(lag() >= age);
+    assert_eq!(reader.follow(2).unwrap().len(), 2);
+    assert!(lag() >= age);
+    assert_eq!(reader.follow(2), Ok(Vec::new()));
+    assert_eq!(lag(), Duration::ZERO);
 }

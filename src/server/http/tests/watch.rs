@@ -112,6 +112,16 @@ async fn a_stream_has_the_events_of_the_registry() {
 }
 
 #[tokio::test]
+async fn m4_a_stream_begins_with_a_heartbeat_on_request() {
+    let (server, _, _senders) = scripted(1).await;
+    let headers = [("Quorate-Heartbeats", "true")];
+    let mut stream = Stream::open(server.addr, "/v1/cp/watch", &headers).await;
+    let first = stream.next().await.unwrap();
+    assert_eq!((first.event.as_str(), first.has_id), ("heartbeat", false));
+    assert!(first.data.ends_with(r#","lag_ms":0}"#), "{}", first.data);
+}
+
+#[tokio::test]
 async fn an_empty_state_is_still_sent() {
     let (server, _, senders) = scripted(1).await;
     let mut stream = Stream::open(server.addr, "/v1/cp/watch?name=free&initial=true", &[]).await;

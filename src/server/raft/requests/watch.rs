@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::feed::{Feed, FeedEvent, FollowError, Gone, Reader, StatePin};
 use crate::raft::election::status::{LeaderStatus, LeaderStatusReader, StatusChange};
 use crate::raft::table::Table;
-use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchStream};
+use crate::registry::{StreamBacklog, WatchFailure, WatchItem, WatchLag, WatchStream};
 
 /// Maximum number of events that a watcher fetches from the history and buffers at a time.
 const TAKEN_LEN_MAX: usize = 64;
@@ -142,6 +142,10 @@ enum WatchStep {
 
 #[async_trait]
 impl WatchStream for RaftWatch {
+    fn lag(&self) -> WatchLag {
+        self.reader.lag()
+    }
+
     fn backlog(&self) -> Option<StreamBacklog> {
         let Stage::State(pages, pin) = &self.stage else { return None };
         let table_bytes = pages.table.bytes();
@@ -216,7 +220,7 @@ impl RaftWatch {
             return WatchStep::SendChange(wanted);
         }
         // Send only published events, so that a watcher is never ahead of a read at this node.
-        match self.reader.follow(TAKEN_LEN_MAX, Instant::now()) {
+        match self.reader.follow(TAKEN_LEN_MAX) {
             Ok(events) if events.is_empty() => WatchStep::Wait,
             Ok(events) => {
                 self.taken.extend(events);

@@ -143,7 +143,7 @@ async fn a_reader_that_falls_too_far_behind_gets_only_an_overflow() {
 }
 
 #[tokio::test]
-async fn m4_a_watcher_that_is_seconds_behind_gets_a_resync_and_then_the_new_changes() {
+async fn m4_a_watcher_that_is_seconds_behind_gets_every_change_and_reports_its_lag() {
     let (watches, _leader_status) = node(0, 1);
     let watches = WatchSource { feed: Feed::of_events(usize::MAX, usize::MAX), ..watches };
     let mut watch = after(&watches, 0, Filter::default()).await;
@@ -152,12 +152,11 @@ async fn m4_a_watcher_that_is_seconds_behind_gets_a_resync_and_then_the_new_chan
     watches.feed.append_at((1..=2_500).map(|revision| event(revision, "other")), earlier);
     publish(&watches, 2_501..=5_000);
 
-    assert_eq!(
-        watch.next().await,
-        Some(WatchMessage { event: WatchEvent::Resync, position: at(5_000) })
-    );
-    publish(&watches, 5_001..=5_001);
-    assert_eq!(revisions(&mut watch, 1).await, [5_001]);
+    assert_eq!(revisions(&mut watch, 1).await, [1]);
+    assert!(watch.lag()() >= Duration::from_secs(2));
+    assert_eq!(revisions(&mut watch, 4_999).await, Vec::from_iter(2..=5_000));
+    assert!(is_pending(&mut watch));
+    assert_eq!(watch.lag()(), Duration::ZERO);
 }
 
 #[tokio::test]

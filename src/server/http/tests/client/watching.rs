@@ -74,12 +74,12 @@ async fn next(watch: &mut Watch) -> WatchUpdate {
     timeout(SOON, watch.next()).await.expect("nothing came").unwrap()
 }
 
-/// Returns the next updates, without interruptions.
+/// Returns the next updates, without those that depend on timing.
 async fn updates(watch: &mut Watch, count: usize) -> Vec<WatchUpdate> {
     let mut seen = Vec::new();
     while seen.len() < count {
         match next(watch).await {
-            WatchUpdate::Interrupted(_) => {}
+            WatchUpdate::Interrupted(_) | WatchUpdate::Behind | WatchUpdate::CaughtUp => {}
             other => seen.push(other),
         }
     }
@@ -129,7 +129,12 @@ async fn a_compacted_position_is_reported_unless_the_state_is_read_again() {
     two.script(1, vec![at(WatchEvent::Synced, 11)]);
     let mut watch = two.client.watch(Filter::default()).with_state();
     let state = || WatchUpdate::State(Vec::new());
-    assert_eq!(updates(&mut watch, 3).await, [state(), WatchUpdate::Synced, WatchUpdate::Synced]);
+    assert_eq!(
+        updates(&mut watch, 3).await,
+        [state(), WatchUpdate::Synced, WatchUpdate::Reloading]
+    );
+    assert!(!watch.is_current());
+    assert_eq!(updates(&mut watch, 1).await, [WatchUpdate::Synced]);
     assert_eq!(two.asked(1), (WatchFrom::Now, true));
 
     // Without a state, changes after the reported position follow.
