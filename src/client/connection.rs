@@ -84,7 +84,12 @@ impl Connection {
 
     /// Returns whether the connection was used recently enough to be reused.
     pub fn is_fresh(&self) -> bool {
-        self.last_used.elapsed() <= IDLE_MAX
+        Instant::now() < self.expiry()
+    }
+
+    /// Returns the time from which the connection has been idle for too long to be reused.
+    pub fn expiry(&self) -> Instant {
+        self.last_used + IDLE_MAX
     }
 
     /// Returns whether a request can be sent. The server may have closed the connection meanwhile.

@@ -49,6 +49,7 @@ mod lease_requests;
 mod local_copy;
 mod messages;
 mod options;
+mod pool;
 mod recipes;
 mod survey;
 mod watch;

@@ -1,8 +1,9 @@
 //! One request to one server, with one deadline. Nothing is retried, so that a recorded history
 //! shows the outcome of each individual request.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use super::connection::{Connection, Response, ResponseStart};
 use super::env::ClientEnv;
 use super::error::{CallError, Cause, CommandError, IoError};
 use super::options::CallOptions;
+use super::pool::ConnectionPool;
 use super::reload::Reloadable;
 use super::request::PreparedRequest;
 
@@ -29,7 +31,9 @@ use super::request::PreparedRequest;
 #[derive(Debug)]
 pub struct ServerClient {
     endpoint: Endpoint,
-    idle: Mutex<Vec<Connection>>,
+    idle: Arc<ConnectionPool>,
+    /// The pools for the addresses of the server's name, which all access tokens share.
+    pools: Arc<Mutex<BTreeMap<SocketAddr, Arc<ConnectionPool>>>>,
 }
 
 impl ServerClient {
@@ -40,7 +44,11 @@ impl ServerClient {
 
     /// Creates a client of the server at `http://HOST:PORT` or `https://HOST:PORT`.
     pub fn with_access(base_url: &str, access: &Access) -> Result<Self, UrlError> {
-        Ok(Self { endpoint: Endpoint::parse(base_url, access)?, idle: Mutex::default() })
+        Endpoint::parse(base_url, access).map(Self::of)
+    }
+
+    fn of(endpoint: Endpoint) -> Self {
+        Self { endpoint, idle: Arc::default(), pools: Arc::default() }
     }
 
     /// Returns the server's URL.
@@ -58,22 +66,21 @@ impl ServerClient {
 
     /// Returns a client of one address of this server's name.
     pub(super) fn at_address(&self, address: SocketAddr) -> Self {
-        self.at_addresses(&[address])
+        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        pools.retain(|_, pool| Arc::strong_count(pool) > 1);
+        Self { idle: pools.entry(address).or_default().clone(), ..self.at_addresses(&[address]) }
     }
 
     /// Returns a client that connects to these addresses instead of resolving the server's name.
     /// The `Host` header and the name in the certificate stay the same.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn at_addresses(&self, addresses: &[SocketAddr]) -> Self {
-        Self {
-            endpoint: Endpoint { addresses: Some(addresses.into()), ..self.endpoint.clone() },
-            idle: Mutex::default(),
-        }
+        Self::of(Endpoint { addresses: Some(addresses.into()), ..self.endpoint.clone() })
     }
 
     /// Returns a client of another server, with the same credential and certificates.
     pub(super) fn at_url(&self, url: &str) -> Option<Self> {
-        Some(Self { endpoint: self.endpoint.at(url)?, idle: Mutex::default() })
+        self.endpoint.at(url).map(Self::of)
     }
 
     /// Returns a client of the same server that sends another access token.
@@ -83,7 +90,8 @@ impl ServerClient {
                 credential: Reloadable::Fixed(token.clone()),
                 ..self.endpoint.clone()
             },
-            idle: Mutex::default(),
+            idle: self.idle.clone(),
+            pools: self.pools.clone(),
         }
     }
 
@@ -290,7 +298,7 @@ impl ServerClient {
         connect_by: Instant,
         sent: &mut bool,
     ) -> Result<Response, CommandError> {
-        while let Some(mut idle) = self.take_idle() {
+        while let Some(mut idle) = self.idle.take() {
             if !idle.is_ready().await {
                 continue;
             }
@@ -328,25 +336,17 @@ impl ServerClient {
 
     /// Returns whether an idle connection has received a response within the last few seconds.
     pub(super) fn has_responded_recently(&self) -> bool {
-        self.idle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .last()
-            .is_some_and(Connection::is_fresh)
+        self.idle.has_fresh()
     }
 
     /// Empties the pool after a timeout or a broken connection. The other connections have probably
     /// failed too, for example with a load balancer, and each would cost another timeout.
     pub(super) fn close_idle(&self) {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).clear();
-    }
-
-    fn take_idle(&self) -> Option<Connection> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()
+        self.idle.clear();
     }
 
     fn keep(&self, connection: Connection, response: Response) -> Response {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(connection);
+        self.idle.put(connection);
         response
     }
 }
@@ -374,6 +374,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn access_tokens_share_their_connections() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let named = ServerClient::new(&address.to_string()).unwrap();
+        let first = named.at_address(address);
+        let _exchanged = tokio::join!(first.get("/", LONG), respond(&listener, 1));
+        let second = named.with_access_token(&AccessToken::new("other").unwrap());
+        assert!(second.at_address(address).idle.take().is_some());
+    }
+
+    #[tokio::test]
     async fn after_a_timeout_no_other_idle_connection_is_used() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let caller = ServerClient::new(&listener.local_addr().unwrap().to_string()).unwrap();
@@ -382,6 +393,6 @@ mod tests {
         assert!(first.is_ok() && second.is_ok());
 
         assert_eq!(caller.get("/", Duration::from_millis(10)).await, Err(Cause::TimedOut));
-        assert!(caller.take_idle().is_none());
+        assert!(caller.idle.take().is_none());
     }
 }
