@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use quorate_api::{Code, FailureReason, Mode, Token};
 use quorate_client::{Cause, Causes, Client, ClientBuilder, ClientEvent, Error};
 use quorate_server::number;
-use rand::seq::SliceRandom;
 
 use super::Exit;
 use super::local_cluster::control::{dev_urls, first_url};
@@ -19,7 +19,7 @@ pub(super) struct Connect {
     #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
     pub mode: Mode,
     #[command(flatten)]
-    servers: Servers,
+    pub servers: Servers,
     /// Give up after this many milliseconds
     #[arg(
         long,
@@ -54,6 +54,17 @@ pub(super) struct Servers {
     /// The private key of --tls-cert (PEM)
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
+    #[arg(skip)]
+    shuffles: bool,
+}
+
+// The flag of the commands that run on many machines with the same endpoints.
+#[derive(Args, Clone, Copy, Debug)]
+pub(super) struct EndpointOrder {
+    /// Try the endpoints in the given order, such as the nearest first [default: a random order,
+    /// which spreads many machines over all servers]
+    #[arg(long, env = "QUORATE_ORDERED_ENDPOINTS", value_parser = BoolishValueParser::new())]
+    ordered_endpoints: bool,
 }
 
 /// A usage error that clap cannot detect.
@@ -131,10 +142,10 @@ impl Servers {
         self.tls_cert.is_some()
     }
 
-    /// Puts the endpoints in random order, so that many clients with the same flags use all
-    /// servers.
-    pub fn shuffle(&mut self) {
-        self.endpoints.shuffle(&mut rand::rng());
+    /// Chooses the order of the given endpoints. The servers of `quorate dev` keep their order, so
+    /// that an experiment can be repeated.
+    pub fn set_order(&mut self, order: EndpointOrder) {
+        self.shuffles = !order.ordered_endpoints && !self.endpoints.is_empty();
     }
 
     pub fn client(&self, mode: Mode, timeout: Duration) -> Result<Client, UsageError> {
@@ -153,6 +164,7 @@ impl Servers {
         let cluster_id = self.cluster_id.as_deref().unwrap_or_default();
         let mut builder = Client::builder()
             .endpoints(self.urls())
+            .shuffle(self.shuffles)
             .cluster_id(cluster_id)
             .mode(mode)
             .timeout(timeout);

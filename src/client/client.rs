@@ -54,6 +54,7 @@ pub struct Client {
 #[must_use = "a builder does nothing before `build`"]
 pub struct ClientBuilder {
     endpoints: Vec<String>,
+    shuffles: bool,
     mode: Option<Mode>,
     timeout: Option<Duration>,
     credential: Option<Source>,
@@ -93,6 +94,13 @@ impl ClientBuilder {
     /// order. If a host name has several addresses, each address counts as a server.
     pub fn endpoints<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
         self.endpoints.extend(urls.into_iter().map(Into::into));
+        self
+    }
+
+    /// Tries the servers in a random order, so that many clients with the same endpoints spread
+    /// over all servers. This includes the addresses of a host name.
+    pub fn shuffle(mut self, shuffles: bool) -> Self {
+        self.shuffles = shuffles;
         self
     }
 
@@ -213,7 +221,11 @@ impl ClientBuilder {
         if let Some(timeout) = self.timeout {
             options.timeout = timeout;
         }
-        let servers = Arc::new(Servers::new(callers, self.events));
+        let mut servers = Servers::new(callers, self.events);
+        if self.shuffles {
+            servers.shuffle();
+        }
+        let servers = Arc::new(servers);
         Ok(Client { servers, mode: self.mode.unwrap_or(Mode::Cp), options, once: false })
     }
 }
@@ -234,7 +246,7 @@ impl Client {
         Self { mode, ..self.clone() }
     }
 
-    /// Returns a client that sends another access token, over connections of its own. For a single
+    /// Returns a client that sends another access token, over the same connections. For a single
     /// request, [`Call::with_access_token`] is cheaper.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_access_token(&self, token: &AccessToken) -> Self {

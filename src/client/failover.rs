@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,6 +36,8 @@ pub(super) const SEARCH_PAUSE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Servers {
     endpoints: Vec<NamedServers>,
+    /// The seed of the order of a host name's addresses. `None` keeps the resolver's order.
+    address_seed: Option<u64>,
     last_good: Mutex<Position>,
     /// When a request last waited for a search for a sure server.
     last_delay: Mutex<Option<Instant>>,
@@ -66,6 +69,7 @@ impl Servers {
             callers.into_iter().map(|named| NamedServers { named, by_address: Mutex::default() });
         Self {
             endpoints: endpoints.collect(),
+            address_seed: None,
             last_good: Mutex::default(),
             last_delay: Mutex::default(),
             without_majority: Mutex::default(),
@@ -73,10 +77,33 @@ impl Servers {
         }
     }
 
+    /// Puts the servers in a random order. A random first server would not be enough, because all
+    /// clients of a failed server would move to the same next one.
+    pub fn shuffle(&mut self) {
+        self.address_seed = Some(self.env().random());
+        self.endpoints.sort_by_cached_key(|endpoint| endpoint.named.env().random());
+    }
+
+    /// Returns the one of a host name's addresses that a position refers to.
+    fn address(&self, addresses: &[SocketAddr], at: Position) -> SocketAddr {
+        let index = at.address % addresses.len();
+        let Some(seed) = self.address_seed else { return addresses[index] };
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        let mut shuffled = addresses.to_vec();
+        // The resolver has put the address family first that this machine can reach best.
+        let is_other_family = |address: &SocketAddr| address.is_ipv4() != addresses[0].is_ipv4();
+        shuffled.sort_by_key(|it| (is_other_family(it), hasher.hash_one((seed, it))));
+        shuffled[index]
+    }
+
     /// Returns the same servers for another access token, beginning with the one that is in use.
     pub fn with_access_token(&self, token: &AccessToken) -> Self {
         let callers = self.endpoints().map(|caller| caller.with_access_token(token)).collect();
-        Self { last_good: Mutex::new(self.last_good()), ..Self::new(callers, self.events.clone()) }
+        Self {
+            address_seed: self.address_seed,
+            last_good: Mutex::new(self.last_good()),
+            ..Self::new(callers, self.events.clone())
+        }
     }
 
     pub fn env(&self) -> &dyn ClientEnv {
@@ -120,7 +147,7 @@ impl Servers {
         let found =
             found.unwrap_or_else(|_| Err(io::Error::other("the host name lookup timed out")));
         let addresses = found.map_err(|error| Cause::Unreachable(error.into()))?;
-        let address = addresses[at.address % addresses.len()];
+        let address = self.address(&addresses, at);
         let mut callers = by_address.lock().unwrap_or_else(PoisonError::into_inner);
         callers.retain(|known, _| addresses.contains(known));
         Ok(callers.entry(address).or_insert_with(|| Arc::new(named.at_address(address))).clone())
@@ -131,7 +158,7 @@ impl Servers {
         let named = &self.endpoints[at.endpoint].named;
         match &*named.host().known() {
             [] | [_] => named.url().to_owned(),
-            several => format!("{} at {}", named.url(), several[at.address % several.len()].ip()),
+            several => format!("{} at {}", named.url(), self.address(several, at).ip()),
         }
     }
 
@@ -656,6 +683,17 @@ mod tests {
             assert_ne!(attempts.server(), attempts.first);
             assert!(pauses.contains(&attempts.backoff.next(2, servers.env())), "{resend:?}");
         }
+    }
+
+    #[test]
+    fn shuffled_clients_use_every_order_of_a_names_addresses() {
+        let addresses = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 1)));
+        let mut servers = servers(1);
+        let orders = (0..500).map(|_| {
+            servers.shuffle();
+            [0, 1, 2].map(|address| servers.address(&addresses, Position { endpoint: 0, address }))
+        });
+        assert_eq!(std::collections::BTreeSet::from_iter(orders).len(), 6);
     }
 
     #[test]

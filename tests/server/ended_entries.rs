@@ -28,6 +28,8 @@ impl Holding {
         let output = File::create(dir.path().join("output")).unwrap();
         let mut command = Command::new(quorate_path());
         command.args(args).env("QUORATE_MODE", mode).env("QUORATE_ENDPOINTS", urls.join(","));
+        // The tests inject their faults at the first server.
+        command.env("QUORATE_ORDERED_ENDPOINTS", "true");
         command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
         Self { child: command.spawn().unwrap(), dir }
     }

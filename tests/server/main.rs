@@ -32,6 +32,7 @@ mod disk_budget;
 mod doc_examples;
 mod durability;
 mod ended_entries;
+mod endpoint_order;
 mod examples;
 #[cfg(target_os = "linux")]
 mod fair_shares;

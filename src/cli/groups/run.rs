@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::run_check::{ProgramCheck, RunCheckArgs, parse_time};
-use crate::cli::connect::{self, Connect, UsageError};
+use crate::cli::connect::{self, Connect, EndpointOrder, UsageError};
 use crate::cli::entries::hold::{parse_ttl, reporting_client};
 use crate::cli::program::{self, ChildProgram, SideShell, SignalRelay};
 
@@ -53,13 +53,16 @@ pub struct RunArgs {
     check: RunCheckArgs,
     #[command(flatten)]
     connect: Connect,
+    #[command(flatten)]
+    order: EndpointOrder,
     /// The program to run
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 /// Runs the program until it exits.
-pub fn run(args: RunArgs) -> anyhow::Result<ExitCode> {
+pub fn run(mut args: RunArgs) -> anyhow::Result<ExitCode> {
+    args.connect.servers.set_order(args.order);
     let client = match reporting_client(&args.connect) {
         Ok(client) => client,
         Err(UsageError(reason)) => return Ok(crate::cli::usage(&reason).into()),

@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::cli::Exit;
-use crate::cli::connect::{Connect, UsageError, explain, explain_wait};
+use crate::cli::connect::{Connect, EndpointOrder, UsageError, explain, explain_wait};
 use crate::cli::entries::hold::{parse_ttl, reporting_client};
 use crate::cli::groups::run_check::parse_time;
 use crate::cli::program::{self, ChildProgram, Deadline, ProgramEnd, SignalRelay};
@@ -65,12 +65,15 @@ pub(crate) struct LockArgs {
     meta: Meta,
     #[command(flatten)]
     connect: Connect,
+    #[command(flatten)]
+    order: EndpointOrder,
     /// The command to run; QUORATE_FENCING_TOKEN is set in its environment
     #[arg(last = true, required = true)]
     command: Vec<std::ffi::OsString>,
 }
 
-pub(crate) fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(mut args: LockArgs) -> anyhow::Result<ExitCode> {
+    args.connect.servers.set_order(args.order);
     let client = match reporting_client(&args.connect) {
         Ok(client) => client,
         Err(UsageError(reason)) => return Ok(crate::cli::usage(&reason).into()),

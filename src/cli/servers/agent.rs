@@ -19,7 +19,7 @@ use super::health::agent_readiness;
 use super::serve::{raise_descriptor_limit, stop_signal};
 use super::systemd::{self, SystemdArgs};
 use crate::cli::Exit;
-use crate::cli::connect::{Servers, UsageError};
+use crate::cli::connect::{EndpointOrder, Servers, UsageError};
 
 #[derive(Args, Debug)]
 pub(crate) struct AgentArgs {
@@ -43,6 +43,8 @@ pub(crate) struct AgentArgs {
     registrations: Option<PathBuf>,
     #[command(flatten)]
     servers: Servers,
+    #[command(flatten)]
+    order: EndpointOrder,
     /// An address for DNS over UDP and TCP (repeat for more), or off
     #[arg(
         long,
@@ -138,7 +140,7 @@ pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
     }
     raise_descriptor_limit();
     args.servers.disable_discovery();
-    args.servers.shuffle();
+    args.servers.set_order(args.order);
     let memory = args.memory.or_else(cgroup_limit).unwrap_or(Config::MEMORY_DEFAULT);
     if memory < Config::MEMORY_MIN {
         tracing::warn!(

@@ -62,6 +62,8 @@ impl Service {
             Program::Elixir => elixir::script("service.exs", dir),
         };
         let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>();
+        // The commands begin at the same server as the libraries.
+        command.env("QUORATE_ORDERED_ENDPOINTS", "true");
         command.env("QUORATE_ENDPOINTS", urls.join(",")).env("QUORATE_MODE", "ap");
         command.env("SERVICE_MEMBER", &member).env("SERVICE_TTL", ttl.as_secs().to_string());
         let [output, errors] = ["out", "err"].map(|kind| dir.join(format!("{member}.{kind}")));

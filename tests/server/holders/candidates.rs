@@ -67,6 +67,8 @@ impl Candidate {
                 .env("HOLDERS_RECIPE", format!("{recipe:?}").to_lowercase())
                 .env("HOLDERS_WORKER", number.to_string());
         }
+        // The commands begin at the same server as the libraries.
+        command.env("QUORATE_ORDERED_ENDPOINTS", "true");
         command.env("QUORATE_ENDPOINTS", urls.join(",")).env_remove("QUORATE_MODE");
         command.env("HOLDERS_FILE", file).env("HOLDERS_TTL", TTL.as_secs().to_string());
         command.envs(has_bug.then_some(("HOLDERS_BUG", "1")));
