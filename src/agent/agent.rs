@@ -143,7 +143,7 @@ impl Agent {
     /// Starts one watch for each mode that the agent uses.
     fn start_copies(&self, parts: &mut JoinSet<()>) -> Catalogs {
         let mut start = |client, followed| {
-            let catalog = Arc::new(Catalog::new());
+            let catalog = Arc::new(Catalog::new(self.config.catalog, followed));
             parts.spawn(catalog::follow(
                 client,
                 followed,

@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use quorate_api::Mode;
 
-use crate::catalog::Host;
+use crate::catalog::{CatalogMode, Host};
 
 /// The settings of an [`Agent`](crate::Agent). The defaults are Consul's ports, on loopback.
 #[derive(Clone, Debug)]
@@ -29,6 +29,7 @@ pub struct Config {
     /// The file that keeps registrations across restarts. The default is named after the Consul
     /// port, in `$XDG_STATE_HOME/quorate`, and is created by the first registration.
     pub registrations: Option<PathBuf>,
+    pub catalog: CatalogMode,
     /// Only groups and names with one of these prefixes are copied. An empty list copies all.
     pub prefixes: Vec<String>,
     /// Additional host names for the Consul port, in the format of `quorate_api::host::is_allowed`.
@@ -62,6 +63,7 @@ impl Default for Config {
             advertise: None,
             service_mode: None,
             registrations: None,
+            catalog: CatalogMode::Full,
             prefixes: Vec::new(),
             allowed_hosts: Vec::new(),
             has_certificate: false,

@@ -2,7 +2,7 @@
 //!
 //! An agent runs on each machine, and serves that machine's programs. It is an ordinary client of
 //! the servers' public API, and stores only the registrations of its own machine. It follows
-//! protocol G1 to G7.
+//! protocol G1 to G8.
 //!
 //! ```no_run
 //! use quorate_agent::{Agent, Config};
@@ -38,7 +38,7 @@ mod metrics;
 mod registrations;
 
 pub use crate::agent::{Agent, BindError};
-pub use crate::catalog::{Host, InvalidHost};
+pub use crate::catalog::{CatalogMode, Host, InvalidCatalogMode, InvalidHost};
 pub use crate::config::{Config, DnsName, InvalidDnsName};
 pub use crate::health::{
     HealthProbe, HealthStatus, HealthTracker, HttpProbe, InvalidProbe, ProbeResult, Redirects,

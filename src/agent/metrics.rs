@@ -42,7 +42,7 @@ impl Metrics {
             ("copy_complete", "1 once the catalog has been fully loaded", &metrics.is_complete),
             (
                 "copy_current",
-                "1 while the catalog follows a server that is sure or has a majority",
+                "1 while the catalog is at most 4 s behind a server that is sure or has a majority",
                 &metrics.is_current,
             ),
             ("services", "Groups in the catalog that have an instance", &metrics.services),

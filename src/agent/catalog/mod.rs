@@ -2,21 +2,30 @@
 //! endpoints are served from it.
 //!
 //! - [`host`], [`details`], [`instance`]: a member as an instance of a service
+//! - [`demand`]: the part of the registry that is copied
 //! - [`state`]: the copy, and the rules for when it may report an entry as absent
 //! - [`mod@follow`]: the watch that keeps the copy up to date
+//! - [`group_list`]: the names of the groups that are not copied
 //! - this file: sharing the copy between tasks
 
+mod demand;
 mod details;
 mod follow;
+mod group_list;
 mod host;
 mod instance;
 mod state;
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
 
-use quorate_api::Name;
+use quorate_api::{Group, Name};
 use tokio::sync::{broadcast, watch};
+use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::demand::Need;
+pub use self::demand::{CatalogMode, InvalidCatalogMode};
+use self::demand::{Demand, Subscription};
 pub(crate) use self::details::{CheckSummary, InstanceDetails, TaggedAddress, Weights};
 pub(crate) use self::follow::{Followed, follow, read_groups};
 pub use self::host::{Host, InvalidHost};
@@ -25,6 +34,10 @@ pub(crate) use self::state::{CatalogState, Uncertain};
 
 /// A reader that lags by more than this many name changes reads its key again.
 const NAME_CHANGES_MAX: usize = 1_024;
+/// The longest time for which an HTTP query waits until its part of the registry is loaded.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval at which a waiting query repeats its request, because lookups expire with time.
+const REQUEST_PERIOD: Duration = Duration::from_millis(500);
 
 /// The copies of the groups and of the names. They are the same copy, unless services use a
 /// different mode from names and keys.
@@ -34,19 +47,50 @@ pub(crate) struct Catalogs {
     pub names: Arc<Catalog>,
 }
 
+impl Catalogs {
+    /// Returns whether a stale read of keys may report a known leader. Until names are copied, only
+    /// the watch of services can tell.
+    pub fn follows_leader(&self) -> bool {
+        let has_names = self.names.read().demand.wanted.has_names;
+        let watched = if has_names { &self.names } else { &self.services };
+        watched.read().is_current()
+    }
+}
+
 /// The copy, with channels for waiting on its changes.
 #[derive(Debug)]
 pub(crate) struct Catalog {
     state: RwLock<CatalogState>,
     index: watch::Sender<u64>,
     names: broadcast::Sender<Name>,
+    /// Signals a change of the demand, or of whether the copy is current.
+    progress: watch::Sender<()>,
+}
+
+/// A load that a query should wait for.
+#[derive(Debug)]
+pub(crate) struct PendingLoad(watch::Receiver<()>);
+
+impl PendingLoad {
+    /// Waits until the query should be tried again.
+    pub async fn progressed(mut self) {
+        let _ = timeout(REQUEST_PERIOD, self.0.changed()).await;
+    }
 }
 
 impl Catalog {
-    pub fn new() -> Self {
+    pub fn new(mode: CatalogMode, followed: Followed) -> Self {
+        let is_full = mode == CatalogMode::Full;
+        // A copy has nothing to load of a kind of entry that it does not follow.
+        let first = Subscription {
+            has_all_groups: is_full || followed == Followed::Names,
+            has_names: is_full || followed == Followed::Groups,
+            ..Subscription::default()
+        };
+        let state = RwLock::new(CatalogState::new(first));
         let index = watch::Sender::new(0);
         let names = broadcast::Sender::new(NAME_CHANGES_MAX);
-        Self { state: RwLock::new(CatalogState::new()), index, names }
+        Self { state, index, names, progress: watch::Sender::new(()) }
     }
 
     pub fn read(&self) -> RwLockReadGuard<'_, CatalogState> {
@@ -64,12 +108,69 @@ impl Catalog {
         self.names.subscribe()
     }
 
+    /// Adds what a query needs to the copy (protocol G8). Returns `None` if the query should be
+    /// served now, because that part is loaded, does not exist, or cannot be loaded in an outage.
+    pub fn request(&self, need: Need) -> Option<PendingLoad> {
+        if self.read().demand.is_loaded(need) {
+            return None;
+        }
+        let now = Instant::now();
+        if self.change(|state| state.request(need, now)) {
+            self.progress.send_replace(());
+        }
+        let load = PendingLoad(self.progress.subscribe());
+        self.read().is_loading(need, now).then_some(load)
+    }
+
+    /// Requests a part, and waits for a bounded time while it is being loaded.
+    pub async fn load(&self, need: Need<'_>) {
+        let deadline = Instant::now() + LOAD_TIMEOUT;
+        while let Some(load) = self.request(need).filter(|_| Instant::now() < deadline) {
+            load.progressed().await;
+        }
+    }
+
+    /// Requests a part until the watch includes it, for a query that waits for a service to appear.
+    /// Never returns.
+    pub async fn keep_requesting(&self, need: Need<'_>) {
+        while !self.read().demand.is_wanted(need) {
+            self.request(need);
+            sleep(REQUEST_PERIOD).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Adds the group of a service of this machine to the copy, even before it has members.
+    pub fn subscribe_to_own(&self, group: &Group) {
+        if !self.read().demand.wanted.has_group(group.as_str()) {
+            self.change_demand(|demand| demand.want_group(group));
+        }
+    }
+
+    /// Waits until `find` returns something. It may depend on the demand, and on whether the copy
+    /// is current.
+    async fn wait_for<T>(&self, find: impl Fn(&CatalogState) -> Option<T>) -> T {
+        let mut progress = self.progress.subscribe();
+        loop {
+            if let Some(found) = find(&self.read()) {
+                return found;
+            }
+            let _ = progress.changed().await;
+        }
+    }
+
+    fn change_demand(&self, change: impl FnOnce(&mut Demand)) {
+        self.change(|state| change(&mut state.demand));
+        self.progress.send_replace(());
+    }
+
     /// Changes the copy, and wakes the readers that wait for a service.
-    fn change(&self, change: impl FnOnce(&mut CatalogState)) {
+    fn change<T>(&self, change: impl FnOnce(&mut CatalogState) -> T) -> T {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        change(&mut state);
+        let result = change(&mut state);
         let index = state.index();
         drop(state);
         self.index.send_if_modified(|last| std::mem::replace(last, index) != index);
+        result
     }
 }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_api::{Entry, Group, Holder, Member, Name, Token};
+use tokio::time::Instant;
 
+use super::demand::{Demand, Need, Subscription};
 use super::host::Host;
 use super::instance::Instance;
 use crate::index::next_index;
@@ -18,9 +20,11 @@ use crate::index::next_index;
 /// - No query is served before the copy is complete, because a partial group would remove live
 ///   services from a load balancer.
 /// - An entry is reported as absent only while the copy is current, and only within its scope.
+/// - A group is served only once it is loaded, because an unsure server may have sent a part of it.
 #[derive(Debug)]
 pub(crate) struct CatalogState {
     services: BTreeMap<Group, Service>,
+    instance_count: usize,
     /// The groups in `services`, by their names in lower case.
     spellings: BTreeMap<String, Spellings>,
     /// The instances in `services`, by each of their [`machine_keys`].
@@ -32,7 +36,8 @@ pub(crate) struct CatalogState {
     absent_index: u64,
     is_complete: bool,
     /// The reason why the copy is not current, if it is not.
-    stale_reason: Option<String>,
+    stale_reason: Option<StaleReason>,
+    pub(super) demand: Demand,
     scope: Scope,
     /// All prefixes that the agent's credential could read at some time since the agent started.
     once_readable: BTreeSet<String>,
@@ -62,6 +67,24 @@ pub(super) struct Scope {
     pub readable: Vec<String>,
 }
 
+impl Scope {
+    pub fn contains(&self, key: &str) -> bool {
+        let covers = |prefix: &String| key.starts_with(prefix);
+        self.watched.iter().any(covers) && self.readable.iter().any(covers)
+    }
+}
+
+/// The reason why the copy is not current.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum StaleReason {
+    #[error("the agent is reloading it")]
+    Reloading,
+    #[error("changes arrive more than 4 s late, because the network, server or agent is slow")]
+    Behind,
+    #[error("{0}")]
+    Fault(String),
+}
+
 /// The reason why the copy cannot serve a query.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Uncertain {
@@ -69,6 +92,8 @@ pub(crate) enum Uncertain {
     Incomplete(String),
     #[error("the agent's catalog has no match, but may be out of date: {0}")]
     OutOfDate(String),
+    #[error("the agent loads its catalog on demand, and has not loaded this part yet: {0}")]
+    NotLoaded(String),
     #[error("the agent does not watch {0:?}: start it with a --prefix that covers this name")]
     NotWatched(String),
     #[error(
@@ -84,17 +109,19 @@ pub(crate) enum Uncertain {
 }
 
 impl CatalogState {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(first: Subscription) -> Self {
         let index = next_index(0);
         Self {
             services: BTreeMap::new(),
+            instance_count: 0,
             spellings: BTreeMap::new(),
             machines: BTreeMap::new(),
             owners: BTreeMap::new(),
             index,
             absent_index: index,
             is_complete: false,
-            stale_reason: Some("no server has responded yet".to_owned()),
+            stale_reason: Some(StaleReason::Fault("no server has responded yet".to_owned())),
+            demand: Demand::beginning_with(first),
             scope: Scope::default(),
             once_readable: BTreeSet::new(),
         }
@@ -112,24 +139,64 @@ impl CatalogState {
     }
 
     pub fn is_current(&self) -> bool {
-        self.stale_reason.is_none()
+        self.stale_reason.is_none() && self.demand.knows_groups()
+    }
+
+    /// Returns the prefixes of the copy, unless a fault keeps it from following the registry.
+    pub(super) fn followed_prefixes(&self) -> Option<Vec<String>> {
+        (self.is_complete && !self.has_fault()).then(|| self.scope.watched.clone())
+    }
+
+    pub(super) fn has_fault(&self) -> bool {
+        matches!(self.stale_reason, Some(StaleReason::Fault(_)))
+    }
+
+    /// Explains why something has not been loaded.
+    fn load_obstacle(&self) -> String {
+        let reason = self.stale_reason.as_ref();
+        reason.map_or("it is waiting for a server, so try again".to_owned(), ToString::to_string)
     }
 
     pub fn check_complete(&self) -> Result<(), Uncertain> {
-        match &self.stale_reason {
-            Some(reason) if !self.is_complete => Err(Uncertain::Incomplete(reason.clone())),
-            Some(_) | None => Ok(()),
+        if self.is_complete && self.demand.knows_groups() {
+            return Ok(());
         }
+        Err(Uncertain::Incomplete(self.load_obstacle()))
+    }
+
+    /// Returns whether the registry has, or may have, this part although the copy lacks it.
+    fn lacks(&self, need: Need) -> bool {
+        !self.demand.is_loaded(need)
+            && match need {
+                Need::Service(service) => self.demand.is_listed(service),
+                Need::AllServices | Need::Names => true,
+            }
+    }
+
+    fn check_loaded(&self, need: Need) -> Result<(), Uncertain> {
+        if self.lacks(need) { Err(Uncertain::NotLoaded(self.load_obstacle())) } else { Ok(()) }
+    }
+
+    /// Returns whether a query will soon get a better result than now.
+    pub(super) fn is_loading(&self, need: Need, now: Instant) -> bool {
+        let awaits_lookup = matches!(need, Need::Service(it) if self.demand.awaits_lookup(it, now));
+        !self.has_fault() && (self.lacks(need) || awaits_lookup)
     }
 
     /// Returns the numbers of services and of instances.
     pub fn counts(&self) -> (usize, usize) {
-        (self.services.len(), self.services.values().map(|service| service.instances.len()).sum())
+        (self.services.len(), self.instance_count)
+    }
+
+    /// Returns whether any service is known to exist, even one that is not loaded.
+    pub(super) fn knows_services(&self) -> bool {
+        !self.services.is_empty() || self.demand.lists_any()
     }
 
     /// Returns all instances, in the order of their services and members.
     pub fn all_instances(&self) -> Result<Vec<&Arc<Instance>>, Uncertain> {
         self.check_complete()?;
+        self.check_loaded(Need::AllServices)?;
         if self.services.is_empty() {
             self.check_current()?;
         }
@@ -146,6 +213,7 @@ impl CatalogState {
         let all = self.find(service).into_iter().flat_map(|service| service.instances.values());
         let found = all.filter(|instance| instance.has_tags(tags)).collect::<Vec<_>>();
         if found.is_empty() {
+            self.check_loaded(Need::Service(service))?;
             self.check_absent(service)?;
         }
         Ok(found)
@@ -162,9 +230,11 @@ impl CatalogState {
     /// Finds the group with exactly this name, or else the one in lower case, or else the oldest
     /// one whose name differs only in case.
     fn find(&self, service: &str) -> Option<&Service> {
-        self.services.get(service).or_else(|| {
+        let loaded = &self.demand.loaded;
+        self.services.get(service).filter(|_| loaded.has_group(service)).or_else(|| {
             let lower = service.to_ascii_lowercase();
             let groups = self.spellings.get(&lower)?.groups.iter();
+            let groups = groups.filter(|(group, _)| loaded.has_group(group.as_str()));
             let (group, _) =
                 groups.min_by_key(|(group, token)| (group.as_str() != lower, **token))?;
             self.services.get(group)
@@ -183,6 +253,7 @@ impl CatalogState {
     /// Returns the owner of a name, if it is an address.
     pub fn owner(&self, name: &str) -> Result<Option<(&Host, Option<u16>)>, Uncertain> {
         self.check_complete()?;
+        self.check_loaded(Need::Names)?;
         match self.owners.get(name) {
             Some((host, port)) => Ok(Some((host, *port))),
             None => self.check_absent(name).map(|()| None),
@@ -190,11 +261,16 @@ impl CatalogState {
     }
 
     fn check_current(&self) -> Result<(), Uncertain> {
-        self.stale_reason.clone().map_or(Ok(()), |reason| Err(Uncertain::OutOfDate(reason)))
+        self.stale_reason.as_ref().map_or(Ok(()), |it| Err(Uncertain::OutOfDate(it.to_string())))
     }
 
     /// Fails unless the key's absence from the copy proves its absence from the registry.
     fn check_absent(&self, key: &str) -> Result<(), Uncertain> {
+        self.check_scope(key)?;
+        self.check_current()
+    }
+
+    fn check_scope(&self, key: &str) -> Result<(), Uncertain> {
         // DNS asks for `orders` when the group is `Orders`.
         let covers = |prefix: &String| {
             key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
@@ -208,25 +284,39 @@ impl CatalogState {
             }
             return Err(Uncertain::NotReadable(key.to_owned()));
         }
-        self.check_current()
+        Ok(())
     }
 }
 
 /// Changes.
 impl CatalogState {
-    /// Marks the copy as complete and current within this scope.
+    /// Records what a query needs. Returns whether there is something new to load or to look up.
+    pub(super) fn request(&mut self, need: Need, now: Instant) -> bool {
+        match need {
+            _ if self.demand.is_wanted(need) => false,
+            Need::Service(service) if !self.demand.is_listed(service) => {
+                let can_look_up = !self.has_fault() && self.check_scope(service).is_ok();
+                can_look_up && self.demand.begin_lookup(service, now)
+            }
+            Need::Service(_) | Need::AllServices | Need::Names => {
+                self.demand.want(need);
+                true
+            }
+        }
+    }
+
+    /// Marks the copy as complete within this scope.
     pub(super) fn confirm(&mut self, scope: &Scope) {
         self.is_complete = true;
-        self.stale_reason = None;
         if self.scope != *scope {
             self.scope.clone_from(scope);
             self.once_readable.extend(scope.readable.iter().cloned());
         }
     }
 
-    /// Marks the copy as possibly stale, with the reason.
-    pub(super) fn mark_stale(&mut self, reason: String) {
-        self.stale_reason = Some(reason);
+    /// Marks the copy as possibly stale, or with `None` as current.
+    pub(super) fn set_stale_reason(&mut self, reason: Option<StaleReason>) {
+        self.stale_reason = reason;
     }
 
     /// Adds or replaces an entry.
@@ -258,6 +348,8 @@ impl CatalogState {
         let keys = machine_keys(&instance);
         if let Some(replaced) = service.instances.insert(member.clone(), Arc::new(instance)) {
             self.remove_from_machines(&replaced);
+        } else {
+            self.instance_count += 1;
         }
         for key in keys {
             self.machines.entry(key).or_default().insert((group.clone(), member.clone()));
@@ -284,6 +376,7 @@ impl CatalogState {
         let Some(service) = self.services.get_mut(group) else { return };
         let Some(removed) = service.instances.remove(member) else { return };
 
+        self.instance_count -= 1;
         self.index = next_index(self.index);
         let lower = group.as_str().to_ascii_lowercase();
         let spellings = self.spellings.get_mut(&lower).expect("every service has its spelling");

@@ -19,6 +19,7 @@ use super::request::{Blocking, ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, plain, with_index};
 use super::session_id::SessionId;
 use super::sessions::has_lapsed;
+use crate::catalog::Need;
 use crate::index::next_index;
 
 /// A blocking read is confirmed this often, and whenever the agent's watch reports its key.
@@ -87,7 +88,7 @@ pub(super) async fn get(
         None if request.is_for_prefix() => read.once(read.check(None).await?).await?,
         None => read.once(None).await?,
     };
-    Ok(with_index(found.response, found.index, !is_stale || api.catalogs.names.read().is_current()))
+    Ok(with_index(found.response, found.index, !is_stale || api.catalogs.follows_leader()))
 }
 
 pub(super) fn parse_name(key: &str) -> Result<Name, ApiError> {
@@ -117,6 +118,7 @@ impl KeyRead<'_> {
         index: u64,
         mut is_over: watch::Receiver<bool>,
     ) -> Result<Found, ApiError> {
+        self.api.catalogs.names.request(Need::Names);
         let mut changes = self.api.catalogs.names.name_changes();
         let last_read = self.api.last_read(self.id()).filter(|last| last.index == index);
         let mut baseline =

@@ -17,7 +17,7 @@ use super::coalescing::CopyVersion;
 use super::request::ConsulRequest;
 use super::response::{ApiError, HttpResponse, typed, with_index};
 use super::shapes::{Shapes, checks_of, node_check};
-use crate::catalog::{CatalogState, CheckSummary, Instance, Uncertain, read_groups};
+use crate::catalog::{CatalogState, CheckSummary, Instance, Need, Uncertain, read_groups};
 use crate::config::Config;
 use crate::health::HealthStatus;
 
@@ -55,6 +55,7 @@ pub(super) async fn list(
     let query = CatalogQuery::read(listing, request, &api.config)?;
     let is_consistent = request.is_consistent()?;
     let catalog = &api.catalogs.services;
+    let need = listing.service().map_or(Need::AllServices, Need::Service);
     if let Some(blocking) = request.blocking()? {
         // Subscribe before the first check, so that no change is missed.
         let mut changes = catalog.service_changes();
@@ -66,9 +67,11 @@ pub(super) async fn list(
         tokio::select! {
             biased;
             () = changed => {}
+            () = catalog.keep_requesting(need) => {}
             () = request.block_until_deadline(blocking.deadline) => {}
         }
     }
+    catalog.load(need).await;
 
     if is_consistent && !catalog.read().is_current() {
         let reason = "the agent is not connected to a server with a majority: try again, or omit \

@@ -20,7 +20,7 @@ use crate::listener::{Activity, Admission, accept, listen_with};
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// With port 0, the port that UDP gets may be taken for TCP.
 const BIND_ATTEMPTS: usize = 20;
-/// Maximum number of datagrams that wait for host lookups. Further ones get what is known so far.
+/// Maximum number of datagrams that wait for lookups or loads. Further ones get what is known.
 const DEFERRED_MAX: usize = 256;
 
 /// The two sockets of one address.
@@ -96,7 +96,7 @@ async fn serve_datagrams(socket: Arc<UdpSocket>, zone: &Arc<Zone>) {
         // All datagrams share this task, so a query that triggers a parser panic must not kill it.
         match catch_unwind(AssertUnwindSafe(|| zone.try_respond(query, Protocol::Udp, may_defer))) {
             Ok(Attempt::Response(response)) => _ = datagram::send(&socket, &response, &path).await,
-            Ok(Attempt::Deferred(_)) => {
+            Ok(Attempt::Deferred(_) | Attempt::Loading(_)) => {
                 deferred.spawn(respond_later(socket.clone(), zone.clone(), query.to_vec(), path));
             }
             Ok(Attempt::Ignored) | Err(_) => {}

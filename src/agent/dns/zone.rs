@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::encoding::{PLAIN_LEN_MAX, fit};
 use super::host_cache::{HostCache, HostReader, PendingLookups};
 use super::question::{Question, address_label, strip_labels};
-use crate::catalog::{Catalogs, Host, Uncertain};
+use crate::catalog::{Catalogs, Host, Need, PendingLoad, Uncertain};
 use crate::config::Config;
 use crate::metrics::Metrics;
 
@@ -49,6 +49,8 @@ pub(super) enum Attempt {
     Ignored,
     /// The query should be tried again after these lookups.
     Deferred(PendingLookups),
+    /// The query should be tried again when the copy has loaded more.
+    Loading(PendingLoad),
 }
 
 /// A host that a name resolves to.
@@ -71,6 +73,8 @@ struct Expansion<'a> {
     hosts: HostReader<'a>,
     /// The number of hosts that names in the agent's own domain have led to.
     followed: usize,
+    /// The load of a part of the copy that the response needs.
+    load: Option<PendingLoad>,
 }
 
 /// The agent's DNS zone. The agent is authoritative for it, and serves no other zone.
@@ -99,7 +103,7 @@ impl Zone {
         }
     }
 
-    /// Responds to a message, after a bounded wait for the addresses of host names.
+    /// Responds to a message, after a bounded wait for loads and host lookups.
     pub(super) async fn respond(&self, bytes: &[u8], protocol: Protocol) -> Option<Vec<u8>> {
         let began = Instant::now();
         loop {
@@ -107,6 +111,7 @@ impl Zone {
                 Attempt::Response(response) => return Some(response),
                 Attempt::Ignored => return None,
                 Attempt::Deferred(lookups) => _ = timeout(PARTIAL_WAIT, lookups.finished()).await,
+                Attempt::Loading(load) => load.progressed().await,
             }
         }
     }
@@ -121,12 +126,15 @@ impl Zone {
         let mut response = Message::response(header.metadata.id, header.metadata.op_code);
         response.metadata = Metadata::response_from_request(&header.metadata);
         let request = Message::from_vec(bytes).ok();
-        let mut expansion = Expansion { hosts: self.hosts.reader(), followed: 0 };
+        let mut expansion = Expansion { hosts: self.hosts.reader(), followed: 0, load: None };
         let mut code = match &request {
             Some(request) => self.fill(request, &mut response, &mut expansion),
             None => ResponseCode::FormErr,
         };
 
+        if let Some(load) = expansion.load.filter(|_| may_defer) {
+            return Attempt::Loading(load);
+        }
         if let Some(lookups) = expansion.hosts.finish() {
             let has_no_address =
                 response.answers.iter().any(|record| record.record_type() == RecordType::CNAME);
@@ -191,6 +199,10 @@ impl Zone {
         }
         self.look_up(query, response, expansion).unwrap_or_else(|error| {
             let code = code_when_uncertain(&error, query.query_type);
+            if expansion.load.is_some() {
+                // This response is normally replaced after the load.
+                return code;
+            }
             tracing::warn!(
                 name = %query.name,
                 %error,
@@ -225,7 +237,7 @@ impl Zone {
                 );
                 Vec::new()
             }
-            question => self.destinations(question)?,
+            question => self.destinations(question, expansion)?,
         };
         if destinations.is_empty() {
             return Ok(ResponseCode::NXDomain);
@@ -241,7 +253,20 @@ impl Zone {
         Ok(ResponseCode::NoError)
     }
 
-    fn destinations(&self, question: Question) -> Result<Vec<Destination>, Uncertain> {
+    fn destinations(
+        &self,
+        question: Question,
+        expansion: &mut Expansion,
+    ) -> Result<Vec<Destination>, Uncertain> {
+        let load = match &question {
+            Question::Service { service, .. } => {
+                self.catalogs.services.request(Need::Service(service))
+            }
+            Question::Owner(_) => self.catalogs.names.request(Need::Names),
+            _ => None,
+        };
+        expansion.load = expansion.load.take().or(load);
+
         Ok(match question {
             Question::Service { service, tag } => {
                 let state = self.catalogs.services.read();
@@ -345,7 +370,7 @@ impl Zone {
                         .instances(service, &[])
                         .map_or(0, |all| all.len());
                 }
-                let destinations = self.destinations(question).unwrap_or_default();
+                let destinations = self.destinations(question, expansion).unwrap_or_default();
                 expansion.followed += destinations.len();
                 destinations.into_iter().map(|it| it.host).collect()
             }
@@ -448,7 +473,7 @@ impl Zone {
 /// address for that name (protocol G1).
 fn code_when_uncertain(reason: &Uncertain, kind: RecordType) -> ResponseCode {
     let may_be_in_use = match reason {
-        Uncertain::Incomplete(_) | Uncertain::NoLongerReadable(_) => true,
+        Uncertain::Incomplete(_) | Uncertain::NotLoaded(_) | Uncertain::NoLongerReadable(_) => true,
         Uncertain::OutOfDate(_) | Uncertain::NotWatched(_) | Uncertain::NotReadable(_) => false,
     };
     let is_address = matches!(kind, RecordType::A | RecordType::AAAA);

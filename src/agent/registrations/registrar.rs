@@ -259,6 +259,7 @@ impl Registrar {
         let mut tasks = JoinSet::new();
         let mut running = HashSet::new();
         loop {
+            self.subscribe_to_services();
             let wanted = Arc::new(self.lock().wanted(|_| true));
             self.wanted.send_replace(wanted.clone());
             let leases = self.leases.borrow().clone();
@@ -287,6 +288,13 @@ impl Registrar {
                     running.remove(&token.expect("a publisher never panics"));
                 }
             }
+        }
+    }
+
+    fn subscribe_to_services(&self) {
+        let table = self.lock();
+        for (group, _) in table.authorised().filter_map(|row| row.service.as_ref()?.key().ok()) {
+            self.catalog.subscribe_to_own(&group);
         }
     }
 

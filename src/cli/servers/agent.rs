@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use bytesize::ByteSize;
 use clap::Args;
-use quorate_agent::{Agent, BindError, Config, DnsName, Host};
+use quorate_agent::{Agent, BindError, CatalogMode, Config, DnsName, Host};
 use quorate_api::Mode;
 use quorate_client::Client;
 use quorate_server::{LogFormat, STDOUT, cgroup_limit, host_pattern, number};
@@ -70,6 +70,10 @@ pub(crate) struct AgentArgs {
     /// The name of the only datacenter
     #[arg(long, env = "QUORATE_DATACENTER", value_name = "NAME", default_value = "dc1")]
     datacenter: DnsName,
+    /// Which services to cache: full (all, so that each one resolves during an outage) or on-demand
+    /// (only those that this machine registers or looks up, for large catalogs)
+    #[arg(long, env = "QUORATE_CATALOG", value_name = "KIND", default_value = "full")]
+    catalog: CatalogMode,
     /// Cache and serve only groups and names with this prefix (repeat for more). This does not
     /// restrict keys and sessions
     #[arg(long, env = "QUORATE_PREFIX", value_delimiter = ',')]
@@ -158,6 +162,7 @@ pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
         advertise: args.advertise,
         service_mode: args.service_mode,
         registrations: args.registrations,
+        catalog: args.catalog,
         prefixes: args.prefix,
         allowed_hosts: args.allow_host,
         has_certificate: args.servers.has_certificate(),

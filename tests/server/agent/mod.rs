@@ -1,8 +1,9 @@
-//! Tests `quorate agent` with real nodes, over real sockets (protocol G1 to G7).
+//! Tests `quorate agent` with real nodes, over real sockets (protocol G1 to G8).
 //!
 //! - [`support`], [`relay`]: an agent process, and a proxy that injects faults
 //! - [`dns`], [`catalog`]: queries that are served from the agent's copy of the registry
 //! - [`copy`]: that copy during server faults
+//! - [`on_demand`], [`costs`]: a copy of only some services, and what an agent costs its servers
 //! - [`keys`], [`sessions`]: requests that are forwarded to the servers
 //! - [`registration`], [`registration_faults`]: services that register themselves
 //! - [`prefixes`], [`floods`]: the cost of many keys, and of hostile clients
@@ -10,11 +11,13 @@
 
 mod catalog;
 mod copy;
+mod costs;
 mod dns;
 #[cfg(target_os = "linux")]
 mod floods;
 mod fuzz;
 mod keys;
+mod on_demand;
 mod prefixes;
 mod process;
 mod registration;

@@ -5,6 +5,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
+use std::time::Duration;
 
 use test_support::until;
 
@@ -14,6 +15,8 @@ pub enum RelayFault {
     None,
     /// Connections stay open, and nothing passes.
     Silence,
+    /// Each connection carries 50 kB per second.
+    Congestion,
     /// The next command reaches the server, but its connection is closed before the response.
     LoseNextResponse,
     /// The relay holds back the next command, and changes the fault to `Holding`.
@@ -32,6 +35,7 @@ struct RelayState {
     changed: Condvar,
     bytes: AtomicUsize,
     queries: AtomicUsize,
+    connections: AtomicUsize,
 }
 
 impl Relay {
@@ -43,6 +47,7 @@ impl Relay {
             changed: Condvar::new(),
             bytes: AtomicUsize::new(0),
             queries: AtomicUsize::new(0),
+            connections: AtomicUsize::new(0),
         });
         let state = shared.clone();
         thread::spawn(move || {
@@ -65,6 +70,15 @@ impl Relay {
         self.shared.bytes.load(Ordering::SeqCst)
     }
 
+    /// Returns the bytes transferred in both directions since the last call.
+    pub fn take_bytes(&self) -> usize {
+        self.shared.bytes.swap(0, Ordering::SeqCst)
+    }
+
+    pub fn open_connections(&self) -> usize {
+        self.shared.connections.load(Ordering::SeqCst)
+    }
+
     pub fn set(&self, fault: RelayFault) {
         *self.shared.fault.lock().unwrap() = fault;
         self.shared.changed.notify_all();
@@ -81,6 +95,7 @@ impl Relay {
 impl RelayState {
     fn serve(&self, agent: &TcpStream, server: &TcpStream) {
         let loses_response = AtomicBool::new(false);
+        self.connections.fetch_add(1, Ordering::SeqCst);
         thread::scope(|scope| {
             scope.spawn(|| self.copy(server, agent, |_| !loses_response.load(Ordering::SeqCst)));
             self.copy(agent, server, |bytes| {
@@ -93,6 +108,7 @@ impl RelayState {
                 true
             });
         });
+        self.connections.fetch_sub(1, Ordering::SeqCst);
     }
 
     /// Copies bytes until the connection closes or `should_continue` returns false, then closes
@@ -107,6 +123,9 @@ impl RelayState {
         while let Ok(len @ 1..) = from.read(&mut buffer) {
             self.bytes.fetch_add(len, Ordering::SeqCst);
             self.queries.fetch_add(buffer[..len].starts_with(b"GET ").into(), Ordering::SeqCst);
+            if *self.fault.lock().unwrap() == RelayFault::Congestion {
+                thread::sleep(Duration::from_micros(20) * len as u32);
+            }
             let is_silent = *self.fault.lock().unwrap() == RelayFault::Silence;
             if !is_silent
                 && (!should_continue(&buffer[..len]) || to.write_all(&buffer[..len]).is_err())
@@ -130,7 +149,10 @@ impl RelayState {
                 drop(self.changed.wait_while(fault, |fault| *fault == RelayFault::Holding));
                 false
             }
-            RelayFault::None | RelayFault::Silence | RelayFault::Holding => false,
+            RelayFault::None
+            | RelayFault::Silence
+            | RelayFault::Congestion
+            | RelayFault::Holding => false,
         }
     }
 }

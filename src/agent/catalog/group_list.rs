@@ -1,0 +1,71 @@
+//! Tells an on-demand copy which groups exist (protocol G8).
+
+use std::time::Duration;
+
+use quorate_api::{Group, PAGE_LIMIT_MAX, Page, Query, QueryResult};
+use quorate_client::Client;
+use tokio::time::sleep;
+
+use super::Catalog;
+
+/// The mean time between two lists grows with their length, so that they cost about 1 kB/s at most.
+const PERIOD_PER_GROUP: Duration = Duration::from_millis(30);
+const PERIOD_MIN: Duration = Duration::from_secs(15);
+/// The mean delay after a failure. It doubles with each further one, up to [`PERIOD_MIN`].
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Refreshes the list of group names, until the copy has all groups.
+pub(super) async fn refresh_list(client: &Client, catalog: &Catalog) {
+    let mut retry_pause = RETRY_PAUSE;
+    while !catalog.read().demand.loaded.has_all_groups {
+        // The list of a cluster that was just rebuilt would lack running services.
+        let prefixes = catalog.wait_for(|state| state.followed_prefixes()).await;
+        let pause = match read_list(client, prefixes).await {
+            Ok(groups) => {
+                let period = PERIOD_MIN.max(PERIOD_PER_GROUP * groups.len() as u32);
+                catalog.change_demand(|demand| demand.set_list(groups));
+                retry_pause = RETRY_PAUSE;
+                period
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the list of services, and will keep trying");
+                let next_pause = PERIOD_MIN.min(retry_pause * 2);
+                std::mem::replace(&mut retry_pause, next_pause)
+            }
+        };
+        sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
+    }
+}
+
+async fn read_list(client: &Client, prefixes: Vec<String>) -> Result<Vec<Group>, String> {
+    let mut list = Vec::new();
+    for prefix in prefixes {
+        let mut page = Page { prefix, after: None, limit: PAGE_LIMIT_MAX };
+        loop {
+            let query = Query::Groups { page: page.clone() };
+            let reply = client.query(&query).await.map_err(|error| error.to_string())?;
+            if reply.provenance.is_sure == Some(false) {
+                return Err("the server is unsure".to_owned());
+            }
+            let QueryResult::Groups { groups, next } = reply.value else {
+                return Err("the response is not a list of groups".to_owned());
+            };
+            list.extend(groups.into_iter().map(|count| count.group));
+            let Some(next) = next else { break };
+            page.after = Some(next);
+        }
+    }
+    Ok(list)
+}
+
+/// Looks up the queried services that the list lacks, so that a new service is found before the
+/// next list. After a failure, the last list decides.
+pub(super) async fn look_up_unlisted(client: &Client, catalog: &Catalog) {
+    loop {
+        let group = catalog.wait_for(|state| state.demand.next_lookup()).await;
+        let page = Page { prefix: group.to_string(), after: None, limit: 1 };
+        let found = client.without_retries().groups(page).await;
+        let exists = found.is_ok_and(|found| found.items.iter().any(|it| it.group == group));
+        catalog.change_demand(|demand| demand.end_lookup(&group, exists));
+    }
+}
