@@ -27,7 +27,7 @@ fn first_endpoint(args: &str) -> usize {
 }
 
 #[test]
-fn agents_lock_and_run_begin_at_a_random_endpoint_unless_told_otherwise() {
+fn agents_lock_and_run_begin_at_a_random_endpoint_by_default() {
     for (command, rest) in [
         ("agent", "--consul off --dns 127.0.0.1:0"),
         ("lock", "job -- cat"),
