@@ -10,11 +10,12 @@ use quorate_api::{
 };
 use tokio::time::{Instant, sleep};
 
+use super::backoff::Backoff;
 use super::call::Call;
 use super::client::Client;
 use super::entries::ended;
 use super::error::{Causes, CommandError, Error};
-use super::failover::{Backoff, Position, is_temporary};
+use super::failover::{Position, is_temporary};
 use super::options::CallOptions;
 use super::search;
 

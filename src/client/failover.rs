@@ -13,15 +13,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::access::AccessToken;
 use super::agreement::{Agreement, CONFIRM_TIMEOUT};
+use super::backoff::Backoff;
 use super::call::Resend;
 use super::env::ClientEnv;
 use super::error::{Cause, Causes, CommandError, Error};
 use super::event::{ClientEvent, EventHandler, MoveReason};
 use super::server_client::ServerClient;
 
-/// The backoff after every server has been tried once. It doubles with each further round.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The remaining time is not split if an attempt would get less than this.
 const SPLIT_MIN: Duration = Duration::from_millis(100);
 /// The number of rounds after which a request fails if it has reached only servers of other
@@ -406,41 +404,6 @@ pub(super) fn is_temporary(cause: &Cause) -> bool {
     }
 }
 
-/// The delay between attempts: none until every server has been tried, then exponentially longer
-/// each round. It is jittered, so that the clients of a failed server do not all hit the next
-/// server together.
-#[derive(Debug, Default)]
-pub(super) struct Backoff {
-    attempts: usize,
-    /// Skips the short delays, which would only add to the servers' load (protocol M6).
-    is_overloaded: bool,
-}
-
-impl Backoff {
-    /// Counts a failed attempt, and returns the delay before the next one.
-    pub fn next(&mut self, servers: usize, env: &dyn ClientEnv) -> Duration {
-        self.attempts += 1;
-        match (self.attempts / servers) as u32 {
-            0 => Duration::ZERO,
-            _ if self.is_overloaded => PAUSE_MAX.mul_f64(env.jitter(0.5..1.0)),
-            round => {
-                let longest = PAUSE_MAX.min(PAUSE_MIN.saturating_mul(1 << (round - 1).min(16)));
-                longest.mul_f64(env.jitter(0.5..1.0))
-            }
-        }
-    }
-
-    /// Returns whether every server was tried since the last success.
-    pub fn all_were_tried(&self, servers: usize) -> bool {
-        self.attempts >= servers
-    }
-
-    /// Resets the backoff after a success.
-    pub fn reset(&mut self) {
-        self.attempts = 0;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use quorate_api::Code;
@@ -449,6 +412,7 @@ mod tests {
 
     use super::*;
     use crate::IoError;
+    use crate::backoff::{PAUSE_MAX, PAUSE_MIN};
 
     const LONG: Duration = Duration::from_secs(60);
 

@@ -58,6 +58,7 @@ mod watch;
 // on all servers, failover, hedged requests, keep-alives, the search for a sure server, stream
 // failover, lease validity, and a watch's lag and copy of the state.
 mod agreement;
+mod backoff;
 mod bindings;
 mod ending;
 mod failover;

@@ -11,11 +11,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::agreement::{Agreement, CONFIRM_TIMEOUT};
+use super::backoff::Backoff;
 use super::client::Client;
 use super::connection::{ResponseStart, StreamBody};
 use super::error::{Cause, Causes, IoError};
 use super::event::MoveReason;
-use super::failover::{Backoff, Position, SEARCH_PAUSE};
+use super::failover::{Position, SEARCH_PAUSE};
 use super::options::CallOptions;
 use super::request::{self, PreparedRequest};
 use super::response;

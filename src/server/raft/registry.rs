@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::election::leadership::{Contacts, KnownLeader, Leadership, Timing};
 use super::lease::keep_alive::{KeepAliveBatcher, LeaseRenewer};
-use super::replication::pool::ConnectionPool;
+use super::replication::pool::PeerPool;
 use super::requests::backlog::Backlog;
 use super::requests::forward::{
     ForwardReply, ForwardRequest, ForwardResult, Forwarder, NOT_LEADER, unexpected_reply,
@@ -67,7 +67,7 @@ pub struct RaftRegistry {
     pub(super) log: LogStore,
     pub(super) leadership: Arc<Leadership>,
     pub(super) links: Links,
-    pub(super) pool: Arc<ConnectionPool>,
+    pub(super) pool: Arc<PeerPool>,
     pub(super) forwarder: Forwarder,
     pub(super) reads: Arc<Reads>,
     /// Commands to propose while this node leads.

@@ -19,7 +19,7 @@ use super::node::{
 };
 use super::registry::RaftRegistry;
 use super::replication::network::NetworkFactory;
-use super::replication::pool::ConnectionPool;
+use super::replication::pool::PeerPool;
 use super::replication::rpc::RpcServer;
 use super::requests::backlog::Backlog;
 use super::requests::forward::{self, Forwarder};
@@ -153,7 +153,7 @@ struct Consensus {
     lease_clock: Arc<LeaseClock>,
     contacts: Arc<Contacts>,
     slow_followers: Arc<SlowFollowers>,
-    pool: Arc<ConnectionPool>,
+    pool: Arc<PeerPool>,
 }
 
 async fn start_consensus(

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::{CallError, PeerConnection, failed, unexpected};
 use super::message::{self, AppendResponse, RaftResponse, SmallRequest};
-use super::pool::{ConnectionPool, SharedConnections, call_shared};
+use super::pool::{PeerPool, SharedConnections, call_shared};
 use super::validate;
 use super::window::{SendWindow, SentAppend};
 use crate::net::links::{Links, Purpose, older_copy};
@@ -68,7 +68,7 @@ impl AcknowledgedEntry {
 
 /// Creates openraft's network clients.
 pub struct NetworkFactory {
-    pool: Arc<ConnectionPool>,
+    pool: Arc<PeerPool>,
     acknowledged: BTreeMap<NodeId, AcknowledgedEntry>,
     slow_followers: Arc<SlowFollowers>,
     election_timeout: Duration,
@@ -80,7 +80,7 @@ impl NetworkFactory {
     pub fn new(links: Links, contacts: Arc<Contacts>, election_timeout: Duration) -> Self {
         let running = watch::Sender::new(());
         Self {
-            pool: Arc::new(ConnectionPool::new(links, contacts, running.subscribe())),
+            pool: Arc::new(PeerPool::new(links, contacts, running.subscribe())),
             acknowledged: Default::default(),
             slow_followers: Default::default(),
             election_timeout,
@@ -93,7 +93,7 @@ impl NetworkFactory {
         self.slow_followers.clone()
     }
 
-    pub fn pool(&self) -> Arc<ConnectionPool> {
+    pub fn pool(&self) -> Arc<PeerPool> {
         self.pool.clone()
     }
 

@@ -16,7 +16,7 @@ use crate::raft::election::leadership::Contacts;
 use crate::raft::types::Vote;
 
 /// The shared connections to every peer.
-pub struct ConnectionPool {
+pub struct PeerPool {
     links: Links,
     contacts: Arc<Contacts>,
     /// Closes when openraft stops.
@@ -24,7 +24,7 @@ pub struct ConnectionPool {
     peers: std::sync::Mutex<BTreeMap<NodeId, Arc<SharedConnections>>>,
 }
 
-impl ConnectionPool {
+impl PeerPool {
     pub fn new(links: Links, contacts: Arc<Contacts>, running: watch::Receiver<()>) -> Self {
         Self { links, contacts, running, peers: Default::default() }
     }
