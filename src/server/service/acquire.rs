@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Service;
 use super::principal::{Forbidden, Principal};
 use super::requests::{CommandResult, WriteOptions};
-use crate::panics::contained;
 use crate::registry::{CommandFailure, CommandOptions, QueryFailure, QueryOptions};
 
 const TOO_LATE: CommandFailure = CommandFailure::NotApplied(FailureReason::Timeout);
@@ -146,9 +145,9 @@ impl Service {
         let revoke = Action::RevokeLease { lease, by: None };
         let registry = self.shared_registry(mode).clone();
         let options = CommandOptions::new(Instant::now() + DISCARD_TIMEOUT);
-        let revoking = tokio::spawn(contained(async move {
+        let revoking = tokio::spawn(async move {
             let _ = timeout_at(options.deadline, registry.execute(revoke, &options)).await;
-        }));
+        });
         let _ = timeout_at(deadline, revoking).await;
     }
 }

@@ -10,7 +10,7 @@ use super::nodes::Nodes;
 use super::simulated;
 use crate::machines::{Process, Simulation};
 
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+const QUIET_TIME: Duration = Duration::from_secs(3);
 const JOB: &str = "/v1/cp/names/job";
 const ACQUIRE: &str = r#"{"owner":"a","ttl_ms":60000}"#;
 
@@ -34,7 +34,7 @@ impl Regions {
             }
         }
         nodes.start_and_wait().await;
-        sleep(SETTLE_TIME).await;
+        sleep(QUIET_TIME).await;
 
         let leader = nodes.leader_known_to(1).await;
         let round_trip = Duration::from_millis(round_trip_ms);
@@ -93,7 +93,7 @@ fn c19_writes_pause_for_few_round_trips_during_a_rolling_restart() {
 
             nodes.start(leader);
             nodes.wait_ready(leader).await;
-            sleep(SETTLE_TIME).await;
+            sleep(QUIET_TIME).await;
         }
     });
 }
@@ -138,7 +138,7 @@ fn h7_a_request_without_time_for_both_writes_leaves_the_name_free() {
             let path = format!("{JOB}?timeout_ms={timeout_ms}");
             let response = nodes.call(follower, "PUT", &path, ACQUIRE).await;
             assert_eq!(response.json()["outcome"], "not_applied");
-            sleep(SETTLE_TIME).await;
+            sleep(QUIET_TIME).await;
             assert_eq!(nodes.call(follower, "GET", JOB, "").await.status, 404);
         }
     });
