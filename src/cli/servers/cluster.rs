@@ -41,6 +41,7 @@ enum ClusterCommand {
         connect: Connect,
     },
     /// Promotes a learner to a voter, once it has caught up
+    #[command(mut_arg("timeout_ms", with_time_for_a_change))]
     Promote {
         /// The server's node name or id
         #[arg(value_name = "SERVER", value_parser = node)]
@@ -49,6 +50,7 @@ enum ClusterCommand {
         connect: Connect,
     },
     /// Removes a server permanently. With an empty --data directory, it can rejoin under a new id
+    #[command(mut_arg("timeout_ms", with_time_for_a_change))]
     Remove {
         /// The server's node name or id
         #[arg(value_name = "SERVER", value_parser = node)]
@@ -60,6 +62,7 @@ enum ClusterCommand {
         connect: Connect,
     },
     /// Transfers leadership to another server
+    #[command(mut_arg("timeout_ms", with_time_for_a_change))]
     Transfer {
         /// The node name or id of the new leader [default: the most suitable server]
         #[arg(value_name = "SERVER", value_parser = node)]
@@ -69,6 +72,7 @@ enum ClusterCommand {
     },
     /// Raises the cluster version, once all servers run a new release. After that, you cannot roll
     /// back to the previous release
+    #[command(mut_arg("timeout_ms", with_time_for_a_change))]
     Upgrade {
         #[command(flatten)]
         connect: Connect,
@@ -84,6 +88,11 @@ enum ClusterCommand {
 struct StatusArgs {
     #[command(flatten)]
     connect: Connect,
+}
+
+/// Raises the default timeout, because a change can take a dozen round trips between regions.
+fn with_time_for_a_change(timeout: clap::Arg) -> clap::Arg {
+    timeout.default_value("15000")
 }
 
 fn node(text: &str) -> Result<String, String> {
