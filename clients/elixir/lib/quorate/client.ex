@@ -490,7 +490,9 @@ defmodule Quorate.Client do
   # Overloaded servers then get the longest backoff, unless a lease is at stake (protocol M6).
   defp pause(_call, 0), do: 0
 
-  defp pause(%{request: {_, path, _}} = call, round) do
+  defp pause(call, round) do
+    path = elem(call.request, 1)
+
     if call.overloaded and not String.ends_with?(path, "/keepalive?"),
       do: @pause_max - :rand.uniform(div(@pause_max, 2)),
       else: :rand.uniform(min(20 * 2 ** min(round, 10), @pause_max))
