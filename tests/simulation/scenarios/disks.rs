@@ -214,7 +214,9 @@ fn c17_writes_that_cannot_be_committed_are_rejected_after_a_few_megabytes() {
         let set_hanging =
             |hangs| followers.map(|id| nodes.machine(id).change_disk(|disk| disk.hangs = hangs));
         set_hanging(true);
-        let responses = join_all((0..8).map(|batch| write_batch(&nodes, leader, batch, 'a'))).await;
+        // One server passes on only two large batches of a client at a time (protocol M7).
+        let writes = (0..8).map(|batch| write_batch(&nodes, batch as NodeId % 3 + 1, batch, 'a'));
+        let responses = join_all(writes).await;
         let unknown = responses.iter().filter(|response| response.status == 504).count();
         assert_eq!(unknown, 4);
         // The requests that timed out still count towards the backlog.
