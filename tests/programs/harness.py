@@ -258,12 +258,15 @@ class Cluster:
     def url(self, node):
         return self.urls[node - 1]
 
+    def data_dir(self, node):
+        return f"{self._data}/{node}"
+
     def start(self, *nodes):
         """Starts the given nodes, or all stopped nodes, and waits until they serve both modes."""
         nodes = nodes or [node for node in self.ids if node not in self.processes]
         seeds = ",".join(self._peers)
         for node in nodes:
-            flags = ["--name", f"node-{node}", "--seeds", seeds, "--data", f"{self._data}/{node}"]
+            flags = ["--name", f"node-{node}", "--seeds", seeds, "--data", self.data_dir(node)]
             flags += ["--http", self.url(node).removeprefix("http://")]
             flags += ["--peer", self._peers[node - 1], "--found-after-ms", 0]
             flags += ["--bootstrap-expect", len(self._peers)]

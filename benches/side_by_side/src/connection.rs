@@ -22,6 +22,7 @@ const OWNER: &str = "10.0.0.5:4000";
 const ZOOKEEPER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of names in one request, which is etcd's default limit for a transaction.
 pub const BATCH_LEN_MAX: u64 = 128;
+pub const LIST_LEN: u64 = 1_000;
 
 /// A mode of Quorate. The other systems are treated like `cp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +49,14 @@ pub enum Work {
     Lookup,
     /// Remove a name that exists.
     Unregister,
+    /// Read all names, of which there must be at most [`LIST_LEN`].
+    List,
 }
+
+/// The error for a request that an overloaded server has rejected.
+#[derive(Debug, thiserror::Error)]
+#[error("the server is overloaded")]
+pub struct Rejected;
 
 pub enum Connection {
     Http {
@@ -87,6 +95,10 @@ impl Connection {
                     Work::Register => ("Txn", create(name.as_bytes()), SUCCEEDED),
                     Work::Lookup => ("Range", field(KEY, name.as_bytes()), KEY_VALUES),
                     Work::Unregister => ("DeleteRange", field(KEY, name.as_bytes()), DELETED),
+                    Work::List => {
+                        let range = [field(KEY, b"service-"), field(RANGE_END, b"service.")];
+                        ("Range", range.concat(), KEY_VALUES)
+                    }
                 };
                 driven(driver, grpc(sender, method, &message, expected)).await
             }
@@ -162,6 +174,10 @@ async fn http(
         Work::Register => (Request::put(path), format!("{{\"owner\":\"{OWNER}\"}}"), 201),
         Work::Lookup => (Request::get(path), String::new(), 200),
         Work::Unregister => (Request::delete(path), String::new(), 200),
+        Work::List => {
+            let path = format!("/v1/{mode}/names?prefix=service-&limit={LIST_LEN}");
+            (Request::get(path), String::new(), 200)
+        }
     };
     send_http(sender, request, body, expected).await?;
     Ok(())
@@ -193,6 +209,7 @@ async fn send_http(
     let response = sender.send_request(request).await?;
     let status = response.status();
     let body = String::from_utf8(response.into_body().collect().await?.to_bytes().into())?;
+    ensure!(status != 429, Rejected);
     ensure!(status == expected, "{status}: {body}");
     Ok(body)
 }
@@ -212,7 +229,8 @@ async fn grpc(
     // The gRPC prefix: not compressed, then the length.
     let frame = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), message].concat();
     body.send_data(frame.into(), true)?;
-    let mut response = response.await?.into_body();
+    let (head, mut response) = response.await?.into_parts();
+    ensure!(head.headers.get("grpc-status").is_none_or(|it| it != RESOURCE_EXHAUSTED), Rejected);
     let mut received = Vec::new();
     while let Some(piece) = response.data().await {
         let piece = piece?;
@@ -228,8 +246,12 @@ async fn grpc(
     Ok(())
 }
 
+/// The gRPC status that corresponds to 429.
+const RESOURCE_EXHAUSTED: &str = "8";
+
 /// Protobuf field numbers from etcd's `rpc.proto`, and the tags of some response fields.
 pub const KEY: u8 = 1;
+const RANGE_END: u8 = 2;
 const SUCCESS: u8 = 2;
 const SUCCEEDED: u8 = 2 << 3;
 const DELETED: u8 = 2 << 3;
@@ -258,6 +280,7 @@ async fn zookeeper(session: &mut Session, work: Work, name: &str) -> anyhow::Res
         // Without the first request, a server may return stale data.
         Work::Lookup => vec![JuteRequest::Sync { path: path.clone() }, JuteRequest::Get { path }],
         Work::Unregister => vec![JuteRequest::Delete { path }],
+        Work::List => bail!("lists are not measured in ZooKeeper"),
     };
     send_zookeeper(session, &requests).await
 }

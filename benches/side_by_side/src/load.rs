@@ -114,7 +114,7 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
                 }
                 let number = match work {
                     Work::Register | Work::Unregister => newest,
-                    Work::Lookup => (at + count * load.clients) as u64 % load.names,
+                    Work::Lookup | Work::List => (at + count * load.clients) as u64 % load.names,
                 };
                 let name = name(number);
                 let (addr, connection) = &mut own[count % nodes_each];

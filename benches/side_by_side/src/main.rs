@@ -5,15 +5,19 @@
 //! - [`systems`] starts clusters, with one [`process`] for each server. [`floor`] is HTTP alone.
 //! - [`load`] runs clients over [`connection`]s. [`zookeeper`] implements ZooKeeper's protocol.
 //! - [`watchers`] runs a writer beside many readers of [`events`].
+//! - [`overload`] and [`regions`] are separate runs. [`delay`] puts latency between servers.
 //! - [`report`] collects the figures, [`plot`] draws them, and [`page`] writes the page.
 
 mod connection;
+mod delay;
 mod events;
 mod floor;
 mod load;
+mod overload;
 mod page;
 mod plot;
 mod process;
+mod regions;
 mod report;
 mod systems;
 mod watchers;
@@ -55,6 +59,12 @@ struct Args {
     /// Measure only registrations and lookups.
     #[arg(long)]
     requests_only: bool,
+    /// Measure only cp and etcd under open-loop overload, beside lock holders.
+    #[arg(long, conflicts_with_all = ["requests_only", "regions", "write"])]
+    overload: bool,
+    /// Measure only cp and etcd with a round trip of 200 ms between the servers.
+    #[arg(long, conflicts_with_all = ["requests_only", "write"])]
+    regions: bool,
     /// The duration of one measurement.
     #[arg(
         long = "seconds",
@@ -109,6 +119,13 @@ async fn run(args: &Args) -> anyhow::Result<()> {
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
 
     let systems = choose_systems(args)?;
+    if args.overload {
+        return overload::measure(&systems, args.time).await;
+    }
+    if args.regions {
+        return regions::measure(&systems, args.time).await;
+    }
+
     let mut page = None;
     if args.write {
         check_builds(&args.quorate)?;
@@ -165,6 +182,10 @@ fn choose_systems(args: &Args) -> anyhow::Result<Vec<System>> {
         args.baseline.iter().map(|program| System::new("baseline cp", Kind::Quorate, program)),
     );
     candidates.retain(|system| args.only.is_empty() || args.only.contains(&system.kind));
+    if args.overload || args.regions {
+        candidates
+            .retain(|it| matches!((it.kind, it.mode), (Kind::Quorate | Kind::Etcd, Mode::Cp)));
+    }
 
     let mut systems = Vec::new();
     for system in candidates {

@@ -52,9 +52,13 @@ impl Process {
         Ok(())
     }
 
+    pub fn is_running(&self) -> bool {
+        self.child.borrow_mut().as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
+    }
+
     pub fn last_log_line(&self) -> String {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
-        log.lines().last().unwrap_or_default().to_owned()
+        log.trim_end().lines().last().unwrap_or_default().to_owned()
     }
 
     /// Returns the CPU time since the start, in user space and in the kernel.

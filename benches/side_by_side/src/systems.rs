@@ -20,7 +20,7 @@ use tokio::time::{interval, sleep, timeout};
 use super::connection::{Connection, Mode, Work, fetch_json};
 use super::load::name;
 use super::process::{Process, first_line, free_addresses};
-use super::zookeeper;
+use super::{delay, zookeeper};
 
 /// The startup timeout. A JVM on a busy machine is slow.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -58,11 +58,20 @@ pub struct System {
     /// Whether Quorate gets more than its default memory budget, with which `ap` is full after
     /// some 300,000 names.
     pub has_large_budget: bool,
+    /// The latency that a proxy adds between the servers of Quorate or etcd.
+    pub round_trip: Option<Duration>,
 }
 
 impl System {
     pub fn new(name: &'static str, kind: Kind, program: impl Into<PathBuf>) -> Self {
-        Self { name, kind, mode: Mode::Cp, program: program.into(), has_large_budget: false }
+        Self {
+            name,
+            kind,
+            mode: Mode::Cp,
+            program: program.into(),
+            has_large_budget: false,
+            round_trip: None,
+        }
     }
 
     /// Returns the version that the program reports. An error says how to install the program.
@@ -92,32 +101,35 @@ impl System {
         fs::create_dir(&data)?;
         let http = addrs[&node][0];
         let peer = addrs[&node][1];
-        let cluster =
-            |of: fn((&usize, &Vec<SocketAddr>)) -> String| addrs.iter().map(of).collect::<Vec<_>>();
+        let advertised = |at: &[SocketAddr]| if self.round_trip.is_some() { at[2] } else { at[1] };
+        let cluster = |of: &dyn Fn(usize, &[SocketAddr]) -> String| {
+            addrs.iter().map(|(node, at)| of(*node, at)).collect::<Vec<_>>()
+        };
         let mut args = match self.kind {
             Kind::Quorate => vec![
                 "serve".to_owned(),
                 format!("--name=node-{node}"),
-                format!("--seeds={}", cluster(|(_, at)| at[1].to_string()).join(",")),
+                format!("--seeds={}", cluster(&|_, at| advertised(at).to_string()).join(",")),
                 format!("--http={http}"),
                 format!("--peer={peer}"),
+                format!("--advertise-peer={}", advertised(&addrs[&node])),
                 format!("--data={}", data.display()),
             ],
             Kind::Etcd => vec![
                 format!("--name=n{node}"),
                 format!(
                     "--initial-cluster={}",
-                    cluster(|(node, at)| format!("n{node}=http://{}", at[1])).join(",")
+                    cluster(&|node, at| format!("n{node}=http://{}", advertised(at))).join(",")
                 ),
                 format!("--listen-client-urls=http://{http}"),
                 format!("--advertise-client-urls=http://{http}"),
                 format!("--listen-peer-urls=http://{peer}"),
-                format!("--initial-advertise-peer-urls=http://{peer}"),
+                format!("--initial-advertise-peer-urls=http://{}", advertised(&addrs[&node])),
                 format!("--data-dir={}", data.display()),
             ],
             Kind::ZooKeeper => {
                 fs::write(data.join("myid"), node.to_string())?;
-                let servers = cluster(|(node, at)| {
+                let servers = cluster(&|node, at| {
                     format!("server.{node}=127.0.0.1:{}:{}", at[1].port(), at[2].port())
                 });
                 let config = format!(
@@ -170,13 +182,20 @@ impl System {
         };
         let nodes = addrs.iter().map(node).collect::<anyhow::Result<Vec<_>>>()?;
         let fresh = Arc::new(AtomicU64::new(FRESH_NAMES));
+        let mut proxies = JoinSet::new();
+        if let Some(round_trip) = self.round_trip {
+            for at in addrs.values() {
+                proxies.spawn(delay::serve(at[2], at[1], round_trip / 2));
+            }
+        }
         Ok(Cluster {
             kind: self.kind,
             mode: self.mode,
             nodes,
             fresh,
             added: Arc::default(),
-            _data: data,
+            data,
+            _proxies: proxies,
         })
     }
 }
@@ -200,7 +219,8 @@ pub struct Cluster {
     pub fresh: Arc<AtomicU64>,
     /// The number of names that clients have registered and not deleted.
     pub added: Arc<AtomicU64>,
-    _data: TempDir,
+    pub data: TempDir,
+    _proxies: JoinSet<std::io::Result<()>>,
 }
 
 impl Cluster {
@@ -241,7 +261,7 @@ impl Cluster {
         Ok(())
     }
 
-    async fn leader(&self) -> anyhow::Result<&Node> {
+    pub async fn leader(&self) -> anyhow::Result<&Node> {
         for node in &self.nodes {
             if self.is_leader(node).await? {
                 return Ok(node);
@@ -250,18 +270,37 @@ impl Cluster {
         bail!("there is no leader")
     }
 
+    pub async fn follower(&self) -> anyhow::Result<&Node> {
+        let leader = self.leader().await?.addr;
+        self.nodes.iter().find(|node| node.addr != leader).context("there is no follower")
+    }
+
     async fn is_leader(&self, node: &Node) -> anyhow::Result<bool> {
-        let (request, body, own_id) = match self.kind {
+        let own_id = match self.kind {
             Kind::ZooKeeper => {
-                let printed =
-                    tokio::time::timeout(RESPONSE_TIMEOUT, zookeeper::status(node.addr)).await??;
+                let printed = timeout(RESPONSE_TIMEOUT, zookeeper::status(node.addr)).await??;
                 return Ok(printed.contains("Mode: leader"));
             }
-            Kind::Etcd => (Request::post("/v3/maintenance/status"), "{}", "/header/member_id"),
-            Kind::Quorate | Kind::Floor => (Request::get("/v1/cluster"), "", "/node"),
+            Kind::Etcd => "/header/member_id",
+            Kind::Quorate | Kind::Floor => "/node",
         };
-        let status = timeout(RESPONSE_TIMEOUT, fetch_json(node.addr, request, body)).await??;
+        let status = self.status(node).await?;
         Ok(status.pointer(own_id).is_some_and(|id| *id == status["leader"]))
+    }
+
+    /// Returns the Raft term of Quorate or etcd.
+    pub async fn term(&self) -> anyhow::Result<u64> {
+        let status = self.status(&self.nodes[0]).await?;
+        let term = status["term"].as_u64().or_else(|| status["raftTerm"].as_str()?.parse().ok());
+        term.with_context(|| format!("there is no term in {status}"))
+    }
+
+    async fn status(&self, node: &Node) -> anyhow::Result<serde_json::Value> {
+        let (request, body) = match self.kind {
+            Kind::Etcd => (Request::post("/v3/maintenance/status"), "{}"),
+            _ => (Request::get("/v1/cluster"), ""),
+        };
+        timeout(RESPONSE_TIMEOUT, fetch_json(node.addr, request, body)).await?
     }
 
     /// Kills the leader, and returns how long writes were unavailable. Restarts the node
@@ -282,9 +321,7 @@ impl Cluster {
     /// Kills and restarts a follower. Returns the time from its start to its first successful
     /// lookup.
     pub async fn restart(&self) -> anyhow::Result<Duration> {
-        let leader = self.leader().await?.addr;
-        let node =
-            self.nodes.iter().find(|node| node.addr != leader).context("there is no follower")?;
+        let node = self.follower().await?;
         node.process.kill()?;
         self.start_again(node, Work::Lookup).await
     }
