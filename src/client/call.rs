@@ -68,7 +68,9 @@ pub(crate) enum Resend {
     IfNotApplied,
     /// Even if the attempt may have been applied, because the request is idempotent (protocol C6).
     Always,
-    /// Like `Always`, but without the long backoff after `overloaded`, because a lease is at stake.
+    /// Even while the attempt is under way, because a late duplicate is harmless (protocol H10).
+    Hedged,
+    /// Like `Hedged`, but without the long backoff after `overloaded`, because a lease is at stake.
     Promptly,
     /// Like `Always`, but any rejection is final, even a transient one.
     UntilRejected,
@@ -78,6 +80,10 @@ impl Resend {
     /// Returns the retry policy for a request, given whether it is idempotent.
     fn if_safe(retry_is_safe: bool) -> Self {
         if retry_is_safe { Resend::Always } else { Resend::IfNotApplied }
+    }
+
+    pub fn is_hedged(self) -> bool {
+        matches!(self, Resend::Hedged | Resend::Promptly)
     }
 }
 
@@ -190,7 +196,7 @@ impl<'a> Call<'a, (), ()> {
     /// Runs one query.
     pub fn query(mode: Mode, query: &'a Query) -> Call<'a, Reply<QueryResult>, Cause> {
         Call::new(
-            Resend::Always,
+            Resend::Hedged,
             move |options| Ok(request::query(mode, query, options)),
             move |response| response::query_result(mode, query, response),
         )
@@ -204,7 +210,7 @@ impl<'a> Call<'a, (), ()> {
         since: Option<&'a str>,
     ) -> Call<'a, ChangedBody, Cause> {
         Call::new(
-            Resend::Always,
+            Resend::Hedged,
             move |options| Ok(request::changed(mode, names, since, options)),
             move |response| match response.status {
                 200 => response::plain(response),
@@ -419,10 +425,11 @@ fn ask_node<'a, T: DeserializeOwned + 'a>(
     path: String,
     body: Option<impl Serialize + Send + Sync + 'a>,
 ) -> Call<'a, T, Cause> {
+    let resend = if method == Method::GET { Resend::Hedged } else { Resend::Always };
     let request = move |options: &CallOptions| {
         Ok(request::plain(method.clone(), &path, body.as_ref(), options.timeout))
     };
-    Call::new(Resend::Always, request, response::plain)
+    Call::new(resend, request, response::plain)
 }
 
 /// Builds a request that changes the cluster. `path` must end with `?` or `&`.

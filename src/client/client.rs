@@ -13,7 +13,7 @@ use super::call::{Call, Resend};
 use super::env::ClientEnv;
 use super::error::{AccessError, CallError, CommandError, Error, IoError};
 use super::event::{ClientEvent, EventHandler, MoveReason};
-use super::failover::{Attempt, Position, Servers};
+use super::failover::{Attempt, Attempts, Position, Servers};
 use super::options::CallOptions;
 use super::reload::Source;
 use super::search::{self, BRIEF_SEARCH_TIMEOUT, Standing};
@@ -324,6 +324,9 @@ impl Client {
         &self,
         call: Call<'_, T, E>,
     ) -> Result<(T, Position), Error> {
+        if call.resend.is_hedged() {
+            return self.call_hedged(call, self.options.timeout, Duration::MAX).await;
+        }
         self.ask_servers(call.resend, |caller, options| {
             let call = &call;
             async move { caller.attempt(call, &options).await }
@@ -362,8 +365,10 @@ impl Client {
         resend: Resend,
         attempt: impl Fn(Arc<ServerClient>, CallOptions) -> F,
     ) -> Result<(T, Position), Error> {
-        let mut attempts = self.servers.attempts(self.options.timeout, resend, self.once);
+        let mut attempts = self.attempts(self.options.timeout, resend);
+        let mut longest = Duration::ZERO;
         loop {
+            let began = Instant::now();
             let result = match attempts.next().await {
                 Ok(Attempt { caller, timeout, connect_timeout }) => {
                     let options = CallOptions { timeout, connect_timeout, ..self.options.clone() };
@@ -371,14 +376,20 @@ impl Client {
                 }
                 Err(cause) => Err(CommandError::NotApplied(cause)),
             };
-            match attempts.finish(result).await {
-                Some(Err(Error::NotApplied(causes))) if E::IS_QUERY => {
-                    return Err(Error::NoResponse(causes));
+            let time = began.elapsed();
+            longest = longest.max(time);
+
+            if let Some(result) = attempts.finish(result).await {
+                if !E::IS_QUERY {
+                    self.servers.note_command_time(if result.is_ok() { time } else { longest });
                 }
-                Some(result) => return result.map(|value| (value, attempts.server())),
-                None => {}
+                return result.map(|value| (value, attempts.server())).map_err(final_error::<E>);
             }
         }
+    }
+
+    pub(super) fn attempts(&self, timeout: Duration, resend: Resend) -> Attempts<'_> {
+        self.servers.attempts(timeout, resend, self.once)
     }
 
     pub(super) fn env(&self) -> &dyn ClientEnv {
@@ -387,6 +398,14 @@ impl Client {
 
     pub(super) fn servers(&self) -> &Servers {
         &self.servers
+    }
+}
+
+/// Converts the combined failures of a request, because a query has no outcome.
+pub(super) fn final_error<E: CallError>(error: Error) -> Error {
+    match error {
+        Error::NotApplied(causes) if E::IS_QUERY => Error::NoResponse(causes),
+        error => error,
     }
 }
 

@@ -1,53 +1,57 @@
-//! Hedged requests (Dean and Barroso, "The Tail at Scale", 2013), for keep-alives (protocol H10).
+//! Hedged requests (Dean and Barroso, "The Tail at Scale", 2013; protocol H10).
 
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, timeout};
 
 use super::call::Call;
-use super::client::Client;
-use super::error::{Cause, CommandError, Error};
+use super::client::{Client, final_error};
+use super::error::{CallError, Cause, CommandError, Error};
 use super::event::MoveReason;
 use super::failover::{Attempt, Position};
 use super::options::CallOptions;
+use super::server_client::ServerClient;
 
 impl Client {
-    /// Works like `call_at`, but keeps waiting for a slow server while it asks the next one. The
-    /// request must be safe to apply several times, in any order. It may take until `time_limit`,
-    /// and the client's timeout only determines when the next server is asked.
-    pub(super) async fn call_hedged<T>(
+    /// Sends a request, and keeps waiting for a slow server while it asks the next one. That
+    /// happens after half of the remaining time, or after `delay_max`. The request must be safe to
+    /// apply several times, even after it has returned.
+    pub(super) async fn call_hedged<T, E: CallError>(
         &self,
-        call: Call<'_, T, CommandError>,
+        call: Call<'_, T, E>,
         time_limit: Duration,
+        delay_max: Duration,
     ) -> Result<(T, Position), Error> {
         let call = &call;
-        let deadline = Instant::now() + time_limit;
-        let mut attempts = self.servers().attempts(time_limit, call.resend, false);
+        let mut attempts = self.attempts(time_limit, call.resend);
         let first = attempts.server();
         let mut slow = FuturesUnordered::new();
-        loop {
+        let mut late_errors = Vec::new();
+        let mut has_attempts = true;
+        while has_attempts || !slow.is_empty() {
             let at = attempts.server();
             let mut unfinished = None;
             let asking = async {
                 let result = match attempts.next().await {
                     Ok(Attempt { caller, timeout: share, .. }) => {
-                        let left = deadline.saturating_duration_since(Instant::now());
-                        let options = CallOptions {
-                            timeout: left,
-                            connect_timeout: left,
-                            ..self.options().clone()
-                        };
+                        let left = attempts.left();
                         let server = caller.clone();
-                        let mut request =
-                            Box::pin(async move { server.attempt(call, &options).await });
-                        let delay = share.min(self.options().timeout / 2);
-                        timeout(delay, &mut request).await.unwrap_or_else(|_| {
+                        let mut request = Box::pin(async move {
+                            (self.attempt_within(&server, call, left).await, at)
+                        });
+                        let delay = share.min(delay_max);
+                        if delay >= left {
+                            request.await.0
+                        } else if let Ok((result, _)) = timeout(delay, &mut request).await {
+                            result
+                        } else {
                             caller.close_idle();
-                            unfinished = Some(request.map(move |result| (result, at)));
-                            Err(CommandError::Unknown(Cause::TimedOut))
-                        })
+                            unfinished = Some(request);
+                            // The real outcome is recorded below, before the request can fail.
+                            Err(CommandError::NotApplied(Cause::TimedOut))
+                        }
                     }
                     Err(cause) => Err(CommandError::NotApplied(cause)),
                 };
@@ -55,8 +59,9 @@ impl Client {
             };
             let slow_success = async {
                 loop {
-                    if let (Ok(value), at) = slow.next().await? {
-                        return Some((value, at));
+                    match slow.next().await? {
+                        (Ok(value), at) => return Some((value, at)),
+                        (Err(error), at) => late_errors.push((at, error)),
                     }
                 }
             };
@@ -66,11 +71,34 @@ impl Client {
                     self.servers().move_on(first, at, MoveReason::Failed);
                     return Ok((value, at));
                 }
-                result = asking => if let Some(result) = result {
-                    return result.map(|value| (value, at));
+                result = asking, if has_attempts => match result {
+                    Some(Ok(value)) => return Ok((value, at)),
+                    Some(Err(_)) => has_attempts = false,
+                    None => {}
                 },
+                else => {}
             }
             slow.extend(unfinished);
         }
+
+        for (at, error) in late_errors {
+            attempts.record_late(at, error);
+        }
+        Err(final_error::<E>(attempts.error()))
+    }
+
+    async fn attempt_within<T, E: CallError>(
+        &self,
+        server: &ServerClient,
+        call: &Call<'_, T, E>,
+        timeout: Duration,
+    ) -> Result<T, CommandError> {
+        let began = Instant::now();
+        let options = CallOptions { timeout, connect_timeout: timeout, ..self.options().clone() };
+        let value = server.attempt(call, &options).await.map_err(E::into_command_error)?;
+        if !E::IS_QUERY {
+            self.servers().note_command_time(began.elapsed());
+        }
+        Ok(value)
     }
 }

@@ -32,7 +32,9 @@ impl Client {
         id: Option<&LeaseId>,
         ttl: Duration,
     ) -> Result<CreatedLease, Error> {
-        Ok(self.create_lease_at(id, ttl).await?.0.value)
+        // A late duplicate could bring back a lease that the caller has revoked.
+        let resend = if id.is_none() { Resend::Hedged } else { Resend::Always };
+        Ok(self.create_lease_at(id, ttl, resend).await?.0.value)
     }
 
     /// Creates a lease, and also returns the server that responded.
@@ -40,6 +42,7 @@ impl Client {
         &self,
         id: Option<&LeaseId>,
         ttl: Duration,
+        resend: Resend,
     ) -> Result<(Reply<CreatedLease>, Position), Error> {
         let action = Action::CreateLease {
             lease: id.cloned(),
@@ -47,7 +50,7 @@ impl Client {
             credential: None,
         };
         // A retry is always safe, because an orphaned lease holds no entries and simply expires.
-        let call = Call { resend: Resend::Always, ..Call::execute(self.mode(), &action) };
+        let call = Call { resend, ..Call::execute(self.mode(), &action) };
         let (Reply { value, revision, provenance }, server) = self.call_at(call).await?;
         let (lease, ttl_ms, new) = match value {
             Outcome::LeaseCreated { lease, ttl_ms } => (lease, ttl_ms, true),

@@ -20,7 +20,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::bindings::{Bindings, Recovery};
-use super::call::Call;
+use super::call::{Call, Resend};
 use super::client::Client;
 use super::entries::{GrantedEntry, granted};
 use super::error::{Cause, Error};
@@ -37,6 +37,8 @@ const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 /// The time that a keep-alive may take even if the client's timeout is shorter (protocol H10).
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest wait for a keep-alive's response before the next server is asked too.
+const HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long deleting an abandoned grant may delay notifying the owner that its name is lost.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of entries that are bound again concurrently.
@@ -85,7 +87,7 @@ impl NewLease {
             Mode::Ap => None,
         };
         let sent = client.env().now();
-        let (reply, server) = client.create_lease_at(id.as_ref(), ttl).await?;
+        let (reply, server) = client.create_lease_at(id.as_ref(), ttl, Resend::Hedged).await?;
         let id = reply.value.lease;
         let ttl = reply.value.ttl;
         let standing = Standing::of(&reply.provenance);
@@ -331,7 +333,8 @@ impl LeaseRenewer {
         let client = &self.client;
         let call = Call::keep_alive_reply(client.mode(), &id, tokens, &seen);
         let time_limit = client.options().timeout.max(KEEP_ALIVE_TIMEOUT).min(self.remaining());
-        let (reply, server) = client.call_hedged(call, time_limit).await?;
+        let delay_max = HEDGE_DELAY_MAX.min(client.options().timeout / 2);
+        let (reply, server) = client.call_hedged(call, time_limit, delay_max).await?;
         let standing = Standing::of(&reply.provenance);
         if standing > Standing::NoMajority {
             client.servers().note_majority(server);

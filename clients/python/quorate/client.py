@@ -34,6 +34,8 @@ T = TypeVar("T")
 SERVER_TIMEOUT_MAX = 30.0
 #: The seconds that a keep-alive may take even if the client's timeout is shorter (protocol H10).
 KEEP_ALIVE_TIMEOUT = 5.0
+#: The longest wait for a keep-alive's response before the next server is asked too, in seconds.
+HEDGE_DELAY_MAX = 1.0
 
 
 class Client:
@@ -282,27 +284,37 @@ class Client:
                     return self._send_with_failover(request, read, deadline)
         return reply
 
-    def call_hedged(self, request: Request, read: Callable[[Any], T], timeout: float) -> Reply[T]:
-        """Sends a keep-alive, and keeps waiting for a slow server while it asks the next one."""
+    def call_keep_alive(
+        self, request: Request, read: Callable[[Any], T], timeout: float
+    ) -> Reply[T]:
+        """Sends a keep-alive, which may take longer than the client's timeout."""
         deadline = time.monotonic() + min(max(self.timeout, KEEP_ALIVE_TIMEOUT), timeout)
-        reply = self._send_with_failover(request, read, deadline, Hedge(self.timeout / 2))
+        reply = self._send_with_failover(request, read, deadline)
         if reply.health < Health.SURE:
             self.endpoints.find_better(Health.UNSURE, 0)
         return reply
 
     def _send_with_failover(
-        self,
-        request: Request,
-        read: Callable[[Any], T],
-        deadline: float,
-        hedge: Hedge | None = None,
+        self, request: Request, read: Callable[[Any], T], deadline: float
     ) -> Reply[T]:
         """Tries each server in turn until the registry accepts or rejects the request."""
         failed: dict[Endpoint, Error] = {}
         tries: Counter[Endpoint] = Counter()
         agreement = Agreement(self.endpoints)
+        delay_max = min(HEDGE_DELAY_MAX, self.timeout / 2) if request.is_keep_alive else math.inf
+        hedge = Hedge(delay_max) if request.is_hedged else None
+        longest = 0.0
+
+        def accept(at: Endpoint, reply: Reply[T]) -> Reply[T]:
+            agreement.accept()
+            self.endpoints.mark_responded(at)
+            if request.method != "GET":
+                self.endpoints.write_time = now() - reply.sent
+            return reply
+
         while True:
             at = self.endpoints.pick(tries, deadline)
+            began = time.monotonic()
             try:
                 try:
                     agreement.probe(at, deadline)
@@ -314,21 +326,34 @@ class Client:
                     at, reply = self._ask_hedged(hedge, at, request, read, deadline)
                 else:
                     reply = self.ask(at, request, read, deadline)
-                agreement.accept()
-                self.endpoints.mark_responded(at)
-                return reply
+                return accept(at, reply)
             except Error as error:
+                longest = max(longest, time.monotonic() - began)
                 if error.retryable or error.code in TITLES or error.outcome == "unknown":
                     self.endpoints.mark_failed(at)
                 failed[at] = max(failed.get(at, error), error, key=error_rank)
                 tries[at] += 1
-                is_urgent = request.path.endswith("/keepalive")
-                wait = self.endpoints.pause(tries, error.code == "overloaded" and not is_urgent)
+                is_overloaded = error.code == "overloaded" and not request.is_keep_alive
+                wait = self.endpoints.pause(tries, is_overloaded)
                 agreement.record(at, error)
                 may_retry = error.retryable or error.code in LOCAL_REJECTIONS
-                if not may_retry or agreement.unanimous() or time.monotonic() + wait >= deadline:
+                if not may_retry or agreement.unanimous():
                     break
+            if time.monotonic() + wait >= deadline:
+                # Otherwise every request could spend most of its time at the same slow server.
+                first_asked = next(iter(tries))
+                self.endpoints.mark_failed(first_asked)
+                break
             time.sleep(wait)
+
+        if hedge:
+            for at, result in hedge.late_results():
+                if not isinstance(result, Error):
+                    return accept(at, result)
+                failed[at] = max(failed[at], result, key=error_rank)
+        else:
+            self.endpoints.write_time = longest
+
         # If any attempt had an unknown outcome, the whole request has an unknown outcome.
         first, *others = sorted(failed.values(), key=error_rank, reverse=True)
         first.others = tuple(others)
@@ -338,7 +363,7 @@ class Client:
         self, endpoint: Endpoint, request: Request, read: Callable[[Any], T], deadline: float
     ) -> Reply[T]:
         """Sends a request to one server, without changing the client's current server."""
-        share = self.endpoints.attempt_deadline(deadline)
+        share = self.endpoints.cancel_deadline(deadline)
         # A non-idempotent request cannot be retried once sent, so it gets all the remaining time.
         whole = share if request.is_idempotent else deadline
         return self._exchange(endpoint, request, read, share, whole)

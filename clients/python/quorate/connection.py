@@ -36,6 +36,18 @@ class Request(NamedTuple):
     #: Whether the request is safe to send twice.
     is_idempotent: bool = True
 
+    @property
+    def is_keep_alive(self) -> bool:
+        return self.method == "POST" and self.path.endswith("/keepalive")
+
+    @property
+    def is_hedged(self) -> bool:
+        """Whether a duplicate is harmless even after the response (protocol H10). A late join, for
+        example, would undo a leave or restore old metadata, but an unused lease simply expires.
+        """
+        creates_fresh_lease = self.path == "leases" and "lease" not in (self.body or {})
+        return self.method == "GET" or self.is_keep_alive or creates_fresh_lease
+
 
 class Health(enum.IntEnum):
     """A server's health, which decides where the client fails over to. Greater is better."""

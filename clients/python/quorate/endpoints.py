@@ -121,6 +121,9 @@ class Endpoints:
 
     def __init__(self, origins: Iterable[Origin]) -> None:
         self.hosts = [Host(origin) for origin in origins]
+        #: The seconds that the latest write's successful attempt took, or its longest attempt if
+        #: the write failed.
+        self.write_time = 0.0
         self._clock = itertools.count(1)
         self._search: Search | None = None
 
@@ -143,6 +146,13 @@ class Endpoints:
         """Returns the deadline for one attempt, which leaves time to try another server."""
         left = deadline - time.monotonic()
         return deadline - left / 2 if len(self) > 1 and left > 0.2 else deadline
+
+    def cancel_deadline(self, deadline: float) -> float:
+        """Returns when to cancel an attempt that is not hedged. The attempt gets enough time for a
+        distant server, even if no time is then left for another server.
+        """
+        expected_by = time.monotonic() + 2 * self.write_time
+        return min(max(self.attempt_deadline(deadline), expected_by), deadline)
 
     def current(self) -> Endpoint | None:
         """Returns the current server, or None if no server has responded since it failed."""

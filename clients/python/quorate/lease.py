@@ -11,7 +11,6 @@ import logging
 import math
 import os
 import random
-import secrets
 import threading
 import time
 from collections import deque
@@ -416,12 +415,8 @@ class Lease:
     def _create(self, timeout: float | None = None) -> tuple[str, Validity]:
         """Creates a lease. If the server is unsure, briefly looks for a better one."""
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        body: dict[str, Any] = {"ttl_ms": round(self.ttl * 1000)}
-        if self._client.mode == "cp":
-            # Choosing the id here makes the request idempotent. In `ap` the server chooses it,
-            # because the id tells other servers where the lease was created.
-            body["lease"] = secrets.token_hex(16)
-        request = Request("POST", "leases", body)
+        # The server chooses the id, so that a late duplicate cannot bring back a revoked lease.
+        request = Request("POST", "leases", {"ttl_ms": round(self.ttl * 1000)})
         reply = self._client.call_timed(request, _read_created, timeout)
         if self._find_better_server(reply, deadline - time.monotonic()):
             # The better server may never learn of the first lease, which expires unused.
@@ -555,7 +550,7 @@ class Lease:
         body = {key: values for key, values in [("tokens", tokens), ("seen", self._seen)] if values}
         request = Request("POST", f"leases/{segment(self.id)}/keepalive", body or None)
         timeout = self._validity.remaining(now()) or self._client.timeout
-        reply = self._client.call_hedged(request, KeepAliveResult.read, timeout)
+        reply = self._client.call_keep_alive(request, KeepAliveResult.read, timeout)
         kept = reply.result
         if isinstance(kept, Refused):
             return reply

@@ -84,6 +84,9 @@ def problem(request: Request, response: Response, endpoint: str) -> Error:
         return rejection
     if request.method == "GET":
         return NoAnswer(*fields)
+    if request.is_hedged and body.get("outcome") == "unknown":
+        # The server does not know that a second lease would be harmless.
+        return OutcomeUnknown(*fields[:-1], retryable=True)
     return (NotApplied if body.get("outcome") == "not_applied" else OutcomeUnknown)(*fields)
 
 

@@ -134,7 +134,9 @@ class Watch:
         """Opens the stream at the preferred server, resuming from `position` if possible."""
         endpoint = self._endpoint = self._client.endpoints.pick(self._tries, deadline)
         self._agreement.probe(endpoint, deadline)
-        deadline = self._client.endpoints.attempt_deadline(deadline)
+        # Once all servers have failed, an attempt gets all the time, because they may just be slow.
+        if not self._tries[endpoint]:
+            deadline = self._client.endpoints.cancel_deadline(deadline)
         wanted = [*self._wanted] if self._has_state else [*self._wanted, ("initial", "true")]
         is_resumed = self._has_state and self.position
         headers = {"Last-Event-ID": self.position or ""} if is_resumed else {}

@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 import urllib.request
+from unittest import mock
 
 import quorate
 from quorate.connection import Request
@@ -177,8 +178,9 @@ class HoldingTest(ClusterTest):
         leader = client.election(self.name, "first", ttl=4, on_lost=lost.append).campaign()
         # A keep-alive fails, and that is logged.
         client.timeout = 0.2
-        proxy.freeze()
-        self.assertTrue(blocked.wait(SOON))
+        with mock.patch("quorate.client.KEEP_ALIVE_TIMEOUT", 0.2):
+            proxy.freeze()
+            self.assertTrue(blocked.wait(SOON))
         client.timeout = 10
         proxy.thaw()
         self.keep_alives(leader, 1)

@@ -37,6 +37,8 @@ pub(super) struct Servers {
     /// The seed of the order of a host name's addresses. `None` keeps the resolver's order.
     address_seed: Option<u64>,
     last_good: Mutex<Position>,
+    /// The duration of the latest command's successful attempt, or else of its longest attempt.
+    command_time: Mutex<Duration>,
     /// When a request last waited for a search for a sure server.
     last_delay: Mutex<Option<Instant>>,
     /// The servers that have been reported as lacking a majority since the client last moved.
@@ -69,6 +71,7 @@ impl Servers {
             endpoints: endpoints.collect(),
             address_seed: None,
             last_good: Mutex::default(),
+            command_time: Mutex::default(),
             last_delay: Mutex::default(),
             without_majority: Mutex::default(),
             events,
@@ -100,6 +103,7 @@ impl Servers {
         Self {
             address_seed: self.address_seed,
             last_good: Mutex::new(self.last_good()),
+            command_time: Mutex::new(self.command_time()),
             ..Self::new(callers, self.events.clone())
         }
     }
@@ -177,6 +181,14 @@ impl Servers {
     /// Returns the server that the next request tries first.
     pub fn last_good(&self) -> Position {
         *self.last_good.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn command_time(&self) -> Duration {
+        *self.command_time.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn note_command_time(&self, time: Duration) {
+        *self.command_time.lock().unwrap_or_else(PoisonError::into_inner) = time;
     }
 
     /// Makes future requests start at `to`, unless the client has already left `from`. The
@@ -257,7 +269,7 @@ pub(super) struct Attempts<'s> {
     agreement: Agreement,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Failure {
     /// The server may have applied the request.
     may_be_applied: bool,
@@ -265,6 +277,13 @@ struct Failure {
 }
 
 impl Failure {
+    fn of(error: CommandError) -> Self {
+        match error {
+            CommandError::NotApplied(cause) => Self { may_be_applied: false, cause },
+            CommandError::Unknown(cause) => Self { may_be_applied: true, cause },
+        }
+    }
+
     fn rank(&self) -> (bool, u8) {
         (self.may_be_applied, self.cause.rank())
     }
@@ -303,15 +322,21 @@ impl Attempts<'_> {
         self.at
     }
 
-    fn left(&self) -> Duration {
+    pub fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// Returns the time budget for one server, so that an unresponsive server leaves time for the
-    /// others.
+    /// others. An attempt that will be cancelled gets enough time for a distant server.
     fn share(&self) -> Duration {
         let left = self.left();
-        if self.servers.count() > 1 && left > 2 * SPLIT_MIN { left / 2 } else { left }
+        if self.servers.count() == 1 || left <= 2 * SPLIT_MIN {
+            left
+        } else if self.resend.is_hedged() {
+            left / 2
+        } else {
+            (2 * self.servers.command_time()).clamp(left / 2, left)
+        }
     }
 
     /// Records the result of an attempt. Returns the result of the whole request, or `None` to try
@@ -322,12 +347,11 @@ impl Attempts<'_> {
                 self.servers.move_on(self.first, self.at, MoveReason::Failed);
                 return Some(Ok(value));
             }
-            Err(CommandError::NotApplied(cause)) => Failure { may_be_applied: false, cause },
-            Err(CommandError::Unknown(cause)) => Failure { may_be_applied: true, cause },
+            Err(error) => Failure::of(error),
         };
         let may_resend = match self.resend {
             Resend::IfNotApplied => !failure.may_be_applied,
-            Resend::Always | Resend::Promptly => true,
+            Resend::Always | Resend::Hedged | Resend::Promptly => true,
             Resend::UntilRejected => !failure.cause.is_rejected_by_cluster(),
         } && is_temporary(&failure.cause);
         // All servers hold the same data, so the next one is full, too.
@@ -338,7 +362,25 @@ impl Attempts<'_> {
         self.backoff.is_overloaded = self.resend != Resend::Promptly
             && failure.cause == Cause::Server(FailureReason::Overloaded);
         let is_silent = failure.cause == Cause::TimedOut;
-        let server = self.servers.describe(self.at);
+        self.record(self.at, failure);
+        if may_resend && self.next_server().await {
+            return None;
+        }
+        // Otherwise every request would spend most of its time at the same frozen or slow server.
+        if is_silent || self.left().is_zero() {
+            let failed = if may_resend { self.first } else { self.at };
+            self.servers.move_on(failed, self.servers.after(failed), MoveReason::Failed);
+        }
+        Some(Err(self.error()))
+    }
+
+    /// Records the failure of an attempt that was still under way when the next one began.
+    pub fn record_late(&mut self, at: Position, error: CommandError) {
+        self.record(at, Failure::of(error));
+    }
+
+    fn record(&mut self, at: Position, failure: Failure) {
+        let server = self.servers.describe(at);
         // The last attempt is cut short by the deadline, and explains less than an earlier one.
         let is_last = self.left().is_zero();
         match self.failures.iter_mut().find(|(known, _)| *known == server) {
@@ -348,20 +390,12 @@ impl Attempts<'_> {
             Some((_, known)) => *known = failure,
             None => self.failures.push((server, failure)),
         }
-        if may_resend && self.next_server().await {
-            return None;
-        }
-        // Otherwise all non-idempotent requests would keep going to a frozen server.
-        if is_silent {
-            self.servers.move_on(self.at, self.servers.after(self.at), MoveReason::Failed);
-        }
-        Some(Err(self.error()))
     }
 
     /// Combines the failures. If any attempt may have been applied, the outcome is unknown
     /// (protocol C3).
-    fn error(&mut self) -> Error {
-        let mut failures = std::mem::take(&mut self.failures);
+    pub fn error(&self) -> Error {
+        let mut failures = self.failures.clone();
         failures.sort_by_key(|(_, failure)| Reverse(failure.rank()));
         let may_be_applied = failures.iter().any(|(_, failure)| failure.may_be_applied);
         let causes = Causes::of_all(

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_api::{Mode, NodeId};
+use quorate_api::{Meta, Mode, NodeId};
 use quorate_client::Election;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -155,5 +155,30 @@ fn h10_a_lock_is_kept_while_each_server_needs_more_than_the_timeout() {
         }
         let loss = timeout(Duration::from_secs(30), held.lost()).await;
         assert!(loss.is_err(), "{loss:?}");
+    });
+}
+
+#[test]
+fn h10_requests_succeed_while_each_server_needs_more_than_half_of_the_timeout() {
+    simulated(async |simulation, test| {
+        let nodes = Nodes::new(&simulation, &test, 3).await;
+        for id in 1..=3 {
+            let slow_down = |route: &mut Route| route.delay_ms = 1_200;
+            simulation.change_route(nodes.machine(id), test.machine(), slow_down);
+        }
+        // A new connection and a request take 2.4 s together.
+        let new_client = || {
+            let client = nodes.client_of(&[1, 2, 3].map(|id| nodes.url(id)), Mode::Cp);
+            client.with_timeout(Duration::from_secs(3))
+        };
+        assert_eq!(new_client().whereis("job").await.unwrap(), None);
+
+        let lease = new_client().lease(Duration::from_secs(10)).await.unwrap();
+        lease.join("web", "first", Meta::empty()).await.unwrap();
+
+        // A write without a lease is not hedged, but its failure gives the next one more time.
+        let client = new_client();
+        assert!(client.join("web", "second").send().await.is_err());
+        client.join("web", "second").send().await.unwrap();
     });
 }
