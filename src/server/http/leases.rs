@@ -1,5 +1,7 @@
 //! Leases: create, keep alive one or many, status, list, revoke.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::http::Response;
 use quorate_api::{
@@ -10,6 +12,7 @@ use quorate_api::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::cpu::WorkClass;
 use super::params::{
     AFTER, FORWARD, Kind, LIMIT, LIST_OPTIONS, MIN_REVISION, Param, TIMEOUT, TOKEN, WRITE_OPTIONS,
 };
@@ -34,6 +37,9 @@ const HELD_TOKEN: Param = TOKEN.described(
 );
 /// A keep-alive with at most this many ids never waits for larger ones.
 const FEW_IDS: usize = 16;
+/// The age of a backlog from which its party's large keep-alives are rejected. Other requests are
+/// rejected much earlier, so only the keep-alives themselves cause such a backlog (protocol M6).
+const BACKLOG_AGE_MAX: Duration = Duration::from_secs(1);
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -238,6 +244,9 @@ async fn reserve_ids(
     let ids = 1 + sent.iter().filter(|byte| **byte == b',').count();
     if ids <= FEW_IDS {
         return Ok(None);
+    }
+    if request.turns().is_some_and(|turns| turns.has_backlog(WorkClass::Request, BACKLOG_AGE_MAX)) {
+        return Err(RequestError::congested());
     }
     request.reserve_window(WindowKind::KeepAliveIds, ids, options.deadline).await
 }

@@ -25,10 +25,8 @@ const TURNS_PER_WORKER: usize = 2;
 const CHARGE_MAX: Duration = Duration::from_millis(20);
 /// Maximum number of yields between two rounds, so that other tasks cannot starve connections.
 const YIELDS_MAX: usize = 64;
-/// A flow is congested if this many of its jobs wait, and the last of these has waited for
-/// [`CONGESTED_WAIT`]. The wait alone could also come from a pause of the process.
-const CONGESTED_LEN: usize = 16;
-const CONGESTED_WAIT: Duration = Duration::from_millis(250);
+/// The number of waiting jobs that make a backlog. Fewer could come from a pause of the process.
+const BACKLOG_LEN_MIN: usize = 16;
 
 /// The scheduler of all connections of a server.
 ///
@@ -116,11 +114,11 @@ impl CpuScheduler {
         self.state().queue.waiters_of(flow).next().is_some()
     }
 
-    /// Returns whether a flow has more work than it gets time for.
-    pub(super) fn is_congested(&self, flow: &Flow) -> bool {
+    /// Returns for how long a flow has had a backlog.
+    pub(super) fn backlog_age(&self, flow: &Flow) -> Duration {
         let state = self.state();
-        let waiter = state.queue.waiters_of(flow).nth(CONGESTED_LEN - 1);
-        waiter.is_some_and(|waiter| waiter.since.elapsed() >= CONGESTED_WAIT)
+        let waiter = state.queue.waiters_of(flow).nth(BACKLOG_LEN_MIN - 1);
+        waiter.map_or(Duration::ZERO, |waiter| waiter.since.elapsed())
     }
 
     /// Queues for a turn. `first_wait` is the time when the job first had to wait.

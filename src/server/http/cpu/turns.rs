@@ -4,12 +4,16 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::queue::{Flow, WorkClass};
 use super::scheduler::{CpuScheduler, ROUND_BUDGET, TurnTicket};
 use crate::service::{Party, Principal};
+
+/// The age of a backlog from which its party's requests are rejected.
+const CONGESTED_WAIT: Duration = Duration::from_millis(250);
 
 /// The turns of a connection.
 ///
@@ -107,7 +111,12 @@ impl ConnectionTurns {
 
     /// Returns whether this connection's party has more work of this class than it gets time for.
     pub fn is_congested(&self, class: WorkClass) -> bool {
-        self.scheduler.is_busy() && self.scheduler.is_congested(&self.state().flow_in(class))
+        self.has_backlog(class, CONGESTED_WAIT)
+    }
+
+    /// Returns whether many jobs of this class and of this connection's party have waited so long.
+    pub fn has_backlog(&self, class: WorkClass, age: Duration) -> bool {
+        self.scheduler.is_busy() && self.scheduler.backlog_age(&self.state().flow_in(class)) >= age
     }
 
     /// Begins a job. Only one job of a connection may wait at a time.
