@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use quorate_api::NodeId;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::pool::SharedConnections;
 use crate::net::links::Purpose;
@@ -16,7 +16,6 @@ impl RaftRegistry {
     /// Tells the peers that this leader is about to hand over, and gives them time to dial each
     /// other. The announcement is a new election connection, which older releases ignore.
     pub(super) async fn announce_transfer(&self, successor: NodeId) {
-        let began = Instant::now();
         let members = self.view.membership().borrow().members();
         let mut awaited = Vec::new();
         for (peer, connections) in self.connections_to(members.into_keys()) {
@@ -26,10 +25,10 @@ impl RaftRegistry {
                 awaited.push(dial);
             }
         }
-        join_all(awaited).await;
+        let dial_times = join_all(awaited).await.into_iter().flatten().flatten();
 
         // The peers need about as long for their dials as this node did.
-        sleep(began.elapsed()).await;
+        sleep(dial_times.max().unwrap_or_default()).await;
     }
 
     /// Opens the connections that this node will soon need, now that a peer has dialled it.

@@ -105,11 +105,12 @@ impl SharedConnections {
         }
     }
 
-    /// Opens a new election connection, and returns when the dial has ended.
-    pub async fn reopen_election(self: Arc<Self>) {
+    /// Opens a new election connection, and returns how long that took, unless it failed.
+    pub async fn reopen_election(self: Arc<Self>) -> Option<Duration> {
+        let began = Instant::now();
         let mut election = self.election.lock().await;
         election.close();
-        let _ = election.open().await;
+        election.open().await.is_ok().then(|| began.elapsed())
     }
 }
 
