@@ -245,7 +245,8 @@ fn print_cluster(status: &ClusterStatus, all: &[ClusterStatus]) {
         );
     } else {
         println!("cp: {leader}, term {term}, applied {applied} of {committed} committed");
-        if let Some(tolerance) = status.failure_tolerance {
+        // Without a leader, nothing shows that the voters can commit.
+        if let Some(tolerance) = status.leader.and(status.failure_tolerance) {
             let voters = status.voters().count();
             let healthy = status.voters().filter(|voter| voter.is_healthy()).count();
             println!("cp: {healthy} of {voters} voters are healthy, {tolerance} more may fail");
