@@ -11,7 +11,7 @@ use quorate_client::{Call, CallOptions};
 use quorate_referee::{BrokenLinks, FaultKinds, Verdict};
 use tokio::time::sleep;
 
-use self::Trial::{Failing, Lifecycle, Outages, Referee, Script};
+use self::Trial::{BulkOutages, Failing, Lifecycle, Outages, Referee, Script};
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::failover::{Failover, LeaderFault};
 use crate::machines::simulate;
@@ -35,6 +35,8 @@ enum Trial {
     Failing(LeaderFault, u64),
     /// Only the outage phase of ordinary seeds.
     Outages,
+    /// The same, but always with a bulk writer, and with disks that are too large to limit it.
+    BulkOutages,
     /// The random starts and replacements of [`crate::lifecycle`].
     Lifecycle,
     Script(ScriptName),
@@ -109,7 +111,7 @@ bugs! {
     a_leader_that_blocks_a_lagging_follower_is_found:
         "resign-only-after-commit", Outages, "no progress";
     #[ignore = "long: many seeds with outages"]
-    an_unlimited_backlog_is_found: "unlimited-backlog", Outages, "above its memory budget";
+    an_unlimited_backlog_is_found: "unlimited-backlog", BulkOutages, "above its memory budget";
     #[ignore = "long: many seeds with outages"]
     a_node_that_fills_its_own_disk_is_found: "no-disk-budget", Outages, "filled its own disk";
     #[ignore = "long: many seeds with outages"]
@@ -122,7 +124,7 @@ bugs! {
 fn assert_found(bug: &'static str, trial: Trial, expected_failure: &str) {
     let began = Instant::now();
     let seeds = match trial {
-        Outages => SEEDS_MAX_FOR_OUTAGES,
+        Outages | BulkOutages => SEEDS_MAX_FOR_OUTAGES,
         Lifecycle => SEEDS_MAX_FOR_LIFECYCLES,
         _ => SEEDS_MAX,
     };
@@ -176,9 +178,13 @@ impl Trial {
                 let failover = Failover { fault, sync_delays_ms: [delay_ms; 4] };
                 play(&scenario, async |cluster| failover.check(cluster).await.map(drop))
             }
-            Outages => {
-                let drawn = Scenario { bugs: scenario.bugs, ..Scenario::draw(seed) };
-                let Some(outages) = &drawn.outages else { return Vec::new() };
+            Outages | BulkOutages => {
+                let mut drawn = Scenario { bugs: scenario.bugs, ..Scenario::draw(seed) };
+                let Some(mut outages) = drawn.outages.clone() else { return Vec::new() };
+                if matches!(self, BulkOutages) {
+                    outages.has_bulk_writer = true;
+                    drawn.disk_size = None;
+                }
                 play(&drawn, async |cluster| outages.check(cluster, drawn.memory).await)
             }
             Lifecycle => Vec::from_iter(crate::lifecycle::run(seed, &scenario.bugs).result.err()),

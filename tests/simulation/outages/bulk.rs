@@ -21,6 +21,8 @@ const PERIOD: Duration = Duration::from_millis(200);
 /// The interval during a retry storm, which starts when no batch has completed for `STORM_AFTER`.
 const STORM_PERIOD: Duration = Duration::from_millis(50);
 const STORM_AFTER: Duration = Duration::from_millis(500);
+/// A request that has timed out leaves its client's window (protocol M7), but stays in the log.
+const STORM_TIMEOUT: Duration = Duration::from_millis(100);
 const DELETE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct BulkWriter {
@@ -73,18 +75,16 @@ async fn write(cluster: Arc<Cluster>) {
         let register = |name| Action::register(name, "bulk".parse().unwrap(), meta.clone(), None);
         let actions = Vec::from_iter(names(batch).map(register));
         let caller = cluster.nodes[&cluster.leader().unwrap_or(1)].caller.clone();
+        let (period, timeout) = if last_decided.elapsed() < STORM_AFTER {
+            (PERIOD, REQUEST_TIMEOUT)
+        } else {
+            (STORM_PERIOD, STORM_TIMEOUT)
+        };
         requests.spawn(async move {
-            (
-                batch,
-                caller
-                    .call(
-                        Call::batch(Mode::Cp, &actions),
-                        &CallOptions::with_timeout(REQUEST_TIMEOUT),
-                    )
-                    .await,
-            )
+            let options = CallOptions::with_timeout(timeout);
+            (batch, caller.call(Call::batch(Mode::Cp, &actions), &options).await)
         });
-        sleep(if last_decided.elapsed() < STORM_AFTER { PERIOD } else { STORM_PERIOD }).await;
+        sleep(period).await;
         while let Some(Ok((batch, reply))) = requests.try_join_next() {
             match reply {
                 Ok(_) => {
