@@ -42,6 +42,8 @@ const STATE_CHANGES: &str = "quorate_server::node::monitor";
 /// The log target of reloads, which are state changes too. An operator waits for that line after
 /// each step of a rotation.
 const RELOADS: &str = "quorate_server::node::security";
+/// The log target of the state changes of an agent's catalog.
+const FRESHNESS: &str = "quorate_agent::catalog::freshness";
 
 /// Starts logging. Without `RUST_LOG` a node logs events, and other commands log warnings.
 pub fn start(node: Option<LogFormat>) {
@@ -186,7 +188,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Filter<S> for Repeats {
         let target = event.metadata().target();
         // Debug lines are never suppressed, because debugging needs all of them.
         if level > Level::INFO
-            || [SUMMARY, STATE_CHANGES, RELOADS, AUDIT, AUDIT_WRITES].contains(&target)
+            || [SUMMARY, STATE_CHANGES, RELOADS, FRESHNESS, AUDIT, AUDIT_WRITES].contains(&target)
         {
             return true;
         }

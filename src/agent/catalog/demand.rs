@@ -10,6 +10,8 @@ use tokio::time::Instant;
 /// Maximum number of unlisted services that are looked up in one [`LOOKUP_PERIOD`]. A search list
 /// or a hostile program can make up any number of names.
 const LOOKUPS_MAX: usize = 16;
+/// Maximum number of unlisted services that wait for the rate limit.
+const WAITING_MAX: usize = 256;
 /// The time for which the result of a lookup is reused.
 const LOOKUP_PERIOD: Duration = Duration::from_secs(5);
 /// The time for which a lookup may delay a negative response.
@@ -80,6 +82,9 @@ pub(super) struct Demand {
     has_list: bool,
     /// The recent lookups of unlisted services, which may have appeared since the last list.
     lookups: BTreeMap<Group, GroupLookup>,
+    /// The services that the rate limit has put off, in order of arrival, with their latest
+    /// queries. Without this queue, the same absent names could use up every period.
+    waiting: Vec<(Group, Instant)>,
 }
 
 #[derive(Debug)]
@@ -161,15 +166,24 @@ impl Demand {
         self.wanted.groups.clone().iter().for_each(|group| self.want_group(group));
     }
 
-    /// Asks for the lookup of an unlisted service. Returns false if the rate limit forbids it.
+    /// Asks for the lookup of an unlisted service. Returns whether any lookup has begun.
     pub fn begin_lookup(&mut self, service: &str, now: Instant) -> bool {
         self.lookups.retain(|_, lookup| now < lookup.began + LOOKUP_PERIOD);
-        if self.lookups.len() >= LOOKUPS_MAX || self.lookups.contains_key(service) {
-            return false;
+        self.waiting.retain(|(_, queried)| now < *queried + LOOKUP_PERIOD);
+        if let Some(at) = self.waiting.iter().position(|(group, _)| group.as_str() == service) {
+            self.waiting[at].1 = now;
+        } else if self.waiting.len() < WAITING_MAX
+            && !self.lookups.contains_key(service)
+            && let Ok(group) = service.parse()
+        {
+            self.waiting.push((group, now));
         }
-        let Ok(group) = service.parse() else { return false };
-        self.lookups.insert(group, GroupLookup { began: now, is_done: false });
-        true
+
+        let count = self.waiting.len().min(LOOKUPS_MAX - self.lookups.len());
+        for (group, _) in self.waiting.drain(..count) {
+            self.lookups.insert(group, GroupLookup { began: now, is_done: false });
+        }
+        count > 0
     }
 
     /// Returns whether a query for this service should wait for its lookup.
@@ -219,5 +233,18 @@ mod tests {
         let begun = (0..1_000).filter(|at| demand.begin_lookup(&format!("s{at}"), now));
         assert_eq!(begun.count(), LOOKUPS_MAX - 1);
         assert!(demand.begin_lookup("web", now + LOOKUP_PERIOD));
+    }
+
+    #[test]
+    fn repeated_queries_for_absent_services_do_not_starve_a_new_one() {
+        let mut demand = Demand::default();
+        let began = Instant::now();
+        for now in [began, began + LOOKUP_PERIOD / 2, began + LOOKUP_PERIOD] {
+            for number in 0..LOOKUPS_MAX + 4 {
+                demand.begin_lookup(&format!("absent-{number}"), now);
+            }
+            demand.begin_lookup("new", now);
+        }
+        assert!(demand.awaits_lookup("new", began + LOOKUP_PERIOD));
     }
 }

@@ -13,6 +13,9 @@ use super::demand::{Need, Subscription};
 use super::group_list::{look_up_unlisted, refresh_list};
 use super::state::{CatalogState, Scope, StaleReason};
 
+/// The log target of changes between current and stale. Unlike a change from one reason to another,
+/// they are never suppressed as repetitions.
+const FRESHNESS: &str = "quorate_agent::catalog::freshness";
 /// The delay before a rejected watch is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// How long services have to join a `cp` cluster that has replaced the previous cluster.
@@ -264,7 +267,8 @@ impl Follower {
         match reason {
             Some(reason) => self.mark_stale(reason),
             None if self.stale_reason.take().is_some() => {
-                tracing::info!("the catalog is current ({})", self.client.mode());
+                let mode = self.client.mode();
+                tracing::info!(target: FRESHNESS, "the catalog is current ({mode})");
             }
             None => {}
         }
@@ -341,12 +345,15 @@ impl Follower {
 
     fn mark_stale(&mut self, reason: StaleReason) {
         if self.stale_reason.as_ref() != Some(&reason) {
-            // The reason is part of the message, because repeated messages are suppressed for a
-            // minute.
-            tracing::warn!(
+            let line = format!(
                 "the catalog is not current, and keeps its last known entries: {reason} ({})",
                 self.client.mode()
             );
+            if self.stale_reason.is_none() {
+                tracing::warn!(target: FRESHNESS, "{line}");
+            } else {
+                tracing::warn!("{line}");
+            }
             self.catalog.change(|state| state.set_stale_reason(Some(reason.clone())));
             self.catalog.progress.send_replace(());
             self.stale_reason = Some(reason);
