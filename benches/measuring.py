@@ -27,12 +27,18 @@ def put(url, body=None):
     assert response.status < 300, response
 
 
+def format_figure(figure):
+    if figure is None:
+        return "not measured"
+    return f"{figure:,.0f}" if isinstance(figure, int) or abs(figure) >= 100 else f"{figure:.1f}"
+
+
 def print_table(title, columns):
     """Prints columns, each a dictionary from the names of the rows to figures."""
-    rows = [[title, *columns], ["---"] * (len(columns) + 1)]
+    rows = [[title, *columns], ["---", *["--:"] * len(columns)]]
     for row in next(iter(columns.values())):
         figures = (column[row] for column in columns.values())
-        rows.append([row, *(f"{each:,.0f}" if abs(each) >= 100 else f"{each:.1f}" for each in figures)])
+        rows.append([row, *map(format_figure, figures)])
     print("", *(f"| {' | '.join(row)} |" for row in rows), "", sep="\n", flush=True)
 
 

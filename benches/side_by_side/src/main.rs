@@ -139,7 +139,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
 
     if let Some(page) = page {
         fs::write("benches/summary.svg", page::picture(&report))?;
-        fs::write("benches/README.md", page.text(&report, args, ticks.percent_of_others_since()?))?;
+        fs::write(page::PATH, page.text(&report, args, ticks.percent_of_others_since()?))?;
     }
     ensure!(report.errors().is_empty(), "a measurement failed; the errors are listed above");
     Ok(())

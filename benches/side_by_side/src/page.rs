@@ -12,6 +12,9 @@ use super::report::{LOSS, Metric, Report, Row, Workload, grouped, short};
 use super::systems::{Kind, System};
 use super::workloads::{CLIENTS, FIRST_NAMES, MANY_CLIENTS, SUSTAINED_FACTOR, WATCHED_FACTOR};
 
+pub const PATH: &str = "benches/README.md";
+/// The heading of the last section, which has the results of other runs and is kept unchanged.
+const DEPLOYMENTS: &str = "\n## Deployments\n";
 const INSTRUCTIONS: &str = "benches/instructions/recorded.json";
 
 /// The rows of the picture. Their choice does not depend on which system wins.
@@ -41,13 +44,18 @@ const SUMMARY: [Row; 8] = [
 pub struct Page {
     setup: String,
     instructions: String,
+    deployments: String,
 }
 
 impl Page {
     pub fn prepare(systems: &[System]) -> anyhow::Result<Self> {
         let instructions =
             instruction_table().with_context(|| format!("cannot read {INSTRUCTIONS}"))?;
-        Ok(Self { setup: describe_setup(systems)?, instructions })
+        let old = fs::read_to_string(PATH).with_context(|| format!("cannot read {PATH}"))?;
+        let start =
+            old.find(DEPLOYMENTS).with_context(|| format!("{PATH} lacks {DEPLOYMENTS:?}"))?;
+        let deployments = old[start..].trim_end().to_owned();
+        Ok(Self { setup: describe_setup(systems)?, instructions, deployments })
     }
 
     /// Returns the page. `others` is the percentage of the processors that other programs used.
@@ -67,6 +75,7 @@ impl Page {
             summary = report.table(&summary),
             losses = losses,
             instructions = self.instructions,
+            deployments = self.deployments,
             all = report.full_table(),
             seconds = args.time.as_secs_f64(),
             rounds = args.rounds,

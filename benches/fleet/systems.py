@@ -1,0 +1,138 @@
+"""Three servers and their agents, in Quorate and in Consul. Both classes have the same methods.
+
+An instance is a pair of a service's name and an address, and has one passing health check.
+"""
+
+import json
+
+from harness import Cluster, http, until
+from measuring import put, restart, start_lock
+
+SERVERS = (1, 2, 3)
+# The timeout in seconds of a step whose work grows with the catalog or the fleet.
+LOAD_TIMEOUT = 600
+
+
+def batches(items, length):
+    return (items[first : first + length] for first in range(0, len(items), length))
+
+
+class Quorate:
+    """Services are in `ap`, and all agents run in the one process of `program`."""
+
+    BATCH_LEN = 1000
+    QUERY = "/v1/catalog/service/{}"
+
+    def __init__(self, box, program, catalog):
+        self._box = box
+        self._program = program
+        self._catalog = catalog
+        self._cluster = Cluster(box)
+        self._cluster.until_sure()
+        self.servers = self._cluster.processes
+        self.agents = []
+
+        ports = [url.rpartition(":")[2] for url in self._cluster.urls]
+        self.packet_filters = [f"tcp {end} {{ {','.join(ports)} }}" for end in ("sport", "dport")]
+        self.socket_filter = " or ".join(f"dport = {port}" for port in ports)
+
+    def add(self, instances):
+        """Adds instances as an agent would publish them."""
+        commands = []
+        for name, address in instances:
+            check = {"id": f"service:{name}", "name": f"Service '{name}' check", "kind": "http"}
+            details = {"id": name, "node": f"machine-{address}", "node_address": address}
+            details |= {"has_address": True, "weights": {"passing": 1, "warning": 1}}
+            details["checks"] = [{**check, "status": "passing"}]
+            meta = {"tags": [], "consul-registration": details}
+            commands.append({"join": {"group": name, "member": f"{address}:80", "meta": meta}})
+
+        url = f"{self._cluster.url(1)}/v1/ap/batch?w=3&timeout_ms=30000"
+        for batch in batches(commands, self.BATCH_LEN):
+            body = until("a batch is applied", lambda: http(url, "POST", {"commands": batch}).json())
+            assert all(result["status"] < 300 for result in body["results"]), body
+
+    def start_lock(self, name):
+        return start_lock(self._box, self._cluster, name)
+
+    def start_agents(self, count):
+        """Returns the URLs of the agents."""
+        fleet = self._box.start(str(self._program), count, self._catalog, *self._cluster.urls)
+        self.agents.append(fleet)
+        until("the agents listen", lambda: fleet.output().count("\n") == count)
+        return [f"http://{address}" for address in fleet.output().split()]
+
+    def restart(self, node):
+        restart(self._box, self._cluster, node)
+
+
+class Consul:
+    """Each process has the default ports, and a loopback address of its own."""
+
+    # A transaction has at most 64 operations, and an instance needs three.
+    BATCH_LEN = 63
+    # The agent keeps such a result up to date in the background.
+    QUERY = "/v1/health/service/{}?cached"
+    SERVER_ADDRESS = "127.0.1.{}"
+
+    # These count all packets of the agents, including gossip, except for their own HTTP clients.
+    packet_filters = [f"ip {end} 127.0.2.0/24 th sport != 8500 th dport != 8500" for end in ("saddr", "daddr")]
+    socket_filter = "src 127.0.2.0/24 and dport = 8300"
+
+    def __init__(self, box):
+        self._box = box
+        self._url = f"http://{self.SERVER_ADDRESS.format(1)}:8500"
+        self.servers = {node: self._start_server(node) for node in SERVERS}
+        self.agents = []
+        self._wait_until_healthy()
+
+    def _start(self, address, **settings):
+        settings |= {
+            "node_name": address.replace(".", "-"),
+            "data_dir": str(self._box.dir / address),
+            "bind_addr": address,
+            "client_addr": address,
+            "retry_join": [self.SERVER_ADDRESS.format(node) for node in SERVERS],
+            "disable_update_check": True,
+        }
+        file = self._box.write(f"{address}.json", json.dumps(settings))
+        return self._box.start("consul", "agent", "-config-file", file)
+
+    def _start_server(self, node):
+        return self._start(self.SERVER_ADDRESS.format(node), server=True, bootstrap_expect=len(SERVERS))
+
+    def _wait_until_healthy(self):
+        def is_healthy(node):
+            url = f"http://{self.SERVER_ADDRESS.format(node)}:8500/v1/operator/autopilot/health"
+            return (http(url).json() or {}).get("FailureTolerance") == 1
+
+        until("Consul is healthy", lambda: all(map(is_healthy, SERVERS)), LOAD_TIMEOUT, period=1)
+
+    def add(self, instances):
+        operations = []
+        for name, address in instances:
+            node = f"machine-{address}"
+            service = {"ID": name, "Service": name, "Address": address, "Port": 80}
+            check = {"CheckID": f"service:{name}", "Name": f"Service '{name}' check", "Status": "passing"}
+            operations += [
+                {"Node": {"Verb": "set", "Node": {"Node": node, "Address": address}}},
+                {"Service": {"Verb": "set", "Node": node, "Service": service}},
+                {"Check": {"Verb": "set", "Check": {**check, "Node": node, "ServiceID": name}}},
+            ]
+        for batch in batches(operations, self.BATCH_LEN):
+            put(f"{self._url}/v1/txn", batch)
+
+    def start_lock(self, _name):
+        """Returns None. `consul lock` needs an agent, whose traffic it would distort."""
+
+    def start_agents(self, count):
+        addresses = [f"127.0.2.{number + 1}" for number in range(count)]
+        self.agents += [self._start(address) for address in addresses]
+        urls = [f"http://{address}:8500" for address in addresses]
+        until("the agents have joined", lambda: all(http(f"{url}/v1/status/leader").json() for url in urls))
+        return urls
+
+    def restart(self, node):
+        self.servers[node].stop()
+        self.servers[node] = self._start_server(node)
+        self._wait_until_healthy()
