@@ -2,16 +2,20 @@ defmodule ManyNamesTest do
   # Not async, because the combined load with other tests would delay keep-alives.
   use Case
 
+  @tag timeout: 300_000
   test "thousands of names start together, outlast their ttl, and end with their processes", %{
     name: name
   } do
     count = 1_100
-    clients = for mode <- [:cp, :ap], do: client(mode)
+    # The 6,600 requests take about 5 s of CPU time, which a busy machine spreads over a minute.
+    limits = [ttl: 10_000, timeout: 10_000, queue_timeout: 240_000]
+    clients = for mode <- [:cp, :ap], do: client(mode, limits)
     keys = for client <- clients, at <- 1..count, do: {client, "#{name}#{at}"}
     options = [max_concurrency: 2 * count, timeout: :infinity]
-    pids = for {:ok, {:ok, pid}} <- Task.async_stream(keys, &Holder.start/1, options), do: pid
-    assert length(pids) == 2 * count
-    Process.sleep(7_000)
+    results = for {:ok, result} <- Task.async_stream(keys, &Holder.start/1, options), do: result
+    assert Enum.find(results, &(not match?({:ok, _}, &1))) == nil
+    pids = for {:ok, pid} <- results, do: pid
+    Process.sleep(limits[:ttl] + 1_000)
     assert Enum.all?(pids, &Process.alive?/1)
     ends = for client <- clients, at <- [1, count], do: {client, "#{name}#{at}"}
     assert Enum.all?(ends, &Quorate.token/1)

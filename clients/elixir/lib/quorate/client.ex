@@ -356,13 +356,16 @@ defmodule Quorate.Client do
 
   # Runs `fun` in a temporary process, so that late responses never reach the caller's mailbox.
   defp isolated(fun) do
-    {_, monitor} = spawn_monitor(fn -> exit({:shutdown, fun.()}) end)
+    {_, monitor} = spawn_helper(:monitor, fn -> exit({:shutdown, fun.()}) end)
 
     receive do
       {:DOWN, ^monitor, _, _, {:shutdown, result}} -> result
       {:DOWN, ^monitor, _, _, reason} -> exit(reason)
     end
   end
+
+  # A helper inherits the priority of its parent, so that keep-alives overtake other work.
+  defp spawn_helper(tie, fun), do: Process.spawn(fun, [tie, Process.info(self(), :priority)])
 
   defp start(call) do
     Servers.refresh(call.config, @lookup_age)
@@ -398,7 +401,7 @@ defmodule Quorate.Client do
   defp start_attempt(%{request: {method, path, body}} = call, server) do
     parent = self()
 
-    spawn_link(fn ->
+    spawn_helper(:link, fn ->
       response = attempt(call, server, {method, path, body, []})
       send(parent, {server, classify(response), response})
     end)

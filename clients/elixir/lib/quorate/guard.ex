@@ -34,7 +34,7 @@ defmodule Quorate.Guard do
       name: entry.name
     }
 
-    guard = Map.merge(guard, %{parent: nil, workers: [], scan_interval: @scan_interval})
+    guard = Map.merge(guard, %{parent: nil, workers: [], scanner: nil})
     renewed = entry.renewed
     Process.spawn(fn -> run(guard, renewed) end, priority: :high)
   end
@@ -69,8 +69,7 @@ defmodule Quorate.Guard do
   defp run(guard, renewed) do
     Process.monitor(guard.keeper)
     Process.monitor(guard.pid)
-    Process.send_after(self(), {:scan, @first_scan}, @first_scan)
-    watch(guard, renewed)
+    watch(%{guard | scanner: start_scanner(guard)}, renewed)
   end
 
   defp watch(%{pid: pid} = guard, renewed) do
@@ -79,8 +78,7 @@ defmodule Quorate.Guard do
       {:stop, winner, why} -> lose(guard, renewed, winner, why)
       :dismiss -> :ok
       {:parent, parent} -> watch(%{guard | parent: parent}, renewed)
-      {:scan, pause} -> guard |> scan(pause) |> watch(renewed)
-      {:seen, workers, pause} -> guard |> remember(workers, pause) |> watch(renewed)
+      {:seen, workers} -> watch(%{guard | workers: workers}, renewed)
       {:follow, workers} -> guard |> scan_faster(workers) |> watch(renewed)
       {:DOWN, _, _, ^pid, _} -> stop_workers(guard, renewed)
       {:DOWN, _, _, _keeper, _} -> lose(guard, renewed, nil, "its client has stopped")
@@ -93,29 +91,45 @@ defmodule Quorate.Guard do
   end
 
   defp check_in(%{mode: :ap}, _renewed), do: :infinity
-  defp check_in(guard, renewed), do: guard |> remaining(renewed) |> min(@check_interval) |> max(0)
 
-  defp scan(%{pid: pid, keeper: keeper} = guard, pause) do
-    caller = self()
+  defp check_in(guard, renewed),
+    do: guard |> remaining(renewed) |> min(until_next(@check_interval)) |> max(0)
+
+  # Timers are aligned, because waking a scheduler costs more than the work of an idle guard.
+  defp until_next(period), do: period - Integer.mod(System.monotonic_time(:millisecond), period)
+
+  # The scanner reports only changes. With a process and a message for each scan, a few thousand
+  # names would take so much of a slow machine that their leases expire.
+  defp start_scanner(%{pid: pid, keeper: keeper}) do
+    scanner = %{guard: self(), pid: pid, known: MapSet.new([keeper, pid]), workers: []}
 
     spawn(fn ->
-      [_ | workers] = descend([pid], MapSet.new([keeper, pid]))
-      # If the process died during the scan, the list may be incomplete.
-      if Process.alive?(pid), do: send(caller, {:seen, workers, pause})
+      Process.monitor(scanner.guard)
+      scan(scanner, @first_scan, @scan_interval)
     end)
-
-    guard
   end
 
-  # Waits at least 1 ms per worker between scans, which bounds the cost of a large tree.
-  defp remember(guard, workers, pause) do
-    pause = (4 * pause) |> min(guard.scan_interval) |> max(length(workers))
-    Process.send_after(self(), {:scan, pause}, pause)
-    %{guard | workers: workers}
+  defp scan(%{pid: pid} = scanner, pause, interval) do
+    receive do
+      :faster -> scan(%{scanner | workers: :unknown}, @first_scan, @fast_scan_interval)
+      {:DOWN, _, _, _guard, _} -> :ok
+    after
+      if(pause == interval, do: until_next(pause), else: pause) ->
+        [_ | workers] = descend([pid], scanner.known)
+
+        # If the process died during the scan, the list may be incomplete.
+        if workers != scanner.workers and Process.alive?(pid),
+          do: send(scanner.guard, {:seen, workers})
+
+        # A pause of at least 1 ms per worker bounds the cost of a large tree.
+        pause = (4 * pause) |> min(interval) |> max(length(workers))
+        scan(%{scanner | workers: workers}, pause, interval)
+    end
   end
 
   defp scan_faster(guard, workers) do
-    %{guard | workers: Enum.uniq(guard.workers ++ workers), scan_interval: @fast_scan_interval}
+    send(guard.scanner, :faster)
+    %{guard | workers: Enum.uniq(guard.workers ++ workers)}
   end
 
   defp stop_workers(%{workers: []}, _renewed), do: :ok

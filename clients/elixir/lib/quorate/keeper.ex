@@ -61,6 +61,10 @@ defmodule Quorate.Keeper do
   @impl true
   def init(options) do
     Process.flag(:trap_exit, true)
+    # On a busy node, each step of a renewal would otherwise wait behind all runnable processes.
+    Process.flag(:priority, :high)
+    # Loading this can take seconds. Inside the first registrations, it would look like an outage.
+    Code.ensure_loaded!(:crypto)
     {:ok, limiter} = Limiter.start_link()
     config = Client.publish(options, limiter)
     send(self(), :renew)
@@ -152,7 +156,7 @@ defmodule Quorate.Keeper do
     kept = for {_, entry} <- state.entries, kept?(config, entry), do: expire(config, entry)
 
     for entries <- kept |> Enum.filter(& &1.lease) |> Enum.chunk_every(1_000),
-        do: Task.start_link(Renewal, :run, [config, entries, self()])
+        do: Process.spawn(Renewal, :run, [config, entries, self()], [:link, priority: :high])
 
     missing = Enum.filter(kept, &(&1.token == nil))
     {:noreply, missing |> Enum.reduce(state, &mark_missing(&2, &1)) |> start_recovery()}
