@@ -38,7 +38,7 @@ mod metrics;
 mod registrations;
 
 pub use crate::agent::{Agent, BindError};
-pub use crate::catalog::{CatalogMode, Host, InvalidCatalogMode, InvalidHost};
+pub use crate::catalog::{CatalogMode, FRESHNESS, Host, InvalidCatalogMode, InvalidHost};
 pub use crate::config::{Config, DnsName, InvalidDnsName};
 pub use crate::health::{
     HealthProbe, HealthStatus, HealthTracker, HttpProbe, InvalidProbe, ProbeResult, Redirects,

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use quorate_agent::FRESHNESS;
 use quorate_server::{AUDIT, AUDIT_WRITES, LogFormat, STDERR};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, error, info, warn};
@@ -42,8 +43,6 @@ const STATE_CHANGES: &str = "quorate_server::node::monitor";
 /// The log target of reloads, which are state changes too. An operator waits for that line after
 /// each step of a rotation.
 const RELOADS: &str = "quorate_server::node::security";
-/// The log target of the state changes of an agent's catalog.
-const FRESHNESS: &str = "quorate_agent::catalog::freshness";
 
 /// Starts logging. Without `RUST_LOG` a node logs events, and other commands log warnings.
 pub fn start(node: Option<LogFormat>) {

@@ -15,7 +15,7 @@ use super::state::{CatalogState, Scope, StaleReason};
 
 /// The log target of changes between current and stale. Unlike a change from one reason to another,
 /// they are never suppressed as repetitions.
-const FRESHNESS: &str = "quorate_agent::catalog::freshness";
+pub const FRESHNESS: &str = "quorate_agent::catalog::freshness";
 /// The delay before a rejected watch is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// How long services have to join a `cp` cluster that has replaced the previous cluster.
