@@ -76,7 +76,12 @@ pub fn router(state: HttpState) -> HttpApi {
 }
 
 async fn unknown_path(uri: Uri) -> RequestError {
-    let detail = format!("{} is not a path of this API; /openapi.json lists them", uri.path());
+    let path = uri.path();
+    let mut keys = ["/names/", "/groups/"].into_iter().filter_map(|kind| path.split_once(kind));
+    let mut detail = format!("{path} is not a path of this API; /openapi.json lists them");
+    if keys.any(|(_, key)| key.contains('/')) {
+        detail += ". Write a / inside a name, group or member as %2F";
+    }
     RequestError { code: Code::NoSuchRoute, detail: detail.into() }
 }
 
