@@ -1,7 +1,7 @@
 //! Workers that share a semaphore, a pool of shards and a value through the real Rust client,
 //! while workers and servers are killed, paused and partitioned (protocol H5, H6).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -43,9 +43,12 @@ struct UpdateLog {
 #[derive(Default)]
 struct Observed {
     bug: Option<InjectedBug>,
-    permits: Vec<Weak<Permit>>,
+    /// Each permit with the limit of its holder.
+    permits: Vec<(usize, Weak<Permit>)>,
     permits_by_worker: [usize; WORKERS],
     shards: Vec<(usize, Weak<Shard>)>,
+    /// The number of shards that each worker was started with.
+    counts: [usize; WORKERS],
     newest_tokens: BTreeMap<usize, Token>,
     /// The outcome of each update: true if it was applied, and `None` if that is unknown.
     outcomes: Vec<Option<bool>>,
@@ -55,15 +58,17 @@ type Shared = Arc<Mutex<Observed>>;
 
 impl Observed {
     /// Checks every worker that would act now if it were scheduled, including paused workers.
-    fn check(&mut self, limit: usize) -> Result<(), String> {
-        self.permits.retain(|permit| permit.strong_count() > 0);
+    fn check(&mut self) -> Result<(), String> {
+        self.permits.retain(|(_, permit)| permit.strong_count() > 0);
         self.shards.retain(|(_, shard)| shard.strong_count() > 0);
 
-        let permits = self.permits.iter().filter_map(Weak::upgrade);
-        let holders = permits
-            .filter(|permit| permit.is_held() || self.bug == Some(InjectedBug::NeverChecksPermit))
-            .count();
-        if holders > limit {
+        let is_used = |permit: Arc<Permit>| {
+            permit.is_held() || self.bug == Some(InjectedBug::NeverChecksPermit)
+        };
+        let used = self.permits.iter().filter(|(_, permit)| permit.upgrade().is_some_and(is_used));
+        let limits = Vec::from_iter(used.map(|(limit, _)| *limit));
+        let holders = limits.len();
+        if let Some(limit) = limits.into_iter().find(|limit| holders > *limit) {
             return Err(format!("{holders} workers hold a permit, and the limit is {limit}"));
         }
         for shard in self.shards.iter().filter_map(|(_, shard)| shard.upgrade()) {
@@ -75,6 +80,15 @@ impl Observed {
                     shard.token()
                 ));
             }
+        }
+
+        let held = self
+            .shards
+            .iter()
+            .filter(|(_, shard)| shard.upgrade().is_some_and(|shard| shard.is_held()));
+        let counts = BTreeSet::from_iter(held.map(|(worker, _)| self.counts[*worker]));
+        if counts.len() > 1 {
+            return Err(format!("handlers run for different numbers of shards: {counts:?}"));
         }
         Ok(())
     }
@@ -102,7 +116,7 @@ async fn hold_permits(
         let wait_max = TTL.mul_f64(random.random_range(0.0..2.0_f64).powi(3));
         let Ok(permit) = timeout(wait_max, semaphore.acquire()).await else { continue };
         let permit = Arc::new(permit.unwrap());
-        lock(&observed).permits.push(Arc::downgrade(&permit));
+        lock(&observed).permits.push((limit, Arc::downgrade(&permit)));
         lock(&observed).permits_by_worker[worker] += 1;
         sleep(TTL.mul_f64(random.random_range(0.0..1.0))).await;
     }
@@ -142,8 +156,10 @@ async fn own_shards(client: Client, worker: usize, observed: Shared) {
         known.shards.push((worker, Arc::downgrade(&shard)));
         work_on(shard, observed.clone())
     };
-    Shards::new(&client, "pool", "worker", SHARDS)
+    let count = lock(&observed).counts[worker];
+    Shards::new(&client, "pool", "worker", count)
         .unwrap()
+        .ready_after(TTL / 4)
         .ttl(TTL)
         .run(handler, pending::<()>())
         .await
@@ -197,11 +213,13 @@ async fn kill_and_partition(
 async fn run_workload(simulation: Simulation, test: Process, bug: Option<InjectedBug>) {
     let nodes = Nodes::new(&simulation, &test, 3).await;
     let mut random = simulation.fork();
-    let limit = random.random_range(1..=3);
-    let observed = Arc::new(Mutex::new(Observed { bug, ..Observed::default() }));
+    // In half of the runs, a deploy of another number of shards is under way.
+    let other_count = SHARDS * random.random_range(1..=2);
+    let counts = [SHARDS, other_count, SHARDS, other_count];
+    let observed = Arc::new(Mutex::new(Observed { bug, counts, ..Observed::default() }));
     simulation.always({
         let observed = observed.clone();
-        move || lock(&observed).check(limit)
+        move || lock(&observed).check()
     });
 
     let workers = Vec::from_iter(
@@ -211,7 +229,8 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
         let mut urls = nodes.urls();
         urls.rotate_left(worker % 3);
         let observed = observed.clone();
-        let random = simulation.fork();
+        let mut random = simulation.fork();
+        let limit = random.random_range(1..=3);
         workers[worker].start(move |process| {
             let client = client_of(&urls, &process);
             tokio::spawn(hold_permits(client.clone(), worker, limit, observed.clone(), random));
@@ -236,6 +255,12 @@ async fn run_workload(simulation: Simulation, test: Process, bug: Option<Injecte
     for worker in &workers {
         worker.set_paused(false);
         set_links(&nodes, worker, LinkState::default());
+    }
+
+    for worker in (0..WORKERS).filter(|worker| counts[*worker] != SHARDS) {
+        workers[worker].kill();
+        lock(&observed).counts[worker] = SHARDS;
+        start(worker);
     }
 
     lock(&observed).permits_by_worker = [0; WORKERS];

@@ -18,19 +18,33 @@ const BACKOFF_MS_MIN: u64 = 4;
 const BACKOFF_MS_MAX: u64 = 250;
 
 /// A value that many processes read and update. `T` has to serialize to a JSON object.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct SharedConfig<T> {
     client: Client,
     name: Name,
     value: PhantomData<fn() -> T>,
 }
 
-/// A watched copy of a [`SharedConfig`], which can be read without a request.
-#[derive(Clone, Debug)]
+/// A watched copy of a [`SharedConfig`], which can be read without a request. Clones share one
+/// watch, and each of them notices every change by itself.
+#[derive(Debug)]
 pub struct ConfigCopy<T> {
     name: Name,
     copy: LocalCopy,
     value: PhantomData<fn() -> T>,
+}
+
+// A derived implementation would require `T: Clone`, although no `T` is stored.
+impl<T> Clone for SharedConfig<T> {
+    fn clone(&self) -> Self {
+        Self { client: self.client.clone(), name: self.name.clone(), value: PhantomData }
+    }
+}
+
+impl<T> Clone for ConfigCopy<T> {
+    fn clone(&self) -> Self {
+        Self { name: self.name.clone(), copy: self.copy.clone(), value: PhantomData }
+    }
 }
 
 impl<T: DeserializeOwned> SharedConfig<T> {

@@ -13,16 +13,17 @@ pub enum RecipeError {
     NeedsCp { what: &'static str },
     #[error("{what} must be at least 1")]
     Zero { what: &'static str },
-    /// The oldest member of the recipe's group uses a different limit or number of shards.
+    /// A handler blocks its thread, so it cannot be cancelled. Its shard stays held until the
+    /// handler or the process ends.
     #[error(
-        "{setting} is {ours} here, but the earlier member {member} of {group} has {theirs}; \
-         use the same value everywhere, and stop all members before you change it"
+        "the handler of {shard} blocks its thread and cannot be cancelled; end the process with \
+         `std::process::exit`, so that the shard can move"
     )]
-    Mismatch { setting: &'static str, ours: usize, theirs: String, group: String, member: String },
+    HandlerStuck { shard: Name },
     /// A semaphore with more than one permit has the name of a plain lock.
     #[error(
-        "{name} is a plain lock, held by {owner}; give the semaphore another name, or use the same \
-         limit everywhere"
+        "{name} is a plain lock, held by {owner}; give the semaphore another name, or give the \
+         lock a limit of 1"
     )]
     PlainLock { name: Name, owner: String },
     /// The name of a configuration belongs to a process.

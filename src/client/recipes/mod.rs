@@ -2,18 +2,26 @@
 //! Elixir clients, and `docs/recipes.md` gives the layout of their keys.
 //!
 //! - [`config`]: a shared value with compare-and-set
-//! - [`rank`]: the order of a group's members, on which the next two are built
 //! - [`semaphore`]: at most N holders, which are served in order
 //! - [`shards`]: names that are divided among a pool of workers
 //! - [`error`]: the errors of all three
 
 pub mod config;
 pub mod error;
-mod rank;
 pub mod semaphore;
 pub mod shards;
 
+use crate::{Client, Entry, Holder};
+
+/// Returns the members in the order of their fencing tokens, which is the order of joining.
+fn members_in_order(entries: &[Entry]) -> Vec<&Entry> {
+    let is_member = |entry: &&Entry| matches!(entry.holder, Holder::Member(..));
+    let mut members = Vec::from_iter(entries.iter().filter(is_member));
+    members.sort_by_key(|member| member.token);
+    members
+}
+
 /// Returns 64 random bits. They come from the client so that a simulation can repeat them.
-fn random(client: &crate::Client) -> u64 {
+fn random(client: &Client) -> u64 {
     client.env().random()
 }

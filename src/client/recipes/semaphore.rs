@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, SetOnce};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::error::{RecipeError, may_retry, require_cp};
-use super::random;
-use super::rank::SharedSetting;
+use super::{members_in_order, random};
 use crate::{
-    Client, Election, Entry, Error, Filter, Group, HeldEntry, HeldEntryLoss, Holder, IntoIdent,
-    LocalCopy, Name, Owner, Token,
+    Client, Election, Entry, Error, Filter, Group, GroupName, HeldEntry, HeldEntryLoss, Holder,
+    IntoIdent, LocalCopy, Meta, Name, Owner, Token,
 };
 
 /// The delay after a failed attempt to join the queue.
@@ -37,9 +37,16 @@ pub struct Semaphore {
     client: Client,
     name: Name,
     owner: Owner,
-    limit: SharedSetting,
+    queue: GroupName,
+    limit: usize,
     ttl: Duration,
     local_queue: Arc<tokio::sync::Semaphore>,
+}
+
+/// The metadata of a waiter, and of the name that a holder with a limit of 1 registers.
+#[derive(Serialize, Deserialize)]
+struct WaiterMeta {
+    limit: usize,
 }
 
 /// Why a waiter does not have its permit yet.
@@ -48,6 +55,8 @@ pub struct Semaphore {
 pub enum WaitReason {
     /// This many holders and waiters are ahead in the queue.
     Queued { ahead: usize },
+    /// The waiter's own limit would admit it, but an earlier member has this smaller limit.
+    SmallerLimit { limit: usize },
     /// Other tasks of this process fill its places in the queue.
     QueuedLocally,
     /// No server can apply a request, or a plain lock has the name.
@@ -105,12 +114,12 @@ impl Semaphore {
         let places =
             limit.saturating_add(EXTRA_WAITERS_MAX).min(tokio::sync::Semaphore::MAX_PERMITS);
         let local_queue = Arc::new(tokio::sync::Semaphore::new(places));
-        let limit =
-            SharedSetting { group: format!("{name}/waiters").parse()?, key: "limit", value: limit };
+        let queue = format!("{name}/waiters").parse()?;
         Ok(Self {
             client: client.clone(),
             name,
             owner,
+            queue,
             limit,
             ttl: Duration::from_secs(10),
             local_queue,
@@ -127,8 +136,8 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// Fails if waiting cannot help: a server rejects the requests, the semaphore is in use with
-    /// another limit, or the limit is above 1 and a plain lock has the name.
+    /// Fails if waiting cannot help: a server rejects the requests, or the limit is above 1 and a
+    /// plain lock has the name.
     pub async fn acquire(&self) -> Result<Permit, RecipeError> {
         let log = |reason| tracing::info!(name = %self.name, ?reason, "waiting for a permit");
         Ok(self.acquire_until(pending(), log).await?.expect("the wait is never given up"))
@@ -199,10 +208,10 @@ impl Semaphore {
     }
 
     async fn enqueue(&self, on_wait: &mut impl FnMut(WaitReason)) -> Result<HeldEntry, Error> {
-        let queue = Group::new(&self.client, &self.limit.group)?;
+        let queue = Group::new(&self.client, &self.queue)?;
         loop {
             let member = format!("{}/{:016x}", self.owner, random(&self.client));
-            match queue.join_once(member, self.limit.meta(), self.ttl).await {
+            match queue.join_once(member, self.meta(), self.ttl).await {
                 Ok(place) => return Ok(place.release_on_drop()),
                 Err(error) if may_retry(&error) => on_wait(WaitReason::Failed(error)),
                 Err(error) => return Err(error),
@@ -211,8 +220,35 @@ impl Semaphore {
         }
     }
 
-    /// Waits until `place` is among the first `limit` in the queue. The caller adds `place` to the
-    /// returned permit.
+    fn meta(&self) -> Meta {
+        Meta::encode(&WaiterMeta { limit: self.limit }).expect("it is a small object")
+    }
+
+    /// Returns why a waiter behind the members `ahead` has to wait, or `None` if it is its turn.
+    /// `name` is the registration of the semaphore's name.
+    fn reason_to_wait(
+        &self,
+        ahead: &[&Entry],
+        name: Option<&Entry>,
+    ) -> Result<Option<WaitReason>, RecipeError> {
+        let limits = ahead.iter().map(|member| limit_of(member).unwrap_or(1));
+        let limit = limits.fold(self.limit, usize::min);
+        if let Some(name) = name.filter(|_| limit > 1) {
+            // The name of a holder with a limit of 1 can outlast its place in the queue.
+            if limit_of(name) == Some(1) {
+                return Ok(Some(WaitReason::SmallerLimit { limit: 1 }));
+            }
+            let owner = name.holder_text().to_owned();
+            return Err(RecipeError::PlainLock { name: self.name.clone(), owner });
+        }
+        Ok(match ahead.len() {
+            ahead if ahead >= self.limit => Some(WaitReason::Queued { ahead }),
+            ahead if ahead >= limit => Some(WaitReason::SmallerLimit { limit }),
+            _ => None,
+        })
+    }
+
+    /// Waits until it is the turn of `place`. The caller adds `place` to the returned permit.
     async fn wait_for_turn(
         &self,
         place: &HeldEntry,
@@ -220,7 +256,7 @@ impl Semaphore {
     ) -> Result<Permit, RecipeError> {
         let filter = Filter {
             names: vec![self.name.clone()],
-            groups: vec![self.limit.group.clone()],
+            groups: vec![self.queue.clone()],
             ..Filter::default()
         };
         let mut copy = self.client.holders_copy(filter, self.ttl);
@@ -234,25 +270,25 @@ impl Semaphore {
                 }
             };
             // A copy that includes this waiter's join includes all earlier joins too.
-            let Some(rank) = self.limit.rank(&entries, |member| member.token == place.token())?
+            let queue = members_in_order(&entries);
+            let Some(position) = queue.iter().position(|member| member.token == place.token())
             else {
                 continue;
             };
-            if self.limit.value > 1
-                && let Some(owner) = owner_of_name(&entries)
-            {
-                return Err(RecipeError::PlainLock { name: self.name.clone(), owner });
-            }
-            if rank.ahead < self.limit.value && !rank.is_disputed {
+            let Some(reason) = self.reason_to_wait(&queue[..position], registration(&entries))?
+            else {
                 break;
-            }
-            if reported.replace(rank.ahead) != Some(rank.ahead) {
-                on_wait(WaitReason::Queued { ahead: rank.ahead });
+            };
+            if reported.as_ref() != Some(&reason) {
+                reported = Some(reason.clone());
+                on_wait(reason);
             }
         }
 
-        if self.limit.value == 1 {
-            let election = Election::new(&self.client, &self.name, &self.owner)?.ttl(self.ttl);
+        if self.limit == 1 {
+            let election = Election::new(&self.client, &self.name, &self.owner)?
+                .ttl(self.ttl)
+                .meta(self.meta());
             let name = election
                 .campaign_reporting(|error| on_wait(WaitReason::Failed(error.clone())))
                 .await?;
@@ -264,18 +300,24 @@ impl Semaphore {
     }
 }
 
-fn owner_of_name(entries: &[Entry]) -> Option<String> {
-    let name = entries.iter().find(|entry| matches!(entry.holder, Holder::Owner(..)))?;
-    Some(name.holder_text().to_owned())
+fn limit_of(entry: &Entry) -> Option<usize> {
+    entry.meta.decode::<WaiterMeta>().ok().map(|meta| meta.limit).filter(|limit| *limit > 0)
+}
+
+/// Returns the registration of the semaphore's name, which is the only name that is watched.
+fn registration(entries: &[Entry]) -> Option<&Entry> {
+    entries.iter().find(|entry| matches!(entry.holder, Holder::Owner(..)))
 }
 
 /// Sets the conflict when somebody registers the name, because a plain lock ignores the queue.
 async fn detect_plain_lock(mut copy: LocalCopy, conflict: Arc<SetOnce<PermitLoss>>) {
     let loss = loop {
-        match copy.changed().await.map(|entries| owner_of_name(&entries)) {
-            Ok(None) => {}
-            Ok(Some(owner)) => break PermitLoss::PlainLock { owner },
+        let entries = match copy.changed().await {
+            Ok(entries) => entries,
             Err(error) => break PermitLoss::WatchRejected(error),
+        };
+        if let Some(name) = registration(&entries) {
+            break PermitLoss::PlainLock { owner: name.holder_text().to_owned() };
         }
     };
     let _ = conflict.set(loss);

@@ -4,6 +4,7 @@
 //! this module should sort early.
 
 pub mod elixir;
+mod handlers;
 mod inboxes;
 mod nodes;
 mod python;

@@ -1,7 +1,7 @@
 //! The exact behaviour of the Rust client's semaphore, shards, configuration and local copies.
 
 use std::collections::BTreeMap;
-use std::future::pending;
+use std::future::{Pending, pending};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use quorate_client::{
     SharedConfig,
 };
 use serde_json::{Value, json};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::nodes::{Nodes, until};
@@ -78,19 +78,30 @@ fn a_removed_holder_loses_its_permit_and_never_rejoins() {
 }
 
 #[test]
-fn a_later_waiter_with_another_limit_fails_and_fails_nobody_else() {
+fn a_waiter_obeys_the_smallest_limit_ahead_of_it() {
     with_client(async |client| {
-        let _first = semaphore(&client, 3).acquire().await.unwrap();
-        for limit in [1, 4] {
-            assert!(matches!(
-                semaphore(&client, limit).acquire().await,
-                Err(RecipeError::Mismatch { .. })
-            ));
-        }
-        client.join("slots/waiters", "slow").meta(r#"{"limit":1}"#).send().await.unwrap();
-        assert!(semaphore(&client, 3).try_acquire().await.unwrap().is_none());
-        client.leave("slots/waiters", "slow", None).await.unwrap();
-        assert!(semaphore(&client, 3).try_acquire().await.unwrap().is_some());
+        let try_with = async |limit| semaphore(&client, limit).try_acquire().await.unwrap();
+        let first = try_with(2).await.unwrap();
+        assert!(try_with(1).await.is_none());
+        let _second = try_with(3).await.unwrap();
+        assert!(try_with(3).await.is_none());
+        first.release().await.unwrap();
+        let _third = try_with(3).await.unwrap();
+        assert!(try_with(3).await.is_some());
+    });
+}
+
+#[test]
+fn the_name_of_a_fair_lock_delays_a_greater_limit_without_failing_it() {
+    with_client(async |client| {
+        let greater = semaphore(&client, 2);
+        let fair = semaphore(&client, 1).acquire().await.unwrap();
+        assert!(greater.try_acquire().await.unwrap().is_none());
+        let members = client.all_members("slots/waiters").await.unwrap();
+        client.leave("slots/waiters", members[0].holder_text(), None).await.unwrap();
+        assert!(greater.try_acquire().await.unwrap().is_none());
+        drop(fair);
+        assert!(timeout(SECOND, greater.acquire()).await.unwrap().is_ok());
     });
 }
 
@@ -114,6 +125,10 @@ fn a_semaphore_and_a_plain_lock_never_run_side_by_side_unnoticed() {
     });
 }
 
+fn pool_of(client: &Client, count: usize) -> Shards {
+    Shards::new(client, "pool", "worker", count).unwrap()
+}
+
 /// The running handlers of a pool, and the number of handlers that were started.
 #[derive(Clone, Default)]
 struct Pool(Arc<Mutex<(BTreeMap<usize, usize>, usize)>>);
@@ -121,7 +136,7 @@ struct Pool(Arc<Mutex<(BTreeMap<usize, usize>, usize)>>);
 impl Pool {
     /// Starts a worker, which stops when the result is dropped. Its handlers are slow to stop.
     fn add_worker(&self, client: &Client, worker: usize) -> oneshot::Sender<()> {
-        let shards = Shards::new(client, "pool", "worker", 12).unwrap();
+        let shards = pool_of(client, 12);
         let pool = self.clone();
         let (stop, stopped) = oneshot::channel();
         let handler = move |shard: Shard| {
@@ -167,14 +182,13 @@ fn few_shards_move_and_only_after_their_handlers_have_stopped() {
         ];
         for (worker, expected) in steps.into_iter().enumerate() {
             workers.push(pool.add_worker(&client, worker));
-            assert_eq!(pool.state_after(2 * SECOND).await, expected);
+            assert_eq!(pool.state_after(7 * SECOND).await, expected);
         }
         drop(workers.remove(0));
         assert_eq!(pool.state_after(2 * SECOND).await, ([0, 3, 3, 3, 3], 3));
 
-        let other_count = Shards::new(&client, "pool", "other", 16).unwrap();
-        let result = other_count.run(async |_| panic!("it has got a shard"), pending::<()>()).await;
-        assert!(matches!(result, Err(RecipeError::Mismatch { .. })));
+        let standing_by = |_| -> Pending<()> { panic!("it has got a shard") };
+        pool_of(&client, 16).run(standing_by, sleep(20 * SECOND)).await.unwrap();
         assert_eq!(pool.state_after(2 * SECOND).await, ([0, 3, 3, 3, 3], 0));
 
         // The loss of one shard restarts only that shard's handler.
@@ -185,23 +199,102 @@ fn few_shards_move_and_only_after_their_handlers_have_stopped() {
 }
 
 #[test]
-fn a_worker_that_is_slow_to_stop_frees_its_other_shards_and_keeps_another_count_out() {
-    with_client(async |client| {
-        let slow = Shards::new(&client, "pool", "slow", 12).unwrap();
-        let handler = async |shard: Shard| {
-            if shard.index() == 0 { pending().await } else { shard.stopping().await }
-        };
-        tokio::spawn(async move { slow.run(handler, sleep(SECOND)).await });
-        sleep(2 * SECOND).await;
+fn a_hanging_handler_delays_only_its_shard_or_a_new_count_and_only_for_the_grace_period() {
+    for (count, meanwhile) in [(12, 11), (16, 0)] {
+        with_client(async |client| {
+            let slow = pool_of(&client, count).grace(20 * SECOND);
+            let handler = async |shard: Shard| {
+                if shard.index() == 0 { pending().await } else { shard.stopping().await }
+            };
+            tokio::spawn(async move { slow.run(handler, sleep(SECOND)).await });
+            sleep(2 * SECOND).await;
 
-        let other_count = Shards::new(&client, "pool", "other", 16).unwrap();
-        assert!(matches!(
-            other_count.run(async |_| {}, sleep(SECOND)).await,
-            Err(RecipeError::Mismatch { .. })
-        ));
+            let pool = Pool::default();
+            let _worker = pool.add_worker(&client, 0);
+            assert_eq!(pool.state_after(18 * SECOND).await.0[0], meanwhile);
+            assert_eq!(pool.state_after(2 * SECOND).await.0[0], 12);
+        });
+    }
+}
+
+#[test]
+fn workers_that_become_ready_one_after_the_other_move_no_shard() {
+    with_client(async |client| {
         let pool = Pool::default();
-        let _worker = pool.add_worker(&client, 0);
-        assert_eq!(pool.state_after(SECOND).await, ([11, 0, 0, 0, 0], 11));
+        let _first = pool.add_worker(&client, 0);
+        sleep(2 * SECOND).await;
+        let _second = pool.add_worker(&client, 1);
+        assert_eq!(pool.state_after(2 * SECOND).await.0, [6, 6, 0, 0, 0]);
+        assert_eq!(pool.state_after(10 * SECOND).await, ([6, 6, 0, 0, 0], 0));
+    });
+}
+
+#[test]
+fn a_healthy_worker_keeps_the_shards_of_workers_that_crash_or_fail() {
+    with_client(async |client| {
+        let pool = Pool::default();
+        let _healthy = pool.add_worker(&client, 0);
+        pool.state_after(6 * SECOND).await;
+        let sick = pool_of(&client, 12);
+        for _ in 0..10 {
+            timeout(SECOND, sick.run(|_| pending(), pending::<()>())).await.unwrap_err();
+            assert_eq!(pool.state_after(SECOND).await, ([12, 0, 0, 0, 0], 0));
+        }
+
+        tokio::spawn(async move { sick.run(|_| sleep(SECOND), pending::<()>()).await });
+        assert_eq!(pool.state_after(10 * SECOND).await, ([12, 0, 0, 0, 0], 6));
+        // The failing worker gets another try after 30 s, and then after 60 s.
+        assert_eq!(pool.state_after(80 * SECOND).await, ([12, 0, 0, 0, 0], 6));
+    });
+}
+
+#[test]
+fn a_brief_failure_of_all_handlers_does_not_hand_the_pool_to_a_crash_loop() {
+    for count in [12, 24] {
+        with_client(async |client| {
+            // Each running handler has a receiver, and fails when a value is sent.
+            let database = watch::Sender::new(());
+            let handler = |shard: Shard| {
+                let mut errors = database.subscribe();
+                async move {
+                    tokio::select! {
+                        _ = errors.changed() => {}
+                        () = shard.stopping() => {}
+                    }
+                }
+            };
+            let healthy = pool_of(&client, 12);
+            let sick = pool_of(&client, count);
+            let crash_loop = async {
+                loop {
+                    sleep(SECOND).await;
+                    timeout(SECOND, sick.run(|_| pending(), pending::<()>())).await.unwrap_err();
+                }
+            };
+            let test = async {
+                sleep(30 * SECOND).await;
+                database.send_replace(());
+                sleep(20 * SECOND).await;
+                assert_eq!(database.receiver_count(), 12);
+            };
+            tokio::select! {
+                result = healthy.run(handler, test) => result.unwrap(),
+                () = crash_loop => {}
+            }
+        });
+    }
+}
+
+#[test]
+fn a_rollback_takes_the_pool_from_failing_workers_with_another_count() {
+    with_client(async |client| {
+        let sick = pool_of(&client, 24);
+        tokio::spawn(async move { sick.run(async |_| {}, pending::<()>()).await });
+        sleep(100 * SECOND).await;
+        let pool = Pool::default();
+        let _healthy = pool.add_worker(&client, 0);
+        assert_eq!(pool.state_after(8 * SECOND).await, ([12, 0, 0, 0, 0], 12));
+        assert_eq!(pool.state_after(100 * SECOND).await, ([12, 0, 0, 0, 0], 0));
     });
 }
 

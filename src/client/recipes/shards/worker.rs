@@ -1,0 +1,38 @@
+//! The state that a running worker shares with its claims.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{Semaphore, watch};
+
+use super::Shards;
+use super::readiness::HandlerHistory;
+use super::shares::PoolView;
+use crate::recipes::random;
+
+/// The maximum number of concurrent claims and releases. Each of them needs a connection.
+const REQUESTS_MAX: usize = 16;
+
+/// One run of a worker. Its member id is new, because a crashed predecessor may still be listed.
+pub(super) struct PoolWorker<'a> {
+    pub pool: &'a Shards,
+    pub member: String,
+    pub view: watch::Sender<PoolView>,
+    pub requests: Semaphore,
+    history: Mutex<HandlerHistory>,
+}
+
+impl<'a> PoolWorker<'a> {
+    pub fn new(pool: &'a Shards) -> Self {
+        Self {
+            pool,
+            member: format!("{}/{:016x}", pool.worker, random(&pool.client)),
+            view: watch::Sender::default(),
+            requests: Semaphore::new(REQUESTS_MAX),
+            history: Mutex::default(),
+        }
+    }
+
+    pub fn history(&self) -> MutexGuard<'_, HandlerHistory> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
