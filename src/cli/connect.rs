@@ -1,13 +1,14 @@
 //! Shared parts of the registry commands: connection flags and error reporting.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use quorate_api::{Code, FailureReason, Mode, Token};
-use quorate_client::{Cause, Causes, Client, ClientBuilder, ClientEvent, Error};
-use quorate_server::number;
+use quorate_api::{Code, FailureReason, Mode};
+use quorate_client::{Call, Cause, Causes, Client, ClientBuilder, ClientEvent, Error};
+use quorate_server::{STDERR, number};
 
 use super::Exit;
 use super::local_cluster::control::{dev_urls, first_url};
@@ -15,9 +16,10 @@ use super::output::Format;
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct Connect {
-    /// The registry: cp (linearizable) or ap (always available)
-    #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
-    pub mode: Mode,
+    /// The registry: cp (linearizable) or ap (always available) [default: the server's --mode, but
+    /// cp for lock, run, lease hold, register --ttl and join --ttl]
+    #[arg(long, env = "QUORATE_MODE")]
+    mode: Option<Mode>,
     #[command(flatten)]
     pub servers: Servers,
     /// Give up after this many milliseconds
@@ -31,6 +33,9 @@ pub(super) struct Connect {
     /// Print the response as JSON
     #[arg(long)]
     json: bool,
+    /// The server's default mode, once it has been requested. Clones share it.
+    #[arg(skip)]
+    default_mode: Arc<OnceLock<Mode>>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -77,23 +82,80 @@ impl<T: std::fmt::Display> From<T> for UsageError {
     }
 }
 
+/// What a command does with the registry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Intent {
+    Read,
+    Write,
+}
+
 impl Connect {
-    /// Sends one request, and prints its result or error.
-    pub fn call<T>(
+    /// Runs a command that holds no lease. `parse` checks its arguments for the client's mode.
+    pub fn run<T>(
         &self,
-        call: impl AsyncFnOnce(&Client) -> Result<T, Error>,
-        print: impl FnOnce(&T, Format) -> Exit,
+        intent: Intent,
+        parse: impl Fn(&Client) -> Result<T, UsageError>,
+        execute: impl AsyncFnOnce(&Client, T) -> Exit,
     ) -> anyhow::Result<Exit> {
-        run(self.client().map(|client| async move {
-            Ok(match call(&client).await {
-                Ok(result) => print(&result, self.format()),
+        let client = self.client().and_then(|client| check_usage(client, &parse));
+        run(client.map(|client| async move {
+            Ok(match self.resolve_mode(&client).await {
+                Ok(client) => match parse(&client) {
+                    Ok(parsed) => execute(&client, parsed).await,
+                    Err(UsageError(reason)) => super::usage(&reason),
+                },
+                Err(Error::NoResponse(causes)) if intent == Intent::Write => {
+                    report(&Error::NotApplied(causes))
+                }
                 Err(error) => report(&error),
             })
         }))
     }
 
+    /// Returns the client in the mode of `--mode`, or else in a server's default mode. It names
+    /// that mode in every request, so that a failover never leads to the other registry.
+    pub async fn resolve_mode(&self, client: &Client) -> Result<Client, Error> {
+        if self.mode.is_none() {
+            let mode = client.call(Call::default_mode()).await?;
+            eprintln!("mode: {mode} (the server's default)");
+            self.default_mode.get_or_init(|| mode);
+        }
+        Ok(client.with_mode(self.mode()))
+    }
+
+    /// Returns the mode in use. A command that holds a lease never requests the server's default,
+    /// because a server's flag must not weaken what such a command guarantees.
+    pub fn mode(&self) -> Mode {
+        self.mode.or(self.default_mode.get().copied()).unwrap_or(Mode::Cp)
+    }
+
+    /// Names the mode of `register --ttl` or `join --ttl`, which may not be that of a lookup.
+    pub fn note_holders_mode(&self) {
+        if self.mode.is_none() {
+            STDERR.line(&format!("mode: {} (the default with --ttl)", self.mode()));
+        }
+    }
+
+    pub fn with_mode(&self, mode: Mode) -> Self {
+        Self { mode: Some(mode), ..self.clone() }
+    }
+
+    /// Sends one request, and prints its result or error.
+    pub fn call<T>(
+        &self,
+        intent: Intent,
+        call: impl AsyncFnOnce(&Client) -> Result<T, Error>,
+        print: impl FnOnce(&T, Format) -> Exit,
+    ) -> anyhow::Result<Exit> {
+        let execute = async |client: &Client, ()| match call(client).await {
+            Ok(result) => print(&result, self.format()),
+            Err(error) => report(&error),
+        };
+        self.run(intent, |_| Ok(()), execute)
+    }
+
     pub fn client(&self) -> Result<Client, UsageError> {
-        self.servers.client(self.mode, Duration::from_millis(self.timeout_ms))
+        self.servers.client(self.mode(), Duration::from_millis(self.timeout_ms))
     }
 
     /// Returns a client that reports its background actions, such as a failover, to `on_event`.
@@ -103,18 +165,13 @@ impl Connect {
     ) -> Result<Client, UsageError> {
         Ok(self
             .servers
-            .builder(self.mode, Duration::from_millis(self.timeout_ms))?
+            .builder(self.mode(), Duration::from_millis(self.timeout_ms))?
             .on_event(on_event)
             .build()?)
     }
 
     pub fn format(&self) -> Format {
         if self.json { Format::Json } else { Format::Text }
-    }
-
-    /// Parses a fencing token in the format of the selected mode.
-    pub fn token(&self, text: Option<&str>) -> Result<Option<Token>, UsageError> {
-        Ok(text.map(|text| Token::parse(self.mode, text)).transpose()?)
     }
 }
 
@@ -182,6 +239,17 @@ impl Servers {
         }
         Ok(builder)
     }
+}
+
+/// Fails if the arguments are invalid in both modes, which needs no server to find out.
+pub(super) fn check_usage<T>(
+    client: Client,
+    parse: impl Fn(&Client) -> Result<T, UsageError>,
+) -> Result<Client, UsageError> {
+    if parse(&client.with_mode(Mode::Ap)).is_err() {
+        parse(&client)?;
+    }
+    Ok(client)
 }
 
 pub(super) fn read(file: &Path) -> Result<Vec<u8>, UsageError> {

@@ -316,6 +316,14 @@ impl<'a> Call<'a, (), ()> {
         ask_node(Method::GET, "/v1/cluster?".to_owned(), NO_BODY)
     }
 
+    /// Returns the mode that the server uses for paths without a mode.
+    pub fn default_mode() -> Call<'a, Mode, Cause> {
+        // Servers of every release reject this limit and name their mode in the response. A valid
+        // request would need a quorum or a permission.
+        let request = |_: &CallOptions| Ok(PreparedRequest::get("/v1/leases?limit=0".to_owned()));
+        Call::new(Resend::Hedged, request, response::mode)
+    }
+
     /// Makes the server test whether it can write to `cp` and open new connections to its peers,
     /// which can take 4 s. Servers of 0.3.0 reject the request with `no_such_route`.
     pub fn self_check() -> Call<'a, SelfCheckBody, Cause> {

@@ -88,6 +88,12 @@ pub fn cluster_id(response: &Response) -> Option<String> {
     text(&response.headers, header::CLUSTER_ID).map(str::to_owned)
 }
 
+/// Returns the mode that a response names in its header, or why the request did not get that far.
+pub fn mode(response: &Response) -> Result<Mode, Cause> {
+    let mode = text(&response.headers, header::MODE).and_then(|text| text.parse().ok());
+    mode.ok_or_else(|| failure(Mode::Cp, response))
+}
+
 /// Reads why a request failed.
 pub fn failure(mode: Mode, response: &Response) -> Cause {
     match read::problem(mode, &response.body) {

@@ -130,11 +130,13 @@ fn an_error_has_a_line_for_each_server_and_the_most_important_comes_first() {
     let output = run(0, &["whereis", "x", "--timeout-ms", "4000", "--endpoints", &all]);
     assert_eq!(output.status.code(), Some(3));
     let printed = stderr(&output);
-    let lines = printed.lines().collect::<Vec<_>>();
+    let error = printed.strip_prefix("mode: cp (the server's default)\n").unwrap();
+    let lines = error.lines().collect::<Vec<_>>();
     assert!(lines[0].starts_with(&format!("quorate: no response: {alive}: ")), "{printed}");
     assert!(lines[0].contains("majority") || lines[0].contains("leader"), "{printed}");
     assert!(lines[0].contains("--consistency stale"), "{printed}");
-    for (line, dead) in lines[1..].iter().zip([&two, &three]) {
+    // The lookup begins at the server that has named the mode.
+    for (line, dead) in lines[1..].iter().zip([&three, &two]) {
         assert!(line.starts_with(&format!("  {dead}: no connection: ")), "{printed}");
     }
     assert_eq!(lines.len(), 3, "{printed}");
@@ -271,10 +273,10 @@ fn usage_errors_are_exit_64() {
         &["register", "", "--owner", "y"],
         &["register", "x", "--owner", "y", "--token", "z"],
         &["register", "x", "--owner", "y", "--takeover", "--if-absent"],
-        &["register", "x", "--owner", "y", "--w", "2"],
+        &["register", "x", "--owner", "y", "--w", "2", "--mode", "cp"],
         &["whereis", "x", "--mode", "xp"],
         &["whereis", "x", "--mode", "ap", "--consistency", "stale"],
-        &["whereis", "x", "--r", "2"],
+        &["whereis", "x", "--r", "2", "--mode", "cp"],
         &["names", "--limit", "0"],
         &["whereis", "x", "--endpoints", "here"],
         &["whereis", "x", "--timeout-ms", "0"],
@@ -285,7 +287,7 @@ fn usage_errors_are_exit_64() {
         &["lease", "create", "--ttl", "soon"],
         &["lease", "keepalive"],
         &["watch", "--initial", "--after", "7"],
-        &["watch", "--after", "x"],
+        &["watch", "--after", "x", "--mode", "cp"],
         &["batch", "/no/such/file"],
         &["conflicts", "ack"],
         &["completions", "x"],

@@ -6,7 +6,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use test_support::nodes::{Nodes, free_port, http, quorate_path, stderr};
@@ -246,7 +246,7 @@ fn a_limit_admits_so_many_commands_in_order_and_waiters_can_give_up() {
     for (args, code, message) in [
         (&["--limit", "2", "--no-wait"][..], 1, "5 ahead in the queue"),
         (&["--limit", "2", "--wait-timeout", "2s"], 1, "gave up waiting for jobs"),
-        (&["--limit", "3"], 64, "limit is 3 here"),
+        (&["--limit", "9", "--no-wait"], 1, "the smaller limit 2"),
         (&["--limit", "0"], 64, "at least 1"),
         (&["--limit", "2", "--mode", "ap"], 64, "use the mode cp"),
         (&[], 64, "add --limit 2"),
@@ -294,4 +294,22 @@ fn a_waiter_that_gives_up_during_a_request_leaves_nothing_behind() {
     let names =
         || http(port, "GET", "/v1/cp/names", "").unwrap().json()["names"].as_array().unwrap().len();
     until("only the last name is left", || names() == 1);
+}
+
+#[test]
+fn a_command_that_ignores_sigterm_is_killed_after_the_grace_period() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    let dir = temporary();
+    let begun = dir.path().join("begun");
+    let script = format!("trap '' TERM; echo x > {}; exec sleep 60", begun.display());
+    let holder = lock(&[port], &["job", "--grace", "1s"], &script).spawn().unwrap();
+    until("it has begun", || has(&begun));
+
+    let signalled = Instant::now();
+    kill_process(Pid::from_child(&holder), Signal::TERM).unwrap();
+    let output = ended(holder);
+    assert!(signalled.elapsed() >= Duration::from_secs(1));
+    assert!(!output.status.success() && stderr(&output).contains("longer --grace"), "{output:?}");
+    assert_eq!(http(port, "GET", "/v1/cp/names/job", "").unwrap().status, 404);
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use test_kit::root;
-use test_support::nodes::{Nodes, quorate_path};
+use test_support::nodes::{Nodes, http, quorate_path};
 use test_support::{temporary, until};
 
 use super::bad_day::{Job, Network};
@@ -57,7 +57,8 @@ fn the_tutorials_daemon_runs_on_one_machine_which_campaigns_again_after_a_partit
 
 #[test]
 fn the_nightly_job_succeeds_once_each_night() {
-    let nodes = Nodes::start(1, &[]);
+    // The markers have to be in `cp` regardless of the default.
+    let nodes = Nodes::start(1, &["--mode", "ap"]);
     let dir = temporary();
     let script = block("docs/recipes.md", "night=");
     install(
@@ -78,4 +79,6 @@ fn the_nightly_job_succeeds_once_each_night() {
     assert_eq!(night("2030-01-01", 1), (0, "ok\n".to_owned()));
     fs::write(dir.path().join("failure"), "").unwrap();
     assert_eq!(night("2030-01-02", 3), (1, "ok\nfailed\nok\n".to_owned()));
+    let marker = http(nodes.http_port(0), "GET", "/v1/cp/names/backup%2Fdone%2F2030-01-02", "");
+    assert_eq!(marker.unwrap().status, 200);
 }

@@ -20,6 +20,7 @@ mod connections;
 mod curl_recipes;
 #[cfg(target_os = "linux")]
 mod data_directory;
+mod default_mode;
 mod degraded_nodes;
 mod delete_prefix;
 mod deploy;

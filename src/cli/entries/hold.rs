@@ -23,10 +23,10 @@ use crate::cli::servers::serve::stop_signal;
 /// Returns the client for a long-running command. It reports background actions, such as a
 /// failover, on standard error.
 pub(crate) fn reporting_client(connect: &Connect) -> Result<Client, UsageError> {
-    let mode = connect.mode;
+    let flags = connect.clone();
     connect.client_with(move |event| {
         // In `cp` all servers give the same responses, so a failover is not worth reporting.
-        if mode == Mode::Ap || !matches!(event, ClientEvent::Moved { .. }) {
+        if flags.mode() == Mode::Ap || !matches!(event, ClientEvent::Moved { .. }) {
             STDERR.line(&format!("quorate: {}", describe_event(&event)));
         }
     })

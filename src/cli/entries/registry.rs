@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use quorate_api::{
     Action, ConditionFields, Consistency, DeletePrefixBody, Group, LeaseId, Member, Meta, Mode,
-    Name, NodeId, Owner, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, PrefixTarget, Query,
+    Name, NodeId, Owner, PAGE_LIMIT_DEFAULT, PAGE_LIMIT_MAX, Page, PrefixTarget, Query, Token,
 };
 use quorate_client::{CallOptions, Client, Election};
 use quorate_server::number;
@@ -16,10 +16,10 @@ use super::delete_prefix::{self, PrefixArgs};
 use super::hold::{hold_membership, hold_name, parse_ttl, reporting_client};
 use super::keep_meta;
 use crate::cli::Exit;
-use crate::cli::connect::{self, Connect, UsageError};
+use crate::cli::connect::{self, Connect, Intent, UsageError};
 use crate::cli::output::{Format, print_outcome, print_query_result};
 
-#[derive(Subcommand, Debug)]
+#[derive(Subcommand, Clone, Debug)]
 pub(crate) enum RegistryCommand {
     /// Registers a name for an owner
     Register {
@@ -41,7 +41,7 @@ pub(crate) enum RegistryCommand {
         connect: Connect,
     },
     /// Shows who owns a name
-    #[command(alias = "get")]
+    #[command(aliases = ["lookup", "get"])]
     Whereis {
         /// The name to look up
         name: Name,
@@ -145,6 +145,28 @@ pub(crate) enum RegistryCommand {
 }
 
 impl RegistryCommand {
+    fn holds_lease(&self) -> bool {
+        match self {
+            RegistryCommand::Register { until, .. } | RegistryCommand::Join { until, .. } => {
+                until.ttl.is_some()
+            }
+            _ => false,
+        }
+    }
+
+    fn intent(&self) -> Intent {
+        match self {
+            RegistryCommand::Register { .. }
+            | RegistryCommand::Join { .. }
+            | RegistryCommand::Unregister { .. }
+            | RegistryCommand::Leave { .. } => Intent::Write,
+            RegistryCommand::Whereis { .. }
+            | RegistryCommand::Names { .. }
+            | RegistryCommand::Members { .. }
+            | RegistryCommand::Groups { .. } => Intent::Read,
+        }
+    }
+
     fn connect(&self) -> &Connect {
         match self {
             RegistryCommand::Register { connect, .. }
@@ -264,10 +286,18 @@ enum ParsedCommand {
 pub(crate) fn run(command: RegistryCommand) -> anyhow::Result<Exit> {
     let connect = command.connect().clone();
     let format = connect.format();
-    connect::run(connect.client().and_then(|client| {
-        let command = parse(&connect, &client, command)?;
-        Ok(async move { Ok(execute(&client, command, format).await) })
-    }))
+    if command.holds_lease() {
+        return connect::run(reporting_client(&connect).and_then(|client| {
+            let command = parse(&connect, &client, command)?;
+            connect.note_holders_mode();
+            Ok(async move { Ok(execute(&client, command, format).await) })
+        }));
+    }
+    connect.run(
+        command.intent(),
+        |client| parse(&connect, client, command.clone()),
+        async |client, command| execute(client, command, format).await,
+    )
 }
 
 async fn execute(client: &Client, command: ParsedCommand, format: Format) -> Exit {
@@ -307,15 +337,16 @@ fn parse(
     command: RegistryCommand,
 ) -> Result<ParsedCommand, UsageError> {
     let options = client.options();
-    let token = |text: Option<String>| connect.token(text.as_deref());
-    let write = |acks: AcksArg| match (connect.mode, acks.acks) {
+    let mode = client.mode();
+    let token = |text: Option<String>| text.map(|text| Token::parse(mode, &text)).transpose();
+    let write = |acks: AcksArg| match (mode, acks.acks) {
         (Mode::Cp, Some(_)) => {
             Err(UsageError("--w is only for ap: a cp write always reaches a majority".to_owned()))
         }
         (_, acks) => Ok(CallOptions { acks, ..options.clone() }),
     };
     let read = |args: ConsistencyArgs| -> Result<CallOptions, UsageError> {
-        let consistency = match (connect.mode, args.consistency.as_deref(), args.quorum) {
+        let consistency = match (mode, args.consistency.as_deref(), args.quorum) {
             (_, None, None) => None,
             (Mode::Cp, Some("linearizable"), _) => Some(Consistency::Linearizable),
             (Mode::Cp, Some(_), _) => Some(Consistency::Stale),
@@ -329,13 +360,10 @@ fn parse(
         };
         Ok(CallOptions { consistency, ..options.clone() })
     };
-    let read_entries =
-        |args: ConsistencyArgs, hidden: HiddenArg| match (connect.mode, hidden.include) {
-            (Mode::Cp, true) => {
-                Err(UsageError("--hidden is only for ap: cp hides nothing".to_owned()))
-            }
-            (_, include_hidden) => Ok(CallOptions { include_hidden, ..read(args)? }),
-        };
+    let read_entries = |args: ConsistencyArgs, hidden: HiddenArg| match (mode, hidden.include) {
+        (Mode::Cp, true) => Err(UsageError("--hidden is only for ap: cp hides nothing".to_owned())),
+        (_, include_hidden) => Ok(CallOptions { include_hidden, ..read(args)? }),
+    };
     Ok(match command {
         RegistryCommand::Register {
             name,
@@ -347,9 +375,7 @@ fn parse(
         } => {
             let meta = meta.unwrap_or_else(Meta::empty);
             let election =
-                Election::new(&reporting_client(connect)?.with_options(write(acks)?), name, owner)?
-                    .ttl(ttl)
-                    .meta(meta);
+                Election::new(&client.with_options(write(acks)?), name, owner)?.ttl(ttl).meta(meta);
             ParsedCommand::Hold(Box::pin(hold_name(election, connect.format())))
         }
         RegistryCommand::Join {
@@ -361,10 +387,7 @@ fn parse(
             ..
         } => {
             let meta = meta.unwrap_or_else(Meta::empty);
-            let group = quorate_client::Group::new(
-                &reporting_client(connect)?.with_options(write(acks)?),
-                group,
-            )?;
+            let group = quorate_client::Group::new(&client.with_options(write(acks)?), group)?;
             ParsedCommand::Hold(Box::pin(hold_membership(
                 group,
                 member,
@@ -388,7 +411,7 @@ fn parse(
                 if_match: condition.if_match.as_deref().map(Into::into),
                 if_none_match: condition.if_absent.then_some("*"),
             };
-            let condition = fields.parse(connect.mode)?;
+            let condition = fields.parse(mode)?;
             put_entry(meta, write(acks)?, |meta| Action::Register {
                 name,
                 owner,

@@ -1,16 +1,18 @@
 //! `quorate send` and `publish` send messages to names and groups; `quorate inbox` prints them.
 
 use clap::Args;
-use quorate_api::{Group, InboxMessage, InboxMessageBody, Name, Owner, Recipient, SentBody, write};
+use quorate_api::{
+    Group, IdentError, InboxMessage, InboxMessageBody, MESSAGE_LEN_MAX, Name, Owner, Recipient,
+    SentBody, write,
+};
 use quorate_client::{Error, Inbox, InboxUpdate};
 use quorate_server::{message_body, number};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
 use crate::cli::Exit;
-use crate::cli::connect::{self, Connect, UsageError};
-use crate::cli::entries::hold::reporting_client;
-use crate::cli::leases::watch::interruption;
+use crate::cli::connect::{self, Connect, Intent, UsageError};
+use crate::cli::leases::watch::{interruption, run_stream};
 use crate::cli::output::{Format, print_json, print_rejection_in};
 use crate::cli::stdout::write_line;
 
@@ -55,43 +57,51 @@ pub(crate) struct InboxArgs {
 }
 
 impl MessageArgs {
-    fn json(self) -> Result<Box<RawValue>, UsageError> {
-        if self.text {
-            return Ok(to_raw_value(&self.message)?);
+    fn json(&self) -> Result<Box<RawValue>, UsageError> {
+        let message = if self.text {
+            to_raw_value(&self.message)?
+        } else {
+            RawValue::from_string(self.message.clone()).map_err(|error| {
+                format!(
+                    "the message is not JSON ({error}): enclose a string in \"…\", or add --text"
+                )
+            })?
+        };
+        // The client checks this too, but only after a server has named its default mode.
+        match message.get().len() {
+            0..=MESSAGE_LEN_MAX => Ok(message),
+            len => Err(IdentError::TooLong { what: "a message", len, max: MESSAGE_LEN_MAX }.into()),
         }
-        RawValue::from_string(self.message).map_err(|error| {
-            UsageError(format!(
-                "the message is not JSON ({error}): enclose a string in \"…\", or add --text"
-            ))
-        })
     }
 }
 
 pub(crate) fn send(args: SendArgs) -> anyhow::Result<Exit> {
     let SendArgs { name, message, connect } = args;
     let format = connect.format();
-    let parsed = message.json().and_then(|message| Ok((message, connect.client()?)));
-    connect::run(parsed.map(|(message, client)| async move {
-        Ok(match client.send(&name, &message).await {
+    connect.run(
+        Intent::Write,
+        |_| message.json(),
+        async |client, message| match client.send(&name, &message).await {
             Ok(receivers) => print_sent(receivers, format),
             Err(Error::Rejected(rejection)) => {
                 print_rejection_in(client.mode(), &rejection, name.as_str(), format)
             }
             Err(error) => connect::report(&error),
-        })
-    }))
+        },
+    )
 }
 
 pub(crate) fn publish(args: PublishArgs) -> anyhow::Result<Exit> {
     let PublishArgs { group, message, connect } = args;
     let format = connect.format();
-    let parsed = message.json().and_then(|message| Ok((message, connect.client()?)));
-    connect::run(parsed.map(|(message, client)| async move {
-        Ok(match client.publish(&group, &message).await {
+    connect.run(
+        Intent::Write,
+        |_| message.json(),
+        async |client, message| match client.publish(&group, &message).await {
             Ok(receivers) => print_sent(receivers, format),
             Err(error) => connect::report(&error),
-        })
-    }))
+        },
+    )
 }
 
 /// Prints the number of inboxes that received the message.
@@ -109,14 +119,11 @@ fn print_sent(receivers: u64, format: Format) -> Exit {
 pub(crate) fn inbox(args: InboxArgs) -> anyhow::Result<Exit> {
     let InboxArgs { owner, count, connect } = args;
     let format = connect.format();
-    connect::run(reporting_client(&connect).and_then(|client| Ok(client.inbox(owner)?)).map(
-        |inbox| async move {
-            tokio::select! {
-                exit = print_inbox(inbox, format, count) => Ok(exit),
-                () = crate::cli::servers::serve::stop_signal() => Ok(Exit::Yes),
-            }
-        },
-    ))
+    run_stream(
+        &connect,
+        |client| Ok(client.inbox(&owner)?),
+        async |inbox| print_inbox(inbox, format, count).await,
+    )
 }
 
 async fn print_inbox(mut inbox: Inbox, format: Format, count: Option<u64>) -> Exit {

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_api::batch::{read_command, results};
-use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, Outcome, Reply};
+use quorate_api::{Action, BATCH_LEN_MAX, BatchBody, Mode, Outcome, Reply};
 use quorate_client::{Call, Client};
 use serde_json::value::RawValue;
 
 use crate::cli::Exit;
-use crate::cli::connect::{self, Connect, UsageError};
+use crate::cli::connect::{self, Connect, Intent, UsageError};
 use crate::cli::entries::registry::AcksArg;
 use crate::cli::output::{Format, print_json, print_outcome_text, print_provenance};
 
@@ -30,13 +30,18 @@ pub(crate) struct BatchArgs {
 }
 
 pub(crate) fn run(args: BatchArgs) -> anyhow::Result<Exit> {
-    let format = args.connect.format();
-    connect::run(parse(&args).map(|(client, actions)| async move {
-        Ok(match client.call(Call::batch(client.mode(), &actions)).await {
-            Ok(reply) => print_outcomes(&actions, &reply, format),
+    let commands = match read_commands(&args) {
+        Ok(commands) => commands,
+        Err(UsageError(reason)) => return Ok(crate::cli::usage(&reason)),
+    };
+    let execute = async |client: &Client, actions: Vec<Action>| {
+        let client = args.acks.acks.map_or_else(|| client.clone(), |nodes| client.with_acks(nodes));
+        match client.call(Call::batch(client.mode(), &actions)).await {
+            Ok(reply) => print_outcomes(&actions, &reply, args.connect.format()),
             Err(error) => connect::report(&error),
-        })
-    }))
+        }
+    };
+    args.connect.run(Intent::Write, |client| parse(client.mode(), &commands), execute)
 }
 
 /// Prints the outcome of each command. Returns [`Exit::No`] if any command was rejected.
@@ -56,7 +61,7 @@ fn print_outcomes(actions: &[Action], reply: &Reply<Vec<Outcome>>, format: Forma
     exit
 }
 
-fn parse(args: &BatchArgs) -> Result<(Client, Vec<Action>), UsageError> {
+fn read_commands(args: &BatchArgs) -> Result<Vec<Box<RawValue>>, UsageError> {
     let mut text = Vec::new();
     if args.file.as_os_str() == "-" {
         std::io::stdin().lock().read_to_end(&mut text)?;
@@ -74,11 +79,12 @@ fn parse(args: &BatchArgs) -> Result<(Client, Vec<Action>), UsageError> {
     if commands.is_empty() || commands.len() > BATCH_LEN_MAX {
         return Err(UsageError(format!("a batch holds 1 to {BATCH_LEN_MAX} commands")));
     }
-    let read = |(at, raw)| {
-        read_command(args.connect.mode, raw)
-            .map_err(|error| UsageError(format!("command {}: {error}", at + 1)))
-    };
-    let actions = commands.iter().copied().enumerate().map(read).collect::<Result<_, _>>()?;
-    let client = args.connect.client()?;
-    Ok((args.acks.acks.map_or_else(|| client.clone(), |nodes| client.with_acks(nodes)), actions))
+    Ok(commands.into_iter().map(RawValue::to_owned).collect())
+}
+
+fn parse(mode: Mode, commands: &[Box<RawValue>]) -> Result<Vec<Action>, UsageError> {
+    let actions = commands.iter().enumerate().map(|(at, raw)| {
+        read_command(mode, raw).map_err(|error| UsageError(format!("command {}: {error}", at + 1)))
+    });
+    actions.collect()
 }

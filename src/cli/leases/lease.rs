@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use quorate_api::{
-    Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Rejection, lease,
+    Action, KEEP_ALIVE_LEN_MAX, KeepAliveReply, LeaseId, Mode, Query, RecordId, Rejection, Token,
+    lease,
 };
-use quorate_client::Call;
+use quorate_client::{Call, Client};
 
 use crate::cli::Exit;
-use crate::cli::connect::{self, Connect, UsageError};
+use crate::cli::connect::{self, Connect, Intent, UsageError};
 use crate::cli::entries::hold::{hold_lease, parse_ttl, reporting_client};
 use crate::cli::entries::registry::PartArgs;
 use crate::cli::output::{
@@ -99,29 +100,23 @@ pub(crate) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
                     "--token applies to a single lease: pass only one lease id",
                 ));
             };
-            let parsed = token.iter().filter_map(|text| connect.token(Some(text)).transpose());
-            let tokens = match parsed.collect::<Result<Vec<_>, _>>() {
-                Ok(tokens) => tokens,
-                Err(UsageError(reason)) => {
-                    return Ok(crate::cli::usage(&format!("--token: {reason}")));
-                }
+            let parse = |client: &Client| {
+                let tokens = token.iter().map(|text| Token::parse(client.mode(), text));
+                let tokens = tokens.collect::<Result<Vec<_>, _>>();
+                tokens.map_err(|reason| UsageError(format!("--token: {reason}")))
             };
-            connect.call(
-                async |client| {
-                    client.call(Call::keep_alive(client.mode(), lease, &tokens, &seen)).await
-                },
-                |result, format| print_keep_alive(connect.mode, lease, result, format),
-            )
+            connect.run(Intent::Write, parse, async |client, tokens| {
+                match client.call(Call::keep_alive(client.mode(), lease, &tokens, &seen)).await {
+                    Ok(result) => print_keep_alive(client.mode(), lease, &result, connect.format()),
+                    Err(error) => connect::report(&error),
+                }
+            })
         }
-        LeaseCommand::Keepalive { leases, seen, connect, .. } => {
-            let mode = connect.mode;
-            connect.call(
-                async |client| {
-                    client.call(Call::keep_alive_each(client.mode(), &leases, &seen)).await
-                },
-                |results, format| print_keep_alives(mode, &leases, results, format),
-            )
-        }
+        LeaseCommand::Keepalive { leases, seen, connect, .. } => connect.call(
+            Intent::Write,
+            async |client| client.call(Call::keep_alive_each(client.mode(), &leases, &seen)).await,
+            |results, format| print_keep_alives(connect.mode(), &leases, results, format),
+        ),
         LeaseCommand::Hold { ttl, connect } => {
             let format = connect.format();
             connect::run(
@@ -134,6 +129,7 @@ pub(crate) fn run(command: LeaseCommand) -> anyhow::Result<Exit> {
 
 fn execute(connect: &Connect, action: &Action) -> anyhow::Result<Exit> {
     connect.call(
+        Intent::Write,
         async |client| client.execute(action).await,
         |reply, format| print_outcome(action, reply, format),
     )
@@ -141,6 +137,7 @@ fn execute(connect: &Connect, action: &Action) -> anyhow::Result<Exit> {
 
 fn query(connect: &Connect, query: &Query) -> anyhow::Result<Exit> {
     connect.call(
+        Intent::Read,
         async |client| client.query(query).await,
         |reply, format| print_query_result(query, reply, format),
     )

@@ -1,16 +1,18 @@
 //! `quorate watch`: prints changes as they happen.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use quorate_api::{
     Change, ChangeSet, EndReason, Entry, Filter, Group, Holder, Mode, Name, Position, Revision,
     WatchEvent, event,
 };
-use quorate_client::{Cause, Error, Watch, WatchError, WatchUpdate};
+use quorate_client::{Cause, Client, Error, Watch, WatchError, WatchUpdate};
 use quorate_server::number;
 use serde::Serialize;
 use serde_json::value::RawValue;
+use tokio::time::sleep;
 
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect, UsageError};
@@ -18,6 +20,8 @@ use crate::cli::entries::hold::reporting_client;
 use crate::cli::output::{Format, UNSURE_NOTE};
 use crate::cli::stdout::write_line;
 
+/// The delay after no server has named its default mode.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const REREAD_NOTE: &str = "note: changes may have been missed, so the state was read again; \
                            only its differences were printed, and their reasons are guesses";
 
@@ -51,32 +55,63 @@ pub(crate) struct WatchArgs {
 
 /// Prints changes until SIGINT or SIGTERM.
 pub(crate) fn run(args: WatchArgs) -> anyhow::Result<Exit> {
-    let format = args.connect.format();
-    let count = args.count;
-    let initial = args.initial;
-    connect::run(watch(args).map(|watch| async move {
-        tokio::select! {
-            exit = print_updates(watch, format, count, initial) => Ok(exit),
-            () = crate::cli::servers::serve::stop_signal() => Ok(Exit::Yes),
-        }
-    }))
+    run_stream(
+        &args.connect,
+        |client| watch(&args, client),
+        async |watch| print_updates(watch, args.connect.format(), args.count, args.initial).await,
+    )
 }
 
-fn watch(args: WatchArgs) -> Result<Watch, UsageError> {
-    let client = reporting_client(&args.connect)?;
-    let after = args.after.map(|text| Position::parse(args.connect.mode, &text)).transpose()?;
-    let names = args.names;
-    let name_prefixes = args.name_prefixes;
+/// Runs a command that prints a stream, until it ends or until SIGINT or SIGTERM. Like the stream
+/// itself, the request for the default mode waits through an outage.
+pub(crate) fn run_stream<T>(
+    connect: &Connect,
+    open: impl Fn(&Client) -> Result<T, UsageError>,
+    print: impl AsyncFnOnce(T) -> Exit,
+) -> anyhow::Result<Exit> {
+    let stream = async {
+        let client = connect::check_usage(reporting_client(connect)?, &open)?;
+        match wait_for_mode(connect, &client).await {
+            Ok(client) => Ok(print(open(&client)?).await),
+            Err(error) => Ok(connect::report(&error)),
+        }
+    };
+    let result = crate::cli::runtime()?.block_on(async {
+        tokio::select! {
+            result = stream => result,
+            () = crate::cli::servers::serve::stop_signal() => Ok(Exit::Yes),
+        }
+    });
+    Ok(result.unwrap_or_else(|UsageError(reason)| crate::cli::usage(&reason)))
+}
+
+async fn wait_for_mode(connect: &Connect, client: &Client) -> Result<Client, Error> {
+    let mut is_reported = false;
+    loop {
+        match connect.resolve_mode(client).await {
+            Err(ref error @ Error::NoResponse(ref causes)) if error.is_transient() => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    eprintln!("{}", interruption(causes.first()));
+                }
+            }
+            result => return result,
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+fn watch(args: &WatchArgs, client: &Client) -> Result<Watch, UsageError> {
+    let after = args.after.as_ref().map(|text| Position::parse(client.mode(), text)).transpose()?;
     let watch = client.watch(Filter {
-        names,
-        name_prefixes,
-        groups: args.groups,
-        group_prefixes: args.group_prefixes,
+        names: args.names.clone(),
+        name_prefixes: args.name_prefixes.clone(),
+        groups: args.groups.clone(),
+        group_prefixes: args.group_prefixes.clone(),
     });
     Ok(match after {
         Some(after) => watch.after(after),
         // In `ap`, the changes across a failover can only be found by comparing states.
-        None if args.initial || args.connect.mode == Mode::Ap => watch.with_state(),
+        None if args.initial || client.mode() == Mode::Ap => watch.with_state(),
         None => watch,
     })
 }

@@ -49,7 +49,7 @@ pub(crate) struct DevArgs {
     /// The directory for the servers' data
     #[arg(long, default_value = "quorate-data/dev")]
     data: PathBuf,
-    /// The default registry, for API paths that do not specify a mode
+    /// The default registry, for commands and API paths that do not specify a mode
     #[arg(long, default_value = "cp")]
     mode: Mode,
     /// Which owner keeps an ap name that was registered on both sides of a partition
@@ -158,6 +158,7 @@ impl DevArgs {
         let (Some(first), Some(last)) = (ids.first(), ids.last()) else { return };
         let first_url = self.url(*first);
         let last_url = self.url(*last);
+        println!("\nThe default mode is {}; choose it with --mode cp or --mode ap.", self.mode);
         println!("\nTry:");
         println!("  quorate register hello --owner me --endpoints {first_url}");
         println!("  quorate whereis hello --endpoints {last_url}");

@@ -1,11 +1,11 @@
 //! `quorate conflicts`: lists the names that had two owners, or acknowledges a record.
 
 use clap::{Args, Subcommand};
-use quorate_api::{ConflictsBody, RecordId, write};
+use quorate_api::{ConflictsBody, Mode, RecordId, write};
 use quorate_client::{Call, Error};
 
 use crate::cli::Exit;
-use crate::cli::connect::{self, Connect};
+use crate::cli::connect::{self, Connect, Intent};
 use crate::cli::entries::registry::PartArgs;
 use crate::cli::output::{Format, print_json, print_list, print_rejection};
 
@@ -40,7 +40,8 @@ struct ListArgs {
 
 pub(crate) fn run(args: ConflictsArgs) -> anyhow::Result<Exit> {
     match args.command.unwrap_or(ConflictsCommand::List(args.list)) {
-        ConflictsCommand::List(ListArgs { page, connect }) => connect.call(
+        ConflictsCommand::List(ListArgs { page, connect }) => connect.with_mode(Mode::Ap).call(
+            Intent::Read,
             async |client| client.call(Call::conflicts(page.after.as_deref(), page.limit)).await,
             print_records,
         ),

@@ -12,6 +12,7 @@ use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::FutureExt;
 use quorate_api::{Entry, Meta, Mode, Name, Owner, Page, Rejection};
 use quorate_client::{
     BootInstant, Client, Election, Error, HeldEntryLoss, LeaseLoss, Permit, PermitLoss,
@@ -39,8 +40,9 @@ const REVOKE_TIMEOUT: Duration = Duration::from_millis(500);
     after_help = "Exit codes: those of the command (128 + N if signal N killed it). If quorate \
         itself fails, standard error has a line that begins with \"quorate: \": 1 the name is \
         taken (with --no-wait or --wait-timeout), 2 the name was lost and the command stopped, 3 \
-        the name could not be registered or the guard process failed, 64 usage, or the name is in \
-        use with another --limit, 126 the command cannot be run, 127 there is no such command."
+        the name could not be registered or the guard process failed, 64 usage, or the name is \
+        used both with and without --limit, 126 the command cannot be run, 127 there is no such \
+        command."
 )]
 pub(crate) struct LockArgs {
     /// The name of the lock
@@ -57,6 +59,9 @@ pub(crate) struct LockArgs {
     /// Give up after waiting this long, such as 30s [default: wait forever]
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "no_wait")]
     wait_timeout: Option<Duration>,
+    /// How long the command may take to exit after this program has got SIGTERM. It is then killed
+    #[arg(long, value_name = "TIME", value_parser = parse_time, default_value = "30s")]
+    grace: Duration,
     /// Do not wait if the name is taken
     #[arg(long)]
     no_wait: bool,
@@ -79,7 +84,7 @@ pub(crate) fn run(mut args: LockArgs) -> anyhow::Result<ExitCode> {
         Err(UsageError(reason)) => return Ok(crate::cli::usage(&reason).into()),
     };
     let mut signals = SignalRelay::start()?;
-    if args.connect.mode == Mode::Ap && args.limit.is_none() {
+    if client.mode() == Mode::Ap && args.limit.is_none() {
         STDERR.line(
             "warning: in ap two commands can hold a name at the same time, even without a \
              partition; use --mode cp",
@@ -192,7 +197,7 @@ async fn acquire(
 
     result?.ok_or_else(|| {
         let exit = match &last_reason {
-            Some(WaitReason::Queued { .. }) => Exit::No,
+            Some(WaitReason::Queued { .. } | WaitReason::SmallerLimit { .. }) => Exit::No,
             Some(WaitReason::Failed(error)) if holder(error).is_some() => Exit::No,
             _ => Exit::NotDone,
         };
@@ -282,6 +287,9 @@ fn describe_wait(reason: &WaitReason) -> String {
         WaitReason::Queued { ahead } => {
             format!("with {ahead} ahead in the queue, including the holders")
         }
+        WaitReason::SmallerLimit { limit } => {
+            format!("because a holder or waiter ahead in the queue has the smaller limit {limit}")
+        }
         WaitReason::Failed(error) => match holder(error) {
             Some(current) => format!("held by {}", current.holder_text()),
             None => format!("which no server can grant now: {}", explain_wait(error)),
@@ -322,6 +330,12 @@ async fn run_command(
     let mut extensions = interval(args.ttl / EXTENSIONS);
     extensions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut lost = pin!(held.lost());
+    let terminated = Notify::new();
+    let grace_period = async {
+        terminated.notified().await;
+        sleep(args.grace).await;
+    };
+    let mut grace_period = pin!(grace_period.fuse());
     let mut reason = None;
     loop {
         tokio::select! {
@@ -329,7 +343,20 @@ async fn run_command(
                 let reason = reason.unwrap_or_else(|| LeaseLoss::Unrenewed.to_string());
                 return Ok((end?, reason));
             }
-            Some(signal) = signals.next() => program.signal(signal),
+            Some(signal) = signals.next() => {
+                program.signal(signal);
+                if signal.is_termination() {
+                    terminated.notify_one();
+                }
+            }
+            () = &mut grace_period => {
+                program.kill();
+                STDERR.line(&format!(
+                    "quorate: killing the command, which is still running {:?} after SIGTERM; if \
+                     it needs longer, pass a longer --grace",
+                    args.grace
+                ));
+            }
             // A lost lease has no time left. Sending that deadline would cancel the command's grace
             // period.
             _ = extensions.tick(), if reason.is_none() => if held.is_held() {

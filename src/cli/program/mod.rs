@@ -149,6 +149,11 @@ impl ChildProgram {
         self.order(&Order::Extend(deadline));
     }
 
+    /// Kills the command. Its descendants are then stopped as after any other exit.
+    pub fn kill(&mut self) {
+        self.order(&Order::Signal { number: libc::SIGKILL, reached_group: false });
+    }
+
     /// Stops the command and its descendants now.
     pub fn stop(&mut self) {
         self.order(&Order::Stop);

@@ -35,6 +35,11 @@ impl ReceivedSignal {
         !self.is_ignored && matches!(self.number, libc::SIGINT | libc::SIGTERM | libc::SIGQUIT)
     }
 
+    /// Returns whether this is SIGTERM. An interactive command may carry on after other signals.
+    pub fn is_termination(self) -> bool {
+        !self.is_ignored && self.number == libc::SIGTERM
+    }
+
     /// Returns whether the signal's default action would end this process.
     pub fn is_fatal(self) -> bool {
         let is_harmless = matches!(self.number, libc::SIGCONT | libc::SIGURG | libc::SIGWINCH);

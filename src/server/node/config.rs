@@ -102,7 +102,7 @@ pub struct ServeArgs {
     /// Join as a learner, which receives all data but does not vote
     #[arg(long, env = "QUORATE_LEARNER", requires = "seeds")]
     pub learner: bool,
-    /// The default mode, for API paths that do not specify one
+    /// The default mode, for API paths and for commands that hold no lease
     #[arg(long, env = "QUORATE_MODE", default_value = "cp")]
     pub mode: Mode,
     /// Which owner keeps an ap name that was registered on both sides of a partition; use the same
@@ -178,7 +178,7 @@ pub struct ServeArgs {
     #[arg(long, hide = true, value_name = "ADDR")]
     pub control: Option<SocketAddr>,
     /// Stop when standard input is closed; for programs that start their own servers
-    #[arg(long, hide = true)]
+    #[arg(long)]
     pub exit_with_stdin: bool,
     /// Inject a bug
     #[cfg(any(test, feature = "injected-bugs"))]
