@@ -64,6 +64,9 @@ defmodule Quorate do
   `{:quorate, :refused, why}` if a server rejects it. Starting a process with a `:via` name fails in
   the same way, which a supervisor treats as an ordinary start error. In `ap`, `join/2` succeeds
   without a server.
+
+  If a caller is killed in the middle of a function, its write may still be applied. A name or a
+  membership that it was registering or releasing then stays listed for up to the `:ttl`.
   """
 
   alias Quorate.{
@@ -101,7 +104,8 @@ defmodule Quorate do
   @typedoc """
   Metadata: a map that is stored as JSON, and therefore read back with string keys. Dates and times
   become ISO 8601 strings, and other structs that implement `String.Chars` are converted with
-  `to_string/1`. Any other struct, a tuple or a pid raises an `ArgumentError`.
+  `to_string/1`. Any other struct, a tuple or a pid raises an `ArgumentError`. So do two keys of
+  one map that become the same string, such as `:batch` and `"batch"`.
   """
   @type meta :: map
 
@@ -124,13 +128,20 @@ defmodule Quorate do
   @doc "Starts a client."
   defdelegate start_link(options), to: Keeper
 
-  @doc "Registers a local process. Returns `:no` if the name is taken. This is a `:via` callback."
-  @spec register_name(key, pid) :: :yes | :no
-  def register_name(key, pid) when node(pid) == node() do
+  @doc """
+  Registers a local process. Returns `:no` if the name is taken. This is a `:via` callback.
+
+  With the option `:meta`, the name has that `t:meta/0` from its first write.
+  """
+  @spec register_name(key, pid, meta: meta) :: :yes | :no
+  def register_name(key, pid, options \\ [])
+
+  def register_name(key, pid, options) when node(pid) == node() do
     {config, name, text} = split(key)
+    meta = Meta.normalize!(Keyword.validate!(options, meta: %{})[:meta])
 
     with nil <- local(config, text),
-         :ok <- claim(config, %Entry{key: {:name, text}, pid: pid, name: name}) do
+         :ok <- claim(config, %Entry{key: {:name, text}, pid: pid, name: name, meta: meta}) do
       :yes
     else
       pid when is_pid(pid) -> :no
@@ -139,7 +150,7 @@ defmodule Quorate do
     end
   end
 
-  def register_name(key, pid) when is_pid(pid) do
+  def register_name(key, pid, _options) when is_pid(pid) do
     raise ArgumentError,
           "#{inspect(pid)} runs on #{node(pid)}, and only that node can stop it in a partition. " <>
             "Register it there: :erpc.call(node(pid), Quorate, :register_name, [#{inspect(key)}, pid])"
@@ -381,8 +392,8 @@ defmodule Quorate do
   Sends the caller the owner of a name or the members of a group, initially and after each change.
 
   The messages are `{:quorate, :owner, name, owner}` and `{:quorate, :members, group, members}`,
-  with the values that `owner/1` and `members/1` return. To stop watching, stop the returned
-  process.
+  with the values that `owner/1` and `members/1` return. The returned process is linked to the
+  caller, and ends with it. To stop watching earlier, call `GenServer.stop/1` on that process.
 
   With `:entries`, a list of filters takes the place of the name: `:name`, `:name_prefix` and
   `:group`, as in `watch(:entries, name_prefix: "jobs/", group: "workers")`. The message is
@@ -419,18 +430,18 @@ defmodule Quorate do
 
   @doc """
   Sends an exit signal to the caller's child, and waits until the child and its linked descendants
-  have exited. Kills any that remain after `timeout` ms. A process that holds a name on behalf of a
+  have exited. Kills any that remain after `shutdown` ms. A process that holds a name on behalf of a
   child calls this before it releases the name. The caller must trap exits.
+
+  `:brutal_kill` and `:infinity` mean the same as in a child specification. With `:infinity`,
+  descendants that outlive the child are killed 5 s later. The option `:name` is for the log.
   """
-  @spec stop_child(pid, term, non_neg_integer) :: :ok
-  def stop_child(pid, reason, timeout) do
+  @spec stop_child(pid, term, timeout | :brutal_kill, name: name) :: :ok
+  def stop_child(pid, reason, shutdown, options \\ []) do
+    [name: name] = Keyword.validate!(options, name: pid)
     # The ttl only bounds the wait for processes that hang in native code.
     tree = %{pid: pid, workers: [], keeper: nil, ttl: 10_000}
-
-    with [_ | _] = killed <- Guard.stop_tree(tree, reason, timeout) do
-      Log.write(:warning, fn -> "killed #{inspect(killed)}, still running after #{timeout} ms" end)
-    end
-
+    Guard.shut_down(tree, reason, shutdown, name)
     :ok
   end
 

@@ -2,7 +2,7 @@ defmodule ConfigTest do
   use Case, async: true
   alias Quorate.Config
 
-  defp increment(key), do: Config.update(key, &%{n: &1["n"] + 1}, default: %{"n" => 0})
+  defp increment(key), do: Config.update(key, &%{"n" => &1["n"] + 1}, default: %{"n" => 0})
 
   test "concurrent updates are all applied, and a copy follows them", %{name: name} do
     key = {client(:cp), name}
@@ -42,5 +42,37 @@ defmodule ConfigTest do
     {:ok, entry} = Quorate.put(key, "admin", %{n: 0})
     {:ok, _} = Quorate.put(key, "admin", %{n: 1}, if_match: entry.revision)
     assert Config.current(start_supervised!({Config, name: key})) == %{"n" => 1}
+  end
+
+  test "an update with atom keys raises the first time, and writes nothing", %{name: name} do
+    key = {client(:cp), name}
+
+    mistakes = [
+      {&Map.put(&1, :n, 1), %{"n" => 0}},
+      {&Map.update(&1, :n, 1, fn n -> n + 1 end), %{}},
+      {&%{n: (&1[:n] || 0) + 1}, nil},
+      {&Map.put(&1, "list", [%{n: 1}]), %{}},
+      {&%{"n" => (&1[:n] || 0) + 1}, %{n: 0}},
+      {&Map.from_struct(struct(URI, &1)), %{}},
+      {& &1, %URI{}}
+    ]
+
+    for {fun, default} <- mistakes,
+        do: assert_raise(ArgumentError, fn -> Config.update(key, fun, default: default) end)
+
+    assert Config.get(key) == nil
+  end
+
+  test "a default and a known value are converted like a stored value", %{name: name} do
+    key = {client(:cp), name}
+    Config.update(key, fn %{"level" => "info"} = value -> value end, default: %{"level" => :info})
+    copy = start_supervised!({Config, name: key})
+    assert Config.current(copy, 30_000) == %{"level" => "info"}
+    assert Config.await_change(copy, %{level: :info}, 0) == {:error, :timeout}
+  end
+
+  test "one supervisor can have two copies of a value", %{name: name} do
+    key = {client(:cp), name}
+    for as <- [ConfigTest.A, ConfigTest.B], do: start_supervised!({Config, name: key, as: as})
   end
 end

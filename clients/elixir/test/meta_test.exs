@@ -33,4 +33,19 @@ defmodule MetaTest do
     until(fn -> Quorate.lookup(key)[:lease] not in [nil, lease] end)
     assert Quorate.lookup(key).meta == %{"load" => 3}
   end
+
+  test "two keys that become the same string raise, at any depth", %{name: name} do
+    key = {client(:cp), name}
+
+    writes = [
+      &Quorate.join(key, meta: &1),
+      &Quorate.put(key, "admin", &1),
+      &Quorate.set_meta(key, &1),
+      &Quorate.register_name(key, self(), meta: &1)
+    ]
+
+    for write <- writes,
+        meta <- [%{"n" => 1, n: 2}, %{list: [%{1 => 1, "1" => 2}]}],
+        do: assert_raise(ArgumentError, ~r/are the same in JSON/, fn -> write.(meta) end)
+  end
 end

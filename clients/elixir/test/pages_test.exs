@@ -3,6 +3,11 @@ defmodule PagesTest do
 
   @docs Path.expand("../../../docs", __DIR__)
 
+  # The examples link the default client to the test, and the next test needs its name.
+  setup do
+    on_exit(fn -> Cluster.until(fn -> Process.whereis(Quorate) == nil end) end)
+  end
+
   # Each command is followed by its expected output, in which `…` matches anything.
   defp commands(text, prompt) do
     for command <- String.split("\n" <> text, "\n" <> prompt, trim: true) do
@@ -32,13 +37,11 @@ defmodule PagesTest do
   end
 
   test "the examples in coming-from-global.md work as printed" do
-    Cluster.until(fn -> Process.whereis(Quorate) == nil end)
     assert [_ | _] = blocks = blocks("coming-from-global.md")
     run(blocks)
   end
 
   test "an alias that is neither a client nor a module is a name, with a warning" do
-    Cluster.until(fn -> Process.whereis(Quorate) == nil end)
     start_supervised!({Quorate, endpoints: Cluster.urls()})
     Logs.forward("neither a client nor a module")
 
@@ -54,8 +57,6 @@ defmodule PagesTest do
   end
 
   test "the recipes work as printed" do
-    # Wait until the client from another page's test has exited.
-    Cluster.until(fn -> Process.whereis(Quorate) == nil end)
     blocks = for [_, "elixir", _] = block <- blocks("recipes.md"), do: block
     assert length(blocks) > 3
     run(blocks)
@@ -69,7 +70,6 @@ defmodule PagesTest do
     start_supervised!(storage)
     port = Cluster.free_port()
     Server.start(port)
-    Cluster.until(fn -> Process.whereis(Quorate) == nil end)
     start_supervised!({Quorate, endpoints: ["localhost:#{port}"]})
 
     tokens =

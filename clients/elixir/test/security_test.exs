@@ -32,7 +32,8 @@ defmodule SecurityTest do
       endpoints: [url],
       credential: token,
       ssl: [cacertfile: certificate],
-      timeout: 5_000
+      timeout: 30_000,
+      ttl: 60_000
     ]
 
     key = {client(:cp, options), "billing/worker"}
@@ -51,22 +52,29 @@ defmodule SecurityTest do
     Process.flag(:trap_exit, true)
     {:ok, pool} = Quorate.Shards.start_link(name: forbidden, count: 1, child: Reporter)
     assert_receive {:EXIT, ^pool, {:quorate, :refused, _}}, 30_000
+    # The client has to release its name while the server still runs.
+    stop_supervised!(elem(key, 0))
 
     key = {client(:cp, Keyword.put(options, :credential, "wrong")), "billing/worker"}
     assert {:quorate, :refused, why} = catch_exit(Quorate.owner(key))
     assert why =~ "valid access token"
-    key = {client(:cp, Keyword.merge(options, ssl: [], timeout: 500)), "billing/worker"}
-    assert {:quorate, :unavailable, why} = catch_exit(Quorate.owner(key))
-    assert why =~ "unknown_ca" or why =~ "bad_cert" or why =~ "selfsigned"
+    assert_handshake_fails(Keyword.put(options, :ssl, []), ~r/unknown_ca|bad_cert|selfsigned/)
 
     # The same address, under a name that the certificate does not have.
     :inet_db.add_host({127, 0, 0, 1}, [~c"other.localhost"])
     other = String.replace(url, "https://", "other.")
+    assert_handshake_fails(Keyword.put(options, :endpoints, [other]), ~r/hostname_check_failed/)
+  end
 
-    key =
-      {client(:cp, Keyword.merge(options, endpoints: [other], timeout: 1_000)), "billing/worker"}
-
+  # A failing request always takes its whole timeout, but names the TLS error only if a handshake
+  # has ended by then. So the timeout starts short, and grows as far as a busy machine requires.
+  defp assert_handshake_fails(options, error, timeout \\ 250) do
+    key = {client(:cp, Keyword.put(options, :timeout, timeout)), "billing/worker"}
     assert {:quorate, :unavailable, why} = catch_exit(Quorate.owner(key))
-    assert why =~ "hostname_check_failed"
+
+    unless why =~ error do
+      assert timeout < 30_000, why
+      assert_handshake_fails(options, error, 2 * timeout)
+    end
   end
 end

@@ -13,7 +13,7 @@ defmodule SemaphoreTest do
       receive do: (:finish -> id)
     end
 
-    task = Task.async(fn -> Semaphore.run(key, limit, work) end)
+    task = Task.async(fn -> Semaphore.run(key, limit, work, shutdown: 100) end)
     until(fn -> waiters(key) -- before != [] end)
     task
   end
@@ -52,6 +52,7 @@ defmodule SemaphoreTest do
     Quorate.unregister_name(key)
     assert_receive {:holds, :lock, work, permit}, 30_000
     assert Quorate.lookup(key).token == permit.token
+    assert Quorate.lookup(key).meta == %{"limit" => 1}
     send(work, :finish)
     Task.await(task)
 
@@ -59,26 +60,43 @@ defmodule SemaphoreTest do
     assert Semaphore.run(key, 1, &Semaphore.held?/1, timeout: 0) == {:ok, true}
   end
 
-  test "another limit, a plain lock and ap are errors", %{name: name} do
+  test "a plain lock and ap are errors", %{name: name} do
     key = {client(:cp), name}
     task = enqueue(key, 2, :first)
-    assert_receive {:holds, :first, _, permit}, 30_000
-    assert {:quorate, :refused, why} = catch_exit(Semaphore.run(key, 3, & &1))
-    assert why =~ "limit 2, not 3" and why =~ permit.member
-
+    assert_receive {:holds, :first, _, _}, 30_000
     {:ok, _} = Quorate.put(key, "lock", %{})
     assert {:error, {:lost, "lock holds" <> _}} = Task.await(task)
     assert {:quorate, :refused, "lock holds" <> _} = catch_exit(Semaphore.run(key, 2, & &1))
     assert_raise ArgumentError, ~r/:cp/, fn -> Semaphore.run({client(:ap), name}, 2, & &1) end
   end
 
-  test "a misconfigured member that is not the oldest only delays others", %{name: name} do
-    client = client(:cp)
+  test "a waiter obeys the smallest limit among itself and those ahead", %{name: name} do
+    {client, _} = key = {client(:cp), name}
     group = {client, name <> "/waiters"}
-    for limit <- [3, 9], do: Quorate.join(group, member: "m#{limit}", meta: %{limit: limit})
-    assert Semaphore.run({client, name}, 3, & &1, timeout: 0) == {:error, :timeout}
-    Quorate.leave(group, "m9")
-    assert {:ok, _} = Semaphore.run({client, name}, 3, & &1, timeout: 0)
+    attempt = &Semaphore.run(key, &1, fn _ -> :ran end, timeout: 0)
+    Quorate.join(group, member: "first", meta: %{limit: 9})
+
+    for {ahead, own, result} <- [
+          {3, 4, :ran},
+          {2, 4, :timeout},
+          {4, 2, :timeout},
+          {"x", 4, :timeout}
+        ] do
+      Quorate.join(group, member: "second", meta: %{limit: ahead})
+      assert {_, ^result} = attempt.(own)
+    end
+  end
+
+  test "a greater limit waits for the name of a holder with a limit of 1", %{name: name} do
+    {client, _} = key = {client(:cp), name}
+    :yes = Quorate.register_name(key, self())
+    :ok = Quorate.set_meta(key, %{limit: 1})
+    assert Semaphore.run(key, 2, & &1, timeout: 0) == {:error, :timeout}
+
+    # A holder of 0.3.0 records its limit only in its membership.
+    :ok = Quorate.set_meta(key, %{})
+    Quorate.join({client, name <> "/waiters"}, meta: %{limit: 1})
+    assert Semaphore.run(key, 2, & &1, timeout: 0) == {:error, :timeout}
   end
 
   test "a removed holder is stopped, and a removed waiter queues again", %{name: name} do

@@ -4,14 +4,18 @@ defmodule ShardsTest do
 
   defp start_worker(pool, count, options \\ []) do
     id = make_ref()
-    child = {Reporter, [test: self()] ++ options}
-
-    start_supervised!({Shards, name: pool, count: count, child: child},
-      id: id,
-      restart: :temporary
-    )
-
+    defaults = [name: pool, count: count, child: child(5_000, []), ready_after: 0]
+    start_supervised!({Shards, Keyword.merge(defaults, options)}, id: id, restart: :temporary)
     id
+  end
+
+  # Waits until the workers have these states, in any order. Returns the members.
+  defp await_states({client, name}, states) do
+    until(fn ->
+      members = Quorate.members({client, name <> "/workers"})
+      shown = for {_, meta} <- members, do: meta["state"]
+      Enum.sort(shown) == Enum.sort(states) && members
+    end)
   end
 
   defp child(shutdown, options) do
@@ -37,6 +41,7 @@ defmodule ShardsTest do
     for share <- [12, 6, 4, 3] do
       start_worker(pool, 12)
       await_started(share)
+      await_states(pool, List.duplicate("ready", div(12, share)))
     end
 
     for _ <- 1..13, do: assert_received({:terminating, _, _, :shutdown})
@@ -56,24 +61,30 @@ defmodule ShardsTest do
 
   test "a shard is released after its child has stopped, and delays no other", %{name: name} do
     pool = {client(:cp), name}
-    start_worker(pool, 4, slow: true)
+    options = [name: pool, count: 4, child: child(120_000, slow: true), ready_after: 0]
+    {:ok, worker} = Shards.start_link(options)
     children = await_started(4)
+    await_states(pool, ["ready"])
     start_worker({client(:cp), name}, 4)
     assert_receive {:terminating, _, slow, :shutdown}, 30_000
     assert_receive {:terminating, pid, fast, :shutdown}, 30_000
     send(pid, :finish)
     assert %{^fast => _} = await_started(1)
     assert Quorate.lookup({elem(pool, 0), "#{name}/shards/#{slow}"}).token == children[slow].token
-    for {_, child} <- children, do: send(child.pid, :finish)
+    send(children[slow].pid, :finish)
     assert %{^slow => _} = await_started(1)
+
+    spawn(fn -> GenServer.stop(worker) end)
+    for index <- Map.keys(children) -- [slow, fast], do: send(await_terminating(index), :finish)
+    await_end(worker)
   end
 
   test "a lost shard, a crash and a lost membership stop no other shard", %{name: name} do
-    {client, _} = pool = {client(:cp), name}
+    pool = {client(:cp), name}
     assert Shards.call(pool, 0, :shard) == {:error, :no_owner}
     start_worker(pool, 3)
     children = await_started(3)
-    [{member, %{"shards" => 3}}] = Quorate.members({client, name <> "/workers"})
+    [{member, %{"shards" => 3}}] = await_states(pool, ["ready"])
 
     Cluster.quorate(["leave", name <> "/workers", member])
     Cluster.quorate(["register", name <> "/shards/0", "--owner", "python", "--takeover"])
@@ -96,22 +107,105 @@ defmodule ShardsTest do
     assert :erpc.call(there, Shards, :call, [name, 0, :shard]) == {:ok, 0}
   end
 
-  test "another count and ap are errors", %{name: name} do
-    Process.flag(:trap_exit, true)
+  test "a worker that is not ready gets shards only if nobody is ready", %{name: name} do
     pool = {client(:cp), name}
-    start_worker(pool, 2)
+    ready = start_worker(pool, 2)
     await_started(2)
-    {:ok, pid} = Shards.start_link(name: pool, count: 3, child: Reporter)
-    assert_receive {:EXIT, ^pid, {:quorate, :refused, why}}, 30_000
-    assert why =~ "2 shards, not 3"
-    refute_received _
+    await_states(pool, ["ready"])
+    start_worker(pool, 2, ready_after: 600_000)
+    await_states(pool, ["ready", "starting"])
+    refute_receive _, 200
+    stop_supervised!(ready)
+    await_started(2)
+  end
+
+  test "a worker whose children all fail rejoins at the back, without a share", %{name: name} do
+    {client, _} = pool = {client(:cp), name}
+    start_worker(pool, 3)
+    await_started(3)
+    await_states(pool, ["ready"])
+    test = self()
+
+    sick = fn _index, token ->
+      send(test, {:fails, token})
+      {Task, fn -> exit({:shutdown, :wrong_password}) end}
+    end
+
+    start_worker(pool, 3, child: sick)
+    await_started(1)
+    await_states(pool, ["ready", "failing"])
+    assert_received {:fails, token}
+    Quorate.watch(:entries, {client, group: name <> "/workers"})
+
+    until(fn ->
+      assert_receive {:quorate, :entries, _, members}, 30_000
+      Enum.any?(members, &(&1.meta["state"] == "failing" and &1.token > token))
+    end)
+  end
+
+  test "a worker repairs its metadata after a delayed write", %{name: name} do
+    {client, _} = pool = {client(:cp), name}
+    start_worker(pool, 1)
+    [{member, _}] = await_states(pool, ["ready"])
+    {config, _, group} = Quorate.split({client, name <> "/workers"})
+    path = Quorate.Entry.path({:member, group, member, nil}) <> "?"
+    {:ok, 200, %{"lease" => lease}} = Quorate.Client.call(config, "GET", path)
+    delayed = %{lease: lease, meta: %{shards: 1, state: "starting", leaving: true}}
+    {:ok, 200, _} = Quorate.Client.call(config, "PUT", path, delayed)
+    await_states(pool, ["ready"])
+  end
+
+  test "a worker with another count waits until all old children have ended", %{name: name} do
+    Logs.forward("pool #{inspect(name)} stands by")
+    Logs.forward("pool #{inspect(name)} is waiting")
+    pool = {client(:cp), name}
+    options = [name: pool, count: 1, child: child(120_000, slow: true), ready_after: 0]
+    {:ok, old} = Shards.start_link(options)
+    await_started(1)
+    start_worker(pool, 3)
+    await_states(pool, ["ready", "standby"])
+    assert_receive {:log, standby}, 30_000
+    assert standby =~ "uses 1 shards, not 3"
+
+    spawn(fn -> GenServer.stop(old) end)
+    last = await_terminating(0)
+    await_states(pool, ["stopping", "ready"])
+    assert_receive {:log, waiting}, 30_000
+    assert waiting =~ "#{name}/shards/0 uses 1 shards"
+    refute_receive _, 200
+    send(last, :finish)
+    await_started(3)
+  end
+
+  test "a child starts only after a view shows its claim and no conflict", %{name: name} do
+    {client, _} = pool = {client(:cp), name}
+    options = [name: pool, count: 1, child: child(5_000, []), ready_after: 0]
+    worker = start_supervised!({Shards, options})
+    %{0 => first} = await_started(1)
+    watch = :sys.get_state(worker).watch
+    {:ok, _} = Quorate.watch(:entries, {client, group: name <> "/workers"}, active: :once)
+    assert_receive {:quorate, :entries, _, [_] = members}, 30_000
+
+    # The worker's view stays behind: it shows a free shard, but not the conflicting claim.
+    :sys.suspend(watch)
+    send(worker, {:quorate, :entries, nil, members})
+    conflict = {client, name <> "/shards/5"}
+    :yes = Quorate.register_name(conflict, self(), meta: %{shards: 6})
+    Process.exit(first.pid, :kill)
+    until(fn -> Quorate.token({client, name <> "/shards/0"}) not in [nil, first.token] end)
+    :sys.resume(watch)
+    refute_receive {:started, _, _, _}, 200
+    Quorate.unregister_name(conflict)
+    await_started(1)
+  end
+
+  test "ap is an error", %{name: name} do
     options = [name: {client(:ap), name}, count: 2, child: Reporter]
     assert_raise ArgumentError, ~r/:cp/, fn -> Shards.start_link(options) end
   end
 
-  test "a stopping worker gives up its share, but still enforces its count", %{name: name} do
-    Process.flag(:trap_exit, true)
-    {client, _} = pool = {client(:cp), name}
+  test "a stopping worker gives up its share", %{name: name} do
+    pool = {client(:cp), name}
     child = child(120_000, slow: true)
     {:ok, worker} = Shards.start_link(name: pool, count: 3, child: child)
     children = await_started(3)
@@ -120,21 +214,19 @@ defmodule ShardsTest do
     for index <- [1, 2], do: send(await_terminating(index), :finish)
     assert %{1 => _, 2 => _} = await_started(2)
 
-    members = Quorate.members({client, name <> "/workers"})
-    assert {leaving, _} = List.keyfind(members, %{"shards" => 3, "leaving" => true}, 1)
-    {:ok, other} = Shards.start_link(name: pool, count: 4, child: Reporter)
-    assert_receive {:EXIT, ^other, {:quorate, :refused, why}}, 30_000
-    assert why =~ leaving
-
+    await_states(pool, ["stopping", "ready"])
     send(children[0].pid, :finish)
-    Task.await(stop)
+    Task.await(stop, 30_000)
     assert %{0 => _} = await_started(1)
   end
 
   test "a child that blocks in init/1 is killed after its shutdown time", %{name: name} do
     Logs.forward("still running after 51 ms")
     pool = {client(:cp), name}
-    {:ok, worker} = Shards.start_link(name: pool, count: 2, child: child(51, slow_init: true))
+
+    {:ok, worker} =
+      Shards.start_link(name: pool, count: 2, child: child(51, slow_init: true), ready_after: 0)
+
     children = await_started(2)
     start_worker(pool, 2)
     for {index, _} <- await_started(1), do: refute(Process.alive?(children[index].pid))

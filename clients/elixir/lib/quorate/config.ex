@@ -10,6 +10,7 @@ defmodule Quorate.Config do
 
   use GenServer
   require Logger
+  alias Quorate.{Log, Meta}
 
   @type value :: Quorate.meta() | nil
 
@@ -25,12 +26,16 @@ defmodule Quorate.Config do
   After a conflict `fun` is called again, so it should have no side effects. At most one of its
   results is written. If there is no value, `fun` gets the option `:default`, or `nil`.
 
+  `fun` always gets string keys. Any other key in its result or in `:default`, at any depth, raises
+  an `ArgumentError`, and nothing is written.
+
   Exits with `{:quorate, :unavailable, why}` if nothing was written within the option `:timeout`
   (10,000 ms by default), and with `{:quorate, :unknown, why}` if the value may have been written.
   """
   @spec update(Quorate.key(), (value -> map), default: value, timeout: pos_integer) :: map
   def update(key, fun, options \\ []) when is_function(fun, 1) do
     options = options |> Keyword.validate!(default: nil, timeout: 10_000) |> Map.new()
+    options = %{options | default: options.default && normalize!(options.default)}
     client = Quorate.resolve(key)
 
     if client.mode != :cp do
@@ -67,7 +72,7 @@ defmodule Quorate.Config do
       exit({:quorate, :refused, why})
     end
 
-    value = update.fun.(entry.meta)
+    value = normalize!(update.fun.(entry.meta))
     timeout = time_left(update)
 
     with true <- timeout > update.reserve,
@@ -84,11 +89,33 @@ defmodule Quorate.Config do
       {:retry, why}
   end
 
+  # A function that writes atom keys usually reads them too, and then misses the stored value. For
+  # example, `&%{n: (&1[:n] || 0) + 1}` would always write 1, without any duplicate key.
+  defp normalize!(value) do
+    normalized = Meta.normalize!(value)
+    check_keys!(value)
+    normalized
+  end
+
+  defp check_keys!(map) when is_map(map) and not is_struct(map) do
+    for key <- Map.keys(map), not is_binary(key) do
+      raise ArgumentError,
+            "Quorate: a configuration has string keys, so the next update would not find " <>
+              "#{inspect(key)}. Use #{inspect(to_string(key))} instead"
+    end
+
+    check_keys!(Map.values(map))
+  end
+
+  defp check_keys!(list) when is_list(list), do: Enum.each(list, &check_keys!/1)
+  defp check_keys!(_other), do: :ok
+
   defp time_left(update), do: max(update.deadline - now(), 1)
   defp now, do: System.monotonic_time(:millisecond)
 
   @doc false
-  def child_spec(options), do: %{super(options) | id: {__MODULE__, options[:name]}}
+  def child_spec(options),
+    do: %{super(options) | id: {__MODULE__, options[:as] || options[:name]}}
 
   @doc "Starts a local copy of the value of `:name`. The option `:as` names the copy's process."
   @spec start_link(name: Quorate.key(), as: GenServer.name()) :: GenServer.on_start()
@@ -113,8 +140,11 @@ defmodule Quorate.Config do
   @doc "Waits until the value of a copy differs from `known`, and returns the newest value."
   @spec await_change(GenServer.server(), term, timeout) :: {:ok, value} | {:error, :timeout}
   def await_change(copy, known, timeout \\ :infinity)
-      when timeout == :infinity or (is_integer(timeout) and timeout >= 0),
-      do: GenServer.call(copy, {:await, known, timeout}, :infinity)
+      when timeout == :infinity or (is_integer(timeout) and timeout >= 0) do
+    # A map with atom keys would differ from every value.
+    known = if is_map(known), do: Meta.normalize!(known), else: known
+    GenServer.call(copy, {:await, known, timeout}, :infinity)
+  end
 
   @impl true
   def init(key) do
@@ -141,11 +171,16 @@ defmodule Quorate.Config do
     {:noreply, Enum.reduce(changed, %{state | value: value}, &reply(&2, &1, {:ok, value}))}
   end
 
-  def handle_info({:timeout, monitor}, state),
+  def handle_info({:timeout, monitor}, state) when is_reference(monitor),
     do: {:noreply, reply(state, monitor, {:error, :timeout})}
 
   def handle_info({:DOWN, monitor, _, _, _}, state),
     do: {:noreply, %{state | waiters: Map.delete(state.waiters, monitor)}}
+
+  def handle_info(message, state) do
+    Log.unexpected(__MODULE__, message)
+    {:noreply, state}
+  end
 
   defp reply(state, monitor, result) do
     Process.demonitor(monitor)

@@ -12,7 +12,7 @@ defmodule Quorate.Guard do
   #   and tracing would prevent the use of debuggers.
   # - It exits after all the processes that it stops. Only then does the keeper release the name.
 
-  alias Quorate.{Clock, Log}
+  alias Quorate.{Child, Clock, Log}
 
   # Timers stop while the machine is suspended, so the guard checks the clock at this interval.
   @check_interval 1_000
@@ -159,18 +159,39 @@ defmodule Quorate.Guard do
     exit(:name_lost)
   end
 
+  @doc "Calls `stop_tree/3` for a child's `:shutdown` value, and logs if the time was too short."
+  def shut_down(tree, _reason, :brutal_kill, _name), do: stop_tree(tree, :kill, 0)
+
+  def shut_down(tree, reason, time, name) do
+    with [_ | _] = killed <- stop_tree(tree, reason, time) do
+      limit = if time == :infinity, do: "the child had exited", else: "#{time} ms"
+
+      Log.write(:warning, fn ->
+        "killed #{inspect(killed)} of #{inspect(name)}, still running after #{limit}"
+      end)
+    end
+  end
+
   @doc """
   Sends an exit signal to `pid`, and waits up to `time` ms for it, the `workers` and their
   descendants to exit. Kills the remaining processes, and returns their pids.
+
+  `:infinity` applies only to `pid`. The others then get the default grace period, because nobody
+  else would ever stop a process that `pid` has left behind.
   """
   def stop_tree(%{pid: pid, workers: workers, keeper: _, ttl: _} = guard, reason, time) do
-    deadline = System.monotonic_time(:millisecond) + time
+    started = System.monotonic_time(:millisecond)
     pids = tree(guard, [pid | workers])
     backup = kill_after_caller(pids)
 
     if guard[:parent],
       do: send(guard.parent, {:stop_child, pid, reason}),
       else: Process.exit(pid, reason)
+
+    deadline =
+      if time == :infinity,
+        do: await_exit(pid) + Child.default_shutdown(),
+        else: started + time
 
     # A supervisor may have started new children meanwhile.
     pids = tree(guard, Enum.reject(pids, &ended?(&1, deadline)))
@@ -190,6 +211,12 @@ defmodule Quorate.Guard do
     end
 
     Process.spawn(kill, priority: :high)
+  end
+
+  # Returns the time of the exit.
+  defp await_exit(pid) do
+    monitor = Process.monitor(pid)
+    receive do: ({:DOWN, ^monitor, _, _, _} -> System.monotonic_time(:millisecond))
   end
 
   defp ended?(pid, deadline) do

@@ -196,11 +196,17 @@ defmodule Quorate.Keeper do
   def handle_info({{:slot_down, slot}, _, _, _, _}, state),
     do: handle_cast({:release_slot, slot}, state)
 
-  def handle_info({:DOWN, monitor, :process, _, _}, state) do
+  def handle_info({:DOWN, monitor, :process, _, _}, state)
+      when is_map_key(state.monitors, monitor) do
     entry = state.entries[state.monitors[monitor]]
     # The process is dead already, unless somebody has killed its guard.
     Process.exit(entry.pid, :kill)
     {:noreply, drop(state, entry)}
+  end
+
+  def handle_info(message, state) do
+    Log.unexpected(state.config.name, message)
+    {:noreply, state}
   end
 
   @impl true

@@ -6,4 +6,9 @@ defmodule Quorate.Log do
 
   @doc "Asynchronously logs the string that the function `text` returns."
   def write(level, text), do: spawn(fn -> Logger.log(level, "Quorate: " <> text.()) end)
+
+  @doc "Logs a stray message, which must not crash a process that other processes depend on."
+  def unexpected(receiver, message) do
+    write(:warning, fn -> "#{inspect(receiver)} ignores the message #{inspect(message)}" end)
+  end
 end

@@ -4,7 +4,7 @@ defmodule Quorate.Meta do
   # caller, so that invalid metadata raises there, and not in a task that also registers other
   # entries.
 
-  @doc "Returns the metadata as plain JSON terms, or raises an `ArgumentError`."
+  @doc "Returns the metadata as it will be read back, or raises an `ArgumentError`."
   def normalize!(meta) when is_map(meta) and not is_struct(meta), do: value(meta)
 
   def normalize!(meta),
@@ -20,9 +20,15 @@ defmodule Quorate.Meta do
       else: invalid(struct, "a list or a plain map, for example with Map.from_struct/1")
   end
 
-  defp value(%{} = map), do: Map.new(map, fn {key, value} -> {key(key), value(value)} end)
+  defp value(%{} = map) do
+    converted = Map.new(map, fn {key, value} -> {key(key), value(value)} end)
+    if map_size(converted) == map_size(map), do: converted, else: duplicate_keys(map)
+  end
+
   defp value(list) when is_list(list), do: Enum.map(list, &value/1)
-  defp value(term) when is_atom(term) or is_number(term), do: term
+  defp value(term) when is_boolean(term) or is_number(term), do: term
+  defp value(null) when null in [nil, :null], do: nil
+  defp value(atom) when is_atom(atom), do: Atom.to_string(atom)
 
   defp value(text) when is_binary(text) do
     if String.valid?(text),
@@ -35,6 +41,15 @@ defmodule Quorate.Meta do
   defp key(key) when is_atom(key), do: Atom.to_string(key)
   defp key(key) when is_binary(key) or is_number(key), do: value(to_string(key))
   defp key(key), do: invalid(key, "a string")
+
+  defp duplicate_keys(map) do
+    groups = map |> Map.keys() |> Enum.group_by(&key/1)
+    {text, [first, second | _]} = Enum.find(groups, fn {_, keys} -> length(keys) > 1 end)
+
+    raise ArgumentError,
+          "Quorate: the keys #{inspect(first)} and #{inspect(second)} are the same in JSON, so " <>
+            "one value would be lost. Metadata is read back with string keys; use #{inspect(text)}"
+  end
 
   defp invalid(term, wanted) do
     raise ArgumentError,

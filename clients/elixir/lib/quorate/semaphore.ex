@@ -5,6 +5,7 @@ defmodule Quorate.Semaphore do
       {:ok, report} = Quorate.Semaphore.run("exports", 3, fn permit -> export(permit.token) end)
 
   With a limit of 1 this is a fair lock, which also excludes a plain holder of the same name.
+  Callers may have different limits: each obeys the smallest among itself and those ahead of it.
 
   At most `limit + 16` callers of one client wait in the shared queue. Further callers wait on their
   own node, in order, so callers of another client can overtake them.
@@ -14,6 +15,7 @@ defmodule Quorate.Semaphore do
   # the holder. The client therefore stops the function by the deadline, but never the caller.
 
   require Logger
+  alias Quorate.{Child, Guard}
 
   @typedoc "A permit. `:token` is its fencing token, and the other fields are private."
   @type permit :: %__MODULE__{token: pos_integer}
@@ -32,16 +34,21 @@ defmodule Quorate.Semaphore do
   - `{:error, {:lost, why}}` if the permit was lost, and `fun` was stopped like a named process.
 
   Processes that `fun` has started with a link are stopped before the permit is released. If the
-  caller dies, it leaves the queue, or `fun` is stopped.
+  caller dies, it leaves the queue, or `fun` is stopped. In both cases, processes that trap exits
+  are killed after the option `:shutdown`, which is 5,000 ms by default; see `Quorate.stop_child/4`.
 
-  Exits with `{:quorate, :refused, why}` if a server rejects a request, if the semaphore is in use
-  with another limit, or if the limit is above 1 and somebody holds the name as a plain lock.
+  Exits with `{:quorate, :refused, why}` if a server rejects a request, or if the limit is above 1
+  and somebody holds the name as a plain lock.
   """
-  @spec run(Quorate.key(), pos_integer, (permit -> result), timeout: timeout) ::
+  @spec run(Quorate.key(), pos_integer, (permit -> result),
+          timeout: timeout,
+          shutdown: timeout | :brutal_kill
+        ) ::
           {:ok, result} | {:error, :timeout | {:lost, String.t()}}
         when result: term
   def run(key, limit, fun, options \\ []) when is_function(fun, 1) do
-    [timeout: timeout] = Keyword.validate!(options, timeout: :infinity)
+    options = Keyword.validate!(options, timeout: :infinity, shutdown: Child.default_shutdown())
+    timeout = options[:timeout]
     %{client: client, name: name} = settings = Quorate.resolve(key)
 
     unless settings.mode == :cp and settings.text == name and is_integer(limit) and limit >= 1 do
@@ -60,7 +67,8 @@ defmodule Quorate.Semaphore do
       caller: self(),
       one_try: timeout == 0,
       deadline: if(time != :infinity, do: System.monotonic_time(:millisecond) + time),
-      stop_time: min(div(settings.ttl, 10), 5_000)
+      shutdown: Child.shutdown!(options[:shutdown]),
+      stop_time: Guard.time_to_stop(settings)
     })
   end
 
@@ -140,8 +148,10 @@ defmodule Quorate.Semaphore do
     {:ok, watch} = Quorate.watch(:entries, {client, filters}, active: :once)
 
     permit = %{permit | member: member, holder: self()}
-    state = %{permit: permit, reply_to: reply_to, watch: watch, entries: [], task: nil, why: nil}
-    request |> Map.merge(state) |> Map.put(:slot, slot) |> loop()
+    # `stopper`: the process that waits during the grace period. `why`: the logged reason to wait.
+    state = %{permit: permit, reply_to: reply_to, slot: slot, watch: watch, entries: []}
+    state = Map.merge(state, %{task: nil, stopper: nil, why: nil})
+    loop(Map.merge(request, state))
   catch
     :exit, {:quorate, kind, why} -> exit({:shutdown, {kind, why}})
   end
@@ -168,7 +178,7 @@ defmodule Quorate.Semaphore do
     slot
   end
 
-  defp loop(%{task: task, watch: watch} = state) do
+  defp loop(%{task: task, stopper: stopper, watch: watch} = state) do
     receive do
       {:quorate, :entries, _, entries} ->
         Quorate.watch_next(watch)
@@ -181,13 +191,21 @@ defmodule Quorate.Semaphore do
       {:done, outcome} ->
         # The result counts even if the permit expires during its release.
         send(state.reply_to, {state.reply_to, outcome})
-        finish(state, :done)
+        # A function that returns within its grace period has already consumed the first signal.
+        if stopper, do: Process.exit(task, :shutdown)
+        loop(stop_task(state))
 
       :cancel ->
         finish(state, :cancelled)
 
       {:DOWN, _, _, _caller, _} ->
-        finish(state, :cancelled)
+        if task, do: loop(stop_task(state)), else: finish(state, :cancelled)
+
+      {:EXIT, ^stopper, :normal} ->
+        finish(%{state | task: nil}, :done)
+
+      {:EXIT, ^task, _} when stopper != nil ->
+        loop(state)
 
       # The client releases the entries after it has stopped what the task has left behind.
       {:EXIT, ^task, reason} ->
@@ -203,13 +221,21 @@ defmodule Quorate.Semaphore do
     end
   end
 
+  # The holder does not wait itself, because a loss has to cut the grace period short.
+  defp stop_task(%{stopper: nil, task: task, shutdown: shutdown, permit: permit} = state) do
+    stop = fn -> Quorate.stop_child(task, :shutdown, shutdown, name: permit.name) end
+    %{state | stopper: spawn_link(stop)}
+  end
+
+  defp stop_task(state), do: state
+
   defp check(%{permit: %{token: nil} = permit} = state) do
     token = member_token(permit) || finish(state, lost())
     members = state.entries |> Enum.filter(& &1[:group]) |> Enum.sort_by(& &1.token)
     {earlier, rest} = Enum.split_while(members, &(&1.token != token))
 
     # A view that lacks our own join may lack earlier members, too.
-    case rest != [] && classify(permit, earlier, lock_owner(state)) do
+    case rest != [] && classify(permit, earlier, lock(state)) do
       false -> state
       :granted when permit.limit == 1 -> claim_name(state)
       :granted -> grant(state, token)
@@ -219,7 +245,7 @@ defmodule Quorate.Semaphore do
   end
 
   defp check(%{permit: permit} = state) do
-    owner = lock_owner(state)
+    owner = lock(state)[:owner]
 
     cond do
       permit.limit > 1 and owner != nil -> finish(state, {:lost, locked(permit, owner)})
@@ -228,36 +254,35 @@ defmodule Quorate.Semaphore do
     end
   end
 
-  defp classify(%{limit: limit} = permit, earlier, owner) do
-    other = Enum.find(earlier, &(&1.meta["limit"] != limit))
+  defp classify(permit, earlier, lock) do
+    smallest = Enum.min([permit.limit | Enum.map(earlier, &limit/1)])
 
     cond do
-      other != nil and other == hd(earlier) ->
-        {:refused,
-         "#{other.member} uses #{inspect(permit.name)} with the limit " <>
-           "#{inspect(other.meta["limit"])}, not #{limit}; use the same limit everywhere"}
+      # A holder with a limit of 1 may release the name after its membership.
+      lock != nil and smallest > 1 and lock.meta["limit"] !== 1 ->
+        {:refused, locked(permit, lock.owner)}
 
-      other != nil ->
-        {:wait, "#{other.member} has another limit, and has to leave first"}
-
-      owner != nil and limit > 1 ->
-        {:refused, locked(permit, owner)}
-
-      length(earlier) >= limit ->
+      length(earlier) >= permit.limit ->
         {:wait, "all permits are taken"}
 
-      owner != nil ->
-        {:wait, "#{owner} holds the name"}
+      length(earlier) >= smallest ->
+        {:wait, "a member ahead of it has the limit #{smallest}, not #{permit.limit}"}
+
+      lock != nil ->
+        {:wait, "#{lock.owner} holds the name"}
 
       true ->
         :granted
     end
   end
 
+  defp limit(%{meta: %{"limit" => limit}}) when is_integer(limit) and limit >= 1, do: limit
+  defp limit(_member), do: 1
+
   defp claim_name(%{permit: permit} = state) do
     key = {permit.client, permit.name}
 
-    case Quorate.register_name(key, self()) do
+    case Quorate.register_name(key, self(), meta: %{limit: 1}) do
       :yes -> grant(state, Quorate.token(key) || finish(state, lost()))
       :no -> wait(state, "somebody else holds the name")
     end
@@ -294,7 +319,11 @@ defmodule Quorate.Semaphore do
   end
 
   defp finish(%{permit: permit} = state, outcome) do
-    if state.task, do: Quorate.stop_child(state.task, :shutdown, state.stop_time)
+    if state.task,
+      do: Quorate.stop_child(state.task, :shutdown, state.stop_time, name: permit.name)
+
+    # This also kills the processes that an ended task has left behind.
+    if state.stopper, do: Process.exit(state.stopper, :kill)
 
     # Releasing before the caller continues keeps its next try from queueing behind this one.
     unless match?({:lost, _}, outcome) do
@@ -307,7 +336,7 @@ defmodule Quorate.Semaphore do
     exit({:shutdown, outcome})
   end
 
-  defp lock_owner(state), do: Enum.find_value(state.entries, & &1[:owner])
+  defp lock(state), do: Enum.find(state.entries, & &1[:owner])
   defp lost, do: {:lost, "the entry was deleted, or its lease was not renewed in time"}
 
   defp locked(permit, owner),

@@ -10,12 +10,17 @@ defmodule Quorate.Singleton do
   Start this on every node. Each `Quorate.Singleton` waits until the name is free, and then calls
   `Scheduler.start_link(name: {:via, Quorate, "scheduler"})`. `Scheduler` has to pass `:name` on to
   `GenServer.start_link/3` or `Supervisor.start_link/3`. With `child: {Scheduler, interval: 5}` it
-  gets `:interval` as well.
+  gets `:interval` as well. `:child` may also be a child specification whose only argument is a
+  keyword list, or a function that takes the `:via` name and returns any child specification.
+
+  When `Quorate.Singleton` is stopped, the child's `:shutdown` value applies as under a supervisor,
+  and the name is released after the child has ended.
 
   If the process loses its name, `Quorate.Singleton` stops it as a supervisor would, and waits for
   the name again. A process that traps exits has a tenth of the `:ttl` (5 s at most) to run
-  `terminate/2`. If the process exits for any other reason, `Quorate.Singleton` exits with the same
-  reason, and its supervisor decides whether to restart it.
+  `terminate/2`, even if it was already stopping. If the process exits for any other reason,
+  `Quorate.Singleton` exits with the same reason, and its supervisor restarts it according to the
+  child's `:restart` value.
 
   A waiting singleton logs who owns the name, or why no server responds. Candidates do not form a
   queue: once the name is free, the first request wins.
@@ -24,42 +29,50 @@ defmodule Quorate.Singleton do
   processes are stopped.
   """
 
-  use GenServer, shutdown: 10_000
-  alias Quorate.{Guard, Keeper, Log, Watcher}
+  use GenServer
+  alias Quorate.{Child, Guard, Keeper, Log, Watcher}
 
   # In `cp`, retry at this interval in case the watch did not report that the name is free.
   @recheck_interval 30_000
   # In `ap`, an owner needs up to 7 s to register again after a restart of all servers.
   @owner_timeout 10_000
   @retry 1_000
-  @shutdown_timeout 5_000
+  # The time that the singleton needs to kill its child after the grace period.
+  @kill_time 5_000
 
   @doc false
   def child_spec(options) do
-    Map.put(super(options), :id, {__MODULE__, options[:name]})
+    {name, child} = parse!(options)
+
+    Supervisor.child_spec(super(options),
+      id: {__MODULE__, name},
+      restart: Map.get(child, :restart, :permanent),
+      shutdown: own_shutdown(child.shutdown)
+    )
   end
 
+  # This is not always `:infinity`, because the singleton is blocked while its child is in `init/1`.
+  defp own_shutdown(:infinity), do: :infinity
+  defp own_shutdown(:brutal_kill), do: @kill_time
+  defp own_shutdown(time), do: time + @kill_time
+
   @doc "Starts the candidate with the options `:name` and `:child`."
-  def start_link(options),
-    do: GenServer.start_link(__MODULE__, Keyword.validate!(options, [:name, :child]))
+  def start_link(options), do: GenServer.start_link(__MODULE__, parse!(options))
+
+  defp parse!(options) do
+    options = Keyword.validate!(options, [:name, :child])
+    name = Keyword.fetch!(options, :name)
+    {name, Child.spec!(Keyword.fetch!(options, :child), name: {:via, Quorate, name})}
+  end
 
   @impl true
-  def init(options) do
+  def init({name, child}) do
     Process.flag(:trap_exit, true)
-    name = Keyword.fetch!(options, :name)
-
-    {module, arguments} =
-      case Keyword.fetch!(options, :child) do
-        {module, arguments} -> {module, arguments}
-        module -> {module, []}
-      end
-
-    child = Supervisor.child_spec({module, [name: {:via, Quorate, name}] ++ arguments}, [])
     {config, _, text} = Quorate.split(name)
     {:ok, watcher} = Watcher.start_link(config, :owner, name, text, hold_max: @owner_timeout)
 
     # `guard`: the child's guard. `logged`: the last reason to wait that was logged.
-    state = %{name: name, mode: config.mode, start: child.start, watcher: watcher}
+    state = %{name: name, mode: config.mode, spec: child, watcher: watcher}
     state = Map.merge(state, %{pid: nil, guard: nil, owner: nil, timer: nil, logged: nil})
     {:ok, state, {:continue, :start}}
   end
@@ -67,9 +80,12 @@ defmodule Quorate.Singleton do
   @impl true
   def handle_continue(:start, state), do: start(state)
 
-  defp start(%{start: {module, function, arguments}} = state) do
+  defp start(%{spec: %{start: {module, function, arguments}}} = state) do
     case apply(module, function, arguments) do
       {:ok, pid} ->
+        started(%{state | pid: pid, logged: nil}, module)
+
+      {:ok, pid, _info} ->
         started(%{state | pid: pid, logged: nil}, module)
 
       # If the watch has not reported an owner yet, retry soon. The owner has only just registered,
@@ -187,14 +203,21 @@ defmodule Quorate.Singleton do
   def handle_info(:start, %{pid: nil} = state), do: start(state)
   def handle_info(:start, state), do: {:noreply, state}
 
+  def handle_info(message, state) do
+    Log.unexpected(__MODULE__, message)
+    {:noreply, state}
+  end
+
   @impl true
   def terminate(_, %{pid: nil}), do: :ok
 
-  def terminate(_, state), do: stop_child(state, :shutdown, @shutdown_timeout)
+  # A child without a guard does not hold the name, so it gets no grace period.
+  def terminate(_, %{guard: nil} = state), do: stop_child(state, :shutdown, :brutal_kill)
+  def terminate(_, state), do: stop_child(state, :shutdown, state.spec.shutdown)
 
   defp stop_child(state, reason, time) do
     if state.guard, do: Guard.follow(state.guard, child(state))
-    Guard.stop_tree(child(state), reason, time)
+    Guard.shut_down(child(state), reason, time, state.name)
   end
 
   defp child(state) do

@@ -1,0 +1,153 @@
+defmodule Quorate.Shards.Holder do
+  @moduledoc false
+  # The process that registers one shard's name. The client releases the name when the holder has
+  # exited, and kills the holder and its descendants when the name is lost.
+  #
+  # The child's parent is another process below the holder, because a parent is blocked while its
+  # child is in `init/1` or in its grace period, and the holder has to notice a loss meanwhile.
+
+  alias Quorate.{Child, Guard}
+  alias Quorate.Shards.Pool
+
+  @check_interval 1_000
+
+  @doc """
+  Claims a shard. The caller gets `{:claimed, holder, token}`, and `{:lost, holder}` after a loss.
+  The holder exits with `{:failed, reason}` if the child ends while the shard is wanted and held.
+  """
+  def start_link(pool, index) do
+    worker = self()
+    spawn_link(fn -> claim(pool, index, worker) end)
+  end
+
+  @doc "Starts the child of a claimed shard."
+  def run(holder), do: send(holder, {:run, self()})
+
+  @doc "Stops the child with its grace period, and then releases the shard."
+  def stop(holder), do: send(holder, {:stop, self()})
+
+  defp claim(pool, index, worker) do
+    Process.flag(:trap_exit, true)
+    key = Pool.key(pool, index)
+
+    with :yes <- Quorate.register_name(key, self(), meta: %{shards: pool.count}),
+         token when token != nil <- Quorate.token(key) do
+      send(worker, {:claimed, self(), token})
+      :timer.send_interval(@check_interval, :check)
+
+      # `phase`: `:claimed`, `:starting`, `:running` or `:stopping`.
+      loop(%{
+        pool: pool,
+        index: index,
+        name: Pool.shard_name(pool, index),
+        token: token,
+        worker: worker,
+        phase: :claimed,
+        parent: nil,
+        shutdown: nil
+      })
+    end
+  end
+
+  defp loop(%{worker: worker, parent: parent} = state) do
+    receive do
+      {:run, ^worker} ->
+        loop(start_child(state))
+
+      {:started, ^parent} ->
+        loop(%{state | phase: :running})
+
+      {:which_child, _} = request when parent != nil ->
+        send(parent, request)
+        loop(state)
+
+      {:stop, ^worker} ->
+        stop_child(state)
+
+      {:EXIT, ^parent, reason} ->
+        if state.phase != :stopping and held?(state), do: exit({:failed, reason})
+
+      {:EXIT, _guard, {:quorate, :name_lost, _, _} = reason} ->
+        lose(state, reason)
+
+      {:EXIT, _, reason} when reason != :normal ->
+        stop_child(state)
+
+      # `Quorate.unregister_name/1` on this node frees the name without an exit signal.
+      :check ->
+        if held?(state),
+          do: loop(state),
+          else: lose(state, {:quorate, :name_lost, state.name, nil})
+
+      # Until there is a parent, requests for the child wait in the mailbox.
+      _other when parent != nil ->
+        loop(state)
+    end
+  end
+
+  defp held?(state), do: Quorate.token({state.pool.client, state.name}) == state.token
+
+  defp start_child(%{name: name} = state) do
+    spec = Child.spec!(state.pool.child, shard: state.index, token: state.token)
+    holder = self()
+    parent = spawn_link(fn -> run_child(spec, name, holder) end)
+    %{state | phase: :starting, parent: parent, shutdown: spec.shutdown}
+  catch
+    _kind, reason -> exit({:failed, {reason, __STACKTRACE__}})
+  end
+
+  defp stop_child(%{phase: :claimed}), do: :ok
+  defp stop_child(%{phase: :stopping} = state), do: loop(state)
+
+  # A supervisor that hangs in `init/1` enforces no time limits on its own children.
+  defp stop_child(%{phase: :starting} = state) do
+    shutdown = if state.shutdown == :infinity, do: Child.default_shutdown(), else: state.shutdown
+    Quorate.stop_child(state.parent, :shutdown, shutdown, name: state.name)
+  end
+
+  defp stop_child(%{phase: :running} = state) do
+    Process.exit(state.parent, :shutdown)
+    loop(%{state | phase: :stopping})
+  end
+
+  defp lose(%{phase: :claimed}, _reason), do: :ok
+
+  defp lose(state, reason) do
+    send(state.worker, {:lost, self()})
+    Quorate.stop_child(state.parent, reason, Guard.time_to_stop(state.pool), name: state.name)
+  end
+
+  # The functions below run in the parent of a child.
+  defp run_child(%{start: {module, function, arguments}} = spec, name, holder) do
+    Process.flag(:trap_exit, true)
+
+    child =
+      case apply(module, function, arguments) do
+        {:ok, child} -> child
+        {:ok, child, _info} -> child
+        other -> exit({:child_not_started, other})
+      end
+
+    # A child that was started without a link would otherwise outlive a lost shard.
+    Process.link(child)
+    send(holder, {:started, self()})
+    supervise(child, spec.shutdown, name)
+  end
+
+  defp supervise(child, shutdown, name) do
+    receive do
+      {:which_child, reply_to} ->
+        send(reply_to, {reply_to, child})
+        supervise(child, shutdown, name)
+
+      {:EXIT, ^child, reason} ->
+        exit({:child_ended, reason})
+
+      {:EXIT, _, reason} when reason != :normal ->
+        Quorate.stop_child(child, reason, shutdown, name: name)
+
+      _other ->
+        supervise(child, shutdown, name)
+    end
+  end
+end
