@@ -11,12 +11,22 @@ from .client import Client
 from .config import Config, ConfigWatch
 from .election import Election, Leader
 from .entry import Change, Entry, Event, Meta, Token
-from .errors import Error, Incompatible, LeaseLost, NoAnswer, NotApplied, OutcomeUnknown, Refused
+from .errors import (
+    Error,
+    HandlerStuck,
+    Incompatible,
+    LeaseLost,
+    NoAnswer,
+    NotApplied,
+    OutcomeUnknown,
+    Refused,
+)
 from .group import Group, Membership
+from .handlers import Shard
 from .lease import Lease
 from .losses import end_process
 from .semaphore import Permit, Semaphore
-from .shards import Shard, Shards
+from .shards import Shards
 from .view import View
 from .watch import Watch
 
@@ -30,6 +40,7 @@ __all__ = [
     "Error",
     "Event",
     "Group",
+    "HandlerStuck",
     "Incompatible",
     "Leader",
     "Lease",

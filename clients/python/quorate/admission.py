@@ -1,4 +1,4 @@
-"""Local FIFO queues that limit how many threads of this process do the same thing at a time."""
+"""Local FIFO queues that limit how many threads or tasks do the same thing at a time."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import os
 import threading
 from collections.abc import Hashable
 
+from .aio import Signal
+
 #: The slots that have entered and not left, oldest first. Empty queues are removed.
 _queues: dict[Hashable, list[Slot]] = {}
 #: One lock for each process id, because a lock may be inherited in the locked state by a fork.
-_locks: dict[int, threading.Lock] = {}
+_locks: dict[int, threading.RLock] = {}
 
 
 class Slot:
@@ -18,32 +20,24 @@ class Slot:
     def __init__(self, key: Hashable, capacity: int) -> None:
         # A forked process must not wait for the threads of its parent.
         self._key = (os.getpid(), key, capacity)
-        self._lock = _locks.setdefault(os.getpid(), threading.Lock())
+        self._lock = _locks.setdefault(os.getpid(), threading.RLock())
         self._capacity = capacity
-        self._woken = threading.Event()
+        self.admitted = Signal()
 
     def enter(self) -> None:
         with self._lock:
             queue = _queues.setdefault(self._key, [])
             queue.append(self)
             if len(queue) <= self._capacity:
-                self._woken.set()
-
-    def wait(self, timeout: float) -> bool:
-        """Returns true once the slot is admitted or closed, or false after `timeout` seconds."""
-        return self._woken.wait(timeout)
+                self.admitted.set()
 
     def close(self) -> None:
-        """Interrupts `wait`. The waiting thread still has to call `leave`."""
-        self._woken.set()
-
-    def leave(self) -> None:
-        """Leaves the queue. This is safe even if a signal has interrupted `enter`."""
+        """Leaves the queue. This is safe to repeat, and if a signal has interrupted `enter`."""
         with self._lock:
             queue = _queues.get(self._key, [])
             if self in queue:
                 queue.remove(self)
             if len(queue) >= self._capacity:
-                queue[self._capacity - 1]._woken.set()
+                queue[self._capacity - 1].admitted.set()
             if not queue:
                 _queues.pop(self._key, None)

@@ -23,7 +23,8 @@ Lines = queue.SimpleQueue[Union[tuple[int, str], threading.Event]]
 _logger = logging.getLogger("quorate")
 #: The log queues by process id, because a forked process lacks its parent's logging thread.
 _lines: dict[int, Lines] = {}
-_finishing: set[threading.Thread] = set()
+#: The releases in progress, by process id.
+_unfinished: dict[int, set[object]] = {}
 
 
 def start(name: str, function: Callable[[], object]) -> threading.Thread:
@@ -33,10 +34,12 @@ def start(name: str, function: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def finish_before_exit(thread: threading.Thread) -> None:
-    """Makes the process wait briefly at exit for a thread that is releasing a resource."""
-    _finishing.difference_update([done for done in _finishing.copy() if not done.is_alive()])
-    _finishing.add(thread)
+def delay_exit() -> Callable[[], None]:
+    """Makes the process wait briefly at exit, until the returned function is called."""
+    unfinished = _unfinished.setdefault(os.getpid(), set())
+    release = object()
+    unfinished.add(release)
+    return lambda: unfinished.discard(release)
 
 
 def log(level: int, text: str) -> None:
@@ -81,7 +84,7 @@ def _write(lines: Lines) -> None:
 @atexit.register
 def _finish() -> None:
     deadline = time.monotonic() + EXIT_TIMEOUT
-    while time.monotonic() < deadline and any(thread.is_alive() for thread in _finishing.copy()):
+    while time.monotonic() < deadline and _unfinished.get(os.getpid()):
         time.sleep(0.005)
     if os.getpid() in _lines:
         written = threading.Event()

@@ -96,6 +96,10 @@ class Bindings:
         """Returns the bindings that have a fencing token, keyed by its string form."""
         return {str(one.token): one for one in self.by_path.values() if one.token is not None}
 
+    def is_settled(self) -> bool:
+        """Returns true if no entry has to be written or withdrawn."""
+        return not self.orphans and not any(one.is_pending for one in self.by_path.values())
+
     def absent(self) -> list[Binding]:
         """Returns the bindings whose entry is missing or has outdated metadata, names first."""
         absent = [one for one in self.by_path.values() if one.is_pending]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import traceback
 from collections.abc import Iterator
 from types import TracebackType
 from typing import Callable, Generic
@@ -10,6 +12,11 @@ from typing import Callable, Generic
 from .aio import Block, Stop
 from .errors import LeaseLost
 from .lease import AnyLease
+from .losses import closed
+
+#: The seconds that the body of an `async with` gets to stop after `Client.close`, and that its
+#: thread gets after a cancellation.
+GRACE = 5.0
 
 
 class LeaseBlock(Generic[AnyLease]):
@@ -33,7 +40,7 @@ class LeaseBlock(Generic[AnyLease]):
     def __enter__(self) -> AnyLease:
         with self._entering():
             self._lease = self._attach_on_lost(self._acquire(Stop()))
-            return self._lease
+            return self._lease.__enter__()
 
     def __exit__(
         self,
@@ -41,19 +48,25 @@ class LeaseBlock(Generic[AnyLease]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        lease = self._lease
         self._is_in_use = False
-        self._lease.__exit__(kind, error, trace)
+        lease.__exit__(kind, error, trace)
 
     async def __aenter__(self) -> AnyLease:
         with self._entering():
             while True:
-                self._block = Block(self._acquire)
-                self._lease = await self._block.enter()
-                # The lease may have been acquired and lost while the loop was blocked.
-                if self._lease.valid:
-                    self._lease.when_lost(self._block.cancel_body)
-                    return self._attach_on_lost(self._lease)
-                await self._block.exit(None)
+                block = self._block = Block()
+                try:
+                    await self._start_acquiring(block)
+                    self._lease = await block.enter()
+                    # The lease may have been acquired and lost while the loop was blocked.
+                    if self._lease.valid:
+                        _supervise_body(block, self._lease)
+                        return self._attach_on_lost(self._lease)
+                except BaseException:
+                    block.release()
+                    raise
+                await block.exit(None)
 
     async def __aexit__(
         self,
@@ -63,9 +76,16 @@ class LeaseBlock(Generic[AnyLease]):
     ) -> None:
         self._is_in_use = False
         lost = self._lease._error_at_exit()
+        if not lost and _has_abandoned_thread(error):
+            self._lease._interrupt(closed())
+            self._block.release_after(GRACE)
+            return
         is_own_cancellation = await self._block.exit(error)
         if lost and (error is None or is_own_cancellation):
             raise lost from None
+
+    async def _start_acquiring(self, block: Block[AnyLease]) -> None:
+        block.start(self._acquire)
 
     @contextlib.contextmanager
     def _entering(self) -> Iterator[None]:
@@ -82,3 +102,27 @@ class LeaseBlock(Generic[AnyLease]):
         if self._on_lost:
             lease.when_lost(self._on_lost)
         return lease
+
+
+def _has_abandoned_thread(error: BaseException | None) -> bool:
+    """Returns true if a cancellation has interrupted `to_thread`, whose thread keeps running."""
+    if not isinstance(error, asyncio.CancelledError):
+        return False
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(frame.f_code is asyncio.to_thread.__code__ for frame, _ in frames)
+
+
+def _supervise_body(block: Block[AnyLease], lease: AnyLease) -> None:
+    """Cancels the body immediately after a loss, and after a grace period if the client closes."""
+
+    def on_lost(lost: LeaseLost) -> None:
+        if lost.code != "lease_closed":
+            block.cancel_body()
+
+    def on_client_closed() -> None:
+        lease._interrupt()
+        block.cancel_body(GRACE)
+        lease._resources.interrupted.add(block)
+
+    lease._begin_work(on_client_closed)
+    lease._listen(on_lost)

@@ -15,7 +15,6 @@ earlier. Its grants are older, so they would win against the next holders when t
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import time
 from collections import Counter
@@ -148,8 +147,17 @@ class Broadcast:
 
 def _start_unawaited(server: Endpoint, work: Callable[[], None]) -> None:
     server.unawaited = [thread for thread in server.unawaited if thread.is_alive()]
-    if len(server.unawaited) < UNAWAITED_MAX:
-        with contextlib.suppress(RuntimeError):
-            thread = background.start("stop", work)
-            server.unawaited.append(thread)
-            background.finish_before_exit(thread)
+    if len(server.unawaited) >= UNAWAITED_MAX:
+        return
+    allow_exit = background.delay_exit()
+
+    def run() -> None:
+        try:
+            work()
+        finally:
+            allow_exit()
+
+    try:
+        server.unawaited.append(background.start("stop", run))
+    except RuntimeError:
+        allow_exit()

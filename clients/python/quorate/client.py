@@ -11,18 +11,31 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, TypeVar
 
+from . import aio
 from .access import TlsFiles, token_source
 from .agreement import Agreement
+from .block import GRACE
 from .config import Config
 from .connection import Endpoint, Health, Origin, Request, TransportError, segment
 from .election import Election
 from .endpoints import Endpoints
-from .entry import Entry, Meta, Token, member_path, name_path
+from .entry import Entry, Meta, Token, copy_meta, member_path, name_path
 from .errors import Error, LeaseLost, NoAnswer, Refused
 from .group import Group
 from .hedge import Hedge
-from .lease import LEASE_GONE, Lease
-from .responses import LOCAL_REJECTIONS, TITLES, UNREADABLE, Reply, error_rank, failure, problem
+from .lease import Lease
+from .resources import Resources
+from .responses import (
+    LEASE_GONE,
+    LOCAL_REJECTIONS,
+    TITLES,
+    UNREADABLE,
+    Reply,
+    error_rank,
+    failure,
+    problem,
+)
+from .scheduling import PerProcess
 from .semaphore import Semaphore
 from .shards import Shards
 from .validity import now
@@ -93,12 +106,53 @@ class Client:
         self.endpoints = Endpoints(Origin.parse(url, tls, headers) for url in urls)
         self.mode = mode
         self.timeout = timeout
-        #: The leases that are being kept alive.
-        self.leases: set[Lease] = set()
+        self._resources = PerProcess(Resources)
+        self._is_closed = False
 
     def __repr__(self) -> str:
         urls = ",".join(host.origin.url for host in self.endpoints.hosts)
         return f"Client({urls!r}, mode={self.mode!r})"
+
+    def close(self) -> None:
+        """Stops this process's workers, and closes its watches, memberships and leases.
+
+        A lease whose `with` block is still running becomes invalid, but is kept alive until the
+        block exits. Afterwards, creating a lease or a watch raises `RuntimeError`.
+        """
+        resources = self._resources.get()
+        # Handlers may still need the client during their grace period.
+        resources.stop_workers()
+        self._is_closed = True
+        resources.close()
+        for endpoint in self.endpoints.known():
+            endpoint.close_idle()
+
+    async def aclose(self) -> None:
+        """Like `close`, for asyncio. It also waits for the elections and permits of other tasks.
+        After a cancellation, it continues in the background."""
+        await aio.in_thread("close", self.close)
+        deadline = time.monotonic() + GRACE + self.timeout
+        for block in self._resources.get().interrupted.copy():
+            await block.wait_closed(deadline - time.monotonic())
+
+    def __enter__(self) -> Client:
+        self._check_open()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Client:
+        return self.__enter__()
+
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        # A coroutine that is being destroyed must not wait.
+        if not isinstance(error, GeneratorExit):
+            await self.aclose()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise RuntimeError(f"{self!r} is closed")
 
     @property
     def is_sure(self) -> bool:
@@ -123,7 +177,7 @@ class Client:
         not exist. Otherwise `Refused` is raised, with the code `revision_stale` or `name_exists`.
         """
         path = name_path(name) + ("?takeover=true" if takeover else "")
-        body = {"owner": owner, "meta": dict(meta or {})}
+        body = {"owner": owner, "meta": copy_meta(meta)}
         headers = {}
         if if_match is not None:
             headers["If-Match"] = f'"{if_match}"'
@@ -149,7 +203,7 @@ class Client:
         return self._release(member_path(group, member), token)
 
     def _release(self, path: str, token: Token) -> bool:
-        for lease in self.leases.copy():
+        for lease in self._resources.get().keeper.leases():
             binding = lease._forget(path, token)
             if binding and self.mode == "ap":
                 return lease._end(path, binding.entry, binding)
@@ -191,11 +245,22 @@ class Client:
         return Semaphore(self, name, limit, owner or socket.gethostname(), ttl)
 
     def shards(
-        self, pool: str, count: int, *, worker: str | None = None, ttl: float = 10.0
+        self,
+        pool: str,
+        count: int,
+        *,
+        worker: str | None = None,
+        ttl: float = 10.0,
+        ready_after: float = 5.0,
+        grace: float = 5.0,
     ) -> Shards:
-        """Returns one worker of a pool that shares `count` shards. `worker` labels this process in
-        the registry, and is the host name by default. Requires `cp`."""
-        return Shards(self, pool, count, worker or socket.gethostname(), ttl)
+        """Returns one worker of a pool that shares `count` shards. Requires `cp`.
+
+        `worker` labels this process in the registry, and is the host name by default. Ready workers
+        hand shards over to it `ready_after` seconds after it has joined. A handler has `grace`
+        seconds to return once `shard.valid` is false.
+        """
+        return Shards(self, pool, count, worker or socket.gethostname(), ttl, ready_after, grace)
 
     def config(self, name: str) -> Config:
         """Returns the shared configuration that is stored under a name."""
@@ -227,6 +292,7 @@ class Client:
         With `initial`, the watch starts with the current state. With the `position` of another
         watch, it starts with the changes since that position.
         """
+        self._check_open()
         wanted = _filters(names, name_prefixes, groups, group_prefixes)
         return Watch(self, wanted, initial, position)
 
@@ -288,11 +354,14 @@ class Client:
         self, request: Request, read: Callable[[Any], T], timeout: float
     ) -> Reply[T]:
         """Sends a keep-alive, which may take longer than the client's timeout."""
-        deadline = time.monotonic() + min(max(self.timeout, KEEP_ALIVE_TIMEOUT), timeout)
+        deadline = time.monotonic() + self._keep_alive_timeout(timeout)
         reply = self._send_with_failover(request, read, deadline)
         if reply.health < Health.SURE:
             self.endpoints.find_better(Health.UNSURE, 0)
         return reply
+
+    def _keep_alive_timeout(self, remaining: float) -> float:
+        return min(max(self.timeout, KEEP_ALIVE_TIMEOUT), remaining)
 
     def _send_with_failover(
         self, request: Request, read: Callable[[Any], T], deadline: float

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Callable
 
+from . import aio
 from .background import log
 from .entry import Entry, Meta
 from .errors import Error, Incompatible, NotApplied
@@ -129,12 +130,23 @@ class ConfigWatch:
         return map(_value, self._view)
 
     def __aiter__(self) -> AsyncIterator[Meta | None]:
-        return (_value(entries) async for entries in self._view)
+        lists = self._view.__aiter__()
+
+        async def read() -> Meta | None:
+            return _value(await lists.__anext__())
+
+        return aio.Reader(read)
 
     def __enter__(self) -> ConfigWatch:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> ConfigWatch:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
         self.close()
 
 

@@ -8,10 +8,10 @@ import random
 import time
 from typing import TYPE_CHECKING, Callable
 
-from .aio import Stop
+from .aio import Block, Stop
 from .background import log
 from .block import LeaseBlock
-from .entry import Entry, Meta, Token, name_path
+from .entry import Entry, Meta, Token, copy_meta, name_path
 from .errors import Error, LeaseLost, Refused
 from .lease import Lease
 
@@ -64,7 +64,7 @@ class Election(LeaseBlock[Leader]):
         self.owner = owner
         self._client = client
         self._ttl = ttl
-        self._meta = meta
+        self._meta = copy_meta(meta)
 
     def __repr__(self) -> str:
         return f"<Election {self.name!r}, owner {self.owner!r}>"
@@ -78,6 +78,9 @@ class Election(LeaseBlock[Leader]):
         available. Raises `TimeoutError` after `timeout` seconds.
         """
         return self._attach_on_lost(self._campaign(Stop(), timeout))
+
+    async def _start_acquiring(self, block: Block[Leader]) -> None:
+        block.start(self._campaign, self._client._resources.get().acquisitions)
 
     def _try(self, deadline: float) -> Leader:
         leader = Leader(self._client, self._ttl, deadline - time.monotonic())
@@ -102,8 +105,10 @@ class Election(LeaseBlock[Leader]):
                 return self._try(deadline if timeout else math.inf)
             except Error as raised:
                 error = raised
+            self._client._check_open()
             if not error.current and not self._client.is_transient(error):
                 raise error
+            self._client._resources.get().acquisitions.detach()
             reason = f"{error.current.owner!r} has the name" if error.current else str(error)
             is_silent = time.monotonic() < log_at
             if not is_silent and error.code != logged_code:

@@ -95,9 +95,19 @@ class Event:
 
 
 def copy_meta(meta: Meta | None) -> Meta:
-    """Returns a deep copy that the caller cannot change. Raises `TypeError` unless it is JSON."""
-    copy: Meta = json.loads(encode(dict(meta or {})))
+    """Returns a deep copy that the caller cannot change. Raises `TypeError` unless it is JSON, and
+    `ValueError` if two keys, such as 1 and "1", become the same string."""
+    copy: Meta = json.loads(encode(dict(meta or {})), object_pairs_hook=_reject_duplicates)
     return copy
+
+
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    result = {}
+    for key, value in pairs:
+        if key in result:
+            raise ValueError(f"two keys both become {key!r} in JSON: use only strings as keys")
+        result[key] = value
+    return result
 
 
 def check_recipe_name(name: str) -> None:

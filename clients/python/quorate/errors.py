@@ -75,6 +75,10 @@ class LeaseLost(Error):
 
 
 class Incompatible(Error):
-    """Other processes use the same semaphore, pool or name in a different way."""
+    """Other processes use the name of a semaphore or a configuration as a lock."""
 
     outcome = "not_applied"
+
+
+class HandlerStuck(Error):
+    """The handler of a shard could not be stopped. It keeps its shard until the process exits."""

@@ -7,16 +7,17 @@ import math
 import random
 import threading
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Callable
 
-from . import aio, background
+from . import aio, recovery
 from .background import log
 from .bindings import Binding
 from .connection import segment
 from .entry import Entry, Meta, copy_meta, entry_path
-from .errors import Error
+from .errors import Error, NotApplied
 from .lease import RETRY_MAX, Lease
 from .losses import closed
+from .scheduling import call_later
 
 if TYPE_CHECKING:
     from .client import Client
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 
 #: In an event loop, a membership logs a warning unless its block starts within this many seconds.
 UNUSED_MAX = 1.0
+#: How often `wait_joined` checks the membership, in seconds.
+POLL_PERIOD = 0.1
 
 
 class Group:
@@ -80,7 +83,7 @@ class Membership:
         self._error: Error | None = None
         #: Ensures that metadata which is set during the first join is not dropped.
         self._lock = threading.Lock()
-        self._block: aio.Block[Membership]
+        self._block: aio.Block[Membership] | None = None
         loop = aio.running_loop()
         if loop:
             loop.call_later(UNUSED_MAX, self._warn_if_unused)
@@ -104,9 +107,9 @@ class Membership:
             if error and not self._can_retry(error):
                 raise error
             left = deadline - time.monotonic()
-            if self._is_closed or left <= 0:
+            if self._is_closed or self._client._is_closed or left <= 0:
                 return False
-            time.sleep(min(left, aio.POLL_PERIOD))
+            time.sleep(min(left, POLL_PERIOD))
         return True
 
     def set_meta(self, meta: Meta) -> None:
@@ -136,24 +139,40 @@ class Membership:
         self.close()
 
     async def __aenter__(self) -> Membership:
-        self._block = aio.Block(lambda _: self._start())
+        if self._block:
+            raise RuntimeError(f"{self!r} was entered before: call join() for each block")
+        queued_at = time.monotonic()
+
+        def join(stop: aio.Stop) -> Membership:
+            return self if stop.wait() else self._start(queued_at)
+
+        self._block = aio.Block()
+        self._block.start(join, self._client._resources.get().joins)
         return await self._block.enter()
 
     async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
-        await self._block.exit(error)
+        if self._block:
+            await self._block.exit(error)
+
+    def _close_later(self, done: Callable[[], object]) -> None:
+        self._is_closed = True
+        if self._lease:
+            self._lease._close_later(done)
+        else:
+            done()
 
     def _warn_if_unused(self) -> None:
-        if not self._is_started and not self._is_closed:
+        if not self._is_started and not self._is_closed and not self._block:
             advice = "inside an event loop, write `async with group.join(...):`"
             log(logging.WARNING, f"{self!r} has not joined: {advice}")
 
-    def _start(self) -> Membership:
+    def _start(self, queued_at: float = math.inf) -> Membership:
         if self._is_closed:
             raise RuntimeError("this membership is closed: call join() for each block")
         if not self._is_started:
             self._is_started = True
             try:
-                self._join_now_or_later()
+                self._join_now_or_later(queued_at)
             except BaseException:
                 self._is_closed = True
                 if self._lease:
@@ -161,27 +180,42 @@ class Membership:
                 raise
         return self
 
-    def _join_now_or_later(self) -> None:
+    def _join_now_or_later(self, queued_at: float) -> None:
         try:
-            self._join()
+            self._join_unless_outage(queued_at)
         except Error as error:
             if self._client.mode != "ap" or not self._can_retry(error):
                 raise
             self._report(error)
-            background.start("join", self._keep_joining)
+            self._queue_retry()
+
+    def _join_unless_outage(self, queued_at: float) -> None:
+        breaker = self._client._resources.get().join_breaker
+        if cause := breaker.outage_since(queued_at):
+            raise NotApplied(cause.code, cause.title, cause.detail, cause.endpoint, retryable=True)
+        try:
+            self._join()
+        except Error as error:
+            breaker.record(error)
+            raise
+        breaker.record(None)
 
     def _can_retry(self, error: Error) -> bool:
         # A lease whose creation had an unknown outcome expires with nothing bound to it.
         return self._client.is_transient(error) or error.outcome == "unknown"
 
-    def _keep_joining(self) -> None:
+    def _queue_retry(self) -> None:
+        self._client._resources.get().join_retries.submit(self._retry)
+
+    def _retry(self) -> None:
         """Retries even after a rejection, because an operator may still fix the permissions."""
-        while not self._entry and not self._is_closed:
-            try:
-                self._join()
-            except Error as error:
-                self._report(error)
-                time.sleep(RETRY_MAX * random.uniform(0.5, 1))
+        if self._is_closed or self._client._is_closed:
+            return
+        try:
+            self._join()
+        except Error as error:
+            self._report(error)
+            call_later(RETRY_MAX * random.uniform(0.5, 1), self._queue_retry)
 
     def _report(self, error: Error) -> None:
         is_new = not self._error or self._error.code != error.code
@@ -200,13 +234,15 @@ class Membership:
                 if meta is self._meta:
                     self._entry, self._error = entry, None
         if self._is_closed:
-            self._lease.close()
+            # A concurrent `close` may have missed the lease or its entry.
+            self._lease.abandon(closed())
+            self._lease._revoke()
 
 
 class _MemberLease(Lease):
-    """The lease of one membership. It holds no name, so it may be replaced in `cp`, too."""
+    """The lease of one membership."""
 
-    _replaced_in = ("ap", "cp")
+    _is_membership = True
 
     def set_meta(self, entry: Entry, meta: Meta) -> None:
         """Writes metadata by rejoining, so that a later twin's entry is not overwritten."""
@@ -218,7 +254,7 @@ class _MemberLease(Lease):
             previous = binding.body
             binding.body, binding.is_outdated = body, True
         try:
-            self._restore(binding, self.id)
+            recovery.restore(self, binding, self.id)
         except Error as error:
             if error.outcome != "unknown" and not self._client.is_transient(error):
                 with self._changed:

@@ -6,7 +6,6 @@ that uses the same owner or member id.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import os
@@ -18,16 +17,18 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Callable, TypeVar
 from urllib.parse import unquote
 
-from . import background
+from . import background, recovery
 from .background import log
 from .bindings import Binding, Bindings
 from .broadcast import Broadcast
 from .connection import Health, Request, segment
-from .endpoints import SEARCH_TIMEOUT, SEARCH_WAIT_MAX
-from .entry import Entry, Meta, Token, copy_meta, entry_path, is_older, member_path, name_path
+from .endpoints import SEARCH_WAIT_MAX
+from .entry import Entry, Meta, Token, copy_meta, entry_path, member_path, name_path
 from .errors import Error, LeaseLost, Refused
-from .losses import closed, end_process, entry_lost, expired
-from .responses import KeepAliveResult, Reply
+from .keeper import WAIT_MAX
+from .losses import client_closed, closed, end_process, entry_lost, expired
+from .responses import LEASE_GONE, KeepAliveResult, Reply
+from .scheduling import spawn
 from .validity import KEEP_ALIVE_PERIOD_MAX, KEEP_ALIVES, Validity, now
 
 if TYPE_CHECKING:
@@ -35,24 +36,18 @@ if TYPE_CHECKING:
 
     from .client import Client
 
-#: Maximum duration of one wait, in seconds. This bounds the delay of `when_lost` after a suspend.
-WAIT_MAX = 1.0
 #: Maximum number of fencing tokens that a server checks in one keep-alive.
 TOKENS_MAX = 1000
 #: Maximum backoff after a failed request, which bounds the time to notice restarted servers.
 RETRY_MAX = 1.0
-#: Maximum time for which deleting former grants may delay a loss notification, in seconds.
-WITHDRAW_TIMEOUT = 1.0
 #: Maximum number of former lease ids to remember. Older leases expired long ago.
 FORMER_MAX = 1000
-#: The error codes which mean that a lease is not alive at a server.
-LEASE_GONE = ("lease_unknown", "lease_expired")
 
 AnyLease = TypeVar("AnyLease", bound="Lease")
 
 
 class Lease:
-    """A lease that a thread keeps alive until it is closed or the process exits.
+    """A lease that its client keeps alive until it is closed or the process exits.
 
     The lease is valid for 90% of its TTL after the last acknowledged keep-alive was *sent*. So
     `valid` becomes false before another process can acquire the lease's entries. `valid` reads the
@@ -72,35 +67,47 @@ class Lease:
     Requests, callbacks and log handlers can block, so they never run while the lock is held.
     """
 
-    #: The modes in which an expired or revoked lease is replaced.
-    _replaced_in: tuple[str, ...] = ("ap",)
+    #: True if the lease holds only one member, so that it may be replaced in `cp`, too.
+    _is_membership = False
 
     def __init__(self, client: Client, ttl: float, timeout: float | None = None) -> None:
+        client._check_open()
         self.ttl = ttl
         self._client = client
-        self._is_replaceable = client.mode in self._replaced_in
+        self._resources = client._resources.get()
+        self._keeper = self._resources.keeper
+        self._period = min(ttl / KEEP_ALIVES, KEEP_ALIVE_PERIOD_MAX)
+        self._is_replaceable = client.mode == "ap" or self._is_membership
         # A forked process has no keep-alive thread, and must not revoke its parent's lease.
         self._process = os.getpid()
         self._changed = threading.Condition()
         self._lost: LeaseLost | None = None
         self._logs_loss = True
+        self._is_expiry_logged = False
+        self._is_revoked = False
+        self._listeners: list[Callable[[LeaseLost], object]] = []
+        #: Asks the work that runs under this lease to stop. None if no such work is known.
+        self._stop_signal: Callable[[], object] | None = None
+        #: Makes the lease appear lost to its user, while it is still kept alive.
+        self._interruption: LeaseLost | None = None
         self._bound = Bindings()
         self._former: deque[str] = deque(maxlen=FORMER_MAX)
         #: The server's and the client's digest at the last check that found nothing missing.
         self._checked = (0, 0)
         #: The conflict records that the next keep-alive acknowledges.
         self._seen: list[str] = []
-        #: The thread that restores missing entries, keyed by the id of the lease that it uses.
-        self._binders: dict[str, threading.Thread] = {}
+        #: The ids of the leases under which missing entries are being restored.
+        self._restoring: set[str] = set()
         #: The current lease and its validity, regardless of which entries are bound to it.
         self.id, self._validity = self._create(timeout)
         #: The deadline of `valid`. It is extended only while the lease holds all its names.
         self._valid_until = self._validity.until
         self._was_valid_at_last_check = True
-        #: When the next keep-alive is to be sent.
-        self._due = self._validity.sent + self._period()
-        client.leases.add(self)
-        background.start(f"lease {self.id}", self._keep_alive)
+        self._keeper.add(self, self._next_due())
+        if client._is_closed:
+            # The client was closed during the request, and may have missed this lease.
+            self.close(timeout=0)
+            client._check_open()
 
     def __repr__(self) -> str:
         state = "lost" if self.lost else f"{self.remaining:.1f} s left"
@@ -113,10 +120,8 @@ class Lease:
             return LeaseLost(
                 "lease_foreign", "The lease belongs to the process that this one was forked from."
             )
-        with self._changed:
-            if not self._is_replaceable and not self._validity.remaining(now()):
-                self.abandon(expired())
-            return self._lost
+        self._notice_expiry()
+        return self._lost or self._interruption
 
     @property
     def valid(self) -> bool:
@@ -168,15 +173,14 @@ class Lease:
     def when_lost(self, callback: Callable[[LeaseLost], object]) -> None:
         """Calls `callback` in a separate thread when the lease is lost, but not on `close`."""
 
-        def wait() -> None:
-            lost = self.wait_lost()
-            if lost and lost.code != "lease_closed":
-                callback(lost)
+        def notify(lost: LeaseLost) -> None:
+            if lost.code != "lease_closed":
+                spawn(f"lease {self.id} lost", lambda: callback(lost))
 
         if callback is end_process:
             # `end_process` prints the reason itself.
             self._logs_loss = False
-        background.start(f"lease {self.id} lost", wait)
+        self._listen(notify)
 
     def register(
         self,
@@ -217,6 +221,8 @@ class Lease:
         member id has it. After an error, stop relying on the entry and call this method again.
         Otherwise the entry may stay for the life of the lease.
         """
+        if self._process != os.getpid():
+            return False
         path = entry_path(entry)
         binding = self._forget(path, entry.token)
         return self._end(path, binding.entry if binding else entry, binding)
@@ -224,28 +230,54 @@ class Lease:
     def abandon(self, reason: LeaseLost) -> None:
         """Marks the lease as lost and stops its keep-alives. Its entries stay in the registry until
         `close` or until the lease expires, which gives the work under the lease time to stop."""
+        if self._process != os.getpid():
+            return
         with self._changed:
             if self._lost:
                 return
             self._lost = reason
             self._changed.notify_all()
+        self._keeper.remove(self)
         if reason.code != "lease_closed" and self._logs_loss:
             subject = "" if reason.code in ("name_lost", "member_lost") else f"{self._subject()}: "
             log(logging.WARNING, f"{subject}{reason}")
+        while self._listeners:
+            self._listeners.pop()(reason)
 
     def close(self, timeout: float | None = None) -> None:
         """Revokes the lease and all its entries. If no server can be reached, they expire within
         the TTL. After `timeout` seconds, the request continues in the background.
         """
+        if self._process != os.getpid() or self._is_revoked:
+            return
+        if timeout is None:
+            self.abandon(closed())
+            self._revoke()
+        else:
+            done = threading.Event()
+            self._close_later(done.set)
+            done.wait(timeout)
+
+    def _close_later(self, done: Callable[[], object]) -> None:
+        """Stops the keep-alives now, revokes the lease in the background, and then calls `done`."""
         if self._process != os.getpid():
+            done()
             return
         self.abandon(closed())
-        if timeout is not None:
-            # Threads cannot be started during interpreter shutdown.
-            with contextlib.suppress(RuntimeError):
-                thread = background.start(f"lease {self.id} closed", self.close)
-                background.finish_before_exit(thread)
-                return thread.join(timeout)
+        queued_at = time.monotonic()
+        allow_exit = background.delay_exit()
+
+        def close() -> None:
+            try:
+                if not self._resources.release_breaker.outage_since(queued_at):
+                    self.close()
+            finally:
+                allow_exit()
+                done()
+
+        self._resources.releases.submit(close, is_urgent=not self._is_membership)
+
+    def _revoke(self) -> None:
         with self._changed:
             leases, bindings = self._leases(), self._bound.copy()
         try:
@@ -255,8 +287,13 @@ class Lease:
                 self._client.call(Request("DELETE", f"leases/{segment(self.id)}"), bool)
         except Error as error:
             log(logging.INFO, f"{self._subject()} could not be revoked, and will expire: {error}")
+            self._resources.release_breaker.record(error)
+        else:
+            self._is_revoked = True
+            self._resources.release_breaker.record(None)
 
     def __enter__(self: AnyLease) -> AnyLease:
+        self._begin_work(self._interrupt)
         return self
 
     def __exit__(
@@ -269,6 +306,40 @@ class Lease:
         self.close()
         if lost and error is None:
             raise lost
+
+    def _begin_work(self, stop_signal: Callable[[], object]) -> None:
+        """Makes `Client.close` call `stop_signal`, instead of revoking the lease under the work."""
+        # `Client.close` sets its flag before it reads the signal, so one side sees the other.
+        self._stop_signal = stop_signal
+        if self._client._is_closed:
+            self.close(timeout=0)
+            self._client._check_open()
+
+    def _stop_work(self) -> bool:
+        """Returns true if work is running, which will close the lease when it has ended."""
+        stop_signal = self._stop_signal
+        if stop_signal:
+            stop_signal()
+        return stop_signal is not None
+
+    def _interrupt(self, reason: LeaseLost | None = None) -> None:
+        with self._changed:
+            self._interruption = reason or client_closed()
+            self._changed.notify_all()
+
+    def _listen(self, listener: Callable[[LeaseLost], object]) -> None:
+        """Calls `listener`, which must not block, when the lease is lost or closed."""
+        if self._process == os.getpid():
+            with self._changed:
+                if not self._lost:
+                    return self._listeners.append(listener)
+        listener(self.lost or closed())
+
+    def _notice_expiry(self) -> None:
+        with self._changed:
+            is_expired = not self._is_replaceable and not self._validity.remaining(now())
+        if is_expired:
+            self.abandon(expired())
 
     def _error_at_exit(self) -> LeaseLost | None:
         """Returns the error to raise if part of a block may have run without a valid lease.
@@ -424,50 +495,31 @@ class Lease:
         lease, expires_in = reply.get()
         return lease, Validity(reply.sent, expires_in)
 
-    def _keep_alive(self) -> None:
-        """Keeps the lease alive, or replaces it, until it is lost."""
-        has_warned = False
-        while self._wait_until_due():
-            is_over = not self._validity.remaining(now())
-            try:
-                if is_over and self._is_replaceable:
-                    if not has_warned:
-                        has_warned = True
-                        log(logging.WARNING, f"{self._subject()} needs a new lease")
-                    self._replace()
-                elif not is_over:
-                    self._renew()
-                    has_warned = False
-            except Error as error:
-                is_rejected = isinstance(error, Refused) and not error.retryable
-                if is_rejected and not self._is_replaceable:
-                    self.abandon(LeaseLost(error.code, error.title, error.detail, error.endpoint))
-                log(logging.INFO, f"{self._subject()} was not kept alive: {error}")
-                self._keep_alive_in(self._retry_pause())
-        self._client.leases.discard(self)
+    def _retry_or_abandon(self, error: Exception) -> None:
+        """Handles a failed keep-alive or replacement."""
+        if isinstance(error, Refused) and not error.retryable and not self._is_replaceable:
+            self.abandon(LeaseLost(error.code, error.title, error.detail, error.endpoint))
+        self._keep_alive_in(self._retry_pause())
 
-    def _wait_until_due(self) -> bool:
-        """Waits for the time of the next keep-alive. Returns false once the lease is lost."""
-        with self._changed:
-            while not self.lost and now() < self._due:
-                self._changed.wait(min(self._due - now(), WAIT_MAX))
-            self._due = math.inf
-            return not self._lost
+    def _replace_or_abandon(self, rejection: Refused) -> None:
+        """Handles the response that the lease has expired or is unknown."""
+        if self._is_replaceable:
+            self._invalidate(self.id)
+        else:
+            self._retry_or_abandon(rejection)
 
     def _keep_alive_in(self, seconds: float) -> None:
         """Schedules the next keep-alive for no later than `seconds` from now."""
-        with self._changed:
-            self._due = min(self._due, now() + seconds)
-            self._changed.notify_all()
+        self._keeper.schedule(self, now() + seconds)
 
-    def _period(self) -> float:
-        return min(self.ttl / KEEP_ALIVES, KEEP_ALIVE_PERIOD_MAX) * random.uniform(0.8, 1)
+    def _next_due(self) -> float:
+        return self._validity.sent + self._period * random.uniform(0.8, 1)
 
     def _retry_pause(self) -> float:
         return min(max(self.ttl / 20, 0.05), RETRY_MAX) * random.uniform(0.5, 1)
 
     def _invalidate(self, lease: str) -> None:
-        """Tells the keep-alive thread to replace a lease, unless it was already replaced."""
+        """Tells the keeper to replace a lease, unless it was already replaced."""
         with self._changed:
             if lease == self.id:
                 self._validity.end()
@@ -475,6 +527,8 @@ class Lease:
 
     def _replace(self) -> None:
         """Creates a new lease, and starts restoring all entries under it."""
+        if self._lost:
+            return
         try:
             lease, validity = self._create()
         except Error as error:
@@ -492,32 +546,34 @@ class Lease:
             for binding in self._bound.by_path.values():
                 self._bound.set_token(binding, None)
             self._extend()
-        self._after_renewal()
+            self._changed.notify_all()
+        self._after_renewal(is_replaced=True)
 
-    def _renew(self) -> None:
-        """Sends a keep-alive, and extends the validity only after comparing the tokens."""
-        with self._changed:
-            digest = self._bound.digest
-        reply = self._send_keep_alive([])
-        if isinstance(reply.result, Refused) and reply.result.code in LEASE_GONE:
-            # The lease may be alive at a better server.
-            if self._find_better_server(reply, math.inf):
-                return self._keep_alive_in(0)
-            if self._is_replaceable:
-                return self._invalidate(self.id)
-        kept = reply.get()
-        if kept.digest != digest and (kept.digest, digest) != self._checked:
-            self._check_tokens(kept.digest)
-        with self._changed:
-            self._validity.renew(reply.sent, kept.expires_in)
-            self._extend()
-        if self._lost and self._seen:
+    def _is_confirmed_by(self, kept: KeepAliveResult, digest: int) -> bool:
+        """Returns true if a keep-alive, sent when the client had `digest`, needs no check."""
+        is_complete = kept.digest == digest or (kept.digest, digest) == self._checked
+        return is_complete and not kept.conflicts
+
+    def _check_and_renew(self, kept: KeepAliveResult, sent: float) -> None:
+        """Extends the validity only after comparing the fencing tokens (protocol H1)."""
+        self._handle_conflicts(kept)
+        self._check_tokens(kept.digest)
+        self._renewed(kept, sent)
+        if self._seen:
             self._send_keep_alive([])
+
+    def _renewed(self, kept: KeepAliveResult, sent: float) -> None:
+        with self._changed:
+            if not self._validity.remaining(now()):
+                return self._keep_alive_in(0)
+            self._validity.renew(sent, kept.expires_in)
+            self._is_expiry_logged = False
+            if self._bound.is_settled():
+                # This is the common case, which has to be cheap with thousands of leases.
+                self._valid_until = self._validity.until
+                return self._keeper.schedule(self, self._next_due())
+            self._extend()
         self._after_renewal()
-        # If this server is partitioned, the others hide the lease one TTL after they last heard
-        # from the server. Fail over before that happens.
-        if self._find_better_server(reply, self._due - now(), SEARCH_TIMEOUT):
-            self._keep_alive_in(0)
 
     def _find_better_server(
         self, reply: Reply[Any], timeout: float, wait_max: float = SEARCH_WAIT_MAX
@@ -527,18 +583,23 @@ class Lease:
             return False
         return self._client.endpoints.find_better(reply.health, timeout, wait_max)
 
-    def _after_renewal(self) -> None:
+    def _after_renewal(self, is_replaced: bool = False) -> None:
         """Schedules the next keep-alive, restores missing entries and deletes orphaned grants."""
-        self._keep_alive_in(self._validity.sent + self._period() - now())
+        self._keeper.schedule(self, self._next_due())
         with self._changed:
             lease, absent = self.id, self._bound.absent()
-        binder = self._binders.get(lease)
-        if (absent or self._bound.orphans) and not (binder and binder.is_alive()):
-            # Use another thread, so that restoring many entries does not delay keep-alives. If no
-            # thread can be started, the next keep-alive tries again.
-            with contextlib.suppress(RuntimeError):
-                binder = background.start("bind", lambda: self._restore_all(lease, absent))
-                self._binders = {lease: binder}
+            if lease in self._restoring or not (absent or self._bound.orphans):
+                return
+            self._restoring.add(lease)
+
+        def restore() -> None:
+            try:
+                recovery.restore_all(self, lease, absent)
+            finally:
+                self._restoring.discard(lease)
+
+        # This is a separate job, so that restoring many entries does not delay keep-alives.
+        self._keeper.repair(self, restore, is_urgent=is_replaced)
 
     def _extend(self) -> None:
         """Extends the deadline of `valid`, unless a name still has to be restored."""
@@ -551,15 +612,16 @@ class Lease:
         request = Request("POST", f"leases/{segment(self.id)}/keepalive", body or None)
         timeout = self._validity.remaining(now()) or self._client.timeout
         reply = self._client.call_keep_alive(request, KeepAliveResult.read, timeout)
-        kept = reply.result
-        if isinstance(kept, Refused):
-            return reply
+        if not isinstance(reply.result, Refused):
+            self._handle_conflicts(reply.result)
+        return reply
+
+    def _handle_conflicts(self, kept: KeepAliveResult) -> None:
         self._seen = [record for record, *_ in kept.conflicts]
         for _, name, token, winner in kept.conflicts:
             binding = self._bound.by_path.get(name_path(name))
             if binding and binding.token == token:
                 self._lose_entry(binding, f"was taken by {winner!r}")
-        return reply
 
     def _check_tokens(self, shown: int) -> None:
         """Finds and handles the fencing tokens that the server lacks. `shown` is its digest."""
@@ -568,7 +630,7 @@ class Lease:
         tokens = [*by_token]
         is_complete = True
         for first in range(0, len(tokens), TOKENS_MAX):
-            if self.lost:
+            if self._lost:
                 return
             kept = self._send_keep_alive(tokens[first : first + TOKENS_MAX]).get()
             is_complete &= kept.digest == shown and not kept.ended and not kept.unconfirmed
@@ -590,105 +652,6 @@ class Lease:
                 return self._lose_entry(binding, "was removed")
             # In `ap`, the server that accepted a registration may crash before replicating it.
             self._bound.set_token(binding, None)
-
-    def _restore_all(self, lease: str, absent: list[Binding]) -> None:
-        """Restores missing entries. Stops if `lease` is lost, is replaced or expires."""
-        last_name = sum(bool(binding.entry.name) for binding in absent) - 1
-        for at, binding in enumerate(absent):
-            if self.lost or lease != self.id or not self._validity.remaining(now()):
-                return
-            try:
-                self._restore(binding, lease)
-            except Error as error:
-                if error.current and lease == self.id and self._bound.has(binding):
-                    also_lost = absent[at + 1 : last_name + 1] if binding.is_required else []
-                    self._withdraw([binding, *also_lost], error.current)
-                    self._lose_entry(binding, f"was taken by {error.current.owner!r}")
-                else:
-                    level = logging.INFO if self._client.is_transient(error) else logging.WARNING
-                    log(level, f"{unquote(binding.path)} could not be restored yet: {error}")
-                    self._keep_alive_in(self._retry_pause())
-            if at == last_name:
-                self._extend()
-        self._delete_orphans()
-
-    def _withdraw(self, names: list[Binding], winner: Entry) -> None:
-        """Deletes the former grants of names that this lease is about to lose.
-
-        The grants may still exist on the other side of a partition, and would win against the new
-        holders when it heals. This runs before the loss is reported, because the `on_lost` callback
-        may terminate the process.
-        """
-        deadline = time.monotonic() + WITHDRAW_TIMEOUT
-        for binding in names:
-            if time.monotonic() >= deadline:
-                return
-            try:
-                current = winner if winner.name == binding.entry.name else None
-                self._end_grant(binding.entry, current, deadline)
-            except Error:
-                with self._changed:
-                    self._bound.orphans[binding.path] = binding.entry
-
-    def _end_grant(self, entry: Entry, current: Entry | None, deadline: float) -> None:
-        """Deletes an abandoned grant. `current` is the entry that the registry lists, if known."""
-        path = entry_path(entry)
-        current = current or self._client.get(path, deadline - time.monotonic())
-        # Deleting by fencing token deletes all grants of the owner, including newer grants and
-        # those of a twin.
-        is_twin = current and current.owner == entry.owner and not self._is_own(current)
-        binding = self._bound.by_path.get(path)
-        is_bound_again = binding and binding.entry is not entry
-        if not is_twin and not is_bound_again:
-            self._client.end(path, entry.token, deadline - time.monotonic())
-
-    def _delete_orphans(self) -> None:
-        """Retries failed withdrawals, because the lease would keep those grants alive forever."""
-        for path, entry in self._bound.orphans.copy().items():
-            try:
-                self._end_grant(entry, None, math.inf)
-            except Error as error:
-                log(logging.INFO, f"{unquote(path)} could not be withdrawn: {error}")
-                if error.retryable or not isinstance(error, Refused):
-                    return self._keep_alive_in(self._retry_pause())
-            with self._changed:
-                if self._bound.orphans.get(path) is entry:
-                    del self._bound.orphans[path]
-
-    def _restore(self, binding: Binding, lease: str) -> None:
-        """Restores an entry, unless a twin has joined later.
-
-        Without that exception, twins would keep taking the membership from each other. An earlier
-        twin is overwritten, because it may be the crashed predecessor of this process.
-        """
-        deadline = time.monotonic() + self._client.timeout
-        entry = self._client.get(binding.path) if binding.entry.group else None
-        # The user may have released the entry in the meantime, or bound it with other metadata.
-        if not self._bound.has(binding) or not binding.is_pending:
-            return
-        if entry and not self._is_own(entry) and not is_older(entry.token, binding.entry.token):
-            return
-        with self._changed:
-            body, is_outdated = binding.body, binding.is_outdated
-        if not entry or entry.lease != lease or is_outdated:
-            entry = self._put(binding.path, body, lease, deadline - time.monotonic())
-            if binding.token is None:
-                log(logging.INFO, f"{unquote(binding.path)} was restored")
-        with self._changed:
-            # This request may have overwritten metadata that another thread set in the meantime.
-            binding.is_outdated = binding.body is not body
-            binding.tokens[entry.token] = lease
-            if self._bound.has(binding) and lease == self.id:
-                binding.entry = entry
-                self._bound.set_token(binding, entry.token)
-            if binding.path in self._bound.by_path:
-                return
-        # The entry was released while the request was in flight, so delete it again.
-        try:
-            self._end(binding.path, entry)
-        except Error:
-            with self._changed:
-                self._bound.orphans[binding.path] = entry
 
 
 def _read_created(body: Mapping[str, Any]) -> tuple[str, float]:

@@ -19,6 +19,10 @@ def closed() -> LeaseLost:
     return LeaseLost("lease_closed", "The lease was closed.")
 
 
+def client_closed() -> LeaseLost:
+    return LeaseLost("client_closed", "The client was closed.")
+
+
 def entry_lost(entry: Entry, how: str) -> LeaseLost:
     if entry.name:
         return LeaseLost("name_lost", f"The name {entry.name!r} {how}.")

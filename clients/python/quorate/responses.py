@@ -20,6 +20,8 @@ TITLES = {
 }
 #: The rejections that depend on one server's configuration, so that another server may accept.
 LOCAL_REJECTIONS = ("unauthorized", "forbidden", "unknown_host")
+#: The error codes which mean that a lease is not alive at a server.
+LEASE_GONE = ("lease_unknown", "lease_expired")
 #: The exceptions that parsing a malformed response can raise.
 UNREADABLE = (ValueError, KeyError, TypeError, AttributeError, RecursionError)
 
@@ -63,6 +65,19 @@ class KeepAliveResult(NamedTuple):
         ended, unconfirmed = set(body.get("ended", [])), body.get("unconfirmed", [])
         digest = int(body["digest"], 16)
         return cls(body["expires_in_ms"] / 1000, digest, ended, unconfirmed, conflicts)
+
+
+def read_keep_alives(ids: list[str], body: Mapping[str, Any]) -> list[KeepAliveResult | Refused]:
+    """Parses the response to a keep-alive of several leases."""
+    by_id = {result["lease"]: result for result in body["results"]}
+
+    def read(result: Mapping[str, Any]) -> KeepAliveResult | Refused:
+        if result["status"] == 200:
+            return KeepAliveResult.read(result)
+        detail = result.get("detail", "")
+        return Refused(result["code"], result["title"], detail, retryable=result["retryable"])
+
+    return [read(by_id[lease]) for lease in ids]
 
 
 def problem(request: Request, response: Response, endpoint: str) -> Error:

@@ -47,5 +47,6 @@ class Validity:
 
     def remaining(self, at: float) -> float:
         """Returns the number of seconds left at the time `at`, without another keep-alive."""
-        self._is_over = self._is_over or at >= self.until
+        if at >= self.until:
+            self._is_over = True
         return 0.0 if self._is_over else self.until - at

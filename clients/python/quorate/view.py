@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Iterator
+from typing import TYPE_CHECKING, Any, Callable
 
 from . import aio, background
 from .entry import Entry, Event
@@ -29,15 +30,20 @@ class View:
     Each list is complete: first the names, then the members, in byte order. A thread applies the
     changes as they arrive, so a slow reader skips to the newest list. The thread starts with the
     first read, and ends when the view is closed or garbage collected.
+
+    Each loop starts with the current list, and is independent of all other loops.
     """
 
     def __init__(self, client: Client, wanted: list[tuple[str, str]], grace: float = 0.0) -> None:
+        client._check_open()
         self._client = client
         self._grace = grace
         self._wanted = wanted
         #: The replicas by process id, because a forked process lacks its parent's thread.
-        self._replicas: dict[int, _Replica] = {}
+        self._replicas: dict[int, Replica] = {}
         self._returned: list[Entry] | None = None
+        self._is_closed = False
+        client._resources.get().add_watch(self)
 
     def __repr__(self) -> str:
         return f"<View {self._wanted or 'of everything'}>"
@@ -65,10 +71,14 @@ class View:
 
     def close(self) -> None:
         """Stops watching, and wakes up any thread that waits for a list."""
-        self._replica().close()
+        self._is_closed = True
+        for replica in list(self._replicas.values()):
+            replica.close()
 
-    def __iter__(self) -> View:
-        return self
+    def __iter__(self) -> Iterator[list[Entry]]:
+        known = None
+        while (known := self._replica().wait_for_change(known, None)) is not None:
+            yield list(known)
 
     def __next__(self) -> list[Entry]:
         entries = self.next()
@@ -77,7 +87,16 @@ class View:
         return entries
 
     def __aiter__(self) -> AsyncIterator[list[Entry]]:
-        return aio.iterate(self.next, self.close)
+        known = None
+
+        async def read() -> list[Entry]:
+            nonlocal known
+            known = await self._replica().wait_for_change_async(known)
+            if known is None:
+                raise StopAsyncIteration
+            return list(known)
+
+        return aio.Reader(read)
 
     def __enter__(self) -> View:
         return self
@@ -85,21 +104,29 @@ class View:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _replica(self) -> _Replica:
+    async def __aenter__(self) -> View:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    def _replica(self) -> Replica:
         process = os.getpid()
         if process not in self._replicas:
             watch = Watch(
                 self._client, self._wanted, initial=True, position=None, grace=self._grace
             )
-            replica = _Replica(watch)
+            replica = Replica(watch)
             self._replicas.setdefault(process, replica)
             # A daemon thread may still be reading at exit, and must not see its view end.
             finalizer: Any = weakref.finalize(self, replica.close)
             finalizer.atexit = False
+            if self._is_closed or self._client._is_closed:
+                self.close()
         return self._replicas[process]
 
 
-class _Replica:
+class Replica:
     """The state that a view shares with its thread.
 
     - Readers never see a partial state, because its pages are collected and applied together.
@@ -110,11 +137,13 @@ class _Replica:
 
     def __init__(self, watch: Watch) -> None:
         self.is_closed = False
+        #: Called after each change, an error or `close`. They must not block.
+        self.listeners: set[Callable[[], None]] = set()
         self._watch = watch
         self._process = os.getpid()
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
-        self._error: Exception | None = None
+        self.error: Exception | None = None
         self._entries: dict[Key, Entry] = {}
         #: The sorted entries, computed only when somebody reads them.
         self._sorted: list[Entry] | None = None
@@ -132,8 +161,8 @@ class _Replica:
         with self._changed:
             while not self.is_closed:
                 self._thread = self._thread or background.start("view", self._follow)
-                if self._error:
-                    raise self._error.with_traceback(None)
+                if self.error:
+                    raise self.error.with_traceback(None)
                 if self._has_state and self._sorted is None:
                     self._sorted = [self._entries[key] for key in sorted(self._entries)]
                 if self._has_state and self._sorted != known:
@@ -143,13 +172,30 @@ class _Replica:
                 self._changed.wait(min(deadline - time.monotonic(), WAIT_MAX))
         return None
 
+    async def wait_for_change_async(self, known: list[Entry] | None) -> list[Entry] | None:
+        # A reader that always finds a change must not starve the other tasks.
+        await asyncio.sleep(0)
+        while True:
+            changed = aio.Signal()
+            self.listeners.add(changed.set)
+            try:
+                entries = self.wait_for_change(known, 0)
+                if entries is not None or self.is_closed:
+                    return entries
+                await changed.wait_async()
+            finally:
+                self.listeners.discard(changed.set)
+
+    def find(self, *, group: str = "", member: str = "", name: str = "") -> Entry | None:
+        with self._changed:
+            return self._entries.get((group, member, name))
+
     def close(self) -> None:
         # A forked process must not shut down its parent's connection.
         if self._process == os.getpid():
             self._watch.close()
-            with self._changed:
-                self.is_closed = True
-                self._changed.notify_all()
+            self.is_closed = True
+            self._notify()
 
     def _follow(self) -> None:
         try:
@@ -157,11 +203,17 @@ class _Replica:
                 with self._changed:
                     self._apply(event)
                     self._sorted = None
-                    self._changed.notify_all()
+                self._notify()
+            self.close()
         except Exception as error:
-            with self._changed:
-                self._error = error
-                self._changed.notify_all()
+            self.error = error
+            self._notify()
+
+    def _notify(self) -> None:
+        with self._changed:
+            self._changed.notify_all()
+        for listener in self.listeners.copy():
+            listener()
 
     def _apply(self, event: Event) -> None:
         if event.kind in ("sure", "unsure"):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import logging
 import math
+import os
+import threading
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator
@@ -18,11 +20,14 @@ from .connection import Endpoint, EventStream, Health, Request, TransportError
 from .entry import Change, Entry, Event
 from .errors import Error
 from .responses import LOCAL_REJECTIONS, UNREADABLE, failure, problem
+from .scheduling import PerProcess
 
 if TYPE_CHECKING:
     from .client import Client
 
 KINDS = ("state", "synced", "change", "progress", "stalled", "resync", "sure", "unsure")
+#: How often a reader that waits for another reader checks whether to give up, in seconds.
+TURN_PERIOD = 0.25
 
 
 class Watch:
@@ -36,7 +41,8 @@ class Watch:
     An `ap` watch starts with `sure` or `unsure`, and reports when that changes. It fails over from
     an unsure server if another server is sure.
 
-    The watch does not connect until you read the first event.
+    The watch does not connect until you read the first event. Each event is delivered once, so a
+    second loop continues where the first one was left or cancelled.
     """
 
     def __init__(
@@ -49,6 +55,8 @@ class Watch:
     ) -> None:
         #: An opaque string from which another watch can resume.
         self.position = position
+        #: The position including the events that no reader has taken yet.
+        self._received = position
         #: Whether the server is sure, according to the events so far. None in `cp`.
         self._is_sure: bool | None = None
         self._client = client
@@ -68,7 +76,12 @@ class Watch:
         self._is_stream_unsure = False
         self._is_closed = False
         self._stream: EventStream | None = None
-        self._events: deque[Event] = deque()
+        #: The events that no reader has taken yet, each with the position after it.
+        self._events: deque[tuple[Event, str | None]] = deque()
+        #: The thread of a cancelled task may still be reading when the next reader arrives.
+        self._reading = PerProcess(threading.Lock)
+        self._process = os.getpid()
+        client._resources.get().add_watch(self)
 
     def __repr__(self) -> str:
         return f"<Watch {urlencode(self._wanted) or 'everything'}, position {self.position}>"
@@ -77,7 +90,7 @@ class Watch:
         return self
 
     def __aiter__(self) -> AsyncIterator[Event]:
-        return aio.iterate(self.next, self.close)
+        return aio.Reader(self._next_async)
 
     def __next__(self) -> Event:
         event = self.next()
@@ -89,12 +102,57 @@ class Watch:
         """Waits for the next event. Returns None after `timeout` seconds, or if the watch is
         closed."""
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        while not self._is_closed:
-            if self._events:
-                return self._events.popleft()
+        while True:
+            self._wait_for_event(deadline, aio.Stop())
+            event = self._take()
+            if event or self._is_closed or time.monotonic() >= deadline:
+                return event
+
+    async def _next_async(self) -> Event:
+        # The thread leaves the event in the queue, so that a cancellation cannot lose it.
+        stop = aio.Stop(aio.running_loop())
+        try:
+            while not self._is_closed:
+                if event := self._take():
+                    return event
+                await aio.in_thread("watch", lambda: self._wait_for_event(math.inf, stop))
+        finally:
+            stop.set()
+        raise StopAsyncIteration
+
+    def _queue(self, event: Event) -> None:
+        self._events.append((event, self._received))
+
+    def _take(self) -> Event | None:
+        if self._is_closed:
+            return None
+        try:
+            event, self.position = self._events.popleft()
+        except IndexError:
+            return None
+        return event
+
+    def _wait_for_event(self, deadline: float, stop: aio.Stop) -> None:
+        reading = self._reading.get()
+        while not reading.acquire(timeout=min(max(deadline - time.monotonic(), 0), TURN_PERIOD)):
+            if stop.wait() or time.monotonic() >= deadline:
+                return
+        try:
+            if self._process != os.getpid():
+                # A forked process must not read from its parent's connection.
+                self._abandon_stream()
+                self._process = os.getpid()
+                self._client._resources.get().add_watch(self)
+            self._receive(deadline, stop)
+        finally:
+            reading.release()
+
+    def _receive(self, deadline: float, stop: aio.Stop) -> None:
+        """Reads until an event is queued. It notices `stop` at the next heartbeat."""
+        while not self._is_closed and not self._client._is_closed:
             now = time.monotonic()
-            if now >= deadline:
-                return None
+            if self._events or now >= deadline or stop.wait():
+                return
             if now < self._open_at:
                 time.sleep(min(deadline, self._open_at) - now)
                 continue
@@ -116,8 +174,7 @@ class Watch:
                     # Count the attempt, or a reader with short timeouts would never fail over.
                     self._tries[self._endpoint] += 1
         # Another thread may have closed the watch while this one opened a stream.
-        self._close_stream()
-        return None
+        self.close()
 
     def close(self) -> None:
         """Closes the watch. A thread that is waiting for an event gets None."""
@@ -130,6 +187,12 @@ class Watch:
     def __exit__(self, *_: Any) -> None:
         self.close()
 
+    async def __aenter__(self) -> Watch:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
     def _open(self, deadline: float) -> None:
         """Opens the stream at the preferred server, resuming from `position` if possible."""
         endpoint = self._endpoint = self._client.endpoints.pick(self._tries, deadline)
@@ -138,8 +201,8 @@ class Watch:
         if not self._tries[endpoint]:
             deadline = self._client.endpoints.cancel_deadline(deadline)
         wanted = [*self._wanted] if self._has_state else [*self._wanted, ("initial", "true")]
-        is_resumed = self._has_state and self.position
-        headers = {"Last-Event-ID": self.position or ""} if is_resumed else {}
+        is_resumed = self._has_state and self._received
+        headers = {"Last-Event-ID": self._received or ""} if is_resumed else {}
         request = Request("GET", f"watch?{urlencode(wanted)}", headers=headers)
         path = self._client.path(request.path, deadline - time.monotonic())
         response = endpoint.send(request, path, deadline, deadline, is_stream=True)
@@ -177,7 +240,7 @@ class Watch:
             event = Event(kind, entries, tuple(map(Change.read, body.get("changes", ()))))
         except UNREADABLE as error:
             raise TransportError("unreadable", repr(error), True) from None
-        self.position = position or self.position
+        self._received = position or self._received
         if kind in ("sure", "unsure"):
             is_sure = kind == "sure"
             # The event does not say whether an unsure server reaches a majority.
@@ -187,7 +250,7 @@ class Watch:
             self._client.endpoints.mark_responded(self._endpoint)
             if self._is_sure != is_sure:
                 self._is_sure = is_sure
-                self._events.append(event)
+                self._queue(event)
         elif kind == "stalled":
             reason = "the server cannot reach a leader"
             self._stall(reason)
@@ -198,7 +261,7 @@ class Watch:
         elif kind == "resync":
             self._resync()
         else:
-            self._events.append(event)
+            self._queue(event)
             self._has_state = self._has_state or kind == "synced"
             if kind != "state" and body.get("quorum", True):
                 self._tries, self._is_stalled = Counter(), False
@@ -217,18 +280,19 @@ class Watch:
 
     def _close_stream(self) -> None:
         stream, self._stream = self._stream, None
-        if stream:
+        # A forked process must not shut down its parent's connection.
+        if stream and self._process == os.getpid():
             stream.close()
 
     def _abandon_stream(self) -> None:
         """Closes the stream, and reports missed changes if there is no position to resume from."""
-        if self._stream and not (self._has_state and self.position):
+        if self._stream and not (self._has_state and self._received):
             self._resync()
         self._close_stream()
 
     def _resync(self) -> None:
         """Queues a `resync` event. With `initial`, also reconnects to read the state again."""
-        self._events.append(Event("resync"))
+        self._queue(Event("resync"))
         if self._initial:
             self._has_state = False
             self._close_stream()
@@ -238,7 +302,7 @@ class Watch:
         if not self._is_stalled:
             self._is_stalled = True
             log(logging.WARNING, f"{self!r}: changes may arrive late: {reason}")
-            self._events.append(Event("stalled"))
+            self._queue(Event("stalled"))
 
     def _fail_over(self, reason: str, is_rejected: bool = False) -> None:
         """Marks the server as failed, and backs off if all servers have been tried."""

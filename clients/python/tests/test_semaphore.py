@@ -84,14 +84,22 @@ class SemaphoreTest(ClusterTest):
             for name in ["", ".", ".."]:
                 self.assertRaisesRegex(ValueError, "not a valid name", recipe, name, 1)
 
-    def test_another_limit_fails_only_the_misconfigured_process(self):
+    def test_a_waiter_obeys_the_smallest_limit_among_itself_and_those_ahead(self):
         self.assertRaises(ValueError, self.client("ap").semaphore, self.name, 2)
         self.assertRaisesRegex(quorate.Error, "malformed", self.semaphore(2, ttl=0).acquire, SOON)
-        with self.semaphore(3).permit():
-            self.assertRaisesRegex(quorate.Incompatible, "3, not 1", self.semaphore(1).acquire)
-            with self.client().group(f"{self.name}/waiters").join("odd", meta={"limit": 5}):
-                self.assertRaisesRegex(TimeoutError, "another limit", self.semaphore(3).acquire, 0)
-            self.semaphore(3).acquire(SOON).close()
+        with self.semaphore(2).permit(), self.semaphore(3).permit(SOON):
+            self.assertRaisesRegex(TimeoutError, "smaller limit", self.semaphore(9).acquire, 0)
+            self.assertRaisesRegex(TimeoutError, "are taken", self.semaphore(1).acquire, 0)
+        with self.client().group(f"{self.name}/waiters").join("odd", meta={"limit": "9"}):
+            self.assertRaisesRegex(TimeoutError, "smaller limit", self.semaphore(9).acquire, 0)
+
+    def test_a_greater_limit_waits_for_the_name_of_a_holder_with_a_limit_of_one(self):
+        permit = self.closing(self.semaphore(1).acquire())
+        waiter = self.enqueue(self.semaphore(2))
+        self.remove(self.queue()[0])
+        self.assertRaisesRegex(TimeoutError, "has the name", self.semaphore(2).acquire, 0)
+        permit.close()
+        waiter.result(SOON).close()
 
     def test_a_limit_of_one_and_a_plain_lock_exclude_each_other(self):
         election = self.client().election(self.name, "plain")

@@ -2,8 +2,11 @@
 
 import asyncio
 import threading
+from unittest import mock
 
 import quorate
+from quorate.connection import Request
+from quorate.entry import entry_path
 
 from .servers import SOON, TTL, ClusterTest, in_thread
 
@@ -17,7 +20,7 @@ class ShardsTest(ClusterTest):
         self.overlaps = []
         self.addCleanup(lambda: self.assertEqual(self.overlaps, []))
 
-    def start(self, worker, count, work=quorate.Shard.sleep, ttl=600, client=None):
+    def start(self, worker, count, work=quorate.Shard.sleep, ttl=600, client=None, ready_after=0):
         def handle(shard):
             self.overlaps += [other for other in [*self.running] if other.index == shard.index]
             self.started.append(shard)
@@ -27,13 +30,72 @@ class ShardsTest(ClusterTest):
             finally:
                 del self.running[shard]
 
-        pool = (client or self.client()).shards(self.name, count, worker=worker, ttl=ttl)
+        pool = (client or self.client()).shards(
+            self.name, count, worker=worker, ttl=ttl, ready_after=ready_after, grace=SOON
+        )
         self.addCleanup(in_thread(pool.run, handle).result, SOON)
         self.addCleanup(pool.stop)
         return pool
 
     def wait_for(self, workers):
         self.until(workers, lambda: "".join(sorted(self.running.values())) == workers)
+
+    def member(self, worker, state):
+        """Waits until a worker has this state, and returns its entry."""
+        with self.client().group(f"{self.name}/workers").watch() as view:
+            while (members := view.next(SOON)) is not None:
+                for entry in members:
+                    if entry.member.startswith(worker) and entry.meta.get("state") == state:
+                        return entry
+        self.fail(f"{worker} is not {state}")
+
+    def test_a_starting_worker_gets_shards_only_while_nobody_is_ready(self):
+        ready = self.start("a", 2)
+        self.wait_for("aa")
+        self.member("a", "ready")
+        self.start("b", 2, ready_after=600)
+        self.assertIs(self.member("b", "starting").meta["leaving"], True)
+        self.assertEqual([shard.sleep(0.1) for shard in self.started], [True, True])
+        ready.stop()
+        self.wait_for("bb")
+
+    def test_a_worker_whose_handlers_all_fail_gives_up_its_share_and_its_place(self):
+        broken = threading.Event()
+
+        def work(shard):
+            while not broken.is_set() and shard.sleep(0.02):
+                pass
+
+        self.start("a", 4, work)
+        self.wait_for("aaaa")
+        self.start("b", 4)
+        self.wait_for("aabb")
+        broken.set()
+        self.wait_for("bbbb")
+        self.assertGreater(self.member("a", "failing").token, self.member("b", "ready").token)
+
+    def test_a_worker_corrects_metadata_that_a_delayed_write_has_restored(self):
+        self.start("a", 1)
+        entry = self.member("a", "ready")
+        body = {"lease": entry.lease, "meta": {"shards": 1, "state": "starting", "leaving": True}}
+        self.client().call(Request("PUT", entry_path(entry), body), bool)
+        self.member("a", "ready")
+
+    def test_another_count_stands_by_and_then_waits_for_the_last_old_handler(self):
+        finish = threading.Event()
+        old = self.start("a", 2, lambda shard: shard.sleep() if shard.index else finish.wait())
+        self.addCleanup(finish.set)
+        self.wait_for("aa")
+        with self.assertLogs("quorate") as logs:
+            self.start("b", 3)
+            self.member("b", "standby")
+            old.stop()
+            self.member("b", "ready")
+            self.until("it logs the conflict", lambda: "is waiting, because" in str(logs.output))
+        self.assertEqual(str(logs.output).count("stands by"), 1)
+        self.assertEqual(len(self.started), 2)
+        finish.set()
+        self.wait_for("bbb")
 
     def test_a_fifth_worker_moves_exactly_two_of_twelve_shards(self):
         for shares in ["aaaaaaaaaaaa", "aaaaaabbbbbb", "aaaabbbbcccc", "aaabbbcccddd"]:
@@ -63,7 +125,7 @@ class ShardsTest(ClusterTest):
         finish.set()
         self.wait_for("aabb")
 
-    def test_a_stopping_worker_gives_up_its_share_but_still_decides_the_count(self):
+    def test_a_stopping_worker_gives_up_its_share(self):
         finish = threading.Event()
         pool = self.start("a", 4, lambda shard: shard.sleep() if shard.index else finish.wait())
         self.addCleanup(finish.set)
@@ -71,8 +133,6 @@ class ShardsTest(ClusterTest):
         pool.stop()
         self.start("b", 4)
         self.wait_for("abbb")
-        with self.assertRaisesRegex(quorate.Incompatible, "'a/.* 4 shards, not 3"):
-            self.client().shards(self.name, 3).run(self.started.append)
         finish.set()
         self.wait_for("bbbb")
 
@@ -108,13 +168,12 @@ class ShardsTest(ClusterTest):
     def test_a_misconfigured_worker_fails(self):
         self.start("a", 2)
         self.wait_for("aa")
-        with self.assertRaisesRegex(quorate.Incompatible, "2 shards, not 3"):
-            self.client().shards(self.name, 3).run(self.started.append)
         with self.assertRaisesRegex(quorate.Error, "malformed"):
             self.client().shards("x" * 1000, 3).run(self.started.append)
         self.assertRaises(ValueError, self.client("ap").shards, self.name, 2)
         self.assertEqual([shard.valid for shard in self.started], [True, True])
 
+    @mock.patch("quorate.handlers.STUCK_MIN", SOON)
     def test_cancelled_handlers_clean_up_before_their_shards_are_released(self):
         client, cleaned = self.client(), []
 
@@ -127,7 +186,7 @@ class ShardsTest(ClusterTest):
                 cleaned.append(shard.owned)
 
         async def main():
-            task = asyncio.ensure_future(client.shards(self.name, 2).run_async(work))
+            task = asyncio.ensure_future(client.shards(self.name, 2, grace=0).run_async(work))
             await asyncio.to_thread(self.wait_for, "aa")
             task.cancel()
             await asyncio.wait([task], timeout=SOON)
