@@ -160,3 +160,23 @@ fn the_recipes_in_rust_are_parts_of_the_examples() {
         );
     }
 }
+
+#[test]
+fn the_code_of_the_application_guide_is_part_of_tested_files() {
+    let read = |path| plain(&fs::read_to_string(test_kit::root().join(path)).unwrap());
+    let sources = [
+        "examples/chat/web.py",
+        "examples/chat/worker.py",
+        "examples/chat/store.py",
+        "examples/chat/conftest.py",
+        "examples/chat/test_chat.py",
+        "clients/elixir/test/fixture_test.exs",
+        "tests/server/client/handlers.rs",
+    ]
+    .map(read);
+    for block in read("docs/application.md").split("```").skip(1).step_by(2) {
+        let (language, code) = block.split_once('\n').unwrap();
+        let is_quoted = sources.iter().any(|source| source.contains(code.trim()));
+        assert!(is_quoted || ["sh", "text"].contains(&language), "no file has this:\n{code}");
+    }
+}

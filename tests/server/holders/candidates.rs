@@ -8,9 +8,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_client::{Client, Election, Semaphore, Shard, Shards, Token};
+use rustix::process::Signal;
 use test_kit::root;
 use test_support::nodes::quorate_path;
+use tokio::signal::unix::{SignalKind, signal};
 
+use super::variable;
 use crate::bad_day::{Job, LogPipe, Network};
 use crate::client::elixir;
 
@@ -24,6 +27,12 @@ const WORKER: &str = r#"trap '' TERM
     sleep 100000"#;
 const PERMIT_WORKER: &str = r#"for step in $(seq 50); do
     echo permit $QUORATE_FENCING_TOKEN $HOLDERS_WORKER >> "$HOLDERS_FILE"; sleep 0.02; done"#;
+
+/// Environment variables for a program. `HOLDERS_LIMIT` and `HOLDERS_SHARDS` change a recipe's
+/// number, and `HOLDERS_HANDLER` is `fails` or `hangs`.
+pub type Settings<'a> = &'a [(&'a str, &'a str)];
+/// The injected bug: a Python program never checks whether it still holds anything.
+pub const CARELESS: Settings = &[("HOLDERS_BUG", "1")];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recipe {
@@ -45,7 +54,9 @@ pub struct Candidate {
     pub network: Network,
     pub output: LogPipe,
     pub job: Job,
-    command: Command,
+    pub restarts: usize,
+    /// `None` once the program is retired.
+    command: Option<Command>,
 }
 
 impl Candidate {
@@ -55,7 +66,7 @@ impl Candidate {
         worker: Option<(Recipe, usize)>,
         servers: &[u16],
         file: &Path,
-        has_bug: bool,
+        settings: Settings,
     ) -> Self {
         let network = Network::to(servers);
         let output = LogPipe::open();
@@ -71,15 +82,35 @@ impl Candidate {
         command.env("QUORATE_ORDERED_ENDPOINTS", "true");
         command.env("QUORATE_ENDPOINTS", urls.join(",")).env_remove("QUORATE_MODE");
         command.env("HOLDERS_FILE", file).env("HOLDERS_TTL", TTL.as_secs().to_string());
-        command.envs(has_bug.then_some(("HOLDERS_BUG", "1")));
+        command
+            .env("HOLDERS_LIMIT", "2")
+            .env("HOLDERS_SHARDS", "12")
+            .env("HOLDERS_HANDLER", "works");
+        command.envs(settings.iter().copied());
         command.stdin(Stdio::null()).stdout(output.stdio()).stderr(output.stdio());
-        Self { program, network, output, job: Job::start(&mut command), command }
+        Self {
+            program,
+            network,
+            output,
+            job: Job::start(&mut command),
+            restarts: 0,
+            command: Some(command),
+        }
     }
 
     pub fn restart_if_ended(&mut self) {
-        if self.job.0.try_wait().unwrap().is_some() {
-            self.job = Job::start(&mut self.command);
+        if let Some(command) = &mut self.command
+            && self.job.0.try_wait().unwrap().is_some()
+        {
+            self.job = Job::start(command);
+            self.restarts += 1;
         }
+    }
+
+    /// Asks the program to stop, as a deploy does, and never restarts it.
+    pub fn retire(&mut self) {
+        self.command = None;
+        self.job.signal(Signal::TERM);
     }
 }
 
@@ -91,21 +122,10 @@ fn command(program: Program, runs_recipe: bool, dir: &Path) -> Command {
     };
     let script = if runs_recipe { "recipes" } else { "candidate" };
     match program {
-        Program::Lock if runs_recipe => with(
-            Path::new(quorate_path()),
-            &[
-                "lock",
-                "slots",
-                "--limit",
-                "2",
-                "--ttl",
-                &format!("{TTL:?}"),
-                "--",
-                "sh",
-                "-c",
-                PERMIT_WORKER,
-            ],
-        ),
+        Program::Lock if runs_recipe => {
+            let script = r#"exec "$0" lock slots -n $HOLDERS_LIMIT --ttl ${HOLDERS_TTL}s -- "$@""#;
+            with(Path::new("sh"), &["-c", script, quorate_path(), "sh", "-c", PERMIT_WORKER])
+        }
         Program::Lock => with(
             Path::new(quorate_path()),
             &["lock", "job", "--ttl", &format!("{TTL:?}"), "--", "sh", "-c", WORKER],
@@ -157,7 +177,8 @@ fn record_work(resource: &str, token: Token) {
 }
 
 async fn hold_permits(client: &Client) {
-    let semaphore = Semaphore::new(client, "slots", "rust", 2).unwrap().ttl(TTL);
+    let limit = variable("HOLDERS_LIMIT").unwrap() as usize;
+    let semaphore = Semaphore::new(client, "slots", "rust", limit).unwrap().ttl(TTL);
     loop {
         let permit = semaphore.acquire().await.unwrap();
         for _ in (0..50).take_while(|_| permit.is_held()) {
@@ -169,15 +190,16 @@ async fn hold_permits(client: &Client) {
 
 async fn own_shards(client: &Client) {
     let handler = async |shard: Shard| {
-        while shard.is_active() {
+        let behaviour = std::env::var("HOLDERS_HANDLER").unwrap();
+        assert_ne!(behaviour, "fails");
+        while behaviour == "hangs" || shard.is_active() {
             record_work(&shard.index().to_string(), shard.token());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    Shards::new(client, "pool", "rust", 12)
-        .unwrap()
-        .ttl(TTL)
-        .run(handler, std::future::pending::<()>())
-        .await
-        .unwrap();
+    let count = variable("HOLDERS_SHARDS").unwrap() as usize;
+    let mut terminations = signal(SignalKind::terminate()).unwrap();
+    let pool = Shards::new(client, "pool", "rust", count).unwrap().ttl(TTL);
+    pool.run(handler, terminations.recv()).await.unwrap();
+    std::process::exit(0);
 }

@@ -4,11 +4,13 @@
 //! - this file: the faults, and the progress that is required during and after each
 //! - [`check`]: checks the order of the fencing tokens in that file
 //! - [`recipes`]: the same for a semaphore and for a pool of shards
+//! - [`deploys`]: those two recipes through good and bad deploys
 //!
 //! `QUORATE_HOLDERS_SECONDS` sets the duration, and `QUORATE_HOLDERS_SEED` the order of the faults.
 
 mod candidates;
 mod check;
+mod deploys;
 mod recipes;
 
 use std::fs;
@@ -22,7 +24,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use test_support::nodes::{Nodes, free_port, http};
 use test_support::until;
 
-use self::candidates::{Candidate, Program, TTL};
+use self::candidates::{CARELESS, Candidate, Program, TTL};
 use self::check::{Allowance, check, parse};
 use super::bad_day::LogPipe;
 use super::doc_examples::lacks;
@@ -86,9 +88,10 @@ impl Run {
         let file = nodes.dir.path().join("tokens");
         fs::write(&file, "").unwrap();
         let servers = (0..SERVERS).map(|at| nodes.http_port(at)).collect::<Vec<_>>();
+        let settings = if has_bug { CARELESS } else { &[] };
         let candidates = programs
             .iter()
-            .map(|program| Candidate::start(*program, None, &servers, &file, has_bug))
+            .map(|program| Candidate::start(*program, None, &servers, &file, settings))
             .collect();
         Self {
             candidates,

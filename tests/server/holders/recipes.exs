@@ -4,11 +4,11 @@ defmodule Recipes do
 
   def child("shards") do
     child = fn index, token -> {Task, fn -> handle_shard(index, token) end} end
-    {Quorate.Shards, name: "pool", count: 12, worker: worker(), child: child}
+    {Quorate.Shards, name: "pool", count: number("SHARDS"), worker: worker(), child: child}
   end
 
   defp use_permits do
-    Quorate.Semaphore.run("slots", 2, fn permit ->
+    Quorate.Semaphore.run("slots", number("LIMIT"), fn permit ->
       write_while(1..50, "permit #{permit.token}", 20, fn -> Quorate.Semaphore.held?(permit) end)
     end)
 
@@ -16,7 +16,10 @@ defmodule Recipes do
   end
 
   defp handle_shard(index, token) do
-    owned? = fn -> Quorate.token("pool/shards/#{index}") == token end
+    behaviour = System.fetch_env!("HOLDERS_HANDLER")
+    if behaviour == "fails", do: raise("the database password is wrong")
+    Process.flag(:trap_exit, behaviour == "hangs")
+    owned? = fn -> behaviour == "hangs" or Quorate.token("pool/shards/#{index}") == token end
     write_while(Stream.cycle([:forever]), "#{index} #{token}", 50, owned?)
   end
 
@@ -30,6 +33,7 @@ defmodule Recipes do
     end
   end
 
+  defp number(name), do: String.to_integer(System.fetch_env!("HOLDERS_#{name}"))
   defp worker, do: System.fetch_env!("HOLDERS_WORKER")
 end
 

@@ -12,12 +12,14 @@ use rand::seq::SliceRandom;
 use rustix::process::Signal;
 use test_support::until;
 
-use super::candidates::{Candidate, Program, Recipe, TTL};
+use super::candidates::{CARELESS, Candidate, Program, Recipe, Settings, TTL};
 use super::{PROGRAMS, Run, SERVER_FAULTS, SERVERS, SLACK, shuffled, variable};
 use crate::doc_examples::lacks;
 
 const LIMIT: usize = 2;
 const SHARDS: usize = 12;
+/// The time after which a worker that has joined is certainly ready.
+pub const READY_TIME: Duration = Duration::from_secs(7);
 const FOUR_WORKERS: [Program; 4] =
     [Program::Python, Program::Rust, Program::Elixir, Program::Python];
 
@@ -30,14 +32,14 @@ enum WorkerFault {
 
 /// A line of the file.
 #[derive(Debug)]
-struct Work {
-    offset: usize,
-    resource: String,
-    token: u64,
-    worker: usize,
+pub struct Work {
+    pub offset: usize,
+    pub resource: String,
+    pub token: u64,
+    pub worker: usize,
 }
 
-fn work_since(run: &Run, from: usize) -> Vec<Work> {
+pub(super) fn work_since(run: &Run, from: usize) -> Vec<Work> {
     // The offset may be in the middle of a line that was being written.
     let start = from.saturating_sub(1);
     let mut file = File::open(&run.file).unwrap();
@@ -65,7 +67,7 @@ fn work_since(run: &Run, from: usize) -> Vec<Work> {
 }
 
 /// Waits until the lines that are written from now on satisfy a condition.
-fn wait_for(run: &mut Run, what: &str, is_enough: impl Fn(Vec<Work>) -> bool) {
+pub(super) fn wait_for(run: &mut Run, what: &str, is_enough: impl Fn(Vec<Work>) -> bool) {
     let from = run.len();
     until(what, || {
         run.pass(Duration::from_millis(100));
@@ -87,7 +89,7 @@ fn wait_for_full_use(run: &mut Run, recipe: Recipe, except: Option<usize>) {
 }
 
 /// Returns the largest set of fencing tokens that were in use at the same time.
-fn most_holders(work: &[Work]) -> BTreeSet<(u64, usize)> {
+pub fn most_holders(work: &[Work]) -> BTreeSet<(u64, usize)> {
     let last_lines =
         BTreeMap::from_iter(work.iter().map(|work| ((work.token, work.worker), work.offset)));
     let mut holders = BTreeSet::new();
@@ -102,8 +104,8 @@ fn most_holders(work: &[Work]) -> BTreeSet<(u64, usize)> {
     most
 }
 
-struct Workers {
-    run: Run,
+pub struct Workers {
+    pub(super) run: Run,
     recipe: Recipe,
     /// The offsets of the lines that the docs allow after a pause.
     excused: BTreeSet<usize>,
@@ -111,7 +113,7 @@ struct Workers {
 
 impl Workers {
     /// Starts the workers in order. If there is an injected bug, the first worker has it.
-    fn start(recipe: Recipe, programs: &[Program], has_bug: bool, seed: u64) -> Self {
+    pub fn start(recipe: Recipe, programs: &[Program], has_bug: bool, seed: u64) -> Self {
         let mut workers =
             Self { run: Run::start(&[], false, seed), recipe, excused: BTreeSet::new() };
         for (number, program) in programs.iter().enumerate() {
@@ -121,6 +123,12 @@ impl Workers {
     }
 
     fn add(&mut self, program: Program, has_bug: bool) {
+        let number = self.launch(program, if has_bug { CARELESS } else { &[] });
+        self.wait_for_worker(number);
+    }
+
+    /// Starts a worker without waiting for it. Returns its number.
+    pub fn launch(&mut self, program: Program, settings: Settings) -> usize {
         let run = &mut self.run;
         let number = run.candidates.len();
         let servers =
@@ -130,9 +138,9 @@ impl Workers {
             Some((self.recipe, number)),
             &servers,
             &run.file,
-            has_bug,
+            settings,
         ));
-        self.wait_for_worker(number);
+        number
     }
 
     fn wait_for_worker(&mut self, number: usize) {
@@ -142,7 +150,7 @@ impl Workers {
     }
 
     /// Waits until the workers have these shares, in any order.
-    fn wait_for_shares(&mut self, expected: &[usize]) {
+    pub fn wait_for_shares(&mut self, expected: &[usize]) {
         wait_for(&mut self.run, &format!("the shares are {expected:?}"), |work| {
             let owners = BTreeMap::from_iter(work.iter().map(|work| (&work.resource, work.worker)));
             let mut shares = vec![0; expected.len()];
@@ -156,6 +164,7 @@ impl Workers {
     fn count_moves(&mut self, on_join: impl FnOnce(&mut Self)) -> usize {
         let grants =
             |run: &Run| BTreeSet::from_iter(work_since(run, 0).iter().map(|work| work.token)).len();
+        self.run.pass(READY_TIME);
         self.wait_for_shares(&[3, 3, 3, 3]);
         let before = grants(&self.run);
         self.add(Program::Rust, false);
@@ -218,7 +227,7 @@ impl Workers {
         );
     }
 
-    fn verdict(&self) -> Result<(), String> {
+    pub fn verdict(&self) -> Result<(), String> {
         let mut work = work_since(&self.run, 0);
         work.retain(|work| !self.excused.contains(&work.offset));
         if self.recipe == Recipe::Semaphore {
@@ -243,7 +252,7 @@ impl Workers {
 }
 
 /// Returns the seed, or `None` if the test has to be skipped.
-fn seed() -> Option<u64> {
+pub fn seed() -> Option<u64> {
     let seed = variable("QUORATE_HOLDERS_SEED").unwrap_or_else(|| u64::from(rand::random::<u32>()));
     println!("QUORATE_HOLDERS_SEED={seed}");
     (!lacks("python3") && !lacks("elixir")).then_some(seed)

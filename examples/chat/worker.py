@@ -1,0 +1,32 @@
+"""A worker that counts the words of the rooms in its shards. Run as many workers as you like."""
+
+import os
+import signal
+
+import quorate
+
+import store
+
+SHARDS = int(os.environ.get("CHAT_SHARDS", "12"))
+
+
+def count_words(text):
+    return len(text.split())
+
+
+def handle(shard):
+    while shard.valid:
+        if message := store.next_message(shard.index, SHARDS):
+            number, room, text, total = message
+            store.save_total(room, total + count_words(text), number, shard.token)
+        else:
+            shard.sleep(0.2)
+
+
+if __name__ == "__main__":
+    with quorate.Client(os.environ.get("QUORATE_ENDPOINTS", "http://127.0.0.1:7401")) as client:
+        pool = client.shards("chat", SHARDS)
+        for stop_signal in [signal.SIGINT, signal.SIGTERM]:
+            signal.signal(stop_signal, lambda *_: pool.stop())
+        print(f"sharing {SHARDS} shards; Ctrl-C hands them over", flush=True)
+        pool.run(handle)
