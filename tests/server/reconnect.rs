@@ -77,7 +77,10 @@ fn a_wrong_access_token_is_an_error_although_other_servers_are_silent_or_down() 
             // The write is idempotent, but must not get an unknown outcome at the silent server.
             ([rejecting, silent, down], "unregister --timeout-ms=30000 a --token 1"),
             ([rejecting, down, silent], "watch --timeout-ms=30000"),
-            ([silent, rejecting, down], "lock a -- true"),
+            // The first attempt has an unknown outcome, and the next one must not repeat it.
+            ([silent, rejecting, down], "lock a --ordered-endpoints -- true"),
+            ([silent, down, rejecting], "lock a --ordered-endpoints -- true"),
+            ([down, silent, rejecting], "lock a --ordered-endpoints -- true"),
         ] {
             scope.spawn(move || {
                 let failed = run(&ports, "wrong", args);

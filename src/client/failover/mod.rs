@@ -250,6 +250,7 @@ impl Servers {
             backoff: Backoff::default(),
             failures: Vec::new(),
             agreement: Agreement::default(),
+            rejected_at: None,
         }
     }
 }
@@ -267,6 +268,8 @@ pub(super) struct Attempts<'s> {
     /// The most important failure of each server, in the order in which they were tried.
     failures: Vec<(String, Failure)>,
     agreement: Agreement,
+    /// The latest server that has rejected the client (protocol H9).
+    rejected_at: Option<Position>,
 }
 
 #[derive(Clone, Debug)]
@@ -357,8 +360,11 @@ impl Attempts<'_> {
         // All servers hold the same data, so the next one is full, too.
         let may_resend = may_resend && failure.cause != Cause::Server(FailureReason::Full);
         self.agreement.record(self.servers.describe(self.at), &failure.cause);
-        let may_resend = (may_resend || failure.cause.is_local_rejection())
-            && self.agreement.unanimous(self.servers.describe_all()).is_none();
+        if failure.cause.is_local_rejection() {
+            self.rejected_at = Some(self.at);
+        }
+        let is_unanimous = self.agreement.unanimous(self.servers.describe_all()).is_some();
+        let may_resend = (may_resend || failure.cause.is_local_rejection()) && !is_unanimous;
         self.backoff.is_overloaded = self.resend != Resend::Promptly
             && failure.cause == Cause::Server(FailureReason::Overloaded);
         let is_silent = failure.cause == Cause::TimedOut;
@@ -366,8 +372,12 @@ impl Attempts<'_> {
         if may_resend && self.next_server().await {
             return None;
         }
-        // Otherwise every request would spend most of its time at the same frozen or slow server.
-        if is_silent || self.left().is_zero() {
+        if let Some(rejecting) = self.rejected_at.filter(|_| is_unanimous) {
+            // A write that reaches a silent server first has an unknown outcome, so a caller that
+            // retries would never learn that it is rejected.
+            self.servers.move_on(self.first, rejecting, MoveReason::Failed);
+        } else if is_silent || self.left().is_zero() {
+            // Otherwise every request would spend most of its time at the same slow server.
             let failed = if may_resend { self.first } else { self.at };
             self.servers.move_on(failed, self.servers.after(failed), MoveReason::Failed);
         }
