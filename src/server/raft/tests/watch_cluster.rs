@@ -15,7 +15,13 @@ use crate::tests::clusters::raft_watches::{begin, next, number, revision};
 async fn a_reader_never_resumes_in_the_middle_of_a_leases_end() {
     const LEASES: usize = 10;
     const BOUND: usize = 1_000;
-    let cluster = Cluster::start(3).await;
+    // Three unoptimised nodes apply each batch on two threads. On a busy machine, that delays their
+    // heartbeats for longer than the short election timeout of the other tests.
+    let cluster = Cluster::start_tuned(3, |config| {
+        config.timing.election_min *= 8;
+        config.timing.election_max *= 8;
+    })
+    .await;
     let leader = cluster.leader().await;
     let registry = &cluster.nodes[&leader].registry;
     let lease = |at: usize| format!("lease-{at}").parse::<LeaseId>().unwrap();
