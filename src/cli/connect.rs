@@ -82,7 +82,7 @@ impl<T: std::fmt::Display> From<T> for UsageError {
     }
 }
 
-/// What a command does with the registry.
+/// The kind of a command. A write that fails before it is sent is reported as not applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Intent {
     Read,

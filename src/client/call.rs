@@ -318,7 +318,7 @@ impl<'a> Call<'a, (), ()> {
 
     /// Returns the mode that the server uses for paths without a mode.
     pub fn default_mode() -> Call<'a, Mode, Cause> {
-        // Servers of every release reject this limit and name their mode in the response. A valid
+        // Servers, also of 0.3.0, reject this limit and name their mode in the response. A valid
         // request would need a quorum or a permission.
         let request = |_: &CallOptions| Ok(PreparedRequest::get("/v1/leases?limit=0".to_owned()));
         Call::new(Resend::Hedged, request, response::mode)

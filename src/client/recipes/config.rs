@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::error::{RecipeError, require_cp};
 use super::random;
+use crate::entries::ident;
 use crate::{Client, Entry, Error, Filter, IntoIdent, LocalCopy, Meta, Name};
 
 /// The time after which an update begins no further attempt.
@@ -50,11 +51,7 @@ impl<T> Clone for ConfigCopy<T> {
 impl<T: DeserializeOwned> SharedConfig<T> {
     /// Refers to the value that is stored under a name, without sending a request.
     pub fn new(client: &Client, name: impl IntoIdent<Name>) -> Result<Self, Error> {
-        Ok(Self {
-            client: client.clone(),
-            name: name.try_into().map_err(Into::into)?,
-            value: PhantomData,
-        })
+        Ok(Self { client: client.clone(), name: ident(name)?, value: PhantomData })
     }
 
     /// Reads the value. Returns `None` if nobody has written one.

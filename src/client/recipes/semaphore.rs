@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::error::{RecipeError, may_retry, require_cp};
 use super::{members_in_order, random};
+use crate::entries::ident;
 use crate::{
     Client, Election, Entry, Error, Filter, Group, GroupName, HeldEntry, HeldEntryLoss, Holder,
     IntoIdent, LocalCopy, Meta, Name, Owner, Token,
@@ -109,8 +110,8 @@ impl Semaphore {
         if limit == 0 {
             return Err(RecipeError::Zero { what: "the limit" });
         }
-        let name: Name = name.try_into().map_err(Into::<Error>::into)?;
-        let owner = owner.try_into().map_err(Into::<Error>::into)?;
+        let name: Name = ident(name)?;
+        let owner = ident(owner)?;
         let places =
             limit.saturating_add(EXTRA_WAITERS_MAX).min(tokio::sync::Semaphore::MAX_PERMITS);
         let local_queue = Arc::new(tokio::sync::Semaphore::new(places));

@@ -97,7 +97,6 @@ impl Claim {
             Err(error) => return Err(error.into()),
         };
         let _ = timeout(pause, self.stop.wait()).await;
-        self.stop();
         Ok(self.index)
     }
 

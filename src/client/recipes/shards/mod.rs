@@ -21,7 +21,8 @@ use std::time::Duration;
 pub use self::claim::Shard;
 use self::worker::PoolWorker;
 use super::error::{RecipeError, require_cp};
-use crate::{Client, Error, GroupName, IntoIdent, Name, Owner};
+use crate::entries::ident;
+use crate::{Client, GroupName, IntoIdent, Name, Owner};
 
 /// The delay after a failed request, and before a handler that has returned is started again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -57,11 +58,11 @@ impl Shards {
         if count == 0 {
             return Err(RecipeError::Zero { what: "the number of shards" });
         }
-        let pool: Name = pool.try_into().map_err(Into::<Error>::into)?;
+        let pool: Name = ident(pool)?;
         Ok(Self {
             client: client.clone(),
             prefix: format!("{pool}/shards/"),
-            worker: worker.try_into().map_err(Into::<Error>::into)?,
+            worker: ident(worker)?,
             group: format!("{pool}/workers").parse()?,
             count,
             ttl: Duration::from_secs(10),

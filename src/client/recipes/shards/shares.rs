@@ -1,4 +1,4 @@
-//! What a worker concludes from the pool's entries. `docs/recipes.md` has these rules, because
+//! A worker's conclusions from the pool's entries. `docs/recipes.md` has these rules, because
 //! workers in all languages have to reach the same conclusions.
 
 use std::collections::BTreeMap;
