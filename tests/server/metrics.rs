@@ -312,13 +312,20 @@ fn warnings_about_the_configuration_follow_the_log_format_and_ignore_the_log_lev
 #[test]
 fn the_log_has_one_line_for_each_event_and_none_while_all_is_well() {
     let mut nodes = Nodes::start(3, &["--log-format", "json"]);
+    // The first election may take several terms, or so long that the node warns of it.
+    test_support::until("the log names the current leader", || {
+        let status = http(nodes.http_port(0), "GET", "/v1/cluster", "").unwrap().json();
+        let elected = format!(r#"is the cp leader","term":{},"#, status["term"]);
+        nodes.log(0).contains(&elected)
+    });
+    let startup_lines = nodes.log(0).lines().count();
     let lines = |nodes: &Nodes| {
         let log = nodes.log(0);
         let parse = |line: &str| {
             serde_json::from_str::<serde_json::Value>(line)
                 .unwrap_or_else(|e| panic!("{e}: {line}"))
         };
-        log.lines().map(parse).collect::<Vec<_>>()
+        log.lines().map(parse).skip(startup_lines).collect::<Vec<_>>()
     };
     let printed = |nodes: &Nodes, text: &str| {
         lines(nodes).iter().filter(|line| line["message"].as_str().unwrap().contains(text)).count()
@@ -331,10 +338,8 @@ fn the_log_has_one_line_for_each_event_and_none_while_all_is_well() {
         }
         assert_eq!(printed(nodes, text), times, "{}", nodes.log(0));
     };
-    wait(&nodes, "is the cp leader", 1);
-    let begun = lines(&nodes).len();
     sleep(Duration::from_secs(3));
-    assert_eq!(lines(&nodes).len(), begun, "{}", nodes.log(0));
+    assert!(lines(&nodes).is_empty(), "{}", nodes.log(0));
 
     nodes.kill(1);
     nodes.kill(2);
@@ -348,6 +353,6 @@ fn the_log_has_one_line_for_each_event_and_none_while_all_is_well() {
     nodes.wait_ready(0);
     assert_eq!(http(nodes.http_port(0), "POST", "/v1/cluster/snapshot", "").unwrap().status, 200);
     wait(&nodes, "a snapshot of the cp table is on disk", 1);
-    let last = lines(&nodes).pop().unwrap();
-    assert_eq!((last["level"].as_str(), last["entry"].is_u64()), (Some("INFO"), true), "{last}");
+    let snapshot = lines(&nodes).into_iter().find(|line| line["entry"].is_u64()).unwrap();
+    assert_eq!(snapshot["level"], "INFO", "{snapshot}");
 }
