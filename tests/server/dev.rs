@@ -291,8 +291,7 @@ fn commands_without_endpoints_work_while_the_first_server_is_down() {
 #[test]
 fn another_program_on_the_control_port_cannot_divert_access_tokens() {
     let dir = temporary();
-    let rights =
-        Rights { name: "root".parse().unwrap(), read: Vec::new(), write: Vec::new(), admin: true };
+    let rights = Rights { admin: true, ..Rights::none("root".parse().unwrap()) };
     let credential = create_credential(&rights);
     let file = dir.path().join("credentials");
     std::fs::write(&file, &credential.line).unwrap();

@@ -13,7 +13,7 @@ fn quorate_cluster_reports_different_modes_credentials_and_budgets() {
     // Without any permission, a credential can still run both commands.
     let [common, extra] = ["common", "extra"].map(|name| {
         let name = name.parse().unwrap();
-        create_credential(&Rights { name, read: Vec::new(), write: Vec::new(), admin: false })
+        create_credential(&Rights::none(name))
     });
     fs::write(file("token"), &common.token).unwrap();
     fs::write(file("1"), format!("{}\n{}", common.line, extra.line)).unwrap();

@@ -405,7 +405,7 @@ async fn hostile_names_are_not_run_and_the_page_fits_a_phone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_page_shows_the_dashboard_only_with_an_access_token() {
     let _turn = BROWSERS.read().await;
-    let rights = Rights { name: "ops".parse().unwrap(), read: vec![], write: vec![], admin: true };
+    let rights = Rights { admin: true, ..Rights::none("ops".parse().unwrap()) };
     let credential = create_credential(&rights);
     let dir = temporary();
     let file = dir.path().join("credentials");

@@ -25,7 +25,8 @@ fn credential(name: &str, read: &[&str], admin: bool) -> Credential {
     let read = read.iter().map(|prefix| (*prefix).to_owned()).collect();
     // Only a credential that may write something gets an inbox.
     let write = vec!["unused/".to_owned()];
-    let created = create_credential(&Rights { name: name.parse().unwrap(), read, write, admin });
+    let created =
+        create_credential(&Rights { read, write, admin, ..Rights::none(name.parse().unwrap()) });
     Credential { bearer: format!("Bearer {}", created.token), line: created.line }
 }
 

@@ -103,10 +103,9 @@ fn start() -> (Nodes, tempfile::TempDir, [Tenant; 3]) {
     let credentials = ["root", "ci", "shop"].map(|name| {
         let write = vec![format!("{name}/")];
         create_credential(&Rights {
-            name: name.parse().unwrap(),
-            read: vec![],
             write,
             admin: name == "root",
+            ..Rights::none(name.parse().unwrap())
         })
     });
     let directory = temporary();

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_api::{Change, Code, FILTER_LEN_MAX, Filter, PAGE_LIMIT_MAX, Page, Subject};
+use quorate_api::{
+    Change, Code, CredentialBody, FILTER_LEN_MAX, Filter, PAGE_LIMIT_MAX, Page, Subject,
+};
 use quorate_client::{Call, Cause, Client, Error, Watch, WatchUpdate};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -70,7 +72,7 @@ pub(crate) async fn read_groups(
     prefixes: &[String],
     service: Option<&str>,
 ) -> Result<CatalogState, Error> {
-    let scope = scope_of(prefixes, client.call(Call::credential()).await?.read);
+    let scope = scope_of(prefixes, client.call(Call::credential()).await?);
     let is_wanted = |group: &str| {
         scope.watched.iter().any(|prefix| group.starts_with(prefix))
             && service.is_none_or(|service| service.eq_ignore_ascii_case(group))
@@ -93,10 +95,11 @@ pub(crate) async fn read_groups(
     Ok(state)
 }
 
-fn scope_of(prefixes: &[String], readable: Vec<String>) -> Scope {
+fn scope_of(prefixes: &[String], rights: CredentialBody) -> Scope {
     Scope {
         watched: if prefixes.is_empty() { vec![String::new()] } else { prefixes.to_vec() },
-        readable,
+        readable: rights.read,
+        readable_exact: rights.read_exact,
     }
 }
 
@@ -299,7 +302,7 @@ impl Follower {
                 format!("{error}; check --endpoints, and for https --tls-roots and --tls-cert")
             }
         })?;
-        Ok(scope_of(&self.prefixes, rights.read))
+        Ok(scope_of(&self.prefixes, rights))
     }
 
     /// Applies an update to the copy. Returns whether the copy may now have entries that the watch

@@ -39,8 +39,8 @@ pub(crate) struct CatalogState {
     stale_reason: Option<StaleReason>,
     pub(super) demand: Demand,
     scope: Scope,
-    /// All prefixes that the agent's credential could read at some time since the agent started.
-    once_readable: BTreeSet<String>,
+    /// All scopes that the copy has had since the agent started.
+    past_scopes: BTreeSet<Scope>,
 }
 
 #[derive(Debug, Default)]
@@ -60,18 +60,32 @@ struct Spellings {
     index: u64,
 }
 
-/// The keys that a watch covers: those that match a prefix in both lists.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The keys that a watch covers: those that have a watched prefix, and are readable.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Scope {
     pub watched: Vec<String>,
     pub readable: Vec<String>,
+    pub readable_exact: Vec<String>,
 }
 
 impl Scope {
     pub fn contains(&self, key: &str) -> bool {
         let covers = |prefix: &String| key.starts_with(prefix);
-        self.watched.iter().any(covers) && self.readable.iter().any(covers)
+        self.watched.iter().any(covers)
+            && (self.readable.iter().any(covers) || self.readable_exact.iter().any(|it| it == key))
     }
+
+    fn may_read_any_spelling(&self, key: &str) -> bool {
+        covers_any_spelling(&self.readable, key)
+            || self.readable_exact.iter().any(|exact| exact.eq_ignore_ascii_case(key))
+    }
+}
+
+/// Ignores case, because DNS asks for `orders` when the group is `Orders`.
+fn covers_any_spelling(prefixes: &[String], key: &str) -> bool {
+    prefixes.iter().any(|prefix| {
+        key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+    })
 }
 
 /// The reason why the copy is not current.
@@ -123,7 +137,7 @@ impl CatalogState {
             stale_reason: Some(StaleReason::Fault("no server has responded yet".to_owned())),
             demand: Demand::beginning_with(first),
             scope: Scope::default(),
-            once_readable: BTreeSet::new(),
+            past_scopes: BTreeSet::new(),
         }
     }
 
@@ -271,15 +285,11 @@ impl CatalogState {
     }
 
     fn check_scope(&self, key: &str) -> Result<(), Uncertain> {
-        // DNS asks for `orders` when the group is `Orders`.
-        let covers = |prefix: &String| {
-            key.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
-        };
-        if !self.scope.watched.iter().any(covers) {
+        if !covers_any_spelling(&self.scope.watched, key) {
             return Err(Uncertain::NotWatched(key.to_owned()));
         }
-        if !self.scope.readable.iter().any(covers) {
-            if self.once_readable.iter().any(covers) {
+        if !self.scope.may_read_any_spelling(key) {
+            if self.past_scopes.iter().any(|scope| scope.may_read_any_spelling(key)) {
                 return Err(Uncertain::NoLongerReadable(key.to_owned()));
             }
             return Err(Uncertain::NotReadable(key.to_owned()));
@@ -310,7 +320,7 @@ impl CatalogState {
         self.is_complete = true;
         if self.scope != *scope {
             self.scope.clone_from(scope);
-            self.once_readable.extend(scope.readable.iter().cloned());
+            self.past_scopes.insert(scope.clone());
         }
     }
 

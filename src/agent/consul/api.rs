@@ -188,13 +188,21 @@ impl Registry<'_> {
         self.call(Call::credential()).await
     }
 
-    /// Rejects a client that may not write this key and all keys under it. This is for writes that
-    /// send no command, so that no server would check the permission.
+    /// Rejects a client that may not write this key. This is for writes that send no command, so
+    /// that no server would check the permission.
     pub async fn check_write(&self, key: &str) -> Result<(), ApiError> {
-        match self.rights().await?.write.iter().any(|prefix| key.starts_with(prefix.as_str())) {
+        match self.rights().await?.may_write(key) {
             true => Ok(()),
             false => Err(ApiError::forbidden(&format!("this credential may not write {key:?}"))),
         }
+    }
+
+    /// Rejects a client that may not write all keys with this prefix.
+    pub async fn check_write_prefix(&self, prefix: &str) -> Result<(), ApiError> {
+        if self.rights().await?.may_write_prefix(prefix) {
+            return Ok(());
+        }
+        Err(ApiError::forbidden(&format!("this credential may not write the prefix {prefix:?}")))
     }
 
     pub async fn query(&self, query: &Query) -> Result<Reply<QueryResult>, ApiError> {

@@ -100,7 +100,7 @@ pub(super) async fn delete(
     }
     // Check the permission first, because the list silently omits keys that the client may not
     // read.
-    registry.check_write(&key).await?;
+    registry.check_write_prefix(&key).await?;
     check_no_foreign_name(&api, &registry, &key).await?;
 
     let mut deleted = 0;

@@ -91,7 +91,7 @@ impl Requester {
 
     pub(super) fn may_read(&self, registration: &LocalRegistration) -> bool {
         let is_covered =
-            self.rights.as_ref().is_some_and(|rights| covers(&rights.read, registration));
+            self.rights.as_ref().is_some_and(|rights| rights.may_read(registration.scope()));
         // A check of the machine is part of the health of everybody's services.
         self.owns(registration)
             || (self.knows(registration) && (is_covered || registration.service.is_none()))
@@ -122,17 +122,18 @@ impl Requester {
         let Some(rights) = &self.rights else {
             return Err(RegistrationError::Unverified(registration.label().to_owned()));
         };
-        if covers(&rights.write, registration) {
-            return Ok(());
-        }
-        Err(RegistrationError::Forbidden(match registration.scope() {
-            "" => "a check of the whole machine needs a credential that may write everything"
-                .to_owned(),
-            group => format!("this credential may not write {group:?}"),
-        }))
+        check_scope(rights, registration.scope()).map_err(RegistrationError::Forbidden)
     }
 }
 
-fn covers(prefixes: &[String], registration: &LocalRegistration) -> bool {
-    prefixes.iter().any(|prefix| registration.scope().starts_with(prefix.as_str()))
+/// Fails unless the rights cover a [`LocalRegistration::scope`].
+fn check_scope(rights: &CredentialBody, scope: &str) -> Result<(), String> {
+    match scope {
+        _ if rights.may_write(scope) => Ok(()),
+        "" => {
+            Err("a check of the whole machine needs a credential that may write everything"
+                .to_owned())
+        }
+        group => Err(format!("this credential may not write {group:?}")),
+    }
 }

@@ -73,6 +73,30 @@ pub struct CredentialBody {
     pub read: Vec<String>,
     /// The prefixes that the client may write.
     pub write: Vec<String>,
+    /// The exact names and groups that the client may also read. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub read_exact: Vec<String>,
+    /// The exact names and groups that the client may also write. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub write_exact: Vec<String>,
+}
+
+impl CredentialBody {
+    /// Returns whether the client may read this name or group.
+    pub fn may_read(&self, key: &str) -> bool {
+        self.read.iter().any(|prefix| key.starts_with(prefix))
+            || self.read_exact.iter().any(|exact| exact == key)
+    }
+
+    /// Returns whether the client may write this name or group.
+    pub fn may_write(&self, key: &str) -> bool {
+        self.may_write_prefix(key) || self.write_exact.iter().any(|exact| exact == key)
+    }
+
+    /// Returns whether the client may write every name and group that begins with this prefix.
+    pub fn may_write_prefix(&self, prefix: &str) -> bool {
+        self.write.iter().any(|writable| prefix.starts_with(writable))
+    }
 }
 
 /// One page of conflict records, oldest first.

@@ -1,7 +1,7 @@
 //! `quorate credential`: creates access tokens.
 
 use clap::Subcommand;
-use quorate_api::CredentialName;
+use quorate_api::{CredentialName, Name};
 use quorate_server::{Rights, create_credential};
 use serde_json::json;
 
@@ -23,6 +23,13 @@ pub(crate) enum CredentialCommand {
         /// all)
         #[arg(long, value_name = "PREFIX")]
         write: Vec<String>,
+        /// Allow reading exactly this name and group, such as one service (repeat for more)
+        #[arg(long, value_name = "NAME")]
+        read_exact: Vec<Name>,
+        /// Allow reading and writing exactly this name and group, such as one service (repeat for
+        /// more)
+        #[arg(long, value_name = "NAME")]
+        write_exact: Vec<Name>,
         /// Allow everything, including cluster changes, fault injection and access to all leases
         #[arg(long)]
         admin: bool,
@@ -33,14 +40,16 @@ pub(crate) enum CredentialCommand {
 }
 
 pub(crate) fn run(command: CredentialCommand) -> Exit {
-    let CredentialCommand::New { name, read, write, admin, json } = command;
-    if !admin && read.is_empty() && write.is_empty() {
+    let CredentialCommand::New { name, read, write, read_exact, write_exact, admin, json } =
+        command;
+    let rights = Rights { name, read, write, read_exact, write_exact, admin };
+    if rights == Rights::none(rights.name.clone()) {
         eprintln!(
             "note: this access token allows only /metrics and /v1/cluster; for more, add --read, \
              --write or --admin"
         );
     }
-    let minted = create_credential(&Rights { name, read, write, admin });
+    let minted = create_credential(&rights);
     if json {
         println!("{}", json!({ "token": minted.token, "line": minted.line }));
         return Exit::Yes;

@@ -66,7 +66,7 @@ async fn delete_prefix(request: HttpRequest) -> HandlerResult {
         );
         return Err(RequestError::malformed(reason));
     }
-    request.caller().check_write(&deletion.prefix)?;
+    request.caller().check_write_prefix(&deletion.prefix)?;
     let _room = request.begin_bulk_command(DELETION_BYTES, options.deadline).await?;
     // The request is short, but the node holds a whole page until the batch is applied.
     request.permit().take_or_reject(Resource::ResponseBytes, PAGE_BYTES_MAX)?;

@@ -39,12 +39,16 @@ impl Service {
     }
 }
 
-/// Returns a digest of the prefixes that a client may read, which is the same on every node.
+/// Returns a digest of what a client may read, which is the same on every node.
 fn scope(caller: &Principal) -> String {
     let mut digest = Context::new(&SHA256);
     for prefix in caller.readable().chain(caller.is_admin().then_some("")) {
         digest.update(prefix.as_bytes());
         digest.update(b"\n");
+    }
+    for exact in caller.readable_exact() {
+        digest.update(exact.as_bytes());
+        digest.update(b"\0");
     }
     digest.finish().as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }

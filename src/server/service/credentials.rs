@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
-use quorate_api::CredentialName;
+use quorate_api::{CredentialName, Name};
 use ring::digest::{SHA256, digest};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -88,6 +88,10 @@ struct Line {
     read: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     write: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    read_exact: Vec<Name>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    write_exact: Vec<Name>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     admin: bool,
 }
@@ -108,6 +112,8 @@ pub fn create_credential(rights: &Rights) -> NewCredential {
         sha256: HEXLOWER.encode(&hash(token.as_bytes())),
         read: rights.read.clone(),
         write: rights.write.clone(),
+        read_exact: rights.read_exact.clone(),
+        write_exact: rights.write_exact.clone(),
         admin: rights.admin,
     };
     NewCredential { token, line: serde_json::to_string(&line).expect("a credential is plain data") }
@@ -146,8 +152,8 @@ impl Credentials {
             if entries.iter().any(|(known, _)| *known == hash) {
                 return Err(CredentialsError::SameToken { line });
             }
-            let Line { name, read, write, admin, .. } = parsed;
-            let rights = Rights { name, read, write, admin };
+            let Line { name, read, write, read_exact, write_exact, admin, .. } = parsed;
+            let rights = Rights { name, read, write, read_exact, write_exact, admin };
             let known =
                 names.entry(rights.name.clone()).or_insert_with(|| Principal::with(rights.clone()));
             if known.rights() != Some(&rights) {
@@ -203,8 +209,10 @@ impl Credentials {
 
 fn fingerprint(entries: &[(TokenHash, Principal)]) -> TokenHash {
     let lines = entries.iter().filter_map(|(token, principal)| {
-        let Rights { name, read, write, admin } = principal.rights()?;
-        Some((token, name.as_str(), BTreeSet::from_iter(read), BTreeSet::from_iter(write), admin))
+        let Rights { name, read, write, read_exact, write_exact, admin } = principal.rights()?;
+        let prefixes = [read, write].map(BTreeSet::from_iter);
+        let exact = [read_exact, write_exact].map(BTreeSet::from_iter);
+        Some((token, name.as_str(), prefixes, exact, admin))
     });
     hash(&serde_json::to_vec(&BTreeSet::from_iter(lines)).expect("credentials are plain data"))
 }
@@ -218,12 +226,7 @@ mod tests {
     use super::*;
 
     fn rights(name: &str, write: &str) -> Rights {
-        Rights {
-            name: name.parse().unwrap(),
-            read: vec![],
-            write: vec![write.to_owned()],
-            admin: false,
-        }
+        Rights { write: vec![write.to_owned()], ..Rights::none(name.parse().unwrap()) }
     }
 
     #[test]

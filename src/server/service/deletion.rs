@@ -34,7 +34,7 @@ impl Service {
         request: &DeletePrefixBody,
         options: WriteOptions,
     ) -> Result<Result<Reply<DeletedPageBody>, CommandFailure>, Forbidden> {
-        caller.check_write(&request.prefix)?;
+        caller.check_write_prefix(&request.prefix)?;
 
         let read = QueryOptions {
             forward: options.forward,

@@ -1,12 +1,12 @@
-//! Principals and their permissions. A client may access the names and groups under its
-//! credential's prefixes, and the leases that it has created. Admins, and all clients of a server
+//! Principals and their permissions. A client may access the names and groups that its
+//! credential covers, and the leases that it has created. Admins, and all clients of a server
 //! without credentials, may do everything.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use quorate_api::{Action, CredentialBody, CredentialName, Query};
+use quorate_api::{Action, CredentialBody, CredentialName, Name, Query};
 
 /// The permissions of a credential. A prefix covers the names and the groups that begin with it;
 /// the empty one covers all.
@@ -15,8 +15,25 @@ pub struct Rights {
     pub name: CredentialName,
     pub read: Vec<String>,
     pub write: Vec<String>,
+    /// Each covers only the name and the group that equal it, and never an operation on a prefix.
+    pub read_exact: Vec<Name>,
+    pub write_exact: Vec<Name>,
     /// May read and write everything, revoke any lease, change the cluster, and inject faults.
     pub admin: bool,
+}
+
+impl Rights {
+    /// Returns a credential without any permission.
+    pub fn none(name: CredentialName) -> Self {
+        Self {
+            name,
+            read: Vec::new(),
+            write: Vec::new(),
+            read_exact: Vec::new(),
+            write_exact: Vec::new(),
+            admin: false,
+        }
+    }
 }
 
 /// The sender of a request: its credential and its source address.
@@ -150,6 +167,16 @@ impl Principal {
             .map(String::as_str)
     }
 
+    /// Returns the exact names that a non-admin client may read, including those that it may write.
+    pub(super) fn readable_exact(&self) -> impl Iterator<Item = &str> {
+        let read_only = self.rights().into_iter().flat_map(|rights| &rights.read_exact);
+        read_only.map(Name::as_str).chain(self.writable_exact())
+    }
+
+    fn writable_exact(&self) -> impl Iterator<Item = &str> {
+        self.rights().into_iter().flat_map(|rights| &rights.write_exact).map(Name::as_str)
+    }
+
     /// Returns the client's permissions. Lists leave out what it may not read, so only these
     /// permissions tell a client whether a key is absent or hidden from it.
     pub fn describe(&self) -> Result<CredentialBody, Forbidden> {
@@ -160,11 +187,15 @@ impl Principal {
             Some(rights) => (self.readable().map(str::to_owned).collect(), rights.write.clone()),
             None => (vec![String::new()], vec![String::new()]),
         };
-        Ok(CredentialBody { name, admin, read, write })
+        let read_exact = self.readable_exact().map(str::to_owned).collect();
+        let write_exact = self.writable_exact().map(str::to_owned).collect();
+        Ok(CredentialBody { name, admin, read, write, read_exact, write_exact })
     }
 
     pub(super) fn may_read(&self, key: &str) -> bool {
-        self.is_admin() || self.readable().any(|prefix| key.starts_with(prefix))
+        self.is_admin()
+            || self.readable().any(|prefix| key.starts_with(prefix))
+            || self.readable_exact().any(|exact| exact == key)
     }
 
     /// Rejects a client without a valid credential, if the server has credentials.
@@ -184,14 +215,27 @@ impl Principal {
 
     /// Rejects a name or group that the client may not write.
     pub fn check_write(&self, key: &str) -> Result<(), Forbidden> {
-        let covers =
-            |rights: &Rights| rights.write.iter().any(|prefix| key.starts_with(prefix.as_str()));
-        check(self.is_admin() || self.rights().is_some_and(covers), "write", key)
+        let is_allowed =
+            self.may_write_prefix(key) || self.writable_exact().any(|exact| exact == key);
+        check(is_allowed, "write", key)
+    }
+
+    /// Rejects a prefix unless the client may write everything that begins with it.
+    pub fn check_write_prefix(&self, prefix: &str) -> Result<(), Forbidden> {
+        check(self.may_write_prefix(prefix), "write the prefix", prefix)
+    }
+
+    fn may_write_prefix(&self, prefix: &str) -> bool {
+        let covers = |rights: &Rights| rights.write.iter().any(|it| prefix.starts_with(it));
+        self.is_admin() || self.rights().is_some_and(covers)
     }
 
     /// Returns whether the client may write any name or group.
     pub(super) fn is_writer(&self) -> bool {
-        self.is_admin() || self.rights().is_some_and(|rights| !rights.write.is_empty())
+        self.is_admin()
+            || self
+                .rights()
+                .is_some_and(|rights| !rights.write.is_empty() || !rights.write_exact.is_empty())
     }
 
     /// Rejects a client that may write nothing, and so has no use for this resource.
@@ -254,7 +298,7 @@ mod tests {
     fn caller(name: &str, admin: bool) -> Principal {
         let read = vec!["shared/".to_owned()];
         let write = vec!["team/".to_owned()];
-        Principal::with(Rights { name: name.parse().unwrap(), read, write, admin })
+        Principal::with(Rights { read, write, admin, ..Rights::none(name.parse().unwrap()) })
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Filters lists and watches down to what a client may read.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_api::{
@@ -89,8 +90,8 @@ pub(super) async fn query(
             return Ok(reply);
         }
     };
-    let pages = readable_pages(page, caller.readable().collect());
-    list_readable(registry, page, pages, list, options).await
+    let parts = readable_parts(page, caller);
+    list_readable(registry, page, parts, list, options).await
 }
 
 fn hide_foreign_lease(result: &mut QueryResult, caller: &Principal) {
@@ -149,6 +150,13 @@ fn key(subject: Subject<'_>) -> &str {
     }
 }
 
+/// The part of a page that one permission covers.
+struct PagePart {
+    page: Page,
+    /// True if only the key that equals the page's prefix may be read.
+    is_exact: bool,
+}
+
 /// Combines the pages of several prefixes into one page.
 ///
 /// Only readable prefixes are queried, so the page is as full as an admin's, and its `next` reveals
@@ -156,29 +164,57 @@ fn key(subject: Subject<'_>) -> &str {
 async fn list_readable(
     registry: &dyn Registry,
     whole: &Page,
-    pages: Vec<Page>,
+    parts: Vec<PagePart>,
     list: fn(Page) -> Query,
     options: &QueryOptions,
 ) -> Result<Reply<QueryResult>, QueryFailure> {
-    let mut pages = pages.into_iter();
-    let Some(first) = pages.next() else {
+    let read_part = |PagePart { page, is_exact }, limit| async move {
+        if !is_exact {
+            return registry.query(list(Page { limit, ..page }), options).await;
+        }
+        // A key sorts before all other keys that begin with it.
+        let mut reply = registry.query(list(Page { limit: 1, ..page.clone() }), options).await?;
+        keep_only(&mut reply.value, Some(&page.prefix));
+        Ok(reply)
+    };
+
+    let mut parts = parts.into_iter();
+    let Some(first) = parts.next() else {
         // Only the registry knows the revision of an empty page.
         let mut reply = registry.query(list(Page { limit: 1, ..whole.clone() }), options).await?;
-        clear(&mut reply.value);
+        keep_only(&mut reply.value, None);
         return Ok(reply);
     };
-    let mut reply = registry.query(list(first), options).await?;
-    for page in pages {
+    let mut reply = read_part(first, whole.limit).await?;
+    for part in parts {
         let limit = room(&reply.value, whole.limit);
         if limit == 0 {
             set_next(&mut reply.value);
             break;
         }
-        let later = registry.query(list(Page { limit, ..page }), options).await?;
+        let later = read_part(part, limit).await?;
         reply.provenance = reply.provenance.followed_by(later.provenance);
         append(&mut reply.value, later.value);
     }
     Ok(reply)
+}
+
+/// Splits a page into the disjoint parts that a client may read, in order.
+fn readable_parts(whole: &Page, caller: &Principal) -> Vec<PagePart> {
+    let is_separate = |key: &&str| {
+        key.starts_with(&whole.prefix)
+            && whole.after.as_deref().is_none_or(|after| after < *key)
+            && !caller.readable().any(|prefix| key.starts_with(prefix))
+    };
+    let pages = readable_pages(whole, caller.readable().collect());
+    let mut parts =
+        Vec::from_iter(pages.into_iter().map(|page| PagePart { page, is_exact: false }));
+    for key in BTreeSet::from_iter(caller.readable_exact().filter(is_separate)) {
+        let page = Page { prefix: key.to_owned(), ..whole.clone() };
+        parts.push(PagePart { page, is_exact: true });
+    }
+    parts.sort_by(|a, b| a.page.prefix.cmp(&b.page.prefix));
+    parts
 }
 
 /// Splits a page into the parts that lie within these prefixes, in order.
@@ -259,15 +295,22 @@ fn append(result: &mut QueryResult, page: QueryResult) {
     }
 }
 
-fn clear(result: &mut QueryResult) {
+/// Removes every other key from a page, including its `next`.
+fn keep_only(result: &mut QueryResult, kept: Option<&str>) {
     match result {
-        QueryResult::Entries { entries, next } => (entries.clear(), *next = None),
-        QueryResult::Groups { groups, next } => (groups.clear(), *next = None),
+        QueryResult::Entries { entries, next } => {
+            entries.retain(|entry| Some(key(Subject::of(&entry.holder))) == kept);
+            *next = None;
+        }
+        QueryResult::Groups { groups, next } => {
+            groups.retain(|count| Some(count.group.as_str()) == kept);
+            *next = None;
+        }
         QueryResult::Entry(_)
         | QueryResult::Lease(_)
         | QueryResult::Leases { .. }
-        | QueryResult::Rejected(_) => ((), ()),
-    };
+        | QueryResult::Rejected(_) => {}
+    }
 }
 
 #[cfg(test)]

@@ -394,10 +394,9 @@ impl Credential {
     pub fn new(name: &str, read: &[&str], write: &[&str]) -> Self {
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
         let rights = Rights {
-            name: name.parse().unwrap(),
             read: texts(read),
             write: texts(write),
-            admin: false,
+            ..Rights::none(name.parse().unwrap())
         };
         let created = create_credential(&rights);
         Self { token: created.token.to_string(), line: created.line }

@@ -22,12 +22,7 @@ use crate::{Rights, create_credential};
 const SOON: Duration = Duration::from_secs(20);
 
 fn credential(name: &str) -> (String, String) {
-    let rights = Rights {
-        name: name.parse().unwrap(),
-        read: vec![String::new()],
-        write: vec![],
-        admin: false,
-    };
+    let rights = Rights { read: vec![String::new()], ..Rights::none(name.parse().unwrap()) };
     let created = create_credential(&rights);
     (created.token, created.line)
 }

@@ -113,7 +113,7 @@ async fn only_received_body_bytes_count_against_the_limit() {
 async fn one_credential_gets_half_of_the_requests_and_bytes() {
     let created = ["team", "other"].map(|name| {
         let name = name.parse().unwrap();
-        create_credential(&Rights { name, read: vec![], write: vec![String::new()], admin: false })
+        create_credential(&Rights { write: vec![String::new()], ..Rights::none(name) })
     });
     let lines = created.each_ref().map(|created| created.line.as_str()).join("\n");
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&lines).unwrap()));
@@ -146,10 +146,8 @@ async fn one_credential_gets_half_of_the_requests_and_bytes() {
 #[tokio::test]
 async fn a_forbidden_write_is_rejected_before_its_body_arrives() {
     let created = create_credential(&Rights {
-        name: "team".parse().unwrap(),
-        read: vec![],
         write: vec!["team/".into()],
-        admin: false,
+        ..Rights::none("team".parse().unwrap())
     });
     let credentials = Arc::new(ArcSwap::from_pointee(Credentials::parse(&created.line).unwrap()));
     let server = Server::start_with(

@@ -18,10 +18,10 @@ use crate::service::Principal;
 fn caller(name: &str, read: &[&str], write: &[&str], admin: bool) -> Principal {
     let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
     Principal::with(Rights {
-        name: name.parse().unwrap(),
         read: texts(read),
         write: texts(write),
         admin,
+        ..Rights::none(name.parse().unwrap())
     })
 }
 
@@ -243,4 +243,52 @@ async fn leases_belong_to_the_credential_that_made_them() {
         let keep = KeepAlive { leases: vec!["l".parse().unwrap()], by, ..KeepAlive::default() };
         assert_eq!(cp.asked.lock().unwrap().take(), Some(Asked::KeepAlive(keep)));
     }
+}
+
+#[tokio::test]
+async fn an_exact_permission_covers_one_key_and_no_prefix() {
+    let api = router(reference());
+    let admin = caller("root", &[], &[], true);
+    let team = Principal::with(Rights {
+        read: vec!["b/".to_owned()],
+        read_exact: ["absent", "api", "b/1", "db"].map(|key| key.parse().unwrap()).into(),
+        write_exact: vec!["api".parse().unwrap()],
+        ..Rights::none("team".parse().unwrap())
+    });
+    for (key, read, write) in [
+        ("absent-not", 403, 403),
+        ("api", 200, 200),
+        ("api-gateway", 403, 403),
+        ("b%2F1", 200, 403),
+        ("db", 200, 403),
+        ("db2", 403, 403),
+    ] {
+        let name = (format!("/v1/cp/names/{key}"), r#"{"owner":"x"}"#);
+        for (path, body) in [name, (format!("/v1/cp/groups/{key}/members/m"), "")] {
+            send(&api, &admin, Method::PUT, &path, body).await;
+            assert_eq!(send(&api, &team, Method::GET, &path, "").await.0, read, "{path}");
+            assert_eq!(send(&api, &team, Method::PUT, &path, body).await.0, write, "{path}");
+        }
+    }
+
+    for (list, field) in [("names", "name"), ("groups", "group")] {
+        for (query, keys, next) in [
+            ("limit=9", json!(["api", "b/1", "db"]), Value::Null),
+            ("limit=1", json!(["api"]), json!("api")),
+            ("after=api", json!(["b/1", "db"]), Value::Null),
+            ("prefix=api", json!(["api"]), Value::Null),
+            ("prefix=api-", json!([]), Value::Null),
+        ] {
+            let page =
+                send(&api, &team, Method::GET, &format!("/v1/cp/{list}?{query}"), "").await.1;
+            let listed = page[list].as_array().unwrap().iter().map(|item| item[field].clone());
+            assert_eq!((Value::from_iter(listed), &page["next"]), (keys, &next), "{list}?{query}");
+        }
+    }
+
+    let deletion = r#"{"target":"names","prefix":"api"}"#;
+    assert_eq!(send(&api, &team, Method::POST, "/v1/cp/delete-prefix", deletion).await.0, 403);
+    // An agent of 0.3.0 takes everything in these two fields for a prefix.
+    let rights = send(&api, &team, Method::GET, "/v1/credential", "").await.1;
+    assert_eq!([&rights["read"], &rights["write"]], [&json!(["b/"]), &json!([])]);
 }

@@ -22,7 +22,7 @@ use crate::service::{Credentials, Principal, Service, WriteOptions};
 use crate::{Rights, create_credential};
 
 fn rights(name: &str, admin: bool) -> Rights {
-    Rights { name: name.parse().unwrap(), read: Vec::new(), write: Vec::new(), admin }
+    Rights { admin, ..Rights::none(name.parse().unwrap()) }
 }
 
 /// For a route that is open to every credential, returns the registry request (if any) that it
