@@ -55,30 +55,11 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects to a server.
     pub async fn open(to: &Endpoint) -> Result<Self, Cause> {
-        let unreachable = |error: io::Error| Cause::Unreachable(error.into());
-        let addresses = match &to.addresses {
-            Some(addresses) => addresses.clone(),
-            None => to.host.addresses().await.map_err(unreachable)?,
-        };
-        let stream = connect_to_any(&*to.env, &addresses).await.map_err(unreachable)?;
-        let stream: Pin<Box<dyn ByteStream>> = match &to.tls {
-            None => stream,
-            Some(tls) => {
-                let secured = TlsConnector::from(tls.settings.current())
-                    .connect(tls.name.clone(), stream)
-                    .await;
-                Box::pin(secured.map_err(|error| match is_not_tls(&error) {
-                    true => {
-                        unreachable(io::Error::other("the server does not speak TLS: use http://"))
-                    }
-                    false => unreachable(error),
-                })?)
-            }
-        };
+        let stream = open_stream(to).await?;
         let handshake =
             http1::Builder::new().max_buf_size(BUFFER_LEN_MAX).handshake(TokioIo::new(stream));
         let (sender, driver) =
-            handshake.await.map_err(|error| unreachable(io::Error::other(error)))?;
+            handshake.await.map_err(|error| Cause::Unreachable(IoError::other(error)))?;
         Ok(Self { sender, driver, last_used: Instant::now() })
     }
 
@@ -125,16 +106,6 @@ impl Connection {
         let result = drive(&mut self.driver, &mut closed, response, |cause| (None, cause)).await;
         self.last_used = Instant::now();
         result
-    }
-
-    /// Sends one request, and closes the connection as soon as the response's head has arrived.
-    pub async fn head_of(
-        mut self,
-        request: Request<Full<Bytes>>,
-    ) -> Result<hyper::http::response::Parts, Cause> {
-        let sending = self.sender.try_send_request(request);
-        let head = async { sending.await.map_err(|error| cause(error.error())) };
-        Ok(drive(&mut self.driver, &mut false, head, |cause| cause).await?.into_parts().0)
     }
 
     /// Sends one request whose response may be a stream.
@@ -224,12 +195,34 @@ async fn read_whole(response: hyper::Response<Incoming>) -> Result<Response, Cau
     Ok(Response { status: head.status.as_u16(), headers: head.headers, body: body.to_bytes() })
 }
 
+/// Connects to a server, and completes the TLS handshake if there is one.
+pub(super) async fn open_stream(to: &Endpoint) -> Result<Pin<Box<dyn ByteStream>>, Cause> {
+    let unreachable = |error: io::Error| Cause::Unreachable(error.into());
+    let addresses = match &to.addresses {
+        Some(addresses) => addresses.clone(),
+        None => to.host.addresses().await.map_err(unreachable)?,
+    };
+    let stream = connect_to_any(&*to.env, &addresses).await.map_err(unreachable)?;
+    let stream: Pin<Box<dyn ByteStream>> = match &to.tls {
+        None => stream,
+        Some(tls) => {
+            let secured =
+                TlsConnector::from(tls.settings.current()).connect(tls.name.clone(), stream).await;
+            Box::pin(secured.map_err(|error| match is_not_tls(&error) {
+                true => unreachable(io::Error::other("the server does not speak TLS: use http://")),
+                false => unreachable(error),
+            })?)
+        }
+    };
+    Ok(stream)
+}
+
 fn is_not_tls(error: &io::Error) -> bool {
     let error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
     matches!(error, Some(rustls::Error::InvalidMessage(_)))
 }
 
-fn cause(error: &hyper::Error) -> Cause {
+pub(super) fn cause(error: &hyper::Error) -> Cause {
     use std::error::Error;
     match error.source() {
         // A proxy that expects TLS may respond to plain HTTP with a TLS alert.

@@ -50,6 +50,7 @@ mod local_copy;
 mod messages;
 mod options;
 mod pool;
+mod probe;
 mod recipes;
 mod survey;
 mod watch;

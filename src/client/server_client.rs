@@ -23,6 +23,7 @@ use super::env::ClientEnv;
 use super::error::{CallError, Cause, CommandError, IoError};
 use super::options::CallOptions;
 use super::pool::ConnectionPool;
+use super::probe;
 use super::reload::Reloadable;
 use super::request::PreparedRequest;
 
@@ -190,8 +191,7 @@ impl ServerClient {
         Ok((response.status, response.body))
     }
 
-    /// Sends a `GET` for a raw path over a new connection. Returns the status without reading the
-    /// body.
+    /// Sends a `GET` for a raw path over a new connection. Returns the status.
     pub async fn status(&self, path: &str, timeout: Duration) -> Result<u16, Cause> {
         let request = self
             .http(PreparedRequest::get(path.to_owned()), None)
@@ -200,7 +200,7 @@ impl ServerClient {
     }
 
     /// Sends any request over a new connection, and adds only a missing `Host` header. Returns the
-    /// head of the response, and reads no body.
+    /// head of the response, and discards the body.
     pub async fn head_of(
         &self,
         mut request: Request<Full<Bytes>>,
@@ -208,8 +208,7 @@ impl ServerClient {
     ) -> Result<Parts, Cause> {
         let deadline = Instant::now() + timeout;
         request.headers_mut().entry(HOST).or_insert_with(|| self.endpoint.authority.clone());
-        let head = async { self.connect(deadline).await?.head_of(request).await };
-        timeout_at(deadline, head).await.unwrap_or(Err(Cause::TimedOut))
+        probe::send(&self.endpoint, request, deadline).await
     }
 
     /// Posts JSON to a server of another API. Returns the status and the body.

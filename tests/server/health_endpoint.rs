@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use test_support::until;
 
-/// A server whose responses have a body that never ends. The path `/moved` redirects to `/`.
+/// A server that responds to one request at a time. The path `/moved` redirects to `/`.
 pub struct HealthEndpoint {
     pub address: SocketAddr,
     statuses: Arc<Mutex<Vec<u16>>>,
@@ -31,7 +31,7 @@ impl HealthEndpoint {
                 requests.lock().unwrap().push(request);
                 let _ = write!(
                     stream,
-                    "HTTP/1.1 {status} So\r\nLocation: /\r\nConnection: close\r\n\r\nsecret"
+                    "HTTP/1.1 {status} So\r\nLocation: /\r\nContent-Length: 6\r\n\r\nsecret"
                 );
                 let _ = stream.read_to_end(&mut Vec::new());
             }

@@ -110,8 +110,8 @@ fn a_program_is_in_its_group_while_its_check_succeeds_consistently() {
     );
     let parts = [
         "GET /health?deep=1 HTTP/1.1\r\n",
-        "host: shop\r\n",
-        "authorization: Basic bWU6cEBzcw==\r\n",
+        "Host: shop\r\n",
+        "Authorization: Basic bWU6cEBzcw==\r\n",
     ];
     assert!(
         health.requests().iter().any(|request| parts.iter().all(|part| request.contains(part)))

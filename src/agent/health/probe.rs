@@ -9,14 +9,16 @@ use bytes::Bytes;
 use data_encoding::BASE64;
 use http_body_util::Full;
 use hyper::header::{
-    ACCEPT, AUTHORIZATION, CONNECTION, COOKIE, HOST, HeaderValue, LOCATION, USER_AGENT,
+    ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderValue, LOCATION,
+    USER_AGENT,
 };
 use hyper::{Request, StatusCode};
 use quorate_api::host::split_address;
 use quorate_api::path::unquote;
-use quorate_client::{Access, ServerClient};
+use quorate_client::{Access, Cause, ServerClient};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use url::{Position, Url};
 
 use super::hosts::with_addresses;
@@ -152,8 +154,14 @@ impl HealthProbe {
 
 impl HttpProbe {
     fn parse_url(&self) -> Result<Url, InvalidProbe> {
-        let url =
-            Url::parse(&self.url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
+        // Go, and therefore Consul, takes an empty host for this machine.
+        let text = match self.url.split_once("://") {
+            Some((scheme, rest)) if rest.starts_with(':') && !rest.contains('@') => {
+                format!("{scheme}://localhost{rest}")
+            }
+            _ => self.url.clone(),
+        };
+        let url = Url::parse(&text).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
         url.ok_or(InvalidProbe::NotHttp)
     }
 
@@ -168,13 +176,15 @@ impl HttpProbe {
 
     /// Returns the status of the last response.
     async fn fetch(&self, timeout: Duration) -> Result<StatusCode, String> {
+        let deadline = Instant::now() + timeout;
         let mut probe = self.clone();
         let mut url = self.parse_url().map_err(|error| error.to_string())?;
         for _ in 0..=REDIRECTS_MAX {
             let (caller, request) = probe.prepare(&url).map_err(|error| error.to_string())?;
             let send = |addresses: Vec<SocketAddr>| async move {
                 let caller = caller.at_addresses(&addresses);
-                caller.head_of(request, timeout).await.map_err(|error| error.to_string())
+                let left = deadline.saturating_duration_since(Instant::now());
+                caller.head_of(request, left).await.map_err(with_advice)
             };
             let host = url.host_str().unwrap_or_default();
             let port = url.port_or_known_default().unwrap_or_default();
@@ -183,7 +193,7 @@ impl HttpProbe {
             let location = head
                 .headers
                 .get(LOCATION)
-                .and_then(|location| url.join(location.to_str().ok()?).ok());
+                .and_then(|location| url.join(str::from_utf8(location.as_bytes()).ok()?).ok());
             let Some(next) = location.filter(|_| follows) else { return Ok(head.status) };
 
             if next.host() != url.host() {
@@ -228,6 +238,10 @@ impl HttpProbe {
         {
             headers.entry(name).or_insert(HeaderValue::from_static(value));
         }
+        if ["POST", "PUT", "PATCH"].contains(&self.method.as_str()) {
+            // hyper leaves the length of an empty body out, but servers expect it here.
+            headers.insert(CONTENT_LENGTH, self.body.len().into());
+        }
         if !url.username().is_empty() || url.password().is_some() {
             let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
             let login = unquote(&login).map_err(|error| InvalidProbe::Url(error.to_string()))?;
@@ -238,4 +252,21 @@ impl HttpProbe {
         }
         Ok((caller, request))
     }
+}
+
+/// Adds advice to the errors of TLS, which arrive here as the text that rustls has given them.
+fn with_advice(cause: Cause) -> String {
+    let text = cause.to_string();
+    let advice = if text.contains("UnknownIssuer") {
+        "name the file of its CA in SSL_CERT_FILE, or set TLSSkipVerify in the check"
+    } else if text.contains("invalid peer certificate") {
+        "set TLSSkipVerify in the check, or give the server a current X.509 v3 certificate that a \
+         CA has issued for this host name"
+    } else if text.contains("fatal alert") || text.contains("peer is incompatible") {
+        "a check needs TLS 1.3, or 1.2 with ECDHE and an AEAD cipher. It supports neither the \
+         curve P-521 nor client certificates. Change the server's settings, or use a TCP check"
+    } else {
+        return text;
+    };
+    format!("{text}; {advice}")
 }

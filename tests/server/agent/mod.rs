@@ -5,7 +5,7 @@
 //! - [`copy`]: that copy during server faults
 //! - [`on_demand`], [`costs`]: a copy of only some services, and what an agent costs its servers
 //! - [`keys`], [`sessions`]: requests that are forwarded to the servers
-//! - [`registration`], [`registration_faults`]: services that register themselves
+//! - [`registration`], [`registration_faults`], [`probes`]: services that register themselves
 //! - [`prefixes`], [`floods`]: the cost of many keys, and of hostile clients
 //! - [`process`], [`fuzz`]: startup, shutdown, health and invalid input
 
@@ -19,6 +19,7 @@ mod fuzz;
 mod keys;
 mod on_demand;
 mod prefixes;
+mod probes;
 mod process;
 mod registration;
 mod registration_faults;
