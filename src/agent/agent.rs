@@ -3,19 +3,26 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_client::Client;
 use tokio::net::TcpListener;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::budget::AgentBudget;
 use crate::catalog::{self, Catalog, Catalogs, Followed};
 use crate::config::Config;
-use crate::consul::{self, ConsulApi};
+use crate::consul::{self, ConsulApi, DefinitionLoader};
 use crate::dns::{DnsRuntime, DnsSockets, Zone};
 use crate::listener::listen;
+use crate::machine;
 use crate::metrics::Metrics;
 use crate::registrations::{Registrar, RegistrationFile, SavedRegistrations};
+
+/// How long one step of the start may delay the Consul port. It then continues in the background.
+const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An agent whose ports are open.
 #[derive(Debug)]
@@ -24,6 +31,7 @@ pub struct Agent {
     config: Config,
     dns: Option<DnsPorts>,
     consul: Option<ConsulPort>,
+    reload: Arc<Notify>,
 }
 
 /// The sockets for DNS, and the runtime that they are registered with.
@@ -93,7 +101,7 @@ impl Agent {
     pub async fn bind(client: Client, config: Config) -> Result<Self, BindError> {
         let dns = DnsPorts::open(&config.dns)?;
         let consul = config.consul.map(|address| ConsulPort::open(address, &config)).transpose()?;
-        Ok(Self { client, config, dns, consul })
+        Ok(Self { client, config, dns, consul, reload: Arc::default() })
     }
 
     /// Returns the addresses for DNS, with the ports that were chosen.
@@ -104,6 +112,12 @@ impl Agent {
     /// Returns the address for Consul's API, with the port that was chosen.
     pub fn consul_address(&self) -> Option<SocketAddr> {
         self.consul.as_ref().map(|port| port.address)
+    }
+
+    /// Returns a function that makes the agent read [`Config::config_dirs`] again.
+    pub fn reloader(&self) -> impl Fn() + use<> {
+        let reload = self.reload.clone();
+        move || reload.notify_one()
     }
 
     /// Serves until the future is dropped, even if no server is reachable.
@@ -122,6 +136,14 @@ impl Agent {
             parts.spawn(ports.serve(zone, AgentBudget::of(&self.config).dns_connections));
         }
         if let Some(ConsulPort { listener, file, saved, .. }) = self.consul {
+            // Publishing the saved services without the address would change every catalog twice.
+            let _ =
+                timeout(START_TIMEOUT, machine::detect_address(&self.client, &self.config)).await;
+            parts.spawn(machine::report_name_conflicts(
+                self.config.clone(),
+                catalogs.services.clone(),
+                metrics.clone(),
+            ));
             let registrar = Registrar::new(
                 service_client,
                 self.config.clone(),
@@ -130,6 +152,12 @@ impl Agent {
             );
             let registrar = Arc::new(registrar);
             parts.spawn(registrar.clone().run(file));
+            let (loaded, first_load) = oneshot::channel();
+            let loader =
+                DefinitionLoader::new(self.config.clone(), registrar.clone(), metrics.clone());
+            parts.spawn(loader.run(self.reload, loaded));
+            // A heartbeat for a check from a file must not arrive before the check.
+            let _ = timeout(START_TIMEOUT, first_load).await;
             let api = ConsulApi::new(self.client, self.config, catalogs, registrar, metrics);
             parts.spawn(consul::serve(listener, api));
         }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::{Arc, OnceLock};
 
 use quorate_api::Mode;
 
@@ -22,7 +23,9 @@ pub struct Config {
     /// The node name that the agent reports for its own machine.
     pub node_name: String,
     /// The address of this machine, for services that register without one.
-    pub advertise: Option<Host>,
+    pub advertise: AdvertisedAddress,
+    /// The directories with Consul's service definitions. They need the Consul port.
+    pub config_dirs: Vec<PathBuf>,
     /// The mode of services. Names, keys and sessions always use the mode of the agent's client,
     /// which is also the default for services.
     pub service_mode: Option<Mode>,
@@ -48,7 +51,7 @@ impl Config {
 
     /// Returns the address that the agent reports for its own machine.
     pub(crate) fn own_address(&self) -> Host {
-        self.advertise.clone().unwrap_or(Host::Ip(Ipv4Addr::LOCALHOST.into()))
+        self.advertise.get().cloned().unwrap_or(Host::Ip(Ipv4Addr::LOCALHOST.into()))
     }
 }
 
@@ -60,7 +63,8 @@ impl Default for Config {
             domain: DnsName("quorate".to_owned()),
             datacenter: DnsName("dc1".to_owned()),
             node_name: "localhost".to_owned(),
-            advertise: None,
+            advertise: AdvertisedAddress::default(),
+            config_dirs: Vec::new(),
             service_mode: None,
             registrations: None,
             catalog: CatalogMode::Full,
@@ -69,6 +73,23 @@ impl Default for Config {
             has_certificate: false,
             memory: Self::MEMORY_DEFAULT,
         }
+    }
+}
+
+/// The address at which other machines reach this one. By default, the agent detects it from the
+/// route to its servers. Clones share the address, which never changes once it is known.
+#[derive(Clone, Debug, Default)]
+pub struct AdvertisedAddress(pub(crate) Arc<OnceLock<Host>>);
+
+impl AdvertisedAddress {
+    pub fn get(&self) -> Option<&Host> {
+        self.0.get()
+    }
+}
+
+impl From<Host> for AdvertisedAddress {
+    fn from(host: Host) -> Self {
+        Self(Arc::new(host.into()))
     }
 }
 

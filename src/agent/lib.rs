@@ -2,7 +2,7 @@
 //!
 //! An agent runs on each machine, and serves that machine's programs. It is an ordinary client of
 //! the servers' public API, and stores only the registrations of its own machine. It follows
-//! protocol G1 to G8.
+//! protocol G1 to G9.
 //!
 //! ```no_run
 //! use quorate_agent::{Agent, Config};
@@ -18,6 +18,7 @@
 //!
 //! - [`config`], [`agent`]: the settings, and the ports that are opened
 //! - [`catalog`]: the local copy of the registry, and the watch that updates it
+//! - [`machine`]: the address and the name of this machine
 //! - [`health`], [`registrations`]: the services of this machine, and their checks
 //! - [`dns`], [`consul`]: the two protocols
 //! - [`budget`], [`listener`]: resource limits, and connection eviction
@@ -34,12 +35,14 @@ mod dns;
 mod health;
 mod index;
 mod listener;
+mod machine;
 mod metrics;
 mod registrations;
 
 pub use crate::agent::{Agent, BindError};
 pub use crate::catalog::{CatalogMode, FRESHNESS, Host, InvalidCatalogMode, InvalidHost};
-pub use crate::config::{Config, DnsName, InvalidDnsName};
+pub use crate::config::{AdvertisedAddress, Config, DnsName, InvalidDnsName};
+pub use crate::consul::{DefinitionReport, DefinitionVerdict, check_definitions};
 pub use crate::health::{
     HealthProbe, HealthStatus, HealthTracker, HttpProbe, InvalidProbe, ProbeResult, Redirects,
     Thresholds,

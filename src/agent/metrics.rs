@@ -19,6 +19,9 @@ pub(crate) struct Metrics {
     pub registrations: Gauge,
     pub provisional_registrations: Gauge,
     pub unlisted_instances: Gauge,
+    pub critical_checks: Gauge,
+    pub definition_errors: Gauge,
+    pub node_name_conflicts: Gauge,
     registry: Registry,
 }
 
@@ -59,8 +62,23 @@ impl Metrics {
             ),
             (
                 "unlisted_instances",
-                "Healthy local services missing or outdated in the catalog",
+                "Healthy local services missing or outdated in the catalog, and suspended ones",
                 &metrics.unlisted_instances,
+            ),
+            (
+                "critical_checks",
+                "Checks of this machine that are critical, including maintenance",
+                &metrics.critical_checks,
+            ),
+            (
+                "definition_errors",
+                "Files and definitions in --config-dir that are not in effect",
+                &metrics.definition_errors,
+            ),
+            (
+                "node_name_conflicts",
+                "Other machines in the catalog that have this agent's node name",
+                &metrics.node_name_conflicts,
             ),
         ];
         for (name, help, gauge) in gauges {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hyper::Method;
 use quorate_api::path::quote;
 use quorate_api::{
-    AcknowledgedBody, Action, ChangedBody, ClusterStatus, ConflictsBody, CredentialBody,
+    AcknowledgedBody, Action, ChangedBody, ClusterStatus, Code, ConflictsBody, CredentialBody,
     CredentialName, DeletePrefixBody, DeletedPageBody, Faults, KeepAliveReply, LeaderBody, LeaseId,
     MemberBody, MessageBody, Mode, NameSelection, NodeId, Outcome, Query, QueryResult, ReadyBody,
     Recipient, RecordId, Rejection, RemovedBody, Reply, RevokedLeasesBody, SelfCheckBody,
@@ -333,6 +333,19 @@ impl<'a> Call<'a, (), ()> {
     /// Returns the rights of the client's credential.
     pub fn credential() -> Call<'a, CredentialBody, Cause> {
         ask_node(Method::GET, "/v1/credential?".to_owned(), NO_BODY)
+    }
+
+    /// Returns the rights of the client's credential, from a server at which they pass a check. A
+    /// failed check counts as that server's rejection, so the others are asked too (protocol H9).
+    pub fn checked_credential(
+        check: impl Fn(&CredentialBody) -> Result<(), String> + Send + Sync + 'a,
+    ) -> Call<'a, CredentialBody, Cause> {
+        let read = move |response: &Response| {
+            let rights = response::plain(response)?;
+            check(&rights).map_err(|detail| Cause::Rejected { code: Code::Forbidden, detail })?;
+            Ok(rights)
+        };
+        Call { read: Box::new(read), ..Self::credential() }
     }
 
     /// Returns the usage by credential and by prefix. Requires an admin. The node scans all its

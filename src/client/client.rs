@@ -240,6 +240,11 @@ impl Client {
         self.mode
     }
 
+    /// Returns the URLs of the servers, in the order in which they are tried.
+    pub fn endpoints(&self) -> impl Iterator<Item = &str> {
+        self.servers.endpoints().map(ServerClient::url)
+    }
+
     /// Returns a client that uses this mode on the same servers.
     #[must_use = "this returns a copy, and leaves the client unchanged"]
     pub fn with_mode(&self, mode: Mode) -> Self {

@@ -81,12 +81,13 @@ class Clients(ProgramTest):
     def test_consul_watch_follows_the_catalog(self):
         lists = [self.watch(f"-type={kind}") for kind in ["services", "nodes", "checks"]]
         lists.append(self.watch("-type=service", "-service=web", "-tag=blue"))
-        until("empty lists", lambda: [len(last()) for last in lists] == [0, 0, 0, 0])
+        # The agent always lists its own node, and the check of that node.
+        until("no service", lambda: [len(last()) for last in lists] == [0, 1, 1, 0])
         service = Service(self.box, "cp", self.cluster.urls, "web", {"tags": ["blue"]})
-        until("one entry in each", lambda: [len(last()) for last in lists] == [1, 1, 1, 1])
+        until("one more in each", lambda: [len(last()) for last in lists] == [1, 2, 2, 1])
         self.assertEqual(lists[-1]()[0]["Service"]["Port"], service.port)
         service.leave()
-        until("empty lists again", lambda: [len(last()) for last in lists] == [0, 0, 0, 0])
+        until("no service again", lambda: [len(last()) for last in lists] == [0, 1, 1, 0])
 
     def test_py_consul_works_as_documented(self):
         source = doc_block("python", "import consul", {8500: self.agent.port})

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::host::Host;
 use crate::health::HealthStatus;
@@ -34,6 +35,22 @@ impl InstanceDetails {
     /// The key in a member's metadata. Consul reserves this prefix, so no service metadata can have
     /// it.
     pub const KEY: &str = "consul-registration";
+}
+
+/// The further registrations of a member that several service ids share.
+///
+/// The rest of the member's metadata describes the newest registration, with the tags of all of
+/// them. That is what `http_sd` and the agents of 0.3.0 show.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SharedMember {
+    /// The tags of the newest registration alone.
+    pub own_tags: Value,
+    /// The metadata that each other registration would have as a member of its own.
+    pub others: Vec<Value>,
+}
+
+impl SharedMember {
+    pub const KEY: &str = "consul-shared";
 }
 
 /// The weights of an instance while all its checks pass, and while one has a warning.

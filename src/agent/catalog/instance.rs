@@ -4,19 +4,20 @@ use std::collections::BTreeMap;
 
 use quorate_api::{Group, Member, Meta};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use super::details::{InstanceDetails, Weights};
+use super::details::{InstanceDetails, SharedMember, Weights};
 use super::host::Host;
 use crate::health::HealthStatus;
 
-/// A member that is a `HOST:PORT`.
+/// A registration, or a member that is a `HOST:PORT` and that no agent has registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Instance {
     /// The group, whose case may differ from the name that a client has asked for.
     pub service: Group,
     pub member: Member,
     pub host: Host,
+    /// 0 for a registration without a port.
     pub port: u16,
     /// The strings in the metadata's list `tags`.
     pub tags: Vec<String>,
@@ -27,16 +28,39 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
-    pub fn parse(service: &Group, member: &Member, meta: &Meta) -> Option<Self> {
-        let (host, port) = Host::with_port(member.as_str())?;
-        let mut fields =
-            serde_json::from_str::<BTreeMap<String, Value>>(meta.as_str()).unwrap_or_default();
+    /// Returns the instances that a member stands for, in the order of their ids.
+    pub fn expand(service: &Group, member: &Member, meta: &Meta) -> Vec<Self> {
+        let mut newest = serde_json::from_str::<Value>(meta.as_str()).unwrap_or_default();
+        let shared =
+            newest.get(SharedMember::KEY).and_then(|it| SharedMember::deserialize(it).ok());
+        let mut instances = Vec::new();
+        if let Some(SharedMember { own_tags, others }) = shared {
+            newest["tags"] = own_tags;
+            let others = others.into_iter().filter_map(|meta| Self::parse(service, member, meta));
+            // Otherwise a few bytes of metadata could stand for a whole instance.
+            instances.extend(others.filter(|instance| instance.details.is_some()));
+        }
+        instances.extend(Self::parse(service, member, newest));
+        instances.sort_by(|a, b| a.id().cmp(b.id()));
+        instances
+    }
+
+    /// Reads the metadata of a single instance.
+    pub fn parse(service: &Group, member: &Member, meta: Value) -> Option<Self> {
+        let mut fields = match meta {
+            Value::Object(fields) => fields,
+            _ => Map::new(),
+        };
         let tags = fields.get("tags").and_then(Value::as_array).into_iter().flatten();
         let tags = tags.filter_map(Value::as_str).map(str::to_owned).collect();
 
         let details = fields
             .get(InstanceDetails::KEY)
             .and_then(|it| Box::<InstanceDetails>::deserialize(it).ok());
+        let (host, port) = match member.as_str().strip_suffix(":0") {
+            Some(host) if details.is_some() => (host.parse().ok()?, 0),
+            _ => Host::with_port(member.as_str())?,
+        };
         if let Some(text) = details.as_ref().and_then(|details| details.meta_tags.clone()) {
             fields.insert("tags".to_owned(), text.into());
         }

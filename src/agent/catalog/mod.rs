@@ -26,7 +26,9 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) use self::demand::Need;
 pub use self::demand::{CatalogMode, InvalidCatalogMode};
 use self::demand::{Demand, Subscription};
-pub(crate) use self::details::{CheckSummary, InstanceDetails, TaggedAddress, Weights};
+pub(crate) use self::details::{
+    CheckSummary, InstanceDetails, SharedMember, TaggedAddress, Weights,
+};
 pub use self::follow::FRESHNESS;
 pub(crate) use self::follow::{Followed, follow, read_groups};
 pub use self::host::{Host, InvalidHost};

@@ -46,7 +46,13 @@ pub(crate) struct CatalogState {
 #[derive(Debug, Default)]
 struct Service {
     /// Shared, so that a response can be rendered after the lock on the copy is released.
-    instances: BTreeMap<Member, Arc<Instance>>,
+    members: BTreeMap<Member, Box<[Arc<Instance>]>>,
+}
+
+impl Service {
+    fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
+        self.members.values().flatten()
+    }
 }
 
 /// The groups whose names differ only in case. There is usually just one.
@@ -214,7 +220,7 @@ impl CatalogState {
         if self.services.is_empty() {
             self.check_current()?;
         }
-        Ok(self.services.values().flat_map(|service| service.instances.values()).collect())
+        Ok(self.services.values().flat_map(Service::instances).collect())
     }
 
     /// Returns the instances of a service that have all these tags, in the order of their members.
@@ -224,7 +230,7 @@ impl CatalogState {
         tags: &[&str],
     ) -> Result<Vec<&Arc<Instance>>, Uncertain> {
         self.check_complete()?;
-        let all = self.find(service).into_iter().flat_map(|service| service.instances.values());
+        let all = self.find(service).into_iter().flat_map(Service::instances);
         let found = all.filter(|instance| instance.has_tags(tags)).collect::<Vec<_>>();
         if found.is_empty() {
             self.check_loaded(Need::Service(service))?;
@@ -233,12 +239,17 @@ impl CatalogState {
         Ok(found)
     }
 
-    /// Returns one member of exactly this group.
-    pub fn instance(&self, group: &Group, member: &Member) -> Result<Option<&Instance>, Uncertain> {
-        match self.services.get(group).and_then(|service| service.instances.get(member)) {
-            None => self.check_absent(group.as_str()).map(|()| None),
-            Some(found) => Ok(Some(found)),
+    /// Returns the instances of one member of exactly this group.
+    pub fn member(&self, group: &Group, member: &Member) -> Result<&[Arc<Instance>], Uncertain> {
+        match self.services.get(group).and_then(|service| service.members.get(member)) {
+            None => self.check_absent(group.as_str()).map(|()| &[][..]),
+            Some(found) => Ok(found),
         }
+    }
+
+    /// Returns whether the agent shows this group to all its clients.
+    pub fn is_public(&self, group: &Group) -> bool {
+        self.scope.contains(group.as_str())
     }
 
     /// Finds the group with exactly this name, or else the one in lower case, or else the oldest
@@ -261,7 +272,7 @@ impl CatalogState {
         machine: &str,
     ) -> impl Iterator<Item = &'a Instance> + use<'a> {
         let keys = self.machines.get(machine).into_iter().flatten();
-        keys.map(|(group, member)| &*self.services[group].instances[member])
+        keys.flat_map(|(group, member)| &self.services[group].members[member]).map(Arc::as_ref)
     }
 
     /// Returns the owner of a name, if it is an address.
@@ -338,28 +349,31 @@ impl CatalogState {
                     None => self.owners.remove(name),
                 };
             }
-            Holder::Member(group, member) => {
-                if let Some(instance) = Instance::parse(group, member, &entry.meta) {
-                    self.insert_instance(instance, entry.token);
-                }
-            }
+            Holder::Member(group, member) => match Instance::expand(group, member, &entry.meta) {
+                none if none.is_empty() => self.remove_member(group, member),
+                instances => self.insert_member(group, member, instances, entry.token),
+            },
         }
     }
 
-    fn insert_instance(&mut self, instance: Instance, token: Token) {
-        let group = instance.service.clone();
-        let member = instance.member.clone();
+    fn insert_member(
+        &mut self,
+        group: &Group,
+        member: &Member,
+        instances: Vec<Instance>,
+        token: Token,
+    ) {
+        let instances = Box::from_iter(instances.into_iter().map(Arc::new));
         let service = self.services.entry(group.clone()).or_default();
         // A member that rejoins under a new lease is not a change for a load balancer.
-        if service.instances.get(&member).is_some_and(|known| **known == instance) {
+        if service.members.get(member) == Some(&instances) {
             return;
         }
 
-        let keys = machine_keys(&instance);
-        if let Some(replaced) = service.instances.insert(member.clone(), Arc::new(instance)) {
-            self.remove_from_machines(&replaced);
-        } else {
-            self.instance_count += 1;
+        let keys = Vec::from_iter(instances.iter().flat_map(|instance| machine_keys(instance)));
+        self.instance_count += instances.len();
+        for replaced in service.members.insert(member.clone(), instances).unwrap_or_default() {
+            self.unindex(&replaced);
         }
         for key in keys {
             self.machines.entry(key).or_default().insert((group.clone(), member.clone()));
@@ -369,7 +383,7 @@ impl CatalogState {
         let spellings = self.spellings.entry(group.as_str().to_ascii_lowercase()).or_default();
         spellings
             .groups
-            .entry(group)
+            .entry(group.clone())
             .and_modify(|lowest| *lowest = token.min(*lowest))
             .or_insert(token);
         spellings.index = self.index;
@@ -378,20 +392,19 @@ impl CatalogState {
     pub(super) fn remove(&mut self, holder: &Holder) {
         match holder {
             Holder::Owner(name, _) => drop(self.owners.remove(name)),
-            Holder::Member(group, member) => self.remove_instance(group, member),
+            Holder::Member(group, member) => self.remove_member(group, member),
         }
     }
 
-    fn remove_instance(&mut self, group: &Group, member: &Member) {
+    fn remove_member(&mut self, group: &Group, member: &Member) {
         let Some(service) = self.services.get_mut(group) else { return };
-        let Some(removed) = service.instances.remove(member) else { return };
+        let Some(removed) = service.members.remove(member) else { return };
 
-        self.instance_count -= 1;
         self.index = next_index(self.index);
         let lower = group.as_str().to_ascii_lowercase();
         let spellings = self.spellings.get_mut(&lower).expect("every service has its spelling");
         spellings.index = self.index;
-        if service.instances.is_empty() {
+        if service.members.is_empty() {
             self.services.remove(group);
             spellings.groups.remove(group);
         }
@@ -399,10 +412,12 @@ impl CatalogState {
             self.spellings.remove(&lower);
             self.absent_index = self.index;
         }
-        self.remove_from_machines(&removed);
+        removed.iter().for_each(|instance| self.unindex(instance));
     }
 
-    fn remove_from_machines(&mut self, instance: &Instance) {
+    /// Takes an instance that was removed out of the count and out of `machines`.
+    fn unindex(&mut self, instance: &Instance) {
+        self.instance_count -= 1;
         for key in machine_keys(instance) {
             let Some(instances) = self.machines.get_mut(&key) else { continue };
             instances.remove(&(instance.service.clone(), instance.member.clone()));
@@ -426,7 +441,7 @@ impl CatalogState {
         let all = self
             .services
             .iter()
-            .flat_map(|(group, service)| service.instances.keys().map(move |it| (group, it)));
+            .flat_map(|(group, service)| service.members.keys().map(move |it| (group, it)));
         let gone = all.filter(|key| !members.contains(key));
         let gone = gone
             .map(|(group, member)| Holder::Member(group.clone(), member.clone()))

@@ -17,6 +17,7 @@ use super::response::{ApiError, HttpResponse};
 use crate::budget::AgentBudget;
 use crate::catalog::Catalogs;
 use crate::config::Config;
+use crate::index::next_index;
 use crate::metrics::Metrics;
 use crate::registrations::{Registrar, RegistrationError, Requester};
 
@@ -35,6 +36,8 @@ pub(crate) struct ConsulApi {
     pub(super) budget: AgentBudget,
     pub(super) limits: SharedLimits,
     pub(super) coalescer: Coalescer,
+    /// The index of this machine's checks before their first change. It differs after a restart.
+    pub(super) first_index: u64,
     /// True once a server is known to require access tokens.
     servers_need_tokens: AtomicBool,
     /// The last result of each read of keys, by the hash of its keys and its access token.
@@ -79,6 +82,7 @@ impl ConsulApi {
             budget,
             limits: SharedLimits::new(&budget),
             coalescer: Coalescer::default(),
+            first_index: next_index(0),
             servers_need_tokens: AtomicBool::new(false),
             reads: Mutex::default(),
         }
@@ -93,7 +97,7 @@ impl ConsulApi {
         let Ok(_turn) = self.limits.requests.wait(token).await else {
             return Ok(Requester::unverified(token));
         };
-        Box::pin(Requester::verify(&self.client, &self.config, token)).await
+        Box::pin(Requester::verify(&self.client, &self.config, token, &[])).await
     }
 
     /// Builds a response from the agent's memory. A response that turns out to be long is rebuilt

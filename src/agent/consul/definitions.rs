@@ -11,7 +11,7 @@ use crate::catalog::{Host, TaggedAddress, Weights};
 use crate::config::Config;
 use crate::health::{HealthProbe, HealthStatus, HttpProbe, Redirects, Thresholds};
 use crate::registrations::{
-    CheckDefinition, CheckKind, LocalCheck, OUTPUT_LEN_MAX, ServiceDefinition,
+    CheckDefinition, CheckKind, DefinitionSource, LocalCheck, OUTPUT_LEN_MAX, ServiceDefinition,
 };
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -23,26 +23,29 @@ const META_VALUE_LEN_MAX: usize = 512;
 /// An id has to fit into the URL that deregisters it, even if every byte is escaped.
 const ID_LEN_MAX: usize = 1_024;
 
-/// Reads the body of `agent/service/register`.
+/// Reads the body of `agent/service/register`, or a service in a file.
 pub(super) fn read_service(
-    body: &[u8],
+    mut fields: BodyFields,
+    source: DefinitionSource,
     config: &Config,
 ) -> Result<(ServiceDefinition, Vec<LocalCheck>), ApiError> {
-    let mut fields = BodyFields::parse(body)?;
     let name =
         fields.take::<String>("Name")?.ok_or_else(|| ApiError::bad("Missing service name"))?;
     let id = check_id_len(fields.take("ID")?.unwrap_or_else(|| name.clone()))?;
     let address = fields.take::<String>("Address")?;
-    let port = fields.take("Port")?.filter(|port| *port > 0);
+    let source_of_checks = match source {
+        DefinitionSource::Request => DefinitionSource::Request,
+        DefinitionSource::File(_) | DefinitionSource::ServiceInFile => {
+            DefinitionSource::ServiceInFile
+        }
+    };
     let service = ServiceDefinition {
         name: name.parse().map_err(|error| {
             ApiError::bad(format!("a service is a group in Quorate, and {error}"))
         })?,
         host: read_host(address.as_deref(), config)?,
         has_address: address.is_some(),
-        port: port.ok_or_else(|| {
-            ApiError::bad("Missing service port: an instance is ADDRESS:PORT, so send a Port")
-        })?,
+        port: fields.take_or_default("Port")?,
         tags: fields.take_or_default("Tags")?,
         meta: read_meta(fields.take_or_default("Meta")?)?,
         tagged_addresses: read_tagged_addresses(fields.take_or_default("TaggedAddresses")?)?,
@@ -50,6 +53,7 @@ pub(super) fn read_service(
         // Only the agent can change the tags, so this flag is merely stored and returned.
         enable_tag_override: fields.take_or_default("EnableTagOverride")?,
         id,
+        source,
     };
 
     let single = fields.take("Check")?.map(BodyFields::of).filter(|check| !check.is_void());
@@ -66,17 +70,19 @@ pub(super) fn read_service(
         let name = fields.take("Name")?.unwrap_or_else(|| format!("Service '{name}' check"));
         // A check within a service belongs to that service.
         fields.take::<String>("ServiceID")?;
-        checks.push(read_check(fields, id, name)?);
+        checks.push(read_check(fields, id, name, source_of_checks.clone())?);
     }
     Ok((service, checks))
 }
 
 /// Reads the body of `agent/check/register`. Also returns the id of the check's service.
-pub(super) fn read_separate_check(body: &[u8]) -> Result<(Option<String>, LocalCheck), ApiError> {
-    let mut fields = BodyFields::parse(body)?;
+pub(super) fn read_separate_check(
+    mut fields: BodyFields,
+    source: DefinitionSource,
+) -> Result<(Option<String>, LocalCheck), ApiError> {
     let name = fields.take::<String>("Name")?.ok_or_else(|| ApiError::bad("Missing check name"))?;
     let id = fields.take("ID")?.or(fields.take("CheckID")?).unwrap_or_else(|| name.clone());
-    Ok((fields.take("ServiceID")?, read_check(fields, id, name)?))
+    Ok((fields.take("ServiceID")?, read_check(fields, id, name, source)?))
 }
 
 pub(super) fn read_status(text: &str) -> Result<HealthStatus, ApiError> {
@@ -102,6 +108,7 @@ pub(super) fn maintenance_check(service_id: Option<&str>, reason: Option<&str>) 
         kind: CheckKind::Maintenance,
         output_len_max: 0,
         deregister_after: None,
+        source: DefinitionSource::Request,
     };
     LocalCheck::new(definition, HealthStatus::Critical)
 }
@@ -120,11 +127,8 @@ fn read_host(address: Option<&str>, config: &Config) -> Result<Host, ApiError> {
         Some(text) => text
             .parse()
             .map_err(|error| ApiError::bad(format!("Invalid service address {text:?}: {error}"))),
-        None => config.advertise.clone().ok_or_else(|| {
-            ApiError::bad(
-                "the service has no Address: send one, or start the agent with --advertise IP",
-            )
-        }),
+        // The table never publishes the service while this address is only a placeholder.
+        None => Ok(config.own_address()),
     }
 }
 
@@ -180,7 +184,12 @@ fn read_weights(object: Map<String, Value>) -> Result<Weights, ApiError> {
     Ok(weights)
 }
 
-fn read_check(mut fields: BodyFields, id: String, name: String) -> Result<LocalCheck, ApiError> {
+fn read_check(
+    mut fields: BodyFields,
+    id: String,
+    name: String,
+    source: DefinitionSource,
+) -> Result<LocalCheck, ApiError> {
     if id.starts_with("_service_maintenance:")
         || ["_node_maintenance", "serfHealth"].contains(&id.as_str())
     {
@@ -198,6 +207,7 @@ fn read_check(mut fields: BodyFields, id: String, name: String) -> Result<LocalC
         output_len_max: output_len_max.unwrap_or(OUTPUT_LEN_MAX).min(OUTPUT_LEN_MAX),
         deregister_after: deregister_after.map(|after| after.max(DEREGISTER_AFTER_MIN)),
         kind: read_kind(fields)?,
+        source,
     };
     Ok(LocalCheck::new(definition, status))
 }

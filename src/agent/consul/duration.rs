@@ -8,7 +8,7 @@ use super::response::ApiError;
 pub(super) fn parse(field: &str, text: &str) -> Result<Duration, ApiError> {
     let bad = || {
         ApiError::bad(format!(
-            "{field} has to be a duration such as 500ms, 10s or 1m30s, not {text:?}"
+            "invalid duration {text:?}: {field} has to be a duration such as 500ms, 10s or 1m30s"
         ))
     };
     sum(text).ok_or_else(bad)

@@ -27,9 +27,7 @@ impl BodyFields {
 
     pub fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, ApiError> {
         let value = self.0.remove(&normalise(name)).map(|(_, value)| serde_json::from_value(value));
-        value
-            .transpose()
-            .map_err(|error| ApiError::bad(format!("Request decode failed: {name}: {error}")))
+        value.transpose().map_err(|error| ApiError::bad(format!("Invalid {name}: {error}")))
     }
 
     pub fn take_or_default<T: DeserializeOwned + Default>(
@@ -37,6 +35,20 @@ impl BodyFields {
         name: &str,
     ) -> Result<T, ApiError> {
         Ok(self.take(name)?.unwrap_or_default())
+    }
+
+    /// Returns the text of a field, without consuming the field.
+    pub fn text(&self, name: &str) -> Option<String> {
+        Some(self.0.get(&normalise(name))?.1.as_str()?.to_owned())
+    }
+
+    pub fn set(&mut self, name: &str, value: impl Into<Value>) {
+        self.0.insert(normalise(name), (name.to_owned(), value.into()));
+    }
+
+    /// Returns the remaining fields, as they were spelled.
+    pub fn into_object(self) -> Map<String, Value> {
+        self.0.into_values().collect()
     }
 
     /// Takes a duration, as text or in nanoseconds. Zero means that there is none.

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::api::{ConsulApi, hash};
 use super::request::{ConsulRequest, PathRest};
-use super::response::{ApiError, HttpResponse, plain, typed};
-use super::shapes::{Shapes, agent_service};
+use super::response::{ApiError, HttpResponse, plain, typed, with_index};
+use super::shapes::{Shapes, agent_service, node_check};
 use crate::health::HealthStatus;
 use crate::registrations::{
     LocalCheck, LocalRegistration, RegistrationError, RegistrationTable, Requester,
@@ -45,9 +45,64 @@ pub(super) async fn checks(
     request.allow(&[])?;
     let requester = reader(&api, &request).await;
     respond(&api, &request, 200, |table| {
-        table.readable(&requester).flat_map(|row| show_checks(&api, row)).collect()
+        table.readable(&requester).flat_map(|row| show_checks(&api, row, 0)).collect()
     })
     .await
+}
+
+/// Returns all checks of this machine. Like the catalog, it shows everybody the services that the
+/// agent may read, but without the output of their checks.
+pub(super) async fn node_checks(
+    State(api): State<Arc<ConsulApi>>,
+    PathRest(node): PathRest,
+    request: ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
+    request.allow(&["index", "wait"])?;
+    let own_node = &api.config.node_name;
+    if node.is_empty() {
+        return Err(ApiError::bad("Missing node name"));
+    }
+    if !node.eq_ignore_ascii_case(own_node) {
+        return Err(ApiError::unknown_failures(own_node));
+    }
+    if let Some(blocking) = request.blocking()? {
+        let mut changes = api.registrar.changes();
+        tokio::select! {
+            biased;
+            _ = changes.wait_for(|version| api.first_index + version != blocking.index) => {}
+            () = request.block_until_deadline(blocking.deadline) => {}
+        }
+    }
+
+    let index = api.first_index + api.registrar.version();
+    let requester = reader(&api, &request).await;
+    let catalog = &api.catalogs.services;
+    if api.registrar.read(|table| table.has_unreadable(&requester)) {
+        // Until then no service is known to be public, and a failure would be left out.
+        catalog.read().check_complete()?;
+    }
+    let describe = |table: &RegistrationTable| {
+        let shapes = Shapes { datacenter: api.config.datacenter.as_str(), index };
+        let mut checks = vec![shapes.check(own_node, &node_check(), None)];
+        for row in table.rows() {
+            let shown = show_checks(&api, row, index).into_iter().map(|(_, check)| check);
+            if requester.may_read(row) {
+                checks.extend(shown);
+            } else if requester.knows(row)
+                && row.service.iter().all(|it| catalog.read().is_public(&it.name))
+            {
+                checks.extend(shown.map(without_output));
+            }
+        }
+        checks.into()
+    };
+    let response = respond(&api, &request, 200, describe).await?;
+    Ok(with_index(response, index, catalog.read().is_current()))
+}
+
+fn without_output(mut check: Value) -> Value {
+    check["Output"] = "".into();
+    check
 }
 
 /// Returns one service. With `?hash` the request blocks while the service has that hash.
@@ -142,6 +197,7 @@ fn aggregate(rows: &[&LocalRegistration]) -> (u16, &'static str) {
     let checks = || rows.iter().flat_map(|row| &row.checks);
     match checks().map(|check| check.status).max().unwrap_or(HealthStatus::Passing) {
         _ if checks().any(LocalCheck::is_maintenance) => (503, "maintenance"),
+        _ if rows.iter().any(|row| row.is_suspended && row.service.is_some()) => (503, "critical"),
         status @ HealthStatus::Passing => (200, status.as_str()),
         status @ HealthStatus::Warning => (429, status.as_str()),
         status @ HealthStatus::Critical => (503, status.as_str()),
@@ -149,7 +205,7 @@ fn aggregate(rows: &[&LocalRegistration]) -> (u16, &'static str) {
 }
 
 fn health_entry(api: &ConsulApi, rows: &[&LocalRegistration]) -> Value {
-    let checks = rows.iter().flat_map(|row| show_checks(api, row)).map(|(_, mut check)| {
+    let checks = rows.iter().flat_map(|row| show_checks(api, row, 0)).map(|(_, mut check)| {
         // Consul sends an empty definition here. A real one could reveal a password.
         check["Definition"] = json!({
             "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s",
@@ -165,13 +221,18 @@ fn health_entry(api: &ConsulApi, rows: &[&LocalRegistration]) -> Value {
 }
 
 fn show_service(api: &ConsulApi, row: &LocalRegistration) -> Option<Value> {
-    Some(agent_service(&row.service.as_ref()?.instance(&api.config)?))
+    Some(agent_service(&row.service.as_ref()?.instance(&api.config, Vec::new())?))
 }
 
 /// Returns the checks of a registration, each with its id.
-fn show_checks<'a>(api: &ConsulApi, row: &'a LocalRegistration) -> Vec<(&'a str, Value)> {
-    let shapes = Shapes { datacenter: api.config.datacenter.as_str(), index: 0 };
-    let instance = row.service.as_ref().and_then(|service| service.instance(&api.config));
+fn show_checks<'a>(
+    api: &ConsulApi,
+    row: &'a LocalRegistration,
+    index: u64,
+) -> Vec<(&'a str, Value)> {
+    let shapes = Shapes { datacenter: api.config.datacenter.as_str(), index };
+    let instance =
+        row.service.as_ref().and_then(|service| service.instance(&api.config, Vec::new()));
     let show = |check: &'a LocalCheck| {
         let mut shown = shapes.check(
             &api.config.node_name,

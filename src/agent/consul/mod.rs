@@ -7,6 +7,7 @@
 //! - [`about`]: the agent itself, and its servers
 //! - [`shapes`], [`coalescing`], [`services`]: the catalog, from the agent's copy
 //! - [`fields`], [`definitions`], [`register`], [`local`]: registrations (protocol G6 and G7)
+//! - [`definition_files`], [`loader`]: registrations from `--config-dir` (protocol G9)
 //! - [`key`], [`reads`], [`lists`], [`writes`]: keys, as names at the servers (protocol G2 and G3)
 //! - [`session_id`], [`sessions`]: sessions, as leases (protocol G4)
 
@@ -14,12 +15,14 @@ mod about;
 mod api;
 mod body;
 mod coalescing;
+mod definition_files;
 mod definitions;
 mod duration;
 mod fields;
 mod key;
 mod limits;
 mod lists;
+mod loader;
 mod local;
 mod reads;
 mod register;
@@ -34,4 +37,7 @@ mod shapes;
 mod writes;
 
 pub(crate) use self::api::ConsulApi;
+pub use self::definition_files::{DefinitionReport, DefinitionVerdict};
+pub(crate) use self::loader::DefinitionLoader;
+pub use self::loader::check_definitions;
 pub(crate) use self::server::serve;

@@ -2,14 +2,18 @@
 
 use std::sync::Arc;
 
+use axum::extract::State;
+use serde_json::Value;
+
 use super::api::ConsulApi;
 use super::definitions::{maintenance_check, read_separate_check, read_service, read_status};
 use super::fields::BodyFields;
 use super::request::{ConsulRequest, PathRest};
 use super::response::{ApiError, HttpResponse, empty};
+use crate::catalog::Host;
 use crate::health::HealthStatus;
-use crate::registrations::{RegistrationError, RegistrationTable, Requester};
-use axum::extract::State;
+use crate::machine;
+use crate::registrations::{DefinitionSource, RegistrationError, RegistrationTable, Requester};
 
 pub(super) async fn add_service(
     State(api): State<Arc<ConsulApi>>,
@@ -17,9 +21,15 @@ pub(super) async fn add_service(
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&["replace-existing-checks"])?;
     let replaces_checks = request.boolean("replace-existing-checks")?.unwrap_or(false);
-    let (service, checks) = read_service(&request.body, &api.config)?;
+    let (service, checks) =
+        read_service(BodyFields::parse(&request.body)?, DefinitionSource::Request, &api.config)?;
     let id = service.id.clone();
     let requester = api.verify(&request.token).await?;
+
+    if !service.has_address && requester.rights.is_some() {
+        // A server may have become reachable since the last attempt.
+        Box::pin(machine::detect_address(&api.client, &api.config)).await;
+    }
 
     let mut is_new = false;
     let registering = api.registrar.change(|table| {
@@ -40,12 +50,40 @@ pub(super) async fn add_check(
     request: ConsulRequest,
 ) -> Result<HttpResponse, ApiError> {
     request.allow(&[])?;
-    let (service_id, check) = read_separate_check(&request.body)?;
+    let (service_id, check) =
+        read_separate_check(BodyFields::parse(&request.body)?, DefinitionSource::Request)?;
     let requester = api.verify(&request.token).await?;
     api.registrar
         .change(|table| table.register_check(&requester, service_id.as_deref(), check))
         .await?;
     Ok(empty(200))
+}
+
+/// Accepts `catalog/register` if it would change nothing, because it names only this agent's node.
+/// tooz sends such a request before it creates a session.
+pub(super) async fn confirm_own_node(
+    State(api): State<Arc<ConsulApi>>,
+    request: ConsulRequest,
+) -> Result<HttpResponse, ApiError> {
+    request.allow(&[])?;
+    let config = &api.config;
+    let mut fields = BodyFields::parse(&request.body)?;
+    let is_own = fields.take_or_default::<String>("Node")?.eq_ignore_ascii_case(&config.node_name)
+        && fields.take::<Host>("Address")?.is_none_or(|address| address == config.own_address())
+        && fields.take::<String>("Datacenter")?.is_none_or(|it| it == config.datacenter.as_str());
+    for without_effect in ["SkipNodeUpdate", "WriteRequest"] {
+        fields.take::<Value>(without_effect)?;
+    }
+    if is_own && fields.is_void() {
+        return Ok(request.json(&true));
+    }
+    let reason = format!(
+        "Quorate's agent supports catalog/register only for its own node ({} at {}), without a \
+         service or a check: use agent/service/register, or `quorate run --check URL`",
+        config.node_name,
+        config.own_address()
+    );
+    Err(ApiError::new(501, reason))
 }
 
 pub(super) async fn remove_service(

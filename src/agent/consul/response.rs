@@ -45,6 +45,17 @@ impl ApiError {
         )
     }
 
+    /// Returns the error for a query that looks for failing checks on other machines. An empty
+    /// result would keep an alert green forever.
+    pub fn unknown_failures(own_node: &str) -> Self {
+        let reason = format!(
+            "Quorate's agent does not know the critical checks of other machines: alert on the \
+             metric quorate_agent_critical_checks of all agents, or ask each agent for its own \
+             node, here health/node/{own_node}"
+        );
+        Self::new(501, reason)
+    }
+
     pub fn too_large() -> Self {
         Self::new(
             413,
@@ -118,9 +129,10 @@ impl From<RegistrationError> for ApiError {
             RegistrationError::Forbidden(reason) => return Self::forbidden(&reason),
             // RabbitMQ and Spring register again after this status.
             RegistrationError::UnknownService(_) | RegistrationError::UnknownCheck(_) => 404,
-            RegistrationError::TooLarge(_) => 413,
+            RegistrationError::TooLarge(..) => 413,
             RegistrationError::NotTtl(_)
             | RegistrationError::Unverified(_)
+            | RegistrationError::NoAddress
             | RegistrationError::Full
             | RegistrationError::TooManyProvisional
             | RegistrationError::Unsaved(_) => 500,

@@ -31,6 +31,7 @@ pub(super) fn router() -> Router<Arc<ConsulApi>> {
         .route("/v1/catalog/datacenters", get(about::datacenters))
         .route("/v1/catalog/services", list(|_| Listing::Services))
         .route("/v1/catalog/nodes", list(|_| Listing::Nodes))
+        .route("/v1/catalog/register", only("PUT", put(register::confirm_own_node)))
         .route("/v1/kv", keys.clone())
         .route("/v1/session/create", put(sessions::create))
         .route("/v1/agent/self", get(about::describe))
@@ -44,7 +45,7 @@ pub(super) fn router() -> Router<Arc<ConsulApi>> {
     let prefixes = [
         ("/v1/catalog/node/", list(|node| Listing::Node(node))),
         ("/v1/catalog/service/", list(|service| Listing::Instances(service))),
-        ("/v1/health/node/", list(|node| Listing::NodeChecks(node))),
+        ("/v1/health/node/", get(local::node_checks)),
         ("/v1/health/service/", list(|service| Listing::Health(service))),
         ("/v1/health/checks/", list(|service| Listing::Checks(service))),
         ("/v1/health/state/", list(|state| Listing::ChecksInState(state))),
@@ -113,13 +114,13 @@ async fn not_implemented(
 /// Returns the suggested alternative to an unsupported endpoint.
 fn advice(path: &[&str], mode: Mode) -> String {
     match path {
-        ["catalog", "register" | "deregister"] => {
-            "use agent/service/register, or start the service with `quorate run --check URL`"
-                .to_owned()
+        ["catalog", "deregister"] => {
+            "use agent/service/deregister on the service's machine".to_owned()
         }
         ["agent", "members"] => {
             "agents do not know each other. Use catalog/nodes, or `quorate cluster`".to_owned()
         }
+        ["agent", "reload"] => "send SIGHUP to the agent".to_owned(),
         ["txn"] => "there are no transactions. Write one key at a time, with ?cas=".to_owned(),
         ["session", "list" | "node", ..] => {
             format!("sessions are leases, which `quorate lease list --mode {mode}` shows")

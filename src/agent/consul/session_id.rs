@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use quorate_api::LeaseId;
+use quorate_api::{LeaseId, TTL_MS_MAX};
 
 const LEASE_PREFIX: &str = "consul-";
 
@@ -24,11 +24,17 @@ pub(super) struct SessionSettings {
 }
 
 impl SessionSettings {
+    pub const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
     pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
     /// Returns the TTL of the session's lease (protocol G4).
     pub fn lease_ttl(&self) -> Duration {
-        2 * self.ttl + self.lock_delay
+        (2 * self.ttl + self.lock_delay).min(Self::TTL_MAX)
+    }
+
+    /// Returns the part of the lock delay for which the lease has room after the session's TTL.
+    pub fn effective_lock_delay(&self) -> Duration {
+        self.lock_delay.min(Self::TTL_MAX.saturating_sub(self.ttl))
     }
 }
 
@@ -79,7 +85,7 @@ mod tests {
 
     #[test]
     fn an_id_keeps_its_settings_as_text_and_as_a_lease() {
-        for (ttl, lock_delay, deletes) in [(1_000, 0, true), (43_000_000, 60_000, false)] {
+        for (ttl, lock_delay, deletes) in [(1_000, 0, true), (86_400_000, 60_000, false)] {
             let ttl = Duration::from_millis(ttl);
             let lock_delay = Duration::from_millis(lock_delay);
             let settings = SessionSettings { ttl, lock_delay, deletes };

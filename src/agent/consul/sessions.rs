@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use quorate_api::{Action, Mode, Outcome, Page, Query, QueryResult, Rejection, TTL_MS_MAX};
+use quorate_api::{Action, Mode, Outcome, Page, Query, QueryResult, Rejection};
 use quorate_client::Call;
 use serde_json::{Map, Value, json};
 
@@ -127,7 +127,7 @@ pub(super) async fn has_lapsed(
 /// Returns how much time a lease has left when its session expires. In `ap`, a server's timer for a
 /// lease may be outdated, so a session lasts as long as its lease.
 fn lapse_time(registry: &Registry<'_>, session: &SessionId) -> Option<Duration> {
-    Some(session.settings().lock_delay)
+    Some(session.settings().effective_lock_delay())
         .filter(|delay| *delay >= NOTICED_DELAY_MIN && registry.client.mode() == Mode::Cp)
 }
 
@@ -233,9 +233,9 @@ fn read_settings(body: &[u8]) -> Result<SessionSettings, ApiError> {
     }
     // Consul caps the lock delay too.
     settings.lock_delay = settings.lock_delay.min(SessionSettings::LOCK_DELAY_MAX);
-    if settings.ttl < TTL_MIN || settings.lease_ttl() > Duration::from_millis(TTL_MS_MAX) {
+    if !(TTL_MIN..=SessionSettings::TTL_MAX).contains(&settings.ttl) {
         return Err(ApiError::bad(
-            "a session needs a TTL from 1s to 11h59m, and has to be renewed: send \
+            "a session needs a TTL from 1s to 24h, and has to be renewed: send \
              {\"TTL\":\"15s\"}",
         ));
     }

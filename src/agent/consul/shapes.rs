@@ -23,7 +23,6 @@ impl Shapes<'_> {
     pub fn node(self, name: &str, address: &Host) -> Value {
         let tags = ["lan", "wan"].iter().chain(family_tags(address));
         json!({
-            // Traefik identifies an instance by its node id and its service id.
             "ID": name,
             "Node": name,
             "Address": address,

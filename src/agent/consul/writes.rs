@@ -200,7 +200,10 @@ impl KeyWrite {
                     | Outcome::Held { .. }
                     | Outcome::Ended(DeleteOutcome::Now),
                     _,
-                ) => return Ok(true),
+                ) => {
+                    self.warn_of_loss(current.as_ref());
+                    return Ok(true);
+                }
                 (
                     Outcome::Rejected(Rejection::LeaseUnknown | Rejection::LeaseExpired),
                     Self::Acquire { session, .. },
@@ -223,6 +226,21 @@ impl KeyWrite {
             }
             sleep(RACE_PAUSE_MAX.mul_f64(rand::random())).await;
             current = read_key(registry, name).await?.0;
+        }
+    }
+
+    /// Warns if this write has locked a value that Consul would keep when the session ends.
+    fn warn_of_loss(&self, replaced: Option<&Key>) {
+        if let (Self::Acquire { session, .. }, Some(key)) = (self, replaced)
+            && !session.settings().deletes
+            && !key.content.value.is_empty()
+        {
+            tracing::warn!(
+                "a session with Behavior release has locked the key {:?}, which has a value. \
+                 Unlike Consul, Quorate deletes the key if the session ends before it releases \
+                 the lock: keep data that must survive in another key",
+                key.name.as_str()
+            );
         }
     }
 

@@ -299,7 +299,7 @@ impl Zone {
     }
 
     fn node_addresses(&self, node: &str) -> Result<BTreeSet<Host>, Uncertain> {
-        if let Some(host) = &self.config.advertise
+        if let Some(host) = self.config.advertise.get()
             && node.eq_ignore_ascii_case(&self.config.node_name)
         {
             return Ok([host.clone()].into());
@@ -324,7 +324,7 @@ impl Zone {
         let on_node = instances()
             .filter(|it| *it.node_address() == host)
             .min_by_key(|it| it.details.is_none());
-        let name = if self.config.advertise.as_ref() == Some(&host) {
+        let name = if self.config.advertise.get() == Some(&host) {
             format!("{}.node", self.config.node_name)
         } else if let Some(node) =
             on_node.map(|it| it.node_name()).filter(|node| !node.contains(':'))
@@ -418,7 +418,10 @@ impl Zone {
         expansion: &mut Expansion,
     ) {
         let mut added = BTreeSet::new();
-        for Destination { host, port, weight, .. } in destinations.iter().take(RECORDS_MAX) {
+        // Several service ids can share an address and a port.
+        let mut listed = BTreeSet::new();
+        let distinct = destinations.iter().filter(|it| listed.insert((&it.host, it.port)));
+        for Destination { host, port, weight, .. } in distinct.take(RECORDS_MAX) {
             let target = match host {
                 Host::Ip(ip) => self.address_name(*ip),
                 Host::Name(name) => host_name(name),

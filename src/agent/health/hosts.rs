@@ -24,7 +24,7 @@ static THREADS: Semaphore = Semaphore::const_new(THREADS_MAX);
 
 /// Connects to a host by calling `connect` with its addresses. Fails if the name does not exist, or
 /// if it has never been resolved.
-pub(super) async fn with_addresses<T, F: Future<Output = Result<T, String>>>(
+pub(crate) async fn with_addresses<T, F: Future<Output = Result<T, String>>>(
     name: &str,
     port: u16,
     connect: impl FnOnce(Vec<SocketAddr>) -> F,

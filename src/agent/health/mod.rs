@@ -8,5 +8,6 @@ mod hosts;
 mod probe;
 mod status;
 
+pub(crate) use self::hosts::with_addresses;
 pub use self::probe::{HealthProbe, HttpProbe, InvalidProbe, ProbeResult, Redirects};
 pub use self::status::{HealthStatus, HealthTracker, Thresholds};

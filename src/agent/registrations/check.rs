@@ -15,6 +15,18 @@ pub(crate) const OUTPUT_LEN_MAX: usize = 4_096;
 /// plus a restart that takes as long as the agent's lease lasts.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
 
+/// The source of a definition, which decides whether a reload may remove it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum DefinitionSource {
+    #[default]
+    Request,
+    /// The path of a file in `--config-dir`.
+    File(String),
+    /// A check that is written inside its service, in a file.
+    ServiceInFile,
+}
+
 /// A check as its client has defined it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CheckDefinition {
@@ -25,6 +37,8 @@ pub(crate) struct CheckDefinition {
     pub output_len_max: usize,
     /// The service is deregistered once the check has been critical for this long.
     pub deregister_after: Option<Duration>,
+    #[serde(default)]
+    pub source: DefinitionSource,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,8 +113,12 @@ impl LocalCheck {
     }
 
     /// Takes over the state of the check that this one replaces, which makes registering
-    /// idempotent. A TTL starts again.
+    /// idempotent. A request starts the TTL again. A reload does not, as it is no heartbeat.
     pub(super) fn inherit(&mut self, old: &Self) {
+        if self.definition == old.definition && self.definition.source != DefinitionSource::Request
+        {
+            return self.clone_from(old);
+        }
         if self.definition == old.definition || old.is_maintenance() {
             self.definition = old.definition.clone();
         }
@@ -139,6 +157,15 @@ impl LocalCheck {
     /// Restarts the deregistration timer, because the check could not run until now.
     pub(super) fn begin(&mut self) {
         self.status_since = Instant::now();
+    }
+
+    /// Makes a probe critical, because it stops running and its last result will be outdated. A
+    /// probe of the machine keeps its status, so that other tenants neither gain nor lose traffic.
+    pub(super) fn suspend(&mut self, is_of_node: bool) {
+        if matches!(self.definition.kind, CheckKind::Probe { .. }) {
+            let status = if is_of_node { self.status } else { HealthStatus::Critical };
+            self.set(status, "Stopped, because its access token is rejected");
+        }
     }
 
     /// Resumes a check that was read from the file. A recent status is kept, so that a restart of

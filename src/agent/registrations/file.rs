@@ -40,7 +40,7 @@ pub(super) struct SavedLease {
 /// Invariants:
 /// - After a crash or a power failure the file has one complete version, because each version is
 ///   written to another file, synced, and then renamed.
-/// - The file is read and written only under a lock, so two agents never share it.
+/// - The file is written, and its leases are used, only under a lock, so two agents never share it.
 #[derive(Debug)]
 pub(crate) struct RegistrationFile {
     path: PathBuf,
@@ -80,7 +80,13 @@ impl RegistrationFile {
     }
 
     fn read(&mut self) -> io::Result<SavedRegistrations> {
-        self.lock()?;
+        match self.lock() {
+            Err(error) if is_unwritable(&error) => {
+                let path = self.path.display();
+                tracing::warn!(%error, "services cannot register until {path} can be written");
+            }
+            result => result?,
+        }
         let bytes = match fs::read(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             result => result?,
@@ -96,7 +102,7 @@ impl RegistrationFile {
         })?;
         // The original of a copied file may still be in use. Two agents with the same lease would
         // delete each other's members.
-        if saved.origin != self.origin()? {
+        if self.lock.is_none() || saved.origin != self.origin()? {
             saved.leases.clear();
         }
         Ok(saved)
@@ -136,7 +142,10 @@ impl RegistrationFile {
         }
         create_directory(parent(&self.path))?;
         let path = self.path.with_added_extension("lock");
-        let lock = File::options().append(true).create(true).mode(0o600).open(path)?;
+        let lock = match File::options().append(true).create(true).mode(0o600).open(&path) {
+            Err(error) if is_unwritable(&error) && path.exists() => File::open(path)?,
+            result => result?,
+        };
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::other("another agent is using it"),
             TryLockError::Error(error) => error,
@@ -144,6 +153,14 @@ impl RegistrationFile {
         self.lock = Some(lock);
         Ok(())
     }
+}
+
+/// Returns whether an error is a fault of the disk, which must not keep the agent from serving DNS.
+fn is_unwritable(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::ReadOnlyFilesystem | ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
 }
 
 fn default_path(port: SocketAddr) -> PathBuf {

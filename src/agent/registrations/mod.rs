@@ -15,9 +15,11 @@ mod registrar;
 mod registration;
 mod table;
 
-pub(crate) use self::check::{CheckDefinition, CheckKind, LocalCheck, OUTPUT_LEN_MAX};
+pub(crate) use self::check::{
+    CheckDefinition, CheckKind, DefinitionSource, LocalCheck, OUTPUT_LEN_MAX,
+};
 pub(crate) use self::file::{RegistrationFile, SavedRegistrations};
 pub(crate) use self::permissions::{RegistrationError, Requester};
 pub(crate) use self::registrar::Registrar;
 pub(crate) use self::registration::{LocalRegistration, ServiceDefinition};
-pub(crate) use self::table::RegistrationTable;
+pub(crate) use self::table::{DefinitionId, RegistrationTable};

@@ -1,6 +1,6 @@
 //! The rights of a client, and the reasons why its request can fail (protocol G7).
 
-use quorate_api::{Code, CredentialBody, IdentError};
+use quorate_api::{Code, CredentialBody, Group, IdentError};
 use quorate_client::{AccessToken, Call, Cause, Client};
 
 use super::registration::LocalRegistration;
@@ -25,10 +25,10 @@ pub(crate) enum RegistrationError {
     )]
     NotTtl(String),
     #[error(
-        "the service does not fit into a member of a group, because {0}. Shorten its tags, \
-         metadata or checks"
+        "the service {0} does not fit into a member of a group, because {1}. Shorten its tags, \
+         metadata or checks. All service ids with one name, address and port share a member"
     )]
-    TooLarge(#[from] IdentError),
+    TooLarge(Group, IdentError),
     #[error(
         "not applied: this access token has no room for more registrations. Deregister some, or \
          raise --memory"
@@ -39,6 +39,11 @@ pub(crate) enum RegistrationError {
          reachable"
     )]
     TooManyProvisional,
+    #[error(
+        "the service has no address, and the agent has not found its own, for which it has to ask \
+         a server. Check --endpoints and --credential-file, or pass --advertise IP"
+    )]
+    NoAddress,
     #[error("{0}; correct that, or start the agent with another file in --registrations")]
     Unsaved(String),
 }
@@ -49,28 +54,35 @@ pub(crate) struct Requester {
     pub token: AccessToken,
     /// None if no server was asked, or if none has responded.
     pub rights: Option<CredentialBody>,
+    /// True for a file in `--config-dir`, which may take an id from any registration.
+    pub is_operator: bool,
 }
 
 impl Requester {
     pub fn unverified(token: &AccessToken) -> Self {
-        Self { token: token.clone(), rights: None }
+        Self { token: token.clone(), rights: None, is_operator: false }
     }
 
-    /// Asks the servers for the rights of an access token. Fails only if they reject it.
+    /// Asks the servers for the rights of an access token. Fails only if all servers that respond
+    /// reject it, or deny that it may write one of the `scopes`.
     pub async fn verify(
         client: &Client,
         config: &Config,
         token: &AccessToken,
+        scopes: &[String],
     ) -> Result<Self, RegistrationError> {
-        match client.without_retries().call(Call::credential().with_access_token(token)).await {
-            Ok(rights) if rights.name.is_none() && config.has_certificate => {
-                Err(RegistrationError::Forbidden(
-                    "the servers do not require access tokens, so every client would write under \
-                     the agent's certificate. Start the servers with --credentials"
+        let call = Call::checked_credential(|rights| {
+            if rights.name.is_none() && config.has_certificate {
+                return Err(
+                    "the servers do not require access tokens, so every client would write \
+                     under the agent's certificate. Start the servers with --credentials"
                         .to_owned(),
-                ))
+                );
             }
-            Ok(rights) => Ok(Self { token: token.clone(), rights: Some(rights) }),
+            scopes.iter().try_for_each(|scope| check_scope(rights, scope))
+        });
+        match client.without_retries().call(call.with_access_token(token)).await {
+            Ok(rights) => Ok(Self { rights: Some(rights), ..Self::unverified(token) }),
             Err(error) => match error.cause() {
                 Some(Cause::Rejected { code: Code::Unauthorized | Code::Forbidden, detail }) => {
                     Err(RegistrationError::Forbidden(detail.trim_end_matches('.').to_owned()))
@@ -80,16 +92,17 @@ impl Requester {
         }
     }
 
+    /// Returns whether the client may use a registration without asking a server.
     pub(super) fn owns(&self, registration: &LocalRegistration) -> bool {
-        registration.token == self.token
+        registration.token == self.token && !registration.is_suspended
     }
 
     /// Returns whether the registration exists as far as this client is concerned.
-    pub(super) fn knows(&self, registration: &LocalRegistration) -> bool {
+    pub fn knows(&self, registration: &LocalRegistration) -> bool {
         !registration.is_provisional || self.owns(registration)
     }
 
-    pub(super) fn may_read(&self, registration: &LocalRegistration) -> bool {
+    pub fn may_read(&self, registration: &LocalRegistration) -> bool {
         let is_covered =
             self.rights.as_ref().is_some_and(|rights| rights.may_read(registration.scope()));
         // A check of the machine is part of the health of everybody's services.
@@ -103,7 +116,7 @@ impl Requester {
         registration: &LocalRegistration,
     ) -> Result<(), RegistrationError> {
         match self.check_write(registration) {
-            _ if self.owns(registration) => Ok(()),
+            _ if self.owns(registration) || self.is_operator => Ok(()),
             // The client may not be allowed to know the name of that service.
             Err(RegistrationError::Forbidden(_)) => Err(RegistrationError::Forbidden(
                 "this service id or check id belongs to a registration that this credential may \

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_api::{Holder, LeaseId, Meta, Page};
+use quorate_api::{Code, Holder, LeaseId, Meta, Page};
 use quorate_client::{AccessToken, Cause, Client, Error, GrantedEntry, Lease};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -109,7 +109,16 @@ impl MemberPublisher<'_> {
         loop {
             let wanted = self.wanted.borrow_and_update().clone();
             let example = any_member(&self.wanted, &self.token);
-            let mut has_succeeded = self.leave(&wanted).await;
+            let errors = self.leave(&wanted).await;
+            // Only the expiry of this lease can remove a member that the access token may no longer
+            // write. The next publisher moves the other members to a new lease before that.
+            let is_forbidden = |error: &Error| {
+                matches!(error.cause(), Some(Cause::Rejected { code: Code::Forbidden, .. }))
+            };
+            if errors.iter().any(is_forbidden) {
+                return;
+            }
+            let mut has_succeeded = errors.is_empty();
 
             if example.is_none() || Instant::now() >= next_comparison {
                 let result = self
@@ -132,24 +141,24 @@ impl MemberPublisher<'_> {
         }
     }
 
-    /// Releases the members that this access token no longer has. Returns whether that succeeded.
-    async fn leave(&mut self, wanted: &WantedMembers) -> bool {
+    /// Releases the members that this access token no longer has. Returns the failures.
+    async fn leave(&mut self, wanted: &WantedMembers) -> Vec<Error> {
         let is_own =
             |key: &InstanceKey| wanted.get(key).is_some_and(|(token, _)| *token == self.token);
         let unwanted = self.joined.extract_if(.., |key, _| !is_own(key)).collect::<Vec<_>>();
         let lease = self.lease;
-        let mut has_succeeded = true;
+        let mut errors = Vec::new();
         for batch in unwanted.chunks(CONCURRENCY) {
             let leaves = batch.iter().map(|(key, (granted, _))| async move {
                 if wanted.contains_key(key) {
                     lease.forget(granted);
-                    return true;
+                    return None;
                 }
-                lease.release(granted).await.inspect_err(|error| report(Some(key), error)).is_ok()
+                lease.release(granted).await.inspect_err(|error| report(Some(key), error)).err()
             });
-            has_succeeded &= !join_all(leaves).await.contains(&false);
+            errors.extend(join_all(leaves).await.into_iter().flatten());
         }
-        has_succeeded
+        errors
     }
 
     /// Joins the members that are new or have changed. Returns whether all have joined.
@@ -211,7 +220,7 @@ fn any_member(
 }
 
 /// Returns a random time around the mean, so that the agents of a fleet do not act in lockstep.
-fn jittered(mean: Duration) -> Duration {
+pub(super) fn jittered(mean: Duration) -> Duration {
     mean.mul_f64(rand::random_range(0.5..1.5))
 }
 

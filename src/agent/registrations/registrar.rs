@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{AccessToken, Client};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
@@ -16,12 +16,13 @@ use tokio::time::{Instant, sleep, timeout};
 use super::check::{CheckDefinition, CheckKind};
 use super::file::{RegistrationFile, SavedLease, SavedRegistrations};
 use super::permissions::{RegistrationError, Requester};
-use super::publisher::publish;
+use super::publisher::{jittered, publish};
 use super::registration::{InstanceKey, LocalRegistration};
 use super::table::{RegistrationTable, WantedMembers};
 use crate::catalog::{Catalog, Instance};
 use crate::config::Config;
 use crate::health::{HealthStatus, HealthTracker};
+use crate::machine;
 use crate::metrics::Metrics;
 
 /// The resolution of TTL checks.
@@ -32,6 +33,10 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time for which a response waits until the catalog shows its change.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
 const AUTHORISE_PERIOD: Duration = Duration::from_millis(500);
+/// The mean time between two attempts to find the machine's address.
+const DETECT_PAUSE: Duration = Duration::from_secs(2);
+/// The mean time between two confirmations of an access token.
+const CONFIRM_PERIOD: Duration = Duration::from_secs(6);
 
 /// The registrations of a running agent.
 #[derive(Debug)]
@@ -74,6 +79,11 @@ impl Registrar {
         read(&self.lock())
     }
 
+    /// Returns the number of changes since the agent started.
+    pub fn version(&self) -> u64 {
+        *self.version.borrow()
+    }
+
     /// Returns a receiver that is woken after each change.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
@@ -92,7 +102,7 @@ impl Registrar {
 
     /// Waits until all changes so far are durable.
     pub async fn wait_saved(&self) -> Result<(), RegistrationError> {
-        let version = *self.version.borrow();
+        let version = self.version();
         let mut saved = self.saved.subscribe();
         match timeout(SAVE_TIMEOUT, saved.wait_for(|(saved, _)| *saved >= version)).await {
             Ok(Ok(saved)) => saved.1.clone().map_err(RegistrationError::Unsaved),
@@ -104,11 +114,15 @@ impl Registrar {
 
     pub fn set_gauges(&self, metrics: &Metrics) {
         let wanted = self.wanted.borrow().clone();
-        metrics
-            .unlisted_instances
-            .set(wanted.keys().filter(|key| self.differs(key, &wanted)).count() as i64);
-        metrics.registrations.set(self.lock().authorised().count() as i64);
-        metrics.provisional_registrations.set(self.lock().provisional().count() as i64);
+        let differing = wanted.keys().filter(|key| self.differs(key, &wanted)).count();
+        let table = self.lock();
+        let suspended = table.authorised().filter(|row| row.is_suspended).count();
+        let checks = table.authorised().flat_map(|row| &row.checks);
+        let critical = checks.filter(|check| check.status == HealthStatus::Critical).count();
+        metrics.unlisted_instances.set((differing + suspended) as i64);
+        metrics.critical_checks.set(critical as i64);
+        metrics.registrations.set(table.authorised().count() as i64);
+        metrics.provisional_registrations.set(table.provisional().count() as i64);
     }
 
     async fn wait_listed(&self, touched: &BTreeSet<InstanceKey>) {
@@ -125,12 +139,14 @@ impl Registrar {
     /// Returns whether the catalog is known to differ from the desired state of an instance.
     fn differs(&self, key: &InstanceKey, wanted: &WantedMembers) -> bool {
         let (group, member) = key;
-        let expected = wanted.get(key).and_then(|(_, meta)| Instance::parse(group, member, meta));
-        self.catalog.read().instance(group, member).is_ok_and(|listed| listed != expected.as_ref())
+        let expected = wanted.get(key).map(|(_, meta)| Instance::expand(group, member, meta));
+        let state = self.catalog.read();
+        let listed = state.member(group, member);
+        listed.is_ok_and(|listed| !listed.iter().map(Arc::as_ref).eq(expected.iter().flatten()))
     }
 
     /// Calls a function that may change the table, and wakes the tasks if it has.
-    fn update<T>(
+    pub fn update<T>(
         &self,
         change: impl FnOnce(&mut RegistrationTable) -> T,
     ) -> (T, Option<BTreeSet<InstanceKey>>) {
@@ -148,13 +164,15 @@ impl Registrar {
     }
 }
 
-/// The tasks. None of them returns.
+/// The tasks.
 impl Registrar {
     pub async fn run(self: Arc<Self>, file: RegistrationFile) {
         tokio::join!(
             self.save(file),
             self.run_timers(),
+            self.detect_address(),
             self.authorise(),
+            self.confirm_tokens(),
             self.run_probes(),
             self.run_publishers()
         );
@@ -205,11 +223,51 @@ impl Registrar {
             let tokens =
                 self.lock().provisional().map(|row| row.token.clone()).collect::<HashSet<_>>();
             for token in tokens {
-                let verdict = Requester::verify(&self.client, &self.config, &token).await;
+                let verdict = Requester::verify(&self.client, &self.config, &token, &[]).await;
                 self.update(|table| table.authorise(&token, &verdict));
             }
             sleep(AUTHORISE_PERIOD).await;
         }
+    }
+
+    async fn detect_address(&self) {
+        while !machine::detect_address(&self.client, &self.config).await {
+            sleep(jittered(DETECT_PAUSE)).await;
+        }
+        self.update(RegistrationTable::apply_address);
+    }
+
+    /// Keeps asking whether the servers still accept each access token. A lease cannot tell,
+    /// because a service whose checks fail has none.
+    async fn confirm_tokens(&self) {
+        loop {
+            sleep(jittered(CONFIRM_PERIOD)).await;
+            for (token, scopes) in self.read(RegistrationTable::scopes_by_token) {
+                let scopes = Vec::from_iter(scopes);
+                if self.confirm(&token, &scopes).await.is_ok() {
+                    continue;
+                }
+                // The access token may have kept a part of its permissions.
+                for scope in scopes.chunks(1) {
+                    if let Err(error) = self.confirm(&token, scope).await {
+                        self.update(|table| table.set_rejection(&token, scope, Some(&error)));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Resumes the registrations in these scopes if a server accepts them. Fails if the servers
+    /// reject one. An outage changes nothing.
+    async fn confirm(
+        &self,
+        token: &AccessToken,
+        scopes: &[String],
+    ) -> Result<(), RegistrationError> {
+        if Requester::verify(&self.client, &self.config, token, scopes).await?.rights.is_some() {
+            self.update(|table| table.set_rejection(token, scopes, None));
+        }
+        Ok(())
     }
 
     /// Keeps one task running for each HTTP and TCP check.
@@ -219,7 +277,7 @@ impl Registrar {
         let mut running = HashMap::<String, (Arc<CheckDefinition>, AbortHandle)>::new();
         loop {
             let mut outdated = std::mem::take(&mut running);
-            for check in self.lock().authorised().flat_map(|row| &row.checks) {
+            for check in self.lock().active().flat_map(|row| &row.checks) {
                 let definition = &check.definition;
                 if outdated.get(check.id()).is_some_and(|(known, _)| Arc::ptr_eq(known, definition))
                 {

@@ -1,16 +1,18 @@
 //! One registration, and the member that represents it in the registry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_api::{Group, IdentError, Member, Meta};
 use quorate_client::AccessToken;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::check::{CheckKind, LocalCheck, OUTPUT_LEN_MAX};
-use crate::catalog::{CheckSummary, Host, Instance, InstanceDetails, TaggedAddress, Weights};
+use super::check::{CheckKind, DefinitionSource, LocalCheck, OUTPUT_LEN_MAX};
+use crate::catalog::{
+    CheckSummary, Host, Instance, InstanceDetails, SharedMember, TaggedAddress, Weights,
+};
 use crate::config::Config;
 use crate::health::HealthStatus;
 
@@ -21,8 +23,8 @@ const PROBE_BYTES: usize = 32 * 1024;
 /// The memory for each byte of a definition, which is parsed, published and saved.
 const TEXT_FACTOR: usize = 16;
 
-/// The group and the member of an instance.
-pub(super) type InstanceKey = (Group, Member);
+/// The group and the member of an instance. Several service ids can share them.
+pub(crate) type InstanceKey = (Group, Member);
 
 /// A service as its client has defined it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,12 +34,15 @@ pub(crate) struct ServiceDefinition {
     pub host: Host,
     /// False if the client gave no address, so that `host` is the one that the agent advertises.
     pub has_address: bool,
+    /// 0 if the service has no port.
     pub port: u16,
     pub tags: Vec<String>,
     pub meta: BTreeMap<String, String>,
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
     pub weights: Weights,
     pub enable_tag_override: bool,
+    #[serde(default)]
+    pub source: DefinitionSource,
 }
 
 impl ServiceDefinition {
@@ -49,19 +54,15 @@ impl ServiceDefinition {
         Ok((self.name.clone(), member.parse()?))
     }
 
-    /// Returns the member's metadata. Tags and service metadata use the same layout as
+    /// Returns the instance's metadata. Tags and service metadata use the same layout as
     /// `quorate run --meta`, so `http_sd` and our clients need to know nothing about registrations.
-    pub(super) fn member_meta(
-        &self,
-        config: &Config,
-        checks: Vec<CheckSummary>,
-    ) -> Result<Meta, IdentError> {
+    pub(super) fn instance_meta(&self, config: &Config, checks: Vec<CheckSummary>) -> Value {
         let mut meta = json!(self.meta);
         meta["tags"] = json!(self.tags);
         meta[InstanceDetails::KEY] = json!(InstanceDetails {
             id: self.id.clone(),
             node: config.node_name.clone(),
-            node_address: config.advertise.clone(),
+            node_address: config.advertise.get().cloned(),
             has_address: self.has_address,
             weights: self.weights,
             tagged_addresses: self.tagged_addresses.clone(),
@@ -69,17 +70,25 @@ impl ServiceDefinition {
             meta_tags: self.meta.get("tags").cloned(),
             checks,
         });
-        meta.to_string().parse()
+        meta
     }
 
-    /// Returns the service as the catalog would have it, without checks.
-    pub fn instance(&self, config: &Config) -> Option<Instance> {
-        Instance::parse(
-            &self.name,
-            &self.key().ok()?.1,
-            &self.member_meta(config, Vec::new()).ok()?,
-        )
+    /// Returns the service as the catalog would have it.
+    pub fn instance(&self, config: &Config, checks: Vec<CheckSummary>) -> Option<Instance> {
+        Instance::parse(&self.name, &self.key().ok()?.1, self.instance_meta(config, checks))
     }
+}
+
+/// Combines the metadata of a member's instances, oldest first. [`Instance::expand`] reverses this.
+pub(super) fn member_meta(mut instances: Vec<Value>) -> Result<Meta, IdentError> {
+    let tags = instances.iter().filter_map(|meta| meta["tags"].as_array()).flatten();
+    let all_tags = json!(BTreeSet::from_iter(tags.filter_map(Value::as_str)));
+    let mut newest = instances.pop().expect("a member has an instance");
+    if !instances.is_empty() {
+        let own_tags = std::mem::replace(&mut newest["tags"], all_tags);
+        newest[SharedMember::KEY] = json!(SharedMember { own_tags, others: instances });
+    }
+    newest.to_string().parse()
 }
 
 /// A service with its checks, or one check of the whole machine.
@@ -95,6 +104,9 @@ pub(crate) struct LocalRegistration {
     pub(super) token: AccessToken,
     /// True until a server has confirmed that the access token may write the scope.
     pub(super) is_provisional: bool,
+    /// True while the servers reject an access token that they once accepted.
+    #[serde(default)]
+    pub is_suspended: bool,
     /// The result of [`LocalRegistration::measure`].
     #[serde(skip)]
     pub(super) cost: usize,
@@ -118,6 +130,11 @@ impl LocalRegistration {
 
     pub(super) fn check(&self, id: &str) -> Option<&LocalCheck> {
         self.checks.iter().find(|check| check.id() == id)
+    }
+
+    /// Returns whether the registration is probed, and published while it is healthy.
+    pub(super) fn is_active(&self) -> bool {
+        !self.is_provisional && !self.is_suspended
     }
 
     pub(super) fn is_critical(&self) -> bool {

@@ -1,16 +1,19 @@
 //! All registrations of this machine, and the rules for changing them (protocol G6 and G7).
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fmt;
 use std::sync::Arc;
 
-use quorate_api::{IdentError, Meta};
+use quorate_api::Meta;
 use quorate_client::AccessToken;
+use serde_json::Value;
 use tokio::time::Instant;
 
-use super::check::{CheckDefinition, CheckKind, LocalCheck};
+use super::check::{CheckDefinition, CheckKind, DefinitionSource, LocalCheck};
 use super::permissions::{RegistrationError, Requester};
-use super::registration::{InstanceKey, LocalRegistration, ServiceDefinition};
+use super::registration::{InstanceKey, LocalRegistration, ServiceDefinition, member_meta};
 use crate::budget::AgentBudget;
+use crate::catalog::{CheckSummary, Host, Instance};
 use crate::config::Config;
 use crate::health::HealthStatus;
 
@@ -22,6 +25,22 @@ const TOKEN_BYTES: usize = 128 * 1024;
 /// The members that should be in the registry, each with its access token and its metadata.
 pub(super) type WantedMembers = BTreeMap<InstanceKey, (AccessToken, Meta)>;
 
+/// The id of a service or of a check. The two are separate namespaces.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DefinitionId {
+    Service(String),
+    Check(String),
+}
+
+impl fmt::Display for DefinitionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Service(id) => write!(f, "service {id:?}"),
+            Self::Check(id) => write!(f, "check {id:?}"),
+        }
+    }
+}
+
 /// The registrations, oldest first.
 ///
 /// Invariants:
@@ -29,12 +48,16 @@ pub(super) type WantedMembers = BTreeMap<InstanceKey, (AccessToken, Meta)>;
 ///   provisional registrations of different access tokens can overlap, so that a made-up access
 ///   token cannot occupy an id during an outage.
 /// - A provisional registration is neither published nor probed, and replaces no authorised one.
+/// - A suspended registration is neither published nor probed, but keeps its ids.
+/// - All services with one name, address and port fit into one member, even if all are healthy.
 /// - A request that fails has changed nothing.
 /// - Every change that has to be saved or published goes through [`RegistrationTable::touch`].
 #[derive(Debug)]
 pub(crate) struct RegistrationTable {
     config: Config,
     rows: Vec<LocalRegistration>,
+    /// The advertised address, once all services without an address of their own have it.
+    applied_address: Option<Host>,
     /// The instances that the current change affects. None if nothing has changed.
     touched: Option<BTreeSet<InstanceKey>>,
 }
@@ -42,20 +65,18 @@ pub(crate) struct RegistrationTable {
 /// Queries.
 impl RegistrationTable {
     /// Resumes the registrations that were read from the file.
-    pub(super) fn new(config: Config, mut rows: Vec<LocalRegistration>) -> Self {
+    pub fn new(config: Config, mut rows: Vec<LocalRegistration>) -> Self {
         for row in &mut rows {
-            if let (Some(service), Some(advertised)) = (&mut row.service, &config.advertise)
-                && !service.has_address
-            {
-                Arc::make_mut(service).host = advertised.clone();
-            }
             row.checks.iter_mut().for_each(LocalCheck::resume);
             row.measure();
         }
-        Self { config, rows, touched: None }
+        let mut table = Self { config, rows, applied_address: None, touched: None };
+        table.apply_address();
+        table.touched = None;
+        table
     }
 
-    pub(super) fn rows(&self) -> &[LocalRegistration] {
+    pub fn rows(&self) -> &[LocalRegistration] {
         &self.rows
     }
 
@@ -75,49 +96,91 @@ impl RegistrationTable {
         self.rows.iter().filter(|row| !row.is_provisional)
     }
 
+    pub(super) fn active(&self) -> impl Iterator<Item = &LocalRegistration> {
+        self.rows.iter().filter(|row| row.is_active())
+    }
+
     pub(super) fn provisional(&self) -> impl Iterator<Item = &LocalRegistration> {
         self.rows.iter().filter(|row| row.is_provisional)
     }
 
     /// Returns the selected members that should be in the registry. Of several healthy services
-    /// with the same name and address, the newest one provides the metadata.
+    /// with the same name, address and port, the newest one provides the access token.
     pub(super) fn wanted(&self, is_selected: impl Fn(&InstanceKey) -> bool) -> WantedMembers {
         let of_node = self.node_rows();
         let mut wanted = WantedMembers::new();
         if of_node.iter().any(|row| row.is_critical()) {
             return wanted;
         }
-        for row in self.authorised().filter(|row| !row.is_critical()) {
-            let Some(service) = &row.service else { continue };
-            let Some(key) = service.key().ok().filter(&is_selected) else { continue };
-            match self.member_meta(service, row, &of_node) {
-                Ok(meta) => _ = wanted.insert(key, (row.token.clone(), meta)),
-                Err(error) => tracing::warn!(
-                    "{:?} is not listed: {}",
-                    service.id,
-                    RegistrationError::from(error)
-                ),
+        let healthy = self.active().filter(|row| !row.is_critical());
+        for (key, (token, instances)) in self.members(healthy, &of_node, is_selected) {
+            match member_meta(instances) {
+                Ok(meta) => _ = wanted.insert(key, (token, meta)),
+                Err(error) => {
+                    tracing::warn!("not listed: {}", RegistrationError::TooLarge(key.0, error))
+                }
             }
         }
         wanted
+    }
+
+    /// Returns the instances that a critical check keeps out of the catalog.
+    pub fn critical_instances(&self) -> Vec<Instance> {
+        let of_node = self.node_rows();
+        let is_node_critical = of_node.iter().any(|row| row.is_critical());
+        let critical = self.authorised().filter(|row| is_node_critical || row.is_critical());
+        let instance = |row: &LocalRegistration| {
+            row.service.as_ref()?.instance(&self.config, summaries(row, &of_node, |_| true))
+        };
+        critical.filter_map(instance).collect()
+    }
+
+    /// Returns the machine's address. Until that is detected, it is the saved one.
+    fn address(&self) -> Option<&Host> {
+        let mut services = self.authorised().filter_map(|row| row.service.as_ref());
+        self.config.advertise.get().or_else(|| Some(&services.find(|it| !it.has_address)?.host))
+    }
+
+    /// Returns the ids of the services from files, each with the path of its file.
+    pub fn file_services(&self) -> BTreeSet<(DefinitionId, String)> {
+        let services = self.rows.iter().filter_map(|row| row.service.as_ref());
+        let with_path = services.filter_map(|service| match &service.source {
+            DefinitionSource::File(path) => {
+                Some((DefinitionId::Service(service.id.clone()), path.clone()))
+            }
+            DefinitionSource::Request | DefinitionSource::ServiceInFile => None,
+        });
+        with_path.collect()
+    }
+
+    /// Returns the checks of the whole machine.
+    pub fn machine_checks(&self) -> Vec<CheckSummary> {
+        let of_node = self.node_rows().into_iter();
+        of_node.flat_map(|row| &row.checks).map(|check| check.summary(true)).collect()
     }
 
     fn node_rows(&self) -> Vec<&LocalRegistration> {
         self.authorised().filter(|row| row.service.is_none()).collect()
     }
 
-    fn member_meta(
+    /// Groups services by their member. Returns the access token of the last service, and the
+    /// metadata that each one has while it is healthy.
+    fn members<'a>(
         &self,
-        service: &ServiceDefinition,
-        row: &LocalRegistration,
+        rows: impl Iterator<Item = &'a LocalRegistration>,
         of_node: &[&LocalRegistration],
-    ) -> Result<Meta, IdentError> {
-        let mut summaries = Vec::new();
-        for row in of_node.iter().chain([&row]) {
-            let checks = row.checks.iter().filter(|check| !check.is_maintenance());
-            summaries.extend(checks.map(|check| check.summary(row.service.is_none())));
+        is_selected: impl Fn(&InstanceKey) -> bool,
+    ) -> BTreeMap<InstanceKey, (AccessToken, Vec<Value>)> {
+        let mut members = BTreeMap::<_, (AccessToken, Vec<_>)>::new();
+        for row in rows {
+            let Some(service) = &row.service else { continue };
+            let Some(key) = service.key().ok().filter(&is_selected) else { continue };
+            let checks = summaries(row, of_node, |check| !check.is_maintenance());
+            let (token, instances) = members.entry(key).or_default();
+            token.clone_from(&row.token);
+            instances.push(service.instance_meta(&self.config, checks));
         }
-        service.member_meta(&self.config, summaries)
+        members
     }
 
     /// Returns the index of a registration that the client is about to change.
@@ -159,14 +222,24 @@ impl RegistrationTable {
     pub fn register_service(
         &mut self,
         requester: &Requester,
-        service: ServiceDefinition,
+        mut service: ServiceDefinition,
         checks: Vec<LocalCheck>,
         replaces_checks: bool,
     ) -> Result<(), RegistrationError> {
+        let lacks_address = !service.has_address && self.address().is_none();
+        if let Some(address) = self.address().filter(|_| !service.has_address) {
+            service.host = address.clone();
+        }
         let old = self.find(requester, |row| row.service_id() == Some(&service.id))?;
         let mut row = self.new_row(requester, Some(service))?;
+        if lacks_address && !row.is_provisional {
+            return Err(RegistrationError::NoAddress);
+        }
         if let Some(old) = old.filter(|_| !replaces_checks) {
             row.checks.clone_from(&self.rows[old].checks);
+        }
+        if requester.is_operator {
+            row.checks.retain(|check| check.definition.source != DefinitionSource::ServiceInFile);
         }
         checks.into_iter().for_each(|check| row.add_check(check));
         self.install(requester, row)
@@ -243,6 +316,7 @@ impl RegistrationTable {
             checks: Vec::new(),
             token,
             is_provisional: false,
+            is_suspended: false,
             cost: 0,
         };
         match requester.rights {
@@ -252,6 +326,10 @@ impl RegistrationTable {
                 row.is_provisional =
                     !self.authorised().any(|it| requester.owns(it) && it.scope() == row.scope())
             }
+        }
+        if row.is_provisional && requester.is_operator {
+            // A file can be tried again, and its errors have to reach the operator.
+            return Err(RegistrationError::Unverified(row.label().to_owned()));
         }
         Ok(row)
     }
@@ -334,18 +412,18 @@ impl RegistrationTable {
     }
 
     /// Fails if a member that the registration affects would exceed the limits of the registry.
-    fn check_size(&self, row: &LocalRegistration) -> Result<(), IdentError> {
-        let mut of_node = self.node_rows();
-        let mut affected = vec![row];
-        if row.service.is_none() {
-            of_node.retain(|other| !other.is_same(row));
-            of_node.push(row);
-            affected.extend(self.authorised());
-        }
-        for row in affected {
-            let Some(service) = &row.service else { continue };
-            service.key()?;
-            self.member_meta(service, row, &of_node)?;
+    fn check_size(&self, row: &LocalRegistration) -> Result<(), RegistrationError> {
+        let own_key = row.service.as_ref().map(|service| {
+            service.key().map_err(|error| RegistrationError::TooLarge(service.name.clone(), error))
+        });
+        let own_key = own_key.transpose()?;
+        let rows =
+            Vec::from_iter(self.authorised().filter(|other| !other.is_same(row)).chain([row]));
+        let of_node = Vec::from_iter(rows.iter().copied().filter(|row| row.service.is_none()));
+        let is_affected = |key: &InstanceKey| own_key.as_ref().is_none_or(|own| own == key);
+        let members = self.members(rows.into_iter(), &of_node, is_affected);
+        for ((group, _), (_, instances)) in members {
+            member_meta(instances).map_err(|error| RegistrationError::TooLarge(group, error))?;
         }
         Ok(())
     }
@@ -371,7 +449,7 @@ impl RegistrationTable {
         for index in (0..self.rows.len()).rev() {
             let row = &self.rows[index];
             if row.service.is_some()
-                && !row.is_provisional
+                && row.is_active()
                 && row.checks.iter().any(|it| it.is_abandoned(now))
             {
                 self.remove(
@@ -388,11 +466,16 @@ impl RegistrationTable {
         token: &AccessToken,
         verdict: &Result<Requester, RegistrationError>,
     ) {
-        while let Some(index) =
-            self.rows.iter().position(|row| row.is_provisional && row.token == *token)
-        {
+        self.apply_address();
+        let has_address = self.applied_address.is_some();
+        let is_due = |row: &LocalRegistration| {
+            let is_complete = has_address || row.service.iter().all(|it| it.has_address);
+            row.is_provisional && row.token == *token && (is_complete || verdict.is_err())
+        };
+        while let Some(index) = self.rows.iter().position(is_due) {
+            let fits = self.check_size(&self.rows[index]);
             let row = &mut self.rows[index];
-            match verdict.clone().and_then(|requester| requester.check_write(row)) {
+            match verdict.clone().and_then(|requester| requester.check_write(row)).and(fits) {
                 Ok(()) => {
                     tracing::info!("{:?} is registered", row.label());
                     row.is_provisional = false;
@@ -408,6 +491,88 @@ impl RegistrationTable {
                     );
                     self.remove(index, "and has to register again with a valid access token");
                 }
+            }
+        }
+    }
+
+    /// Returns the scopes that each access token has to keep the right to write.
+    pub(super) fn scopes_by_token(&self) -> HashMap<AccessToken, BTreeSet<String>> {
+        let mut scopes = HashMap::<_, BTreeSet<_>>::new();
+        for row in self.authorised() {
+            scopes.entry(row.token.clone()).or_default().insert(row.scope().to_owned());
+        }
+        scopes
+    }
+
+    /// Suspends the registrations of an access token in these scopes, or without a rejection
+    /// resumes them.
+    pub(super) fn set_rejection(
+        &mut self,
+        token: &AccessToken,
+        scopes: &[String],
+        rejection: Option<&RegistrationError>,
+    ) {
+        for index in 0..self.rows.len() {
+            let row = &mut self.rows[index];
+            let is_selected =
+                row.token == *token && scopes.iter().any(|scope| scope == row.scope());
+            if !is_selected || row.is_provisional || row.is_suspended == rejection.is_some() {
+                continue;
+            }
+            row.is_suspended = rejection.is_some();
+            if let Some(error) = rejection {
+                tracing::warn!(
+                    %error,
+                    "{:?} is suspended, because the servers reject its access token: restore the \
+                     credential, or register again with another access token",
+                    row.label()
+                );
+                row.checks.iter_mut().for_each(|check| check.suspend(row.service.is_none()));
+            } else {
+                tracing::info!(
+                    "{:?} is resumed, because its access token is accepted",
+                    row.label()
+                );
+                row.checks.iter_mut().for_each(LocalCheck::begin);
+            }
+            self.touch(index);
+        }
+    }
+
+    /// Gives the machine's address, if it is known, to the services that have none of their own.
+    pub(super) fn apply_address(&mut self) {
+        if self.applied_address.as_ref() == self.config.advertise.get() {
+            return;
+        }
+        self.applied_address = self.config.advertise.get().cloned();
+        for index in 0..self.rows.len() {
+            if let Some(service) = self.rows[index].service.as_mut().filter(|it| !it.has_address) {
+                Arc::make_mut(service).host = self.config.own_address();
+            }
+            self.touch(index);
+        }
+    }
+
+    /// Removes the services and checks from files for which `is_kept` returns false. Its arguments
+    /// are the id and the path of the file.
+    pub fn retain_from_files(&mut self, is_kept: impl Fn(&DefinitionId, &str) -> bool) {
+        let is_removed = |id, source: &DefinitionSource| match source {
+            DefinitionSource::File(path) => !is_kept(&id, path),
+            DefinitionSource::Request | DefinitionSource::ServiceInFile => false,
+        };
+        let is_removed_check = |check: &LocalCheck| {
+            is_removed(DefinitionId::Check(check.id().to_owned()), &check.definition.source)
+        };
+        for index in (0..self.rows.len()).rev() {
+            let row = &self.rows[index];
+            let loses_check = row.checks.iter().any(is_removed_check);
+            let is_gone = row.service.as_ref().map_or(loses_check, |service| {
+                is_removed(DefinitionId::Service(service.id.clone()), &service.source)
+            });
+            if is_gone {
+                self.remove(index, "because no file in --config-dir defines it any more");
+            } else if loses_check {
+                self.remove_checks(index, is_removed_check);
             }
         }
     }
@@ -473,4 +638,18 @@ impl RegistrationTable {
         let keys = affected.iter().filter_map(|row| row.service.as_ref()?.key().ok());
         self.touched.get_or_insert_default().extend(keys);
     }
+}
+
+/// Returns the selected checks of the machine, followed by those of a service.
+fn summaries(
+    row: &LocalRegistration,
+    of_node: &[&LocalRegistration],
+    is_selected: impl Fn(&&LocalCheck) -> bool,
+) -> Vec<CheckSummary> {
+    let mut summaries = Vec::new();
+    for row in of_node.iter().chain([&row]) {
+        let checks = row.checks.iter().filter(&is_selected);
+        summaries.extend(checks.map(|check| check.summary(row.service.is_none())));
+    }
+    summaries
 }

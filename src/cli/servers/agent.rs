@@ -9,11 +9,14 @@ use std::time::Duration;
 use anyhow::anyhow;
 use bytesize::ByteSize;
 use clap::Args;
-use quorate_agent::{Agent, BindError, CatalogMode, Config, DnsName, Host};
+use quorate_agent::{
+    Agent, BindError, CatalogMode, Config, DefinitionVerdict, DnsName, Host, check_definitions,
+};
 use quorate_api::Mode;
 use quorate_client::Client;
 use quorate_server::{LogFormat, STDOUT, cgroup_limit, host_pattern, number};
 use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::health::agent_readiness;
 use super::serve::{raise_descriptor_limit, stop_signal};
@@ -32,11 +35,20 @@ pub(crate) struct AgentArgs {
     #[arg(long, env = "QUORATE_SERVICE_MODE", value_name = "MODE")]
     service_mode: Option<Mode>,
     /// The IP address or host name of this machine, for services that register without an address
+    /// [default: the local address of the route to the servers]
     #[arg(long, env = "QUORATE_AGENT_ADVERTISE", value_name = "HOST")]
     advertise: Option<Host>,
     /// The name of this machine in the catalog, which has to be unique [default: its host name]
     #[arg(long, env = "QUORATE_NODE_NAME", value_name = "NAME")]
     node_name: Option<DnsName>,
+    /// A directory with Consul's service definitions in JSON, such as /etc/consul.d (repeat for
+    /// more). It is read at startup and on SIGHUP
+    #[arg(long, env = "QUORATE_CONFIG_DIR", value_name = "DIR", value_parser = directory)]
+    #[arg(value_delimiter = ',')]
+    config_dir: Vec<PathBuf>,
+    /// List what works in --config-dir and what does not, and exit without registering anything
+    #[arg(long, requires = "config_dir")]
+    dry_run: bool,
     /// The private file that keeps registrations across restarts [default:
     /// ~/.local/state/quorate/agent-IP-PORT.json]
     #[arg(long, env = "QUORATE_REGISTRATIONS", value_name = "FILE")]
@@ -121,6 +133,12 @@ fn port(text: &str) -> Result<Port, &'static str> {
     }
 }
 
+/// Returns an absolute path, because the registrations file remembers the file of each service.
+fn directory(text: &str) -> std::io::Result<PathBuf> {
+    std::fs::read_dir(text)?;
+    std::path::absolute(text)
+}
+
 fn memory_size(text: &str) -> Result<usize, String> {
     let bytes = text.parse().ok().and_then(|ByteSize(bytes)| usize::try_from(bytes).ok());
     bytes.filter(|bytes| *bytes >= Config::MEMORY_MIN).ok_or_else(|| {
@@ -142,6 +160,9 @@ pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
             "with --dns off and --consul off there is nothing to serve: leave one of them on",
         ));
     }
+    if !args.config_dir.is_empty() && args.consul.0.is_none() {
+        return Ok(crate::cli::usage("--config-dir needs the Consul port: remove --consul off"));
+    }
     raise_descriptor_limit();
     args.servers.disable_discovery();
     args.servers.set_order(args.order);
@@ -159,7 +180,8 @@ pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
         domain: args.domain,
         datacenter: args.datacenter,
         node_name: args.node_name.map_or(host_name, |name| name.to_string()),
-        advertise: args.advertise,
+        advertise: args.advertise.map(Into::into).unwrap_or_default(),
+        config_dirs: args.config_dir,
         service_mode: args.service_mode,
         registrations: args.registrations,
         catalog: args.catalog,
@@ -173,6 +195,9 @@ pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
         Err(UsageError(reason)) => return Ok(crate::cli::usage(&reason)),
     };
     let runtime = crate::cli::runtime()?;
+    if args.dry_run {
+        return Ok(runtime.block_on(dry_run(&client, &config)));
+    }
     let result = runtime.block_on(async {
         tokio::select! {
             // Install the signal handlers first, to catch a signal that arrives right after the
@@ -187,7 +212,35 @@ pub(crate) fn run(mut args: AgentArgs) -> anyhow::Result<Exit> {
     result
 }
 
+/// Prints the result for each definition, below the path of its file.
+async fn dry_run(client: &Client, config: &Config) -> Exit {
+    let reports = check_definitions(client, config).await;
+    for of_file in reports.chunk_by(|a, b| a.path == b.path) {
+        println!("{}", of_file[0].path);
+        for report in of_file {
+            let mark = match report.verdict {
+                DefinitionVerdict::Works => '✓',
+                DefinitionVerdict::Ignored => '-',
+                DefinitionVerdict::Unverified => '?',
+                DefinitionVerdict::Fails => '✗',
+            };
+            println!("  {mark} {}", report.text);
+        }
+    }
+
+    let [works, fails, unverified] =
+        [DefinitionVerdict::Works, DefinitionVerdict::Fails, DefinitionVerdict::Unverified]
+            .map(|verdict| reports.iter().filter(|report| report.verdict == verdict).count());
+    println!("{works} accepted, {fails} rejected, {unverified} not verified. No check was run.");
+    match (fails, unverified) {
+        (0, 0) => Exit::Yes,
+        (0, _) => Exit::Unknown,
+        _ => Exit::No,
+    }
+}
+
 async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyhow::Result<Exit> {
+    let mut hangups = signal(SignalKind::hangup())?;
     let agent = Agent::bind(client, config).await.map_err(|error| match error {
         BindError::Dns(..) => {
             anyhow!("{error}; choose another address with --dns, or pass --dns off")
@@ -210,8 +263,15 @@ async fn serve(client: Client, config: Config, ready_timeout: Duration) -> anyho
         systemd::report_start(ready_timeout, async || agent_readiness(consul).await).await;
         std::future::pending::<()>().await;
     };
+    let reload = agent.reloader();
+    let reloading = async {
+        while hangups.recv().await.is_some() {
+            reload();
+        }
+    };
     tokio::select! {
         () = agent.run() => {}
+        () = reloading => {}
         () = reporting => {}
     }
     Ok(Exit::NotDone)

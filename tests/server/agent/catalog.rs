@@ -53,10 +53,10 @@ fn the_catalog_lists_members_as_instances_that_pass_their_check() {
         ("health/service/web?tag=green", 0),
         ("health/service/workers", 0),
         ("catalog/service/web?tag=v2", 1),
-        ("catalog/nodes", 2),
+        ("catalog/nodes", 3),
         ("health/checks/web", 2),
-        ("health/state/any", 3),
-        ("health/state/critical", 0),
+        ("health/state/any", 4),
+        ("health/state/warning", 0),
     ] {
         assert_eq!(
             agent.get(&format!("/v1/{path}")).json().as_array().unwrap().len(),
@@ -168,7 +168,7 @@ fn a_consistent_query_sees_what_the_copy_has_missed_and_fails_without_a_server()
         agent.members("web?consistent&near=_agent").unwrap(),
         ["10.0.0.2:80", "10.0.0.1:80"]
     );
-    assert_eq!(agent.get("/v1/health/state/any?consistent").json().as_array().unwrap().len(), 2);
+    assert_eq!(agent.get("/v1/health/state/any?consistent").json().as_array().unwrap().len(), 3);
 }
 
 #[test]

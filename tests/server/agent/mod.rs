@@ -1,4 +1,4 @@
-//! Tests `quorate agent` with real nodes, over real sockets (protocol G1 to G8).
+//! Tests `quorate agent` with real nodes, over real sockets (protocol G1 to G9).
 //!
 //! - [`support`], [`relay`]: an agent process, and a proxy that injects faults
 //! - [`dns`], [`catalog`]: queries that are served from the agent's copy of the registry
@@ -6,10 +6,13 @@
 //! - [`on_demand`], [`costs`]: a copy of only some services, and what an agent costs its servers
 //! - [`keys`], [`sessions`]: requests that are forwarded to the servers
 //! - [`registration`], [`registration_faults`], [`probes`]: services that register themselves
+//! - [`config_dir`]: services that are defined in files
+//! - [`machine`]: the address, the name and the health of the agent's own node
 //! - [`prefixes`], [`floods`]: the cost of many keys, and of hostile clients
 //! - [`process`], [`fuzz`]: startup, shutdown, health and invalid input
 
 mod catalog;
+mod config_dir;
 mod copy;
 mod costs;
 mod dns;
@@ -17,6 +20,7 @@ mod dns;
 mod floods;
 mod fuzz;
 mod keys;
+mod machine;
 mod on_demand;
 mod prefixes;
 mod probes;

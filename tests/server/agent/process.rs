@@ -43,7 +43,7 @@ fn unsupported_requests_get_a_one_line_error_and_no_parameter_is_ignored() {
         ("PUT /v1/kv/a", large.as_str(), 413, "too large"),
         ("PUT /v1/kv/a", binary.as_str(), 413, "too large"),
         ("PUT /v1/session/create", "", 400, "needs a TTL"),
-        ("PUT /v1/session/create", r#"{"TTL":"12h"}"#, 400, "needs a TTL"),
+        ("PUT /v1/session/create", r#"{"TTL":"24h1s"}"#, 400, "needs a TTL"),
         ("PUT /v1/session/create", r#"{"TTL":"10s","Checks":["service:web"]}"#, 400, "service:web"),
         ("PUT /v1/session/create", r#"{"TTL":"10s","Behavior":"keep"}"#, 400, "release or delete"),
         ("PUT /v1/session/renew/a%0Ab", "", 404, "not found"),

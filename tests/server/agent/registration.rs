@@ -127,6 +127,63 @@ fn two_ids_with_one_address_are_one_member() {
 }
 
 #[test]
+fn every_id_of_a_member_is_an_instance_with_or_without_a_port() {
+    let (nodes, agent) = node_and_agent(&[]);
+    let get = |path: &str| at_server(nodes.http_port(0), "GET", path, &Value::Null);
+    for port in [6432, 0] {
+        for id in ["a", "b"] {
+            let check = json!({ "TTL": "1h", "Status": "passing" });
+            agent.put("service/register", &web(id, port, json!({ "Tags": [id], "Check": check })));
+        }
+        agent.wait_members("web", &["a", "b"]);
+        for id in ["a", "b"] {
+            agent.wait_members(&format!("web?tag={id}"), &[id]);
+            assert_eq!(
+                agent.records(&format!("{id}.web.service.quorate"), RecordType::A),
+                ["10.0.0.1"]
+            );
+        }
+        let record = format!("1 1 {port} 0a000001.addr.dc1.quorate.");
+        until("there is one record", || {
+            agent.records("web.service.quorate", RecordType::SRV) == [&*record]
+        });
+        // An agent of 0.3.0 reads only these fields.
+        let meta = &get(&format!("cp/groups/web/members/10.0.0.1:{port}"))["meta"];
+        assert_eq!(
+            json!([meta["tags"], meta["consul-registration"]["id"]]),
+            json!([["a", "b"], "b"])
+        );
+    }
+    assert_eq!(agent.metric("instances"), Some(2));
+    agent.put("check/fail/service:b", &Value::Null);
+    agent.wait_members("web", &["a"]);
+
+    let large = |id| web(id, 0, json!({ "Tags": ["x".repeat(6_000)] }));
+    agent.put("service/register", &large("b"));
+    assert_error(&agent.call(REGISTER, &large("c").to_string()), 413, "share a member");
+}
+
+#[test]
+fn an_exact_permission_does_not_cover_a_service_with_a_longer_name() {
+    let team = Credential::exact("team", &["web"]);
+    let node = GuardedNode::start(&[&team.line]);
+    let agent = node.agent(&team, &["--catalog", "on-demand"]);
+    let token = &team.token;
+    agent.put(&format!("service/register?token={token}"), &web("a", 80, json!({})));
+    agent.wait_members("web", &["a"]);
+    assert!(agent.members("web-admin").unwrap_err().contains("may not read"));
+    assert!(agent.write(&format!("DELETE /v1/kv/web?token={token}"), ""));
+    for (call, body) in [
+        ("PUT /v1/agent/service/register?", r#"{"Name":"web-admin"}"#),
+        ("PUT /v1/agent/maintenance?enable&", ""),
+        ("GET /v1/kv/web/password?", ""),
+        ("DELETE /v1/kv/web?recurse&", ""),
+    ] {
+        assert_error(&agent.call(&format!("{call}token={token}"), body), 403, "Permission denied");
+    }
+}
+
+#[test]
 fn the_agent_runs_ttl_http_and_tcp_checks() {
     let authority = Authority::new();
     let dir = temporary();
@@ -187,7 +244,7 @@ fn the_agent_runs_ttl_http_and_tcp_checks() {
     }
     agent.wait_members("web?passing", &["1", "10", "11", "3", "8"]);
     assert!(
-        ["POST / ", "a: 1\r\n", "\r\n\r\nping"]
+        ["POST / ", "A: 1\r\n", "\r\n\r\nping"]
             .iter()
             .all(|part| healthy.requests()[0].contains(part))
     );
@@ -207,10 +264,9 @@ fn the_agent_runs_ttl_http_and_tcp_checks() {
 fn a_registration_that_cannot_work_as_in_consul_is_rejected_with_a_reason() {
     let (_nodes, agent) = node_and_agent(&["--memory", "64MiB"]);
     for (fields, status, text) in [
-        (json!({ "Address": "" }), 400, "--advertise"),
         (json!({ "Address": "0.0.0.0" }), 400, "other machines"),
         (json!({ "Address": "http://a" }), 400, "without a scheme"),
-        (json!({ "Port": 0 }), 400, "send a Port"),
+        (json!({ "Port": 70_000 }), 400, "Invalid Port"),
         (json!({ "Prot": 80 }), 400, "\"Prot\""),
         (json!({ "Meta": { "consul-registration": "x" } }), 400, "reserved"),
         (json!({ "Connect": { "SidecarService": {} } }), 400, "mesh"),

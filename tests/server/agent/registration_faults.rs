@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use hickory_proto::rr::RecordType;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use test_kit::root;
@@ -311,13 +312,65 @@ fn a_minority_registers_services_but_grants_no_lock() {
 
 #[test]
 #[ignore = "long: it waits for a lease to expire"]
-fn a_service_is_no_longer_listed_once_its_access_token_is_revoked() {
-    let [own, team] = ["agent", "team"].map(|name| Credential::new(name, &[], &[""]));
-    let node = GuardedNode::start(&[&own.line, &team.line]);
+fn a_service_is_suspended_while_its_access_token_is_rejected() {
+    let own = Credential::new("agent", &[""], &[]);
+    let team = Credential::exact("team", &["web", "db"]);
+    let mut node = GuardedNode::start(&[&own.line, &team.line]);
     let agent = node.agent(&own, &[]);
-    agent.put(&format!("service/register?token={}", team.token), &web("a", 80, json!({})));
+    let health = HealthEndpoint::start(200);
+    let register = format!("service/register?token={}", team.token);
+    let check = json!({ "HTTP": health.url("/"), "Interval": "1s" });
+    agent.put(&register, &web("a", 80, json!({ "Check": check })));
+    agent.put(&register, &web("b", 81, json!({ "Name": "db" })));
     agent.wait_members("web", &["a"]);
-    node.rewrite(&[&own.line]);
-    agent.wait_members("web", &[]);
-    assert_eq!(agent.metric("unlisted_instances"), Some(1));
+
+    let narrowed = team.line.replace("\"web\",", "");
+    for (line, unlisted, of_db) in [(narrowed.as_str(), 1, &["b"][..]), ("", 2, &[])] {
+        node.rewrite(&[&own.line, line]);
+        let status = format!("/v1/agent/service/a?token={}", team.token);
+        until("the owner can no longer read it", || agent.get(&status).status == 404);
+        agent.wait_members("web", &[]);
+        agent.wait_members("db", of_db);
+        let probes = health.requests().len();
+        std::thread::sleep(Duration::from_secs(3));
+        assert_eq!(health.requests().len(), probes);
+        assert_eq!(agent.metric("unlisted_instances"), Some(unlisted));
+
+        node.rewrite(&[&own.line, &team.line]);
+        agent.wait_members("web", &["a"]);
+        agent.wait_members("db", &["b"]);
+    }
+    // An outage is not a rejection.
+    node.nodes.kill(0);
+    health.wait_for_more_requests(12);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn an_agent_serves_from_a_read_only_file_system() {
+    let unshare = ["--user", "--map-root-user", "--mount"];
+    if !Command::new("unshare").args(unshare).arg("true").status().is_ok_and(|it| it.success()) {
+        return test_support::skipped("this user may not create a mount namespace");
+    }
+    let dir = temporary();
+    let file = dir.path().join("registrations");
+    let flags = ["--registrations", file.to_str().unwrap()];
+    let (nodes, agent) = node_and_agent(&flags);
+    agent.put("service/register", &web("a", 80, json!({})));
+    drop(agent);
+
+    for _with_and_without_the_lock_file in 0..2 {
+        let plain = command(&[nodes.http_port(0)], &flags);
+        let mut confined = Command::new("unshare");
+        confined.args(unshare).args(["sh", "-c", r#"mount -o bind,ro "$0" "$0" && exec "$@""#]);
+        confined.arg(dir.path()).arg(plain.get_program()).args(plain.get_args());
+        let agent =
+            Agent::spawn(confined.args(["--dns", "127.0.0.1:0", "--consul", "127.0.0.1:0"]));
+        agent.wait_members("web", &["a"]);
+        assert_eq!(agent.records("web.service.quorate", RecordType::A), ["10.0.0.1"]);
+        assert_eq!(agent.metric("registrations"), Some(1));
+        let other = web("b", 81, json!({ "Name": "db" }));
+        assert_error(&agent.call(REGISTER, &other.to_string()), 500, "Read-only");
+        let _ = fs::remove_file(file.with_extension("lock"));
+    }
 }

@@ -120,3 +120,21 @@ fn during_the_lock_delay_a_lock_is_shown_as_lost_and_nobody_can_take_it() {
     until("the next session has the lock", || acquire(&agent, &next));
     assert!(began.elapsed() >= Duration::from_secs(9), "{:?}", began.elapsed());
 }
+
+#[test]
+fn a_session_may_last_a_day_and_a_value_that_it_endangers_is_logged() {
+    let (_nodes, agent) = node_and_agent(&[]);
+    for (key, value, behavior) in
+        [("empty", "", "release"), ("result", "1", "delete"), ("cursor", "1", "release")]
+    {
+        let session = create(&agent, &json!({ "TTL": "24h", "Behavior": behavior }));
+        assert!(agent.write(&format!("PUT /v1/kv/{key}"), value));
+        assert!(agent.write(&format!("PUT /v1/kv/{key}?acquire={session}"), "2"));
+        assert_eq!(
+            agent.call(&format!("PUT /v1/session/renew/{session}"), "").json()[0]["TTL"],
+            "86400s"
+        );
+    }
+    until("it is logged", || agent.log().contains("has locked the key \"cursor\""));
+    assert_eq!(agent.log().matches("has locked the key").count(), 1);
+}

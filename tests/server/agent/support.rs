@@ -398,7 +398,17 @@ impl Credential {
             write: texts(write),
             ..Rights::none(name.parse().unwrap())
         };
-        let created = create_credential(&rights);
+        Self::with(&rights)
+    }
+
+    /// Returns a credential that may write exactly these services.
+    pub fn exact(name: &str, services: &[&str]) -> Self {
+        let write_exact = services.iter().map(|service| service.parse().unwrap()).collect();
+        Self::with(&Rights { write_exact, ..Rights::none(name.parse().unwrap()) })
+    }
+
+    fn with(rights: &Rights) -> Self {
+        let created = create_credential(rights);
         Self { token: created.token.to_string(), line: created.line }
     }
 }

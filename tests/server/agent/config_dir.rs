@@ -1,0 +1,176 @@
+//! Services that are defined in the files of `--config-dir` (protocol G9).
+
+use std::fmt::Display;
+use std::fs;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use test_support::nodes::Nodes;
+use test_support::{temporary, until};
+
+use super::support::{Agent, Credential, GuardedNode, at_server, command, node_and_agent, web};
+
+struct ConfigDir(TempDir);
+
+impl ConfigDir {
+    fn flags(&self) -> [&str; 2] {
+        ["--config-dir", self.0.path().to_str().unwrap()]
+    }
+
+    fn write(&self, name: &str, content: impl Display) {
+        fs::write(self.0.path().join(name), content.to_string()).unwrap();
+    }
+
+    fn remove(&self, name: &str) {
+        fs::remove_file(self.0.path().join(name)).unwrap();
+    }
+
+    /// Reloads, and waits until the agent has logged a setting that only this reload has.
+    fn reload(&self, agent: &Agent) {
+        let marker = format!("marker_{}", agent.log().len());
+        self.write("z.json", json!({ &marker: true }));
+        agent.signal(Signal::HUP);
+        until("the agent has reloaded", || agent.log().contains(&marker));
+    }
+}
+
+fn ids(agent: &Agent, list: &str) -> Vec<String> {
+    let mut ids = Vec::from_iter(
+        agent.get(&format!("/v1/agent/{list}")).json().as_object().unwrap().keys().cloned(),
+    );
+    ids.sort();
+    ids
+}
+
+#[test]
+fn a_reload_follows_the_files_and_keeps_what_requests_have_added() {
+    let dir = ConfigDir(temporary());
+    let ttl = json!({ "ttl": "1h" });
+    dir.write("a.json", json!({ "check": { "id": "extra", "service_id": "web", "ttl": "1h" } }));
+    dir.write("web.json", json!({ "service": { "name": "web", "port": 80, "check": ttl } }));
+    let (_nodes, agent) = node_and_agent(&dir.flags());
+    until("the files are loaded", || ids(&agent, "checks") == ["extra", "service:web"]);
+    agent.put("check/pass/extra", &Value::Null);
+    agent.put("check/pass/service:web", &Value::Null);
+    agent.put("service/register", &web("requested", 81, json!({})));
+    dir.reload(&agent);
+    agent.wait_members("web", &["requested", "web"]);
+
+    agent.put("service/maintenance/web?enable", &Value::Null);
+    dir.remove("a.json");
+    // A converter from HCL writes this shape.
+    let checks = json!([{ "id": "own", "ttl": "1h" }, ttl]);
+    dir.write(
+        "web.json",
+        json!({ "service": [{ "name": "web", "meta": [{ "a": "1" }], "check": checks }] }),
+    );
+    dir.reload(&agent);
+    assert_eq!(ids(&agent, "checks"), ["_service_maintenance:web", "own", "service:web:2"]);
+
+    dir.remove("web.json");
+    dir.reload(&agent);
+    assert_eq!(ids(&agent, "services"), ["requested"]);
+}
+
+#[test]
+fn a_bad_file_never_removes_a_running_service() {
+    let team = Credential::exact("team", &["web"]);
+    let node = GuardedNode::start(&[&team.line]);
+    let dir = ConfigDir(temporary());
+    let state = dir.0.path().join("registrations");
+    let flags = [dir.flags(), ["--registrations", state.to_str().unwrap()]].concat();
+    let good = json!({ "service": { "name": "web", "port": 80, "token": team.token } }).to_string();
+    dir.write("web.json", &good);
+    let agent = node.agent(&team, &flags);
+    agent.wait_members("web", &["web"]);
+    let assert_kept = |agent: &Agent, case: &str| {
+        dir.reload(agent);
+        let service = agent.get(&format!("/v1/agent/service/web?token={}", team.token));
+        assert_eq!((service.status, agent.metric("definition_errors")), (200, Some(1)), "{case}");
+        assert_eq!(service.json()["Port"], 80, "{case}");
+    };
+
+    dir.write("copy.json", good.replace(":80", ":81"));
+    assert_kept(&agent, "an earlier file has the same id");
+    dir.remove("copy.json");
+    for bad in [
+        String::new(),
+        good[..20].to_owned(),
+        good.replace("service", "servce"),
+        format!(r#"{{"consul":{good}}}"#),
+        good.replace("name", "nmae"),
+        good.replace(":80", ":\"http\""),
+        good.replace(&team.token, "wrong"),
+    ] {
+        dir.write("web.json", &bad);
+        assert_kept(&agent, &bad);
+    }
+    dir.remove("web.json");
+    dir.write("web.hcl", r#"service { name = "web" }"#);
+    assert_kept(&agent, "moved to HCL");
+    assert!(!agent.log().contains(&team.token));
+
+    until("it is saved", || state.exists());
+    drop(agent);
+    assert_kept(&node.agent(&team, &flags), "restarted");
+}
+
+#[test]
+fn a_definition_is_registered_as_soon_as_a_server_accepts_it() {
+    let [own, team] = ["agent", "team"].map(|name| Credential::exact(name, &["web"]));
+    let mut node = GuardedNode::start(&[&own.line]);
+    node.nodes.kill(0);
+    let dir = ConfigDir(temporary());
+    dir.write("web.json", json!({ "service": { "name": "web", "token": team.token } }));
+    let dry_run = command(&[node.nodes.http_port(0)], &dir.flags()).arg("--dry-run").output();
+    assert_eq!(dry_run.unwrap().status.code(), Some(2));
+
+    let agent = node.agent(&own, &dir.flags());
+    node.nodes.restart(0);
+    until("it gives advice", || agent.log().contains("--write-exact web"));
+    node.rewrite(&[&own.line, &team.line]);
+    agent.wait_members("web", &["web"]);
+    assert_eq!(agent.metric("definition_errors"), Some(0));
+}
+
+#[test]
+fn a_dry_run_reports_each_file_and_registers_nothing() {
+    let nodes = Nodes::start(1, &[]);
+    let dir = ConfigDir(temporary());
+    let services = json!([{ "name": "web", "port": 80 }, { "name": "db" }, { "name": "mq" }]);
+    dir.write("a.json", json!({ "node_name": "n1", "services": services }));
+    let script = json!({ "name": "ping", "service_id": "db", "args": ["true"], "interval": "1s" });
+    dir.write("b.json", json!({ "checks": [script], "service": { "name": "web" } }));
+    dir.write("c.hcl", r#"check { service_id = "mq" }"#);
+    dir.write("d.json.bak", "{");
+
+    let output = command(&[nodes.http_port(0)], &dir.flags()).arg("--dry-run").output().unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap().replace(dir.flags()[1], "DIR");
+    let expected = [
+        "DIR/a.json",
+        r#"  - setting "node_name" has no effect: pass --node-name"#,
+        r#"  ✗ service "db": correct its check in DIR/b.json first"#,
+        r#"  ✗ service "mq": correct its check in DIR/c.hcl first"#,
+        r#"  ✓ service "web": web at 127.0.0.1, port 80; checks: none"#,
+        "DIR/b.json",
+        r#"  ✗ check "ping": Quorate's agent does not support the field "args""#,
+        r#"  ✗ service "web": DIR/a.json already defines"#,
+        "DIR/c.hcl",
+        "  ✗ HCL is not supported: run `hcl2json 'DIR/c.hcl' > 'DIR/c.hcl.json'`",
+        "1 accepted, 5 rejected, 0 not verified.",
+    ];
+    assert_eq!(
+        (output.status.code(), printed.lines().count()),
+        (Some(1), expected.len()),
+        "{printed}"
+    );
+    assert!(
+        printed.lines().zip(expected).all(|(line, start)| line.starts_with(start)),
+        "{printed}"
+    );
+    assert_eq!(
+        at_server(nodes.http_port(0), "GET", "cp/groups", &Value::Null)["groups"],
+        json!([])
+    );
+}
