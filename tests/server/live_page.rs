@@ -444,6 +444,8 @@ async fn the_page_shows_the_dashboard_only_with_an_access_token() {
         `/v1/cp/names/n${n}`, { owner: 'o' })))";
     browser.eval(&format!("({register}, true)")).await;
     wait_for_text(&browser, "count", "1 to 20").await;
+    // While exactly 20 of the names are registered, there is no next page.
+    browser.wait_until("!byId('next-page').disabled").await;
     browser.click("#next-page").await;
     wait_for_text(&browser, "count", "21 to 40").await;
     browser.client.find(Locator::Css("#prefix")).await.unwrap().send_keys("n44").await.unwrap();
