@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_api::host::split_address;
 use quorate_api::{Group, Member, Meta};
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -30,6 +31,10 @@ pub(crate) struct Instance {
 impl Instance {
     /// Returns the instances that a member stands for, in the order of their ids.
     pub fn expand(service: &Group, member: &Member, meta: &Meta) -> Vec<Self> {
+        // The metadata of members that are not addresses, as in presence, is never parsed.
+        if !member.as_str().ends_with(":0") && split_address(member.as_str()).is_none() {
+            return Vec::new();
+        }
         let mut newest = serde_json::from_str::<Value>(meta.as_str()).unwrap_or_default();
         let shared =
             newest.get(SharedMember::KEY).and_then(|it| SharedMember::deserialize(it).ok());

@@ -177,7 +177,7 @@ impl DefinitionFiles {
             fields.set("Name", id.clone());
         }
         let is_valid = self.add(path, DefinitionId::Check(id), fields, |fields, source| {
-            let (service_id, check) = read_separate_check(rewrite_check(fields)?, source)?;
+            let (service_id, check) = read_separate_check(fields, source)?;
             Ok(DefinitionBody::Check(service_id, check))
         });
         if let Some(service_id) = service_id.filter(|_| !is_valid) {
@@ -332,17 +332,13 @@ fn rewrite_service(mut fields: BodyFields) -> Result<BodyFields, ApiError> {
     for key in ["checks", "check"] {
         for mut check in blocks(key, fields.take_or_default(key)?)? {
             take_token(&mut check)?;
-            checks.push(rewrite_check(check)?.into_object());
+            if let Some(id) = check.take::<String>("ID")? {
+                check.set("CheckID", id);
+            }
+            checks.push(check.into_object());
         }
     }
     fields.set("Checks", checks);
-    Ok(fields)
-}
-
-fn rewrite_check(mut fields: BodyFields) -> Result<BodyFields, ApiError> {
-    if let Some(id) = fields.take::<String>("ID")? {
-        fields.set("CheckID", id);
-    }
     Ok(fields)
 }
 

@@ -113,7 +113,7 @@ impl LocalCheck {
     }
 
     /// Takes over the state of the check that this one replaces, which makes registering
-    /// idempotent. A request starts the TTL again. A reload does not, as it is no heartbeat.
+    /// idempotent. A request restarts the TTL, but reloading an unchanged file does not.
     pub(super) fn inherit(&mut self, old: &Self) {
         if self.definition == old.definition && self.definition.source != DefinitionSource::Request
         {
