@@ -1,4 +1,4 @@
-# Prometheus alert rules for Quorate. They expect the job name "quorate", as in docs/operations.md.
+# Prometheus alert rules for Quorate. They expect the job name "quorate", as in docs/operations/monitoring.md.
 groups:
   - name: quorate
     rules:

@@ -1,4 +1,4 @@
-# Three servers with TLS and access tokens. See docs/kubernetes.md.
+# Three servers with TLS and access tokens. See docs/operations/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 

@@ -1,5 +1,5 @@
 # Creates the first server of a new cluster from the volume of a survivor, or from a backup: see
-# docs/kubernetes.md. It is not part of `kubectl apply -k`. Use the image of kustomization.yaml.
+# docs/operations/kubernetes.md. It is not part of `kubectl apply -k`. Use the image of kustomization.yaml.
 apiVersion: batch/v1
 kind: Job
 metadata:

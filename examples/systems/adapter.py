@@ -1,4 +1,4 @@
-"""Code that these adapters share. docs/your-system.md describes the requests."""
+"""Code that these adapters share. docs/guides/your-system.md describes the requests."""
 
 import json
 import sys

@@ -122,9 +122,9 @@ pub mod internals {
     pub use crate::env::{ByteStream, ClientEnv};
 }
 
-/// Compiles the examples in `docs/rust-client.md` as doctests.
+/// Compiles the examples in `docs/clients/rust.md` as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/rust-client.md")]
+#[doc = include_str!("../../docs/clients/rust.md")]
 struct RustClientPage;
 
 /// Compiles the example in the README.

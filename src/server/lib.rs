@@ -22,7 +22,7 @@
 //! ```
 //!
 //! [`ServeArgs`] has all settings. [`restore`] makes the first node of a new cluster from a backup.
-//! To read the code, begin with `docs/architecture.md` in the repository.
+//! To read the code, begin with `docs/internals/architecture.md` in the repository.
 
 // These macros block if nobody reads the output. Use `log_queue` instead.
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]

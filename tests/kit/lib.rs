@@ -6,12 +6,27 @@ pub mod golden;
 pub mod view;
 
 use std::fmt::Debug;
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 /// Returns the root of the repository.
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("this crate is in tests/kit")
+}
+
+/// Returns the Markdown files in a directory of the repository and in its subdirectories.
+pub fn pages(dir: impl AsRef<Path>) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(root().join(dir)).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            found.extend(pages(path));
+        } else if path.extension() == Some("md".as_ref()) {
+            found.push(path);
+        }
+    }
+    found
 }
 
 /// Returns one labelled value for each variant of an enum. Fails to compile if a variant is

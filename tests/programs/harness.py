@@ -117,14 +117,26 @@ def dig(box, port, name, kind, *options):
     return re.search(r"status: (\w+)", lines)[1], records
 
 
-def doc_block(language, containing, replacements=None, page="docs/agent.md"):
+AGENT_PAGES = [
+    "docs/guides/agent.md",
+    "docs/guides/load-balancers.md",
+    "docs/guides/patroni.md",
+    "docs/guides/prometheus.md",
+    "docs/reference/dns.md",
+]
+
+
+def doc_block(language, containing, replacements=None, page=None):
     """Returns the one fenced block of a page that has this language and contains this text.
 
     `replacements` maps documented text, such as a port, to the test's value. Each key must occur.
+    Without `page`, the block is on one of the agent's pages.
     """
-    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", (ROOT / page).read_text(), re.M | re.S)
+    pages = [page] if page else AGENT_PAGES
+    markdown = "".join((ROOT / path).read_text() for path in pages)
+    blocks = re.findall(r"^```(\w*)\n(.*?)^```$", markdown, re.M | re.S)
     found = [text for kind, text in blocks if kind == language and containing in text]
-    assert len(found) == 1, f"{page} has {len(found)} {language} blocks with {containing!r}"
+    assert len(found) == 1, f"{pages} have {len(found)} {language} blocks with {containing!r}"
     replacements = {str(old): str(new) for old, new in (replacements or {}).items()}
     for old in replacements:
         assert old in found[0], f"the block with {containing!r} lacks {old!r}"

@@ -1,4 +1,4 @@
-"""The proxies of docs/agent.md, in front of the group `web`. Each function returns a URL."""
+"""The proxies of docs/guides/load-balancers.md, in front of the group `web`. Each function returns a URL."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Nomad, RabbitMQ and Vault, with the configurations of docs/compatibility.md.
+"""Nomad, RabbitMQ and Vault, with the configurations of docs/guides/coming-from-consul.md.
 
 The tests add only what a temporary installation needs: directories, ports and loopback addresses.
 """
@@ -9,7 +9,7 @@ import socket
 
 from harness import Network, doc_block, http, program, until
 
-PAGE = "docs/compatibility.md"
+PAGE = "docs/guides/coming-from-consul.md"
 # Seconds for one of these programs to start on a busy machine.
 SLOW = 180
 # Debian's wrappers in /usr/sbin switch to the system's user and directories.

@@ -244,7 +244,7 @@ FIELDS = [
 
 class ComparedWithConsul(ProgramTest):
     def test_the_docs_name_exactly_the_differences_that_the_script_allows(self):
-        page = (ROOT / "docs/coming-from-consul.md").read_text()
+        page = (ROOT / "docs/guides/coming-from-consul.md").read_text()
         section = page.split("## Differences in responses")[1].split("\n## ")[0]
         allowed = {step.difference for step in calls.script()} | {name for name, *_ in FIELDS}
         self.assertEqual(set(re.findall(r"^\| \*\*(.+?)\*\*", section, re.M)), allowed - {None})

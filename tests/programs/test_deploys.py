@@ -1,4 +1,4 @@
-"""Tests how deploys and crashes affect clients, behind the proxies configured as in docs/agent.md.
+"""Tests how deploys and crashes affect clients, behind the documented proxies.
 
 All proxies stand in front of the same four servers, and each gets 50 requests a second. Each path
 is unique and names its proxy, so the servers' logs show where and how often a request arrived.

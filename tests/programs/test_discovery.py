@@ -1,4 +1,4 @@
-"""Programs that find services through the agent, with the configurations of docs/agent.md."""
+"""Programs that find services through the agent, with the documented configurations."""
 
 import shlex
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""Runs the programs and commands of docs/other-languages.md. Only their ports are changed."""
+"""Runs the programs and commands of docs/clients/other-languages.md. Only their ports are changed."""
 
 import os
 import re
@@ -10,7 +10,7 @@ from pathlib import Path
 from extras import conda_package
 from harness import TIMEOUT, Agent, Cluster, Consul, ProgramTest, doc_block, http, throughout, until
 
-PAGE = "docs/other-languages.md"
+PAGE = "docs/clients/other-languages.md"
 
 
 def go_environment():

@@ -4,7 +4,7 @@
 //! ```sh
 //! cargo run --release -- compare --seed 1 --out target/comparison
 //! cp target/comparison/index.html docs/comparison.html
-//! QUORATE_PICTURE=docs/compare.png cargo test-system --test referee the_finished_page
+//! QUORATE_PICTURE=docs/pictures/compare.png cargo test-system --test referee the_finished_page
 //! ```
 
 use std::path::Path;

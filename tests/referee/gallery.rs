@@ -8,7 +8,7 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// Returns the bugs in the table of the docs, each with whether a default run always detects it.
 fn documented_bugs() -> Vec<(String, bool)> {
-    let page = std::fs::read_to_string(format!("{ROOT}/docs/your-system.md")).unwrap();
+    let page = std::fs::read_to_string(format!("{ROOT}/docs/guides/your-system.md")).unwrap();
     let section = page.split("### A gallery of bugs").nth(1).unwrap().split("\n#").next().unwrap();
     let rows = section.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
     rows.map(|(bug, rest)| (bug.to_owned(), rest.contains('✓'))).collect()

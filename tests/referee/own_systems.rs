@@ -351,7 +351,8 @@ fn the_page_prints_the_files_of_the_example_as_they_are() {
     let read = |file: &str| fs::read_to_string(Path::new(ROOT).join(file)).unwrap();
     for file in ["my-system.toml", "adapter.py"] {
         assert!(
-            read("docs/your-system.md").contains(&read(&format!("examples/my-system/{file}"))),
+            read("docs/guides/your-system.md")
+                .contains(&read(&format!("examples/my-system/{file}"))),
             "{file}"
         );
     }
@@ -399,8 +400,8 @@ fn run_page(page: &str, least: usize) {
 #[test]
 #[ignore = "long: a dozen comparisons"]
 fn the_pages_for_own_systems_and_the_lab_work_as_printed() {
-    run_page("docs/your-system.md", 2);
-    run_page("docs/lab.md", 7);
+    run_page("docs/guides/your-system.md", 2);
+    run_page("docs/guides/lab.md", 7);
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn a_mistake_in_a_scenario_is_reported_before_anything_starts() {
 
 #[test]
 fn the_scenario_of_the_guide_is_a_built_in_one() {
-    let guide = include_str!("../../docs/scenarios.md");
+    let guide = include_str!("../../docs/guides/scenarios.md");
     assert!(guide.contains(quorate_referee::SCENARIOS[0].1));
 }
 
@@ -75,7 +75,7 @@ fn the_documented_jq_line_fails_on_a_slow_failover() {
     let dir = temporary();
     std::fs::create_dir(dir.path().join("run")).unwrap();
     write_report(checked(), &dir.path().join("run")).unwrap();
-    let page = include_str!("../../docs/choosing-a-mode.md");
+    let page = include_str!("../../docs/start/choosing-a-mode.md");
     let line = page.lines().find(|line| line.starts_with("jq ")).unwrap();
     let passes = |line: &str| {
         let done = Command::new("sh").args(["-c", line]).current_dir(dir.path()).output();

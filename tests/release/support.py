@@ -31,7 +31,7 @@ def run(*command, check=True, **options):
 
 def documented_commands(page, heading):
     """Returns the shell blocks in the section of a page whose heading begins with this text."""
-    section = (ROOT / "docs" / page).read_text().split(f"\n## {heading}")[1].split("\n## ")[0]
+    section = (ROOT / "docs/operations" / page).read_text().split(f"\n## {heading}")[1].split("\n## ")[0]
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 
 

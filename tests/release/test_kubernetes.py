@@ -1,4 +1,4 @@
-"""Tests the lifecycle of a cluster on Kubernetes, under load, with the commands of docs/kubernetes.md."""
+"""Tests the lifecycle of a cluster on Kubernetes, under load, with the commands of docs/operations/kubernetes.md."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Tests the Debian package in three containers with a real systemd, following docs/install.md.
+"""Tests the Debian package in three containers with a real systemd, following docs/operations/install.md.
 
 The tests share one cluster, and each of them leaves it healthy.
 """

@@ -61,7 +61,9 @@ impl Terminals {
 
 #[test]
 fn the_election_has_one_leader_at_a_time_with_rising_fencing_tokens() {
-    let Some(terminals) = Terminals::new("docs/recipes.md", "names/scheduler") else { return };
+    let Some(terminals) = Terminals::new("docs/guides/recipes.md", "names/scheduler") else {
+        return;
+    };
     let first = terminals.paste("a", "paused");
     let second = terminals.paste("b", "error: 409");
     assert!(!terminals.output("b").contains("step"));
@@ -76,7 +78,9 @@ fn the_election_has_one_leader_at_a_time_with_rising_fencing_tokens() {
 
 #[test]
 fn a_service_that_stops_does_not_remove_its_successor() {
-    let Some(terminals) = Terminals::new("docs/recipes.md", "groups/web/members/") else { return };
+    let Some(terminals) = Terminals::new("docs/guides/recipes.md", "groups/web/members/") else {
+        return;
+    };
     let member = "/v1/ap/groups/web/members/10.0.0.5:8080";
     let first = terminals.paste("a", "paused");
     let second = terminals.paste("b", "paused");
@@ -89,7 +93,9 @@ fn a_service_that_stops_does_not_remove_its_successor() {
 
 #[test]
 fn the_second_terminal_neither_renews_nor_revokes_the_lease_of_the_first() {
-    let Some(terminals) = Terminals::new("docs/http-api.md", "leases/keepalive") else { return };
+    let Some(terminals) = Terminals::new("docs/reference/http-api.md", "leases/keepalive") else {
+        return;
+    };
     let _first = terminals.paste("a", "paused");
     let output = terminals.finish("b", terminals.paste("b", "paused"));
     assert!(output.contains("name_taken") && !output.contains("expires_in_ms"), "{output}");

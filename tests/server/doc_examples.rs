@@ -18,7 +18,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use test_kit::root;
+use test_kit::{pages, root};
 use test_support::nodes::{free_port, http, quorate_path};
 use test_support::{skipped, temporary};
 
@@ -40,7 +40,8 @@ const LANGUAGES: [(&str, &str, &str); 1] = [(
 /// The first client port and the first peer port that the docs use.
 const PRINTED_PORTS: [u16; 2] = [7401, 7501];
 /// The pages whose examples register names without a lease.
-const TOURS: [&str; 3] = ["docs/tutorial.md", "docs/cli.md", "docs/http-api.md"];
+const TOURS: [&str; 3] =
+    ["docs/start/tutorial.md", "docs/reference/cli.md", "docs/reference/http-api.md"];
 
 /// Commands that belong together, and the comment before them.
 struct Block {
@@ -381,10 +382,7 @@ fn assert_blocks_no_other_page(page: &str, port: u16) {
     }
     assert!(!left.is_empty(), "{page} leaves no name behind: remove it from TOURS");
 
-    let docs = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let pages = docs
-        .chain([root().join("README.md")])
-        .filter(|path| path.extension() == Some("md".as_ref()));
+    let pages = pages("docs").into_iter().chain([root().join("README.md")]);
     for other in pages.filter(|other| !other.ends_with(page)) {
         let text = fs::read_to_string(&other).unwrap();
         let code = text.split("```").skip(1).step_by(2).collect::<String>();
@@ -401,7 +399,7 @@ fn the_readme_works_as_printed() {
 
 #[test]
 fn the_tutorial_works_as_printed() {
-    on_fresh_cluster("docs/tutorial.md", 11);
+    on_fresh_cluster("docs/start/tutorial.md", 11);
 }
 
 /// The commands take minutes and need root, so this test passes a non-empty `--out`, which fails
@@ -423,7 +421,7 @@ fn the_commands_for_the_claims_of_the_talk_name_flags_and_systems_that_exist() {
             .unwrap();
         String::from_utf8_lossy(&done.stderr).contains("already exists and is not empty")
     };
-    let page = fs::read_to_string(root().join("docs/talk.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/start/talk.md")).unwrap();
     let commands = page.lines().filter(|line| line.contains(" compare --")).collect::<Vec<_>>();
     assert_eq!(commands.len(), 5, "{commands:?}");
     for command in commands {
@@ -438,39 +436,44 @@ fn the_commands_for_the_claims_of_the_talk_name_flags_and_systems_that_exist() {
 
 #[test]
 fn the_page_of_the_http_api_works_as_printed() {
-    on_fresh_cluster("docs/http-api.md", 15);
+    on_fresh_cluster("docs/reference/http-api.md", 15);
 }
 
 #[test]
 fn the_page_on_registering_services_works_as_printed() {
-    on_fresh_cluster("docs/registration.md", 6);
+    on_fresh_cluster("docs/guides/registration.md", 6);
 }
 
 #[test]
 fn the_page_of_the_command_line_works_as_printed() {
-    on_fresh_cluster("docs/cli.md", 18);
+    on_fresh_cluster("docs/reference/cli.md", 18);
 }
 
 #[test]
-fn the_page_of_operations_works_as_printed() {
-    on_fresh_cluster("docs/operations.md", 8);
+fn the_page_on_changing_servers_works_as_printed() {
+    on_fresh_cluster("docs/operations/servers.md", 7);
+}
+
+#[test]
+fn the_page_on_backups_works_as_printed() {
+    on_fresh_cluster("docs/operations/backups.md", 3);
 }
 
 #[test]
 fn the_page_of_security_works_as_printed() {
     if !lacks("curl") && !lacks("openssl") {
-        Run::new(free_ports()).page("docs/security.md", 11);
+        Run::new(free_ports()).page("docs/operations/security.md", 11);
     }
 }
 
 #[test]
 fn the_page_of_the_python_client_works_as_printed() {
-    on_fresh_cluster("docs/python-client.md", 3);
+    on_fresh_cluster("docs/clients/python.md", 3);
 }
 
 #[test]
 fn the_recipes_work_as_printed() {
-    on_fresh_cluster("docs/recipes.md", 13);
+    on_fresh_cluster("docs/guides/recipes.md", 13);
 }
 
 #[test]
@@ -478,7 +481,7 @@ fn the_quick_commands_of_the_referee_work_as_printed() {
     let run = Run::new(free_ports());
     // The page checks histories of the repository.
     symlink(concat!(env!("CARGO_MANIFEST_DIR"), "/tests"), run.dir.path().join("tests")).unwrap();
-    run.page("docs/referee.md", 4);
+    run.page("docs/reference/referee.md", 4);
 }
 
 #[test]

@@ -146,7 +146,7 @@ fn the_recipes_in_rust_are_parts_of_the_examples() {
     let paths = fs::read_dir(root.join("examples")).unwrap().map(|entry| entry.unwrap().path());
     let files = paths.filter(|path| path.is_file());
     let examples = files.map(|file| plain(&fs::read_to_string(file).unwrap())).collect::<Vec<_>>();
-    let page = fs::read_to_string(root.join("docs/recipes.md")).unwrap();
+    let page = fs::read_to_string(root.join("docs/guides/recipes.md")).unwrap();
     let parts = page
         .split("```rust\n")
         .skip(1)
@@ -174,7 +174,7 @@ fn the_code_of_the_application_guide_is_part_of_tested_files() {
         "tests/server/client/handlers.rs",
     ]
     .map(read);
-    for block in read("docs/application.md").split("```").skip(1).step_by(2) {
+    for block in read("docs/guides/application.md").split("```").skip(1).step_by(2) {
         let (language, code) = block.split_once('\n').unwrap();
         let is_quoted = sources.iter().any(|source| source.contains(code.trim()));
         assert!(is_quoted || ["sh", "text"].contains(&language), "no file has this:\n{code}");

@@ -1,7 +1,7 @@
 //! The live page at `/`, in a real browser with real nodes.
 //!
 //! To regenerate the tutorial's picture, run:
-//! `QUORATE_PICTURE=docs/live.png cargo test-system --test server the_page_says_only`
+//! `QUORATE_PICTURE=docs/pictures/live.png cargo test-system --test server the_page_says_only`
 
 use std::fs;
 use std::time::Duration;

@@ -38,7 +38,7 @@ fn the_tutorials_daemon_runs_on_one_machine_which_campaigns_again_after_a_partit
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
     // The shorter TTL only speeds up the test.
-    let script = block("docs/tutorial.md", "quorate lock").replace(" -- ", " --ttl 3s -- ");
+    let script = block("docs/start/tutorial.md", "quorate lock").replace(" -- ", " --ttl 3s -- ");
     let daemon = "echo $MACHINE >> starts; until rm crash; do sleep 0.05; done; exit 1";
     install(&dir.path().join("mailer"), daemon);
     let starts = || fs::read_to_string(dir.path().join("starts")).unwrap_or_default();
@@ -60,7 +60,7 @@ fn the_nightly_job_succeeds_once_each_night() {
     // The markers have to be in `cp` regardless of the default.
     let nodes = Nodes::start(1, &["--mode", "ap"]);
     let dir = temporary();
-    let script = block("docs/recipes.md", "night=");
+    let script = block("docs/guides/recipes.md", "night=");
     install(
         &dir.path().join("backup"),
         "sleep 0.2; if rm failure; then echo failed; false; else echo ok; fi >> runs",

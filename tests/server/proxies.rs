@@ -1,4 +1,4 @@
-//! Runs real nginx and Prometheus with the configurations in `docs/operations.md`.
+//! Runs real nginx and Prometheus with the configurations of the documentation.
 
 use std::fs;
 use std::net::TcpStream;
@@ -24,8 +24,8 @@ impl Drop for Process {
 }
 
 /// Returns the block of the page that has this text in it.
-fn printed_block(with: &str) -> String {
-    let page = fs::read_to_string(root().join("docs/operations.md")).unwrap();
+fn printed_block(page: &str, with: &str) -> String {
+    let page = fs::read_to_string(root().join(page)).unwrap();
     let block =
         page.split("```").skip(1).step_by(2).find(|block| block.contains(with)).expect(with);
     block.split_once('\n').unwrap().1.to_owned()
@@ -107,8 +107,8 @@ fn the_printed_configuration_of_nginx_works_while_a_node_is_down() {
     let nodes = Nodes::start(1, &[]);
     let dir = temporary();
     let port = free_port();
-    let mut directives =
-        printed_block("proxy_pass").replace("listen 7400", &format!("listen 127.0.0.1:{port}"));
+    let mut directives = printed_block("docs/operations/proxy.md", "proxy_pass")
+        .replace("listen 7400", &format!("listen 127.0.0.1:{port}"));
     for (host, real) in [(1, free_port()), (2, nodes.http_port(0)), (3, nodes.http_port(0))] {
         directives =
             directives.replace(&format!("10.0.0.{host}:7401"), &format!("127.0.0.1:{real}"));
@@ -223,8 +223,8 @@ fn with_the_documented_config_no_member_can_alter_its_scrape_or_break_the_list()
         json!({ "commands": members.iter().chain(&broken).map(join).collect::<Vec<_>>() });
     assert_eq!(http(port, "POST", "/v1/cp/batch", &commands.to_string()).unwrap().status, 200);
 
-    let recipe =
-        printed_block("http_sd_configs").replace("10.0.0.9:7400", &format!("127.0.0.1:{port}"));
+    let recipe = printed_block("docs/guides/prometheus.md", "http_sd_configs")
+        .replace("10.0.0.9:7400", &format!("127.0.0.1:{port}"));
     let Some(prometheus) = Prometheus::start(dir.path(), &recipe) else { return };
     let mut scraped = Vec::new();
     until("both members are scraped", || {

@@ -1,5 +1,5 @@
 //! Deterministic simulation of whole clusters, on one thread and in simulated time.
-//! `docs/reliability.md` explains how to run more seeds, and which bugs they have found.
+//! `docs/internals/testing.md` explains how to run more seeds, and which bugs they have found.
 //!
 //! - [`machines`]: the simulated environment
 //! - [`cluster`], [`safety`]: real nodes in that environment, and the invariants checked after each

@@ -97,9 +97,9 @@ fn named(page: &str) -> Vec<&str> {
 
 /// The page cites a regression test for each bug, so renaming a test must update the page.
 #[test]
-fn the_tests_cited_on_the_reliability_page_exist() {
+fn the_tests_cited_on_the_testing_page_exist() {
     let code = all_code();
-    let page = read("docs/reliability.md");
+    let page = read("docs/internals/testing.md");
     let names = named(&page);
     assert!(names.len() > 20, "{names:?}");
     // A macro in this file generates one test for each line of a table.
@@ -132,11 +132,8 @@ fn dead_links<'a>(dir: &Path, text: &'a str) -> Vec<&'a str> {
 
 #[test]
 fn links_between_pages_are_valid() {
-    let docs = std::fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let docs = docs.filter(|path| path.extension().is_some_and(|ending| ending == "md"));
-    let pages = docs
-        .chain(["README.md", "SECURITY.md", "benches/README.md"].map(|page| root().join(page)))
-        .collect::<Vec<_>>();
+    let mut pages = test_kit::pages("docs");
+    pages.extend(["README.md", "SECURITY.md", "benches/README.md"].map(|page| root().join(page)));
     assert!(pages.len() > 8, "{pages:?}");
     for page in pages {
         let text = std::fs::read_to_string(&page).unwrap();
@@ -148,7 +145,11 @@ fn links_between_pages_are_valid() {
         );
     }
     assert_eq!(
-        dead_links(root(), "[a](README.md#nothing) [b](docs/none.md) [c](docs/cli.md#locks)").len(),
+        dead_links(
+            root(),
+            "[a](README.md#nothing) [b](docs/none.md) [c](docs/reference/cli.md#locks)"
+        )
+        .len(),
         2
     );
 }

@@ -215,7 +215,10 @@ fn violations(source: &Source) -> Vec<Violation> {
         |name: &str| LAYERS.iter().find(|(known, _)| *known == format!("{directory}/{name}"));
     let Some((_, allowed)) = layer_named(layer) else {
         return vec![
-            source.violation(0, format!("{layer} is not a layer: see docs/architecture.md")),
+            source.violation(
+                0,
+                format!("{layer} is not a layer: see docs/internals/architecture.md"),
+            ),
         ];
     };
     let file = source.file.strip_prefix("src").unwrap().to_str().unwrap();

@@ -9,7 +9,7 @@ use super::{Source, Violation, assert_none, product_sources, read, root, sources
 
 const FILE_LINES_MAX: usize = 700;
 /// Non-standard words that are banned from identifiers, each with the term to use instead. The
-/// glossary is in docs/architecture.md.
+/// glossary is in docs/internals/architecture.md.
 const BANNED_WORDS: &[(&str, &str)] = &[
     ("acquit", "pass"),
     ("adoption", "handover"),
@@ -69,7 +69,9 @@ fn violations(source: &Source, rules: &BTreeSet<String>) -> Vec<Violation> {
     }
     for ((number, line), code) in source.lines().zip(code_only(&source.text).lines()) {
         for rule in cited(line).filter(|rule| !rules.contains(*rule)) {
-            found.push(source.violation(number, format!("docs/protocol.md has no rule {rule}")));
+            found.push(
+                source.violation(number, format!("docs/internals/protocol has no rule {rule}")),
+            );
         }
         let banned = |word: &String| BANNED_WORDS.iter().find(|(banned, _)| word == banned);
         for (word, instead) in words(code).iter().filter_map(banned) {
@@ -163,7 +165,9 @@ fn rules(page: &str) -> BTreeSet<String> {
 
 #[test]
 fn every_file_follows_the_style_rules() {
-    let rules = rules(&read("docs/protocol.md"));
+    let chapters = test_kit::pages("docs/internals/protocol");
+    let protocol: String = chapters.iter().map(|page| fs::read_to_string(page).unwrap()).collect();
+    let rules = rules(&protocol);
     assert!(rules.len() > 20, "{rules:?}");
     let files = ["src", "tests", "benches"].into_iter().flat_map(sources);
     // Skip the tidy tests, which contain the banned words and deliberate violations.
@@ -197,7 +201,7 @@ fn the_gossip_core_has_one_file() {
 
 #[test]
 fn the_architecture_page_lists_every_directory_and_only_files_that_exist() {
-    let page = read("docs/architecture.md");
+    let page = read("docs/internals/architecture.md");
     let named = named_paths(&page).collect::<BTreeSet<_>>();
     let gone = named.iter().filter(|path| !root().join(path).exists()).collect::<Vec<_>>();
     assert_eq!(gone, Vec::<&&str>::new(), "the page lists paths that do not exist");

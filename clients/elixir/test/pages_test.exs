@@ -30,14 +30,14 @@ defmodule PagesTest do
     Regex.scan(~r/^(?:<!-- (.*?) -->\n)?```(\w+)\n(.*?)^```$/ms, text, capture: :all_but_first)
   end
 
-  test "the examples in elixir-client.md work as printed" do
-    blocks = blocks("elixir-client.md")
+  test "the examples in clients/elixir.md work as printed" do
+    blocks = blocks("clients/elixir.md")
     assert length(blocks) > 8
     run(blocks)
   end
 
   test "the examples in coming-from-global.md work as printed" do
-    assert [_ | _] = blocks = blocks("coming-from-global.md")
+    assert [_ | _] = blocks = blocks("guides/coming-from-global.md")
     run(blocks)
   end
 
@@ -57,14 +57,14 @@ defmodule PagesTest do
   end
 
   test "the recipes work as printed" do
-    blocks = for [_, "elixir", _] = block <- blocks("recipes.md"), do: block
+    blocks = for [_, "elixir", _] = block <- blocks("guides/recipes.md"), do: block
     assert length(blocks) > 3
     run(blocks)
   end
 
   test "the documented storage rejects every former leader, including fencing token 9 after 10" do
     [block] =
-      for [_, _, "defmodule Storage" <> _ = block] <- blocks("elixir-client.md"), do: block
+      for [_, _, "defmodule Storage" <> _ = block] <- blocks("clients/elixir.md"), do: block
 
     {{:module, storage, _, _}, _} = Code.eval_string(String.replace(block, "Storage", "Fence"))
     start_supervised!(storage)

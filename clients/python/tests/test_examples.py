@@ -15,7 +15,7 @@ class ExamplesTest(ClusterTest):
         return nodes.urls
 
     def test_each_example_hands_over_on_sigterm(self):
-        for page in ["python-client.md", "recipes.md"]:
+        for page in ["clients/python.md", "guides/recipes.md"]:
             text = (DOCS / page).read_text(encoding="utf-8")
             text = re.sub(r"http://127.0.0.1:740\d", self.urls[0], text)
             programs = re.findall(r"stays open -->\n```python\n(.*?)```", text, re.DOTALL)

@@ -83,7 +83,10 @@ impl BodyFields {
             "tlsservername" => {
                 "put that name into the URL, or replace the field with TLSSkipVerify"
             }
-            _ => "check its spelling, or leave it out. docs/coming-from-consul.md lists the fields",
+            _ => {
+                "check its spelling, or leave it out. docs/guides/coming-from-consul.md lists the \
+                 fields"
+            }
         };
         Err(ApiError::bad(format!("Quorate's agent does not support the field {name:?}: {advice}")))
     }

@@ -1,4 +1,4 @@
-//! A subset of Consul's HTTP API. `docs/coming-from-consul.md` lists the supported endpoints.
+//! A subset of Consul's HTTP API. `docs/guides/coming-from-consul.md` lists the endpoints.
 //!
 //! - [`server`], [`routes`]: connections and middleware, and axum's router
 //! - [`api`]: the state that all requests share

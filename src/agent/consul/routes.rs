@@ -126,6 +126,6 @@ fn advice(path: &[&str], mode: Mode) -> String {
             format!("sessions are leases, which `quorate lease list --mode {mode}` shows")
         }
         ["acl", ..] => "create access tokens with `quorate credential new`".to_owned(),
-        _ => "docs/coming-from-consul.md lists the supported endpoints".to_owned(),
+        _ => "docs/guides/coming-from-consul.md lists the supported endpoints".to_owned(),
     }
 }

@@ -32,7 +32,7 @@ const STALL_SHOWN_MS: f64 = 250.0;
 pub struct CompareArgs {
     /// The systems to compare, separated by commas. Quorate: cp, ap, cp-stale, ap-quorum, cp-agent.
     /// Your own: maelstrom:COMMAND (a node for Maelstrom's lin-kv), maelstrom-broadcast:COMMAND,
-    /// FILE.toml (a real server, see docs/your-system.md). Other software: etcd, etcd-stale,
+    /// FILE.toml (a real server, see docs/guides/your-system.md). Other software: etcd, etcd-stale,
     /// zookeeper, consul, erlang-global, erlang-pg, postgresql. Teaching models: caspaxos
     /// (leaderless Paxos), 2pc (two-phase commit), 3pc (three-phase commit)
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "cp,ap")]
@@ -52,8 +52,8 @@ pub struct CompareArgs {
         long,
         value_name = "NAME|FILE",
         help = format!(
-            "Run a scenario with regions and timed steps, from a TOML file (see docs/scenarios.md) \
-             or a built-in one: {}",
+            "Run a scenario with regions and timed steps, from a TOML file (see \
+             docs/guides/scenarios.md) or a built-in one: {}",
             scenario_names().join(", ")
         ),
         conflicts_with_all = ["faults", "nodes", "seconds_per_system", "schedule"]

@@ -1,5 +1,5 @@
 //! Recipes on top of the client's public API. They are compatible with those of the Python and
-//! Elixir clients, and `docs/recipes.md` gives the layout of their keys.
+//! Elixir clients, and `docs/guides/recipes.md` gives the layout of their keys.
 //!
 //! - [`config`]: a shared value with compare-and-set
 //! - [`semaphore`]: at most N holders, which are served in order

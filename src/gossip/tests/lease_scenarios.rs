@@ -1,5 +1,5 @@
-//! The lease scenarios of docs/protocol.md. Some also run with an injected bug that they must
-//! detect.
+//! The lease scenarios of docs/internals/protocol. Some also run with an injected bug that they
+//! must detect.
 
 use quorate_api::injected_bugs::{InjectedBug, InjectedBugs};
 use quorate_api::{

@@ -1,4 +1,4 @@
-//! The scenarios of docs/protocol.md. Each one breaks an implementation that lacks its rule.
+//! The scenarios of docs/internals/protocol. Each one breaks an implementation that lacks its rule.
 
 use quorate_api::{
     Action, ApToken, Condition, DeleteOutcome, Entry, HiddenOwner, Meta, Outcome, Page, Query,

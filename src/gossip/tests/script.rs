@@ -1,5 +1,5 @@
 //! Golden scripts of the protocol: their commands run in a simulated cluster, and the results are
-//! printed. They are meant to be read beside docs/protocol.md.
+//! printed. They are meant to be read beside docs/internals/protocol.
 
 use std::error::Error;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The procedures of docs/operations.md and docs/security.md cost a running client nothing.
+//! The procedures of docs/operations/ cost a running client nothing.
 //!
 //! Each test follows one procedure, and then restarts every server: see [`Deployment::finish`].
 

@@ -33,7 +33,7 @@ const PROGRAMS: [Program; 4] = [Program::Lock, Program::Rust, Program::Python, P
 const SERVERS: usize = 3;
 /// The time for a round trip and for the scheduler of a busy machine.
 const SLACK: Duration = Duration::from_millis(700);
-/// The time between SIGTERM and SIGKILL after a forced release, according to docs/cli.md.
+/// The time between SIGTERM and SIGKILL after a forced release, according to docs/reference/cli.md.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A fault that makes the holder lose its name.

@@ -107,7 +107,7 @@ fn a_lease_outlives_a_node_that_stops_if_it_is_kept_alive_elsewhere() {
     });
 }
 
-/// Follows "An election" in `docs/http-api.md`, on a cluster that nobody has watched yet.
+/// Follows "An election" in `docs/reference/http-api.md`, on a cluster that nobody has watched yet.
 #[test]
 fn the_election_of_the_docs_works_in_both_modes() {
     simulated(async |simulation, test| {

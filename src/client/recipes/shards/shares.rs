@@ -1,5 +1,5 @@
-//! A worker's conclusions from the pool's entries. `docs/recipes.md` has these rules, because
-//! workers in all languages have to reach the same conclusions.
+//! A worker's conclusions from the pool's entries. `docs/guides/recipes.md` has these rules,
+//! because workers in all languages have to reach the same conclusions.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! A scenario: a short TOML file with regions, round-trip times, a TTL and timed steps. It compiles
-//! to a [`FaultPlan`], so that there is only one way to run faults. `docs/scenarios.md` explains
-//! the file.
+//! to a [`FaultPlan`], so that there is only one way to run faults. `docs/guides/scenarios.md`
+//! explains the file.
 //!
 //! - this file: the keys of the file, and the built-in scenarios
 //! - [`steps`]: turns the steps into faults

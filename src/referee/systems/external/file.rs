@@ -1,4 +1,4 @@
-//! The file that describes a system. `docs/your-system.md` explains its keys.
+//! The file that describes a system. `docs/guides/your-system.md` explains its keys.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

@@ -51,7 +51,7 @@ const FIRST_PORT: u16 = 7_100;
 const NO_NAMESPACES: &str = "needs --net netns: only the kernel can partition this system, or \
      slow its links";
 const FAKETIME_ADVICE: &str = "With --faults skew, the servers run with libfaketime, which breaks \
-    some programs. See \"Disks and clocks\" in docs/your-system.md";
+    some programs. See \"Disks and clocks\" in docs/guides/your-system.md";
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]

@@ -321,8 +321,11 @@ async fn every_response_is_described_by_its_own_status() {
 fn the_guides_status_table_matches_the_code() {
     let printed = format_code_table();
     same_as_golden("status.txt", &printed);
-    let guide = std::fs::read_to_string(root().join("docs/http-api.md")).unwrap();
-    assert!(guide.contains(&printed), "docs/http-api.md has an outdated table of statuses");
+    let guide = std::fs::read_to_string(root().join("docs/reference/http-api.md")).unwrap();
+    assert!(
+        guide.contains(&printed),
+        "docs/reference/http-api.md has an outdated table of statuses"
+    );
 }
 
 fn same_as_golden(file: &str, printed: &str) {

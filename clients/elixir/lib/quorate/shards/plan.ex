@@ -1,7 +1,7 @@
 defmodule Quorate.Shards.Plan do
   @moduledoc false
   # What one view of a pool means for one worker (protocol H6). All clients have to decide in the
-  # same way; the steps are in docs/recipes.md, under "Shards in another language".
+  # same way; the steps are in docs/guides/recipes.md, under "Shards in another language".
 
   # - `shown`: the metadata of the worker's own member, or nil while that member is missing.
   # - `share`: how many shards to own, or `:keep` to neither release nor claim any.
