@@ -160,6 +160,9 @@ impl Agent {
             let _ = timeout(START_TIMEOUT, first_load).await;
             let api = ConsulApi::new(self.client, self.config, catalogs, registrar, metrics);
             parts.spawn(consul::serve(listener, api));
+        } else {
+            // DNS needs the address too, for the machine's own node.
+            parts.spawn(machine::wait_for_address(self.client, self.config));
         }
         parts.join_all().await;
     }

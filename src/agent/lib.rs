@@ -22,7 +22,7 @@
 //! - [`health`], [`registrations`]: the services of this machine, and their checks
 //! - [`dns`], [`consul`]: the two protocols
 //! - [`budget`], [`listener`]: resource limits, and connection eviction
-//! - [`index`], [`metrics`]: small parts that the protocols share
+//! - [`index`], [`jitter`], [`metrics`]: small parts that the others share
 
 #![warn(unnameable_types)]
 
@@ -34,6 +34,7 @@ mod consul;
 mod dns;
 mod health;
 mod index;
+mod jitter;
 mod listener;
 mod machine;
 mod metrics;

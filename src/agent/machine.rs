@@ -14,12 +14,22 @@ use tokio::time::{sleep, timeout};
 use crate::catalog::{Catalog, Host};
 use crate::config::Config;
 use crate::health::with_addresses;
+use crate::jitter::jittered;
 use crate::metrics::Metrics;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// The mean time between two attempts to find the machine's address.
+const DETECT_PAUSE: Duration = Duration::from_secs(2);
 const CONFLICT_PERIOD: Duration = Duration::from_secs(1);
 /// A route does not depend on the port, but a socket cannot connect without one.
 const ANY_PORT: u16 = 9;
+
+/// Keeps trying to find the machine's address, until it is known.
+pub(crate) async fn wait_for_address(client: Client, config: Config) {
+    while !detect_address(&client, &config).await {
+        sleep(jittered(DETECT_PAUSE)).await;
+    }
+}
 
 /// Makes one attempt to find the machine's address, unless it is known. Returns whether it is known
 /// afterwards.

@@ -285,6 +285,7 @@ pub(super) fn report_with(error: &Error, without_majority: &str) -> Exit {
 pub(super) fn explain(error: &Error, without_majority: &str) -> (String, Exit) {
     let (what, causes, exit) = match error {
         Error::NotApplied(causes) => ("not applied", causes, Exit::NotDone),
+        Error::NoResponse(causes) if !error.is_transient() => ("rejected", causes, Exit::NotDone),
         Error::NoResponse(causes) => ("no response", causes, Exit::NotDone),
         Error::Unknown(causes) => ("unknown, perhaps applied", causes, Exit::Unknown),
         Error::Rejected(_) => return (error.to_string(), Exit::No),

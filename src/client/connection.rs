@@ -226,9 +226,9 @@ pub(super) fn cause(error: &hyper::Error) -> Cause {
     use std::error::Error;
     match error.source() {
         // A proxy that expects TLS may respond to plain HTTP with a TLS alert.
-        _ if error.is_parse() => Cause::InvalidResponse(
-            "it is not HTTP: if the server speaks TLS, use https://".to_owned(),
-        ),
+        _ if error.is_parse() => Cause::InvalidResponse(format!(
+            "it is not valid HTTP ({error}): check the port, and whether it expects https://"
+        )),
         Some(source) => {
             let kind = source.downcast_ref().map_or(io::ErrorKind::Other, io::Error::kind);
             Cause::Lost(io::Error::new(kind, format!("{error}: {source}")).into())

@@ -37,6 +37,7 @@ impl fmt::Display for Error {
             }
             Error::NotApplied(causes) => write!(f, "not applied: {causes}"),
             Error::Unknown(causes) => write!(f, "unknown, perhaps applied: {causes}"),
+            Error::NoResponse(causes) if !self.is_transient() => write!(f, "rejected: {causes}"),
             Error::NoResponse(causes) => write!(f, "no response: {causes}"),
             Error::Invalid(reason) => reason.fmt(f),
         }

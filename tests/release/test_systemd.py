@@ -219,6 +219,16 @@ class Package(unittest.TestCase):
         self.db1.shell("install -m 600 admin.token /etc/quorate/agent.token; systemctl reload quorate-agent")
         self.db1.shell("cmp admin.token /run/quorate-agent/QUORATE_CREDENTIAL_FILE; systemctl is-active quorate-agent")
 
+        # Only Consul's group may read the definitions, as its package arranges it.
+        self.db1.shell("groupadd consul; install -d -m 750 -g consul /etc/consul.d")
+        drop_in = "/etc/systemd/system/quorate-agent.service.d"
+        self.db1.shell(rf"mkdir {drop_in}; printf '[Service]\nSupplementaryGroups=consul\n' > {drop_in}/consul.conf")
+        with self.db1.settings("QUORATE_CONFIG_DIR=/etc/consul.d", file=AGENT_SETTINGS):
+            self.db1.shell("systemctl daemon-reload; systemctl restart quorate-agent")
+            definition = '{"service": {"name": "cache", "address": "10.0.0.7", "port": 1}}'
+            self.db1.shell(f"echo '{definition}' > /etc/consul.d/cache.json; systemctl reload quorate-agent")
+            until("the definition is loaded", lambda: "10.0.0.7" in send_to_agent("GET /v1/catalog/service/cache"))
+
         certificate = ["QUORATE_TLS_CERT=/operator/db1/node.crt", "QUORATE_TLS_KEY=/operator/db1/node.key"]
         with self.db1.settings("QUORATE_DNS=127.0.0.1:53", *certificate, file=AGENT_SETTINGS):
             self.db1.shell("systemctl restart quorate-agent; exec 3<>/dev/tcp/127.0.0.1/53")

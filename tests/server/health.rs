@@ -94,7 +94,7 @@ fn a_node_without_a_majority_is_live_and_serves_only_ap() {
     }
     let (code, printed) = asked(&["--ready", "--mode", "cp"]);
     assert!(code == 1 && printed.contains("is not ready"), "{printed}");
-    assert_eq!(asked(&["--ready", "--mode", "ap"]), (0, "server 1 is ready\n".to_owned()));
+    assert_eq!(asked(&["--ready", "--mode", "ap"]), (0, "server 1 is ready in ap\n".to_owned()));
     assert_eq!(asked(&[]), (0, "server 1 is alive\n".to_owned()));
     // The result is the same after the node restarts without reaching any peer.
     nodes.kill(0);

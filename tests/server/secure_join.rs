@@ -165,6 +165,8 @@ fn a_node_joins_with_its_certificate_and_a_backup_needs_an_admins_access_token()
         let done = secured.by(who, &at, &["backup", &file]);
         assert_eq!(done.status.code(), Some(3), "{}", stderr(&done));
         assert!(stderr(&done).contains(message) && !Path::new(&file).exists(), "{}", stderr(&done));
+        let done = secured.by(who, &at, &["usage"]);
+        assert!(stderr(&done).starts_with("quorate: rejected: "), "{}", stderr(&done));
     }
 }
 

@@ -15,6 +15,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("api/wire", &["model"]),
     ("api/memory", &["model"]),
     ("agent/index", &[]),
+    ("agent/jitter", &[]),
     ("agent/health", &[]),
     ("agent/catalog", &["index", "health"]),
     ("agent/config", &["catalog"]),
@@ -22,8 +23,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("agent/listener", &[]),
     ("agent/metrics", &[]),
     ("agent/dns", &["config", "listener", "metrics", "catalog"]),
-    ("agent/machine", &["config", "metrics", "health", "catalog"]),
-    ("agent/registrations", &["budget", "config", "metrics", "health", "catalog", "machine"]),
+    ("agent/machine", &["jitter", "config", "metrics", "health", "catalog"]),
+    (
+        "agent/registrations",
+        &["jitter", "budget", "config", "metrics", "health", "catalog", "machine"],
+    ),
     (
         "agent/consul",
         &[

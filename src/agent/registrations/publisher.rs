@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::file::SavedLease;
 use super::registration::InstanceKey;
 use super::table::WantedMembers;
+use crate::jitter::jittered;
 
 /// The time for which the services of a machine stay listed without their agent.
 const LEASE_TTL: Duration = Duration::from_secs(10);
@@ -217,11 +218,6 @@ fn any_member(
     token: &AccessToken,
 ) -> Option<InstanceKey> {
     wanted.borrow().iter().find(|(_, (owner, _))| owner == token).map(|(key, _)| key.clone())
-}
-
-/// Returns a random time around the mean, so that the agents of a fleet do not act in lockstep.
-pub(super) fn jittered(mean: Duration) -> Duration {
-    mean.mul_f64(rand::random_range(0.5..1.5))
 }
 
 /// Returns whether the servers have rejected a request, so that repeating it would not help.

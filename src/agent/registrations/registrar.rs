@@ -16,12 +16,13 @@ use tokio::time::{Instant, sleep, timeout};
 use super::check::{CheckDefinition, CheckKind};
 use super::file::{RegistrationFile, SavedLease, SavedRegistrations};
 use super::permissions::{RegistrationError, Requester};
-use super::publisher::{jittered, publish};
+use super::publisher::publish;
 use super::registration::{InstanceKey, LocalRegistration};
 use super::table::{RegistrationTable, WantedMembers};
 use crate::catalog::{Catalog, Instance};
 use crate::config::Config;
 use crate::health::{HealthStatus, HealthTracker};
+use crate::jitter::jittered;
 use crate::machine;
 use crate::metrics::Metrics;
 
@@ -33,8 +34,6 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time for which a response waits until the catalog shows its change.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
 const AUTHORISE_PERIOD: Duration = Duration::from_millis(500);
-/// The mean time between two attempts to find the machine's address.
-const DETECT_PAUSE: Duration = Duration::from_secs(2);
 /// The mean time between two confirmations of an access token.
 const CONFIRM_PERIOD: Duration = Duration::from_secs(6);
 
@@ -231,9 +230,7 @@ impl Registrar {
     }
 
     async fn detect_address(&self) {
-        while !machine::detect_address(&self.client, &self.config).await {
-            sleep(jittered(DETECT_PAUSE)).await;
-        }
+        machine::wait_for_address(self.client.clone(), self.config.clone()).await;
         self.update(RegistrationTable::apply_address);
     }
 

@@ -137,10 +137,11 @@ impl HealthArgs {
                     "the server at {at} is alive, but has not joined a cluster yet"
                 ));
             }
-            return Ok(format!(
-                "server {node} {}",
-                if self.ready { "is ready" } else { "is alive" }
-            ));
+            return Ok(match (self.ready, self.mode) {
+                (false, _) => format!("server {node} is alive"),
+                (true, None) => format!("server {node} is ready"),
+                (true, Some(mode)) => format!("server {node} is ready in {mode}"),
+            });
         }
         let ProblemBody { title, detail, .. } = serde_json::from_slice(&body).map_err(foreign)?;
         let reason = [title, detail.unwrap_or_default()].join(" ");

@@ -15,7 +15,7 @@ use super::spans;
 use super::timeline::{ObservedView, Timeline};
 
 /// A node counts as unobserved during any longer gap between two of its views.
-const GAP_NS: u64 = 2_000_000_000;
+pub(crate) const GAP_NS: u64 = 2_000_000_000;
 /// Minimum length of a reported disagreement. Shorter ones are sampling artefacts.
 const SHORTEST_NS: u64 = 200_000_000;
 

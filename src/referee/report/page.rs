@@ -321,7 +321,7 @@ fn unobserved(timeline: &Timeline, node: NodeId) -> Vec<(f64, f64)> {
     let views = timeline.views.iter().filter(|seen| seen.node == node);
     let gaps =
         views.clone().zip(views.skip(1)).map(|(last, next)| Span { from: last.at, to: next.at });
-    let gaps: Vec<Span> = gaps.filter(|gap| gap.len() > rows::GAP_NS).collect();
+    let gaps: Vec<Span> = gaps.filter(|gap| gap.len() > member_lists::GAP_NS).collect();
     let running = spans::difference(&gaps, &connectivity::stopped(timeline, node));
     running
         .iter()

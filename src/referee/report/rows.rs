@@ -8,8 +8,8 @@ use serde::Serialize;
 use super::findings::Findings;
 use crate::analysis::faults::ms;
 use crate::analysis::grants::{AckedGrant, GrantRequest};
-use crate::analysis::ops::ClientOp;
-use crate::analysis::ops::ClientOutcome;
+use crate::analysis::member_lists::GAP_NS;
+use crate::analysis::ops::{ClientOp, ClientOutcome};
 use crate::analysis::owners::{Duplicate, hold_of, withdrawn_at};
 use crate::analysis::timeline::Timeline;
 use crate::run::history::{ObjectKey, Operation, Side};
@@ -23,8 +23,6 @@ pub(super) const MARKS_MAX: usize = 60_000;
 const OWNERS_MAX: usize = 12;
 /// Maximum number of operations shown for one name. Beyond this, they are sampled evenly.
 const CALLS_MAX: usize = 600;
-/// Time between observations of a node after which the row has a gap.
-pub(super) const GAP_NS: u64 = 2_000_000_000;
 
 #[derive(Serialize)]
 pub(super) struct NameRows<'a> {

@@ -22,6 +22,16 @@ fn a_service_without_an_address_waits_until_a_server_has_proven_the_route() {
 }
 
 #[test]
+fn an_agent_that_serves_only_dns_finds_its_address() {
+    let nodes = Nodes::start(1, &[]);
+    let agent = Agent::start(&[nodes.http_port(0)], &["--node-name", "n1", "--consul", "off"]);
+    until("the node exists", || {
+        agent.code("n1.node.quorate", RecordType::A) == ResponseCode::NoError
+    });
+    assert_eq!(agent.records("n1.node.quorate", RecordType::A), ["127.0.0.1"]);
+}
+
+#[test]
 #[ignore = "long: it waits until the access token is checked again"]
 fn a_failing_check_of_the_machine_outlasts_its_access_token() {
     let [own, admin] = ["agent", "admin"].map(|name| Credential::new(name, &[], &[""]));

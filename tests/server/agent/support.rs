@@ -66,8 +66,9 @@ impl Agent {
         let printed = serde_json::from_str::<Value>(&line);
         let printed =
             printed.unwrap_or_else(|_| panic!("{line}{}", fs::read_to_string(&log).unwrap()));
-        let [dns, consul] =
-            ["dns", "consul"].map(|port| printed[port].as_str().unwrap().parse().unwrap());
+        // A port that is off gets an address at which nothing listens.
+        let [dns, consul] = ["dns", "consul"]
+            .map(|port| printed[port].as_str().unwrap_or("127.0.0.1:0").parse().unwrap());
         Self { child, dns, consul, dir }
     }
 

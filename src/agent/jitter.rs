@@ -1,0 +1,8 @@
+//! Random pauses, so that the agents of a fleet do not act in lockstep.
+
+use std::time::Duration;
+
+/// Returns a random time within half of the mean.
+pub(crate) fn jittered(mean: Duration) -> Duration {
+    mean.mul_f64(rand::random_range(0.5..1.5))
+}
