@@ -71,8 +71,7 @@ pub async fn fill(cluster: &Cluster, numbers: Range<u64>) -> anyhow::Result<()> 
     }
     filling.join_all().await.into_iter().collect::<anyhow::Result<()>>()?;
 
-    // Followers may still be applying the names.
-    cluster.wait_until_idle().await?;
+    cluster.wait_for_snapshots().await?;
     if cluster.kind == Kind::Etcd {
         // Large transactions grow a buffer that etcd 3.4 then copies for every request.
         cluster.restart_all().await?;
@@ -141,6 +140,11 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
     let requests = clients.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
     let time = begin.elapsed();
     let cpu = cluster.cpu()? - cpu;
+    let memory = cluster.memory()?;
+    if load.works.contains(&Work::Register) {
+        // The bytes of a postponed snapshot count for the writes that caused it.
+        cluster.wait_for_snapshots().await?;
+    }
     let written = cluster.sum_counter("io", "write_bytes")? - written;
 
     let mut took = requests.iter().flat_map(|requests| &requests.took).collect::<Vec<_>>();
@@ -159,7 +163,7 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
         (Metric::P999, within(0.999)),
         (Metric::Cpu, cpu.as_secs_f64() * 1e6 / count),
         (Metric::Disk, written as f64 / 1e3 / count),
-        (Metric::Memory, cluster.memory()?),
+        (Metric::Memory, memory),
         (Metric::Failures, errors.len() as f64),
     ])
 }

@@ -69,7 +69,7 @@ struct Args {
     #[arg(
         long = "seconds",
         value_name = "SECONDS",
-        default_value = "2",
+        default_value = "10",
         value_parser = parse_seconds
     )]
     time: Duration,
@@ -86,7 +86,7 @@ struct Args {
     /// How long ZooKeeper is under load before it is measured, so that its JVMs compile its code.
     #[arg(long, value_name = "SECONDS", default_value = "45", value_parser = parse_seconds)]
     jvm_warm_up: Duration,
-    /// Write benches/README.md and benches/summary.svg, instead of only printing the figures.
+    /// Write README.md, summary.svg and results.tsv in benches/, besides printing the figures.
     #[arg(long, conflicts_with_all = ["only", "baseline", "requests_only"])]
     write: bool,
     /// Run the bare hyper server at this address.
@@ -139,6 +139,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
 
     if let Some(page) = page {
         fs::write("benches/summary.svg", page::picture(&report))?;
+        fs::write("benches/results.tsv", report.data())?;
         fs::write(page::PATH, page.text(&report, args, ticks.percent_of_others_since()?))?;
     }
     ensure!(report.errors().is_empty(), "a measurement failed; the errors are listed above");

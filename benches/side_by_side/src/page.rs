@@ -1,6 +1,5 @@
 //! The page of results and its picture. `page.md` has the text of the page.
 
-use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::Context;
@@ -8,62 +7,41 @@ use anyhow::Context;
 use super::Args;
 use super::plot::{self, Bar, BarGroup};
 use super::process::{first_line, number_of};
-use super::report::{LOSS, Metric, Report, Row, Workload, grouped, short};
+use super::report::{LOSS, Metric, Report, Row, Workload, short};
 use super::systems::{Kind, System};
-use super::workloads::{CLIENTS, FIRST_NAMES, MANY_CLIENTS, SUSTAINED_FACTOR, WATCHED_FACTOR};
+use super::workloads::MANY_CLIENTS;
 
 pub const PATH: &str = "benches/README.md";
-/// The heading of the last section, which has the results of other runs and is kept unchanged.
-const DEPLOYMENTS: &str = "\n## Deployments\n";
-const INSTRUCTIONS: &str = "benches/instructions/recorded.json";
 
 /// The rows of the picture. Their choice does not depend on which system wins.
 const PICTURE: [Row; 8] = [
     (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Throughput),
     (Workload::Lookups { clients: MANY_CLIENTS }, Metric::Throughput),
     (Workload::Registrations { clients: 1 }, Metric::Median),
-    (Workload::Sustained, Metric::Disk),
-    (Workload::Watchers, Metric::Throughput),
+    (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Disk),
     (Workload::Watchers, Metric::EventDelay),
     (Workload::JustStarted, Metric::Memory),
-    (Workload::Failover, Metric::Unavailable),
-];
-/// The rows that the first table has besides those of the picture.
-const SUMMARY: [Row; 8] = [
-    (Workload::Registrations { clients: CLIENTS }, Metric::Throughput),
-    (Workload::Registrations { clients: CLIENTS }, Metric::Cpu),
-    (Workload::Registrations { clients: MANY_CLIENTS }, Metric::Cpu),
-    (Workload::Sustained, Metric::Throughput),
-    (Workload::Lookups { clients: CLIENTS }, Metric::Throughput),
-    (Workload::Lookups { clients: CLIENTS }, Metric::Cpu),
-    (Workload::Lookups { clients: MANY_CLIENTS }, Metric::Cpu),
-    (Workload::Watchers, Metric::Resyncs),
+    (Workload::KilledLeader, Metric::Unavailable),
+    (Workload::SilentLeader, Metric::Unavailable),
 ];
 
-/// The parts of the page that are read before the run, so that an error does not waste the run.
+/// The part of the page that is read before the run, so that an error does not waste the run.
 pub struct Page {
     setup: String,
-    instructions: String,
-    deployments: String,
 }
 
 impl Page {
     pub fn prepare(systems: &[System]) -> anyhow::Result<Self> {
-        let instructions =
-            instruction_table().with_context(|| format!("cannot read {INSTRUCTIONS}"))?;
-        let old = fs::read_to_string(PATH).with_context(|| format!("cannot read {PATH}"))?;
-        let start =
-            old.find(DEPLOYMENTS).with_context(|| format!("{PATH} lacks {DEPLOYMENTS:?}"))?;
-        let deployments = old[start..].trim_end().to_owned();
-        Ok(Self { setup: describe_setup(systems)?, instructions, deployments })
+        fs::metadata(PATH).with_context(|| format!("cannot find {PATH}"))?;
+        Ok(Self { setup: describe_setup(systems)? })
     }
 
     /// Returns the page. `others` is the percentage of the processors that other programs used.
     pub fn text(&self, report: &Report, args: &Args, others: f64) -> String {
-        let mut summary = [PICTURE, SUMMARY].concat();
-        summary.sort_unstable();
-        let losses = match report.lost_rows().as_slice() {
-            [] => "Neither etcd nor ZooKeeper had a better figure in this run.\n".to_owned(),
+        let mut losses = report.lost_rows();
+        losses.retain(|row| !PICTURE.contains(row));
+        let losses = match losses.as_slice() {
+            [] => "Neither etcd nor ZooKeeper had another better figure in this run.\n".to_owned(),
             rows => report.table(rows),
         };
         format!(
@@ -72,18 +50,12 @@ impl Page {
             others = others,
             LOSS = LOSS,
             errors = report.errors(),
-            summary = report.table(&summary),
+            summary = report.table(&PICTURE),
             losses = losses,
-            instructions = self.instructions,
-            deployments = self.deployments,
-            all = report.full_table(),
             seconds = args.time.as_secs_f64(),
             rounds = args.rounds,
             names = args.names,
             jvm_warm_up = args.jvm_warm_up.as_secs_f64(),
-            first_names = grouped(FIRST_NAMES),
-            sustained = (args.time * SUSTAINED_FACTOR).as_secs_f64(),
-            watched = (args.time * WATCHED_FACTOR).as_secs_f64(),
         )
     }
 }
@@ -100,7 +72,7 @@ fn bar_group(report: &Report, row @ (workload, metric): Row) -> BarGroup {
     };
     let better = if metric.more_is_better() { "more" } else { "less" };
     BarGroup {
-        title: workload.to_string().replace('`', ""),
+        title: workload.to_string(),
         caption: format!("{} ({better} is better)", metric.label()),
         bars: report.systems.iter().filter(|system| system.kind != Kind::Floor).map(bar).collect(),
     }
@@ -129,24 +101,4 @@ fn describe_setup(systems: &[System]) -> anyhow::Result<String> {
          {etcd} and ZooKeeper {zookeeper}.\n\
          The machine had {cores} cores ({model}), {gibibytes:.0} GiB of memory and Linux {kernel}."
     ))
-}
-
-fn instruction_table() -> anyhow::Result<String> {
-    let recorded: BTreeMap<String, BTreeMap<String, f64>> =
-        serde_json::from_slice(&fs::read(INSTRUCTIONS)?)?;
-    let mut recorded = Vec::from_iter(recorded);
-    // A name is a system and an operation. Equal operations are listed together.
-    recorded.sort_by_key(|(name, _)| name.rsplit(' ').next().map(str::to_owned));
-
-    let mut table = "| | instructions | allocations |\n|---|--:|--:|\n".to_owned();
-    for (name, counts) in recorded {
-        let count =
-            |field| counts.get(field).copied().with_context(|| format!("{name} has no {field}"));
-        table += &format!(
-            "| {name} | {} | {:.1} |\n",
-            short(count("instructions")?),
-            count("allocations")?
-        );
-    }
-    Ok(table)
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use rustix::param::clock_ticks_per_second;
-use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 
 /// These ports are below the ephemeral range, so that no client takes the port of a killed server.
 const PORTS: Range<u16> = 12_000..32_000;
@@ -50,6 +50,12 @@ impl Process {
             child.wait()?;
         }
         Ok(())
+    }
+
+    pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
+        let child = self.child.borrow();
+        let child = child.as_ref().context("the server is not running")?;
+        Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
     pub fn is_running(&self) -> bool {

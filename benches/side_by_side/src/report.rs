@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use super::systems::{Kind, System};
 use super::watchers::WATCHERS;
-use super::workloads::{CLIENTS, IDLE_WATCHERS, MANY_CLIENTS};
+use super::workloads::{CLIENTS, IDLE_WATCHERS};
 
 /// The mark of a figure of Quorate that is worse than that of etcd or ZooKeeper.
 pub const LOSS: &str = "▼";
@@ -17,11 +17,11 @@ const LEAST: f64 = 0.005;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Workload {
     Registrations { clients: usize },
-    Sustained,
     Lookups { clients: usize },
     Watchers,
     JustStarted,
-    Failover,
+    KilledLeader,
+    SilentLeader,
     LargeWrites { names: u64 },
     LargeLookups { names: u64 },
     Restart { names: u64 },
@@ -35,11 +35,11 @@ impl Display for Workload {
         match *self {
             Self::Registrations { clients: 1 } => write!(f, "Registrations, 1 client"),
             Self::Registrations { clients } => write!(f, "Registrations, {clients} clients"),
-            Self::Sustained => write!(f, "Sustained registrations, {MANY_CLIENTS} clients"),
             Self::Lookups { clients } => write!(f, "Lookups, {clients} clients"),
             Self::Watchers => write!(f, "One writer beside {} watchers", grouped(WATCHERS)),
             Self::JustStarted => write!(f, "Just started"),
-            Self::Failover => write!(f, "Writes after `kill -9` of the leader"),
+            Self::KilledLeader => write!(f, "Writes after the leader is killed"),
+            Self::SilentLeader => write!(f, "Writes after the leader goes silent"),
             Self::LargeWrites { names } => {
                 write!(
                     f,
@@ -225,6 +225,22 @@ impl Report {
             .iter()
             .filter(|(_, figures)| figures.values().flatten().any(|figure| *figure >= LEAST));
         self.table(&shown.map(|(row, _)| *row).collect::<Vec<_>>())
+    }
+
+    /// Returns the figures of every round as tab-separated values, with a header.
+    pub fn data(&self) -> String {
+        let mut data = "workload\tmetric\tsystem\tresult\trounds\n".to_owned();
+        for (&row @ (workload, metric), figures) in &self.rows {
+            for system in &self.systems {
+                let Some(rounds) = figures.get(system.name) else { continue };
+                let plain = |figure: f64| short(figure).replace(',', "");
+                let result = self.figure(system, row).map_or("failed".to_owned(), plain);
+                let rounds = rounds.iter().copied().map(plain).collect::<Vec<_>>().join(" ");
+                let label = metric.label();
+                data += &format!("{workload}\t{label}\t{}\t{result}\t{rounds}\n", system.name);
+            }
+        }
+        data
     }
 
     pub fn table(&self, rows: &[Row]) -> String {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use clap::ValueEnum;
 use hyper::Request;
+use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::select;
 use tokio::task::JoinSet;
@@ -29,6 +30,9 @@ const STARTUP_PAUSE: Duration = Duration::from_secs(3);
 /// A cluster is idle if it uses at most a fifth of a core during this period.
 const IDLE_PERIOD: Duration = Duration::from_millis(500);
 const IDLE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The time in which a snapshot that is due begins. Quorate postpones one by up to 10 s, and checks
+/// once a second.
+const SNAPSHOT_DELAY: Duration = Duration::from_secs(11);
 /// The maximum number of ports that a server of any system needs.
 const PORTS_PER_NODE: usize = 3;
 /// The pause between two retries while no node serves.
@@ -303,16 +307,17 @@ impl Cluster {
         timeout(RESPONSE_TIMEOUT, fetch_json(node.addr, request, body)).await?
     }
 
-    /// Kills the leader, and returns how long writes were unavailable. Restarts the node
-    /// afterwards.
-    pub async fn replace_leader(&self) -> anyhow::Result<Duration> {
+    /// Sends a signal to the leader, and returns how long writes were unavailable. Restarts the
+    /// node afterwards.
+    pub async fn replace_leader(&self, signal: Signal) -> anyhow::Result<Duration> {
         let leader = self.leader().await?;
         let others = self.nodes.iter().filter(|node| node.addr != leader.addr).collect::<Vec<_>>();
         let begun = Instant::now();
-        leader.process.kill()?;
+        leader.process.signal(signal)?;
         self.wait_until_any_serves(&others, Work::Register).await?;
         let took = begun.elapsed();
 
+        leader.process.kill()?;
         self.start_again(leader, Work::Register).await?;
         sleep(STARTUP_PAUSE).await;
         Ok(took)
@@ -331,6 +336,15 @@ impl Cluster {
         self.nodes.iter().try_for_each(|node| node.process.kill())?;
         self.spawn_all()?;
         self.wait_until_all_serve().await
+    }
+
+    /// Waits for the snapshots that earlier writes have made due, so that they do not disturb the
+    /// next measurement.
+    pub async fn wait_for_snapshots(&self) -> anyhow::Result<()> {
+        if self.mode == Mode::Cp && self.kind != Kind::Floor {
+            sleep(SNAPSHOT_DELAY).await;
+        }
+        self.wait_until_idle().await
     }
 
     /// Waits until the nodes have finished their background work, or for [`IDLE_WAIT_MAX`].

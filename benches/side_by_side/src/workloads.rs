@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use anyhow::ensure;
+use rustix::process::Signal;
 use tokio::io::{copy, sink};
 use tokio::task::JoinSet;
 
@@ -19,10 +20,6 @@ pub const FIRST_NAMES: u64 = 10_000;
 pub const CLIENTS: usize = 64;
 pub const MANY_CLIENTS: usize = 256;
 pub const IDLE_WATCHERS: u64 = 10_000;
-/// Sustained load lasts this many times as long as a measurement, so that it includes snapshots.
-pub const SUSTAINED_FACTOR: u32 = 8;
-/// The same factor for the writer beside watchers, so that the watchers have time to fall behind.
-pub const WATCHED_FACTOR: u32 = 3;
 const SERVERS: usize = 3;
 
 /// Measures all systems. A failure is recorded in the report, and the run continues.
@@ -44,7 +41,6 @@ pub async fn measure(report: &mut Report, systems: &[System], args: &Args) {
     for mut run in runs.into_iter().filter(|run| run.system.kind != Kind::Floor) {
         let system = run.system;
         if system.mode == Mode::Cp {
-            report.add(system, Workload::Sustained, run.sustained().await);
             let result = run.many_names(report).await;
             report.check(system, "many names", result);
         }
@@ -108,12 +104,6 @@ impl SystemRun<'_> {
         Ok(())
     }
 
-    async fn sustained(&mut self) -> anyhow::Result<Vec<Value>> {
-        let cluster = self.filled_cluster().await?;
-        let time = self.args.time * SUSTAINED_FACTOR;
-        load::run(&cluster, Load { time, ..self.load(&[Work::Register], MANY_CLIENTS) }).await
-    }
-
     async fn many_names(&self, report: &mut Report) -> anyhow::Result<()> {
         let names = self.args.names;
         let (cluster, first) = match &self.warm {
@@ -121,7 +111,8 @@ impl SystemRun<'_> {
             None => (Rc::new(self.system.start(SERVERS).await?), 0),
         };
         // The names that earlier measurements have left count towards the total.
-        let filled = names.saturating_sub(cluster.added.load(Ordering::Relaxed)).max(first);
+        let filled = names.saturating_sub(cluster.added.load(Ordering::Relaxed));
+        ensure!(filled >= first, "the rounds have left too many names: raise --names");
         load::fill(&cluster, first..filled).await?;
 
         let writes = self.load(&[Work::Register, Work::Unregister], CLIENTS);
@@ -147,17 +138,21 @@ impl SystemRun<'_> {
         );
 
         if cluster.kind != Kind::ZooKeeper {
-            let values = watchers::measure(&cluster, self.args.time * WATCHED_FACTOR).await;
+            let values = watchers::measure(&cluster, self.args.time).await;
             report.add(self.system, Workload::Watchers, values);
         }
-        if cluster.mode == Mode::Cp {
+        if cluster.mode == Mode::Ap {
+            return Ok(());
+        }
+
+        // A stopped process keeps its connections open, like a machine that has lost power.
+        let faults =
+            [(Workload::KilledLeader, Signal::KILL), (Workload::SilentLeader, Signal::STOP)];
+        for (workload, signal) in faults {
             for _ in 0..self.args.rounds.get() {
-                let took = cluster.replace_leader().await?;
-                report.add(
-                    self.system,
-                    Workload::Failover,
-                    Ok(vec![(Metric::Unavailable, took.as_secs_f64())]),
-                );
+                let took = cluster.replace_leader(signal).await?;
+                let values = vec![(Metric::Unavailable, took.as_secs_f64())];
+                report.add(self.system, workload, Ok(values));
             }
         }
         Ok(())
