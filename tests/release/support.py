@@ -51,10 +51,10 @@ def until(what, condition, seconds=90):
 class Load:
     """Holds a leased name in each mode, and keeps registering other names without a lease.
 
-    `endpoints` maps each mode to its servers. `access` is passed to the clients.
+    `endpoints` maps each mode to its servers, and each mode has `writers` threads. `access` is passed to the clients.
     """
 
-    def __init__(self, endpoints, ttl, **access):
+    def __init__(self, endpoints, ttl, writers=1, **access):
         self.clients = {
             mode: quorate.Client(urls, mode=mode, **access) for mode, urls in endpoints.items()
         }
@@ -63,12 +63,14 @@ class Load:
         self.acknowledged = {mode: set() for mode in self.clients}
         self.failures = []
         self._stop = threading.Event()
-        self._writers = [threading.Thread(target=self._write, args=[mode], daemon=True) for mode in self.clients]
+        self._numbers = itertools.count()
+        modes = list(self.clients) * writers
+        self._writers = [threading.Thread(target=self._write, args=[mode], daemon=True) for mode in modes]
         for writer in self._writers:
             writer.start()
 
     def _write(self, mode):
-        for number in itertools.count():
+        for number in self._numbers:
             if self._stop.wait(0.05):
                 return
             try:

@@ -1,13 +1,18 @@
-"""A cluster under load is upgraded node by node, rolled back, upgraded again, and raises its version."""
+"""A cluster under load is upgraded node by node, rolled back, upgraded again, and raises its version.
+
+The nodes are in different regions. All clients and agents are those of the previous release.
+"""
 
 import json
 import os
 import subprocess
+import sys
 import tempfile
 import unittest
 import urllib.request
 from pathlib import Path
 
+from fleet import Agent, Fleet, running
 from support import PROGRAM, Load, run, until
 
 PREVIOUS = [os.environ["QUORATE_PREVIOUS"], "serve"]
@@ -15,18 +20,23 @@ CURRENT = [PROGRAM, "serve"]
 NEXT = [os.environ["QUORATE_NEXT"], "serve", "--next-version"]
 NODES = (1, 2, 3)
 URLS = {node: f"http://127.0.0.1:740{node}" for node in NODES}
+ALL_URLS = ",".join(URLS.values())
+ROUND_TRIP = 0.150
 
 
 class Upgrade(unittest.TestCase):
     def setUp(self):
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        routes = [f"760{node}:750{node}" for node in NODES]
+        self.enterContext(running(sys.executable, "latency.py", str(ROUND_TRIP / 2), *routes))
         self.processes = {}
         self.addCleanup(lambda: [self.stop(node) for node in list(self.processes)])
 
     def flags(self, node):
         flags = ["--name", f"node-{node}", "--data", self.dir / str(node), "--memory", "256MiB"]
         flags += ["--http", f"127.0.0.1:740{node}", "--peer", f"127.0.0.1:750{node}"]
-        return flags + ["--seeds", ",".join(f"127.0.0.1:750{seed}" for seed in NODES)]
+        flags += ["--advertise-peer", f"127.0.0.1:760{node}"]
+        return flags + ["--seeds", ",".join(f"127.0.0.1:760{seed}" for seed in NODES)]
 
     def start(self, node, program):
         detail = "info,openraft=off,quorate_server::raft::table=debug,quorate_gossip::core=debug"
@@ -52,15 +62,26 @@ class Upgrade(unittest.TestCase):
     def status(self, node=1):
         return json.loads(self.cluster("--json", node=node))
 
-    def restart(self, node, program, load):
-        self.stop(node)
-        self.start(node, program)
-        self.wait_ready(node)
-        load.check()
+    def check(self):
+        self.load.check()
+        self.fleet.check()
 
-    def restart_far_behind(self, node, program, load):
-        """Restarts a node that then needs a snapshot, and the state of `ap`, from the other release."""
+    def stop_when_safe(self, node):
+        question = [PROGRAM, "cluster", "can-stop", f"node-{node}", "--endpoints", ALL_URLS]
+        until(f"node {node} can stop", lambda: run(*question))
         self.stop(node)
+
+    def restart(self, nodes, program):
+        """Follows docs/operations/upgrades.md, without any pause in which the nodes could catch up."""
+        for node in nodes:
+            self.stop_when_safe(node)
+            self.start(node, program)
+            self.wait_ready(node)
+        self.check()
+
+    def restart_far_behind(self, node, program):
+        """Restarts a node that then needs a snapshot, and the state of `ap`, from the other release."""
+        self.stop_when_safe(node)
         other = URLS[node % 3 + 1]
         # Write more than the `cp` log and the `ap` history retain.
         for mode, batches in (("cp", 130), ("ap", 15)):
@@ -73,53 +94,65 @@ class Upgrade(unittest.TestCase):
         self.start(node, program)
         self.wait_ready(node)
         self.assertGreaterEqual(self.status(node)["cp"]["snapshot"] or 0, covered)
-        until("ap agrees", lambda: self.status(node)["ap"]["names"] >= 50 + len(load.acknowledged["ap"]))
-        load.check()
+        wanted = 50 + len(self.load.acknowledged["ap"])
+        until("ap agrees", lambda: self.status(node)["ap"]["names"] >= wanted)
+        self.check()
 
-    def upgrade_roll_back_and_upgrade(self, old, new, old_version):
-        """Returns the load, which keeps running."""
+    def start_under_load(self, program):
         for node in NODES:
-            self.start(node, old)
+            self.start(node, program)
         for node in NODES:
             self.wait_ready(node)
-        urls = ",".join(URLS.values())
-        load = Load({"cp": urls, "ap": urls}, ttl=10)
+        self.fleet = Fleet(self, PREVIOUS[0], list(URLS.values()))
+        self.load = Load({"cp": ALL_URLS, "ap": ALL_URLS}, ttl=10, writers=4)
         # The next test uses the same ports, so no lease of this one may survive.
-        for lease in load.leases.values():
+        for lease in self.load.leases.values():
             self.addCleanup(lease.close)
-        self.addCleanup(load.stop)
-        for program in (new, old):
-            self.restart_far_behind(1, program, load)
-            # The leader may run either release, and the releases word this rejection differently.
-            self.assertRegex(self.cluster("upgrade", check=False), rf"node_unfit.* (above version|version above) {old_version}")
-            self.restart(2, program, load)
-            self.restart(3, program, load)
-        for node in NODES:
-            self.restart(node, new, load)
-        self.assertIn("run quorate cluster upgrade", self.cluster())
-        return load
+        self.addCleanup(self.load.stop)
 
-    def raise_version(self, old, new, version, load):
+    def upgrade_roll_back_and_upgrade(self, old, new, upgrade_response):
+        """`upgrade_response` is what `quorate cluster upgrade` must print while the programs are mixed."""
+        for program in (new, old):
+            self.restart_far_behind(1, program)
+            self.assertRegex(self.cluster("upgrade", check=False), upgrade_response)
+            self.restart([2, 3], program)
+        self.restart(NODES, new)
+
+    def raise_version(self, old, new, version):
         """Raises the cluster version, after which the old program must not start."""
+        self.assertIn("run quorate cluster upgrade", self.cluster())
         self.assertRegex(self.cluster("upgrade"), rf"\Athe cluster .*version {version}")
-        load.check()
-        self.stop(3)
+        self.check()
+        self.stop_when_safe(3)
         error = run(*old, *self.flags(3), check=False, timeout=10)
         self.assertRegex(error, rf"\Aquorate: .* version {version}, .* start a newer release\n\Z")
         self.start(3, new)
         self.wait_ready(3)
-        load.check()
+        self.check()
+
+    def tearDown(self):
         self.assertNotRegex(self.logs(), "not well formed|malformed|cannot be applied|cannot be read")
 
     def test_from_the_previous_release(self):
         self.assertNotEqual(run(PREVIOUS[0], "--version"), run(PROGRAM, "--version"))
-        load = self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, old_version=1)
-        self.raise_version(PREVIOUS, CURRENT, 2, load)
+        self.start_under_load(PREVIOUS)
+        self.assertIn("mode: cp", run(PROGRAM, "whereis", "held", "--endpoints", ALL_URLS))
+        # Both releases have protocol version 2.
+        self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, "no server supports a newer one")
+
+        # An old agent omits a service without a port, and shows one of the instances that share a port.
+        agent = Agent(self, PROGRAM, "upgraded", "cp", ALL_URLS)
+        for name, port in (("portless", 0), ("first", 80), ("second", 80)):
+            agent.register(Name="api", ID=name, Address="10.0.0.9", Port=port)
+        until("the new agent lists all", lambda: len(agent.instances("api")) == 3)
+        until("the old agent lists the newest", lambda: self.fleet.agents[0].instances("api") == {"second"})
+        self.check()
 
     def test_to_the_next_protocol_version(self):
         """Only the test build can decode the next version, so the release fails if it is sent any of it."""
-        load = self.upgrade_roll_back_and_upgrade(CURRENT, NEXT, old_version=2)
+        self.start_under_load(CURRENT)
+        self.upgrade_roll_back_and_upgrade(CURRENT, NEXT, "node_unfit.* version above 2")
         self.assertIn("a message of the next version", self.logs())
         self.assertNotIn("a step of the next version", self.logs())
-        self.raise_version(CURRENT, NEXT, 3, load)
+        self.raise_version(CURRENT, NEXT, 3)
         self.assertIn("a step of the next version", self.logs())
