@@ -111,3 +111,38 @@ tests:
         eval_time: 4m
         exp_samples:
           - {labels: '{alertname="QuorateMultipleClusters",job="split"}', value: 1}
+
+  - name: an agent's restart and a short maintenance raise no alert
+    interval: 30s
+    input_series:
+      - {series: 'up{job="quorate-agent",instance="a"}', values: '1x10 0 1x29'}
+      - {series: 'quorate_agent_copy_current{job="quorate-agent",instance="a"}', values: '1x10 0 1x29'}
+      - {series: 'quorate_agent_critical_checks{job="quorate-agent",instance="a"}', values: '0x10 1x6 0x23'}
+      - {series: 'quorate_agent_unlisted_instances{job="quorate-agent",instance="a"}', values: '0x10 1 0x29'}
+      - {series: 'quorate_agent_provisional_registrations{job="quorate-agent",instance="a"}', values: '0x10 1 0x29'}
+      - {series: 'quorate_agent_definition_errors{job="quorate-agent",instance="a"}', values: '0x10 1 0x29'}
+      - {series: 'quorate_agent_node_name_conflicts{job="quorate-agent",instance="a"}', values: '0x10 1 0x29'}
+    promql_expr_test:
+      - {expr: 'count(max_over_time(ALERTS{alertstate="firing"}[20m])) or vector(0)', eval_time: 20m, exp_samples: [{labels: '{}', value: 0}]}
+
+  - name: each problem of an agent raises its alert
+    interval: 30s
+    input_series:
+      - {series: 'up{job="quorate-agent",instance="down"}', values: '0x40'}
+      - {series: 'quorate_agent_copy_current{job="quorate-agent",instance="stale"}', values: '0x40'}
+      - {series: 'quorate_agent_critical_checks{job="quorate-agent",instance="failing"}', values: '1x40'}
+      - {series: 'quorate_agent_unlisted_instances{job="quorate-agent",instance="unlisted"}', values: '1x40'}
+      - {series: 'quorate_agent_provisional_registrations{job="quorate-agent",instance="waiting"}', values: '1x40'}
+      - {series: 'quorate_agent_definition_errors{job="quorate-agent",instance="typo"}', values: '1x40'}
+      - {series: 'quorate_agent_node_name_conflicts{job="quorate-agent",instance="twin"}', values: '1x40'}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="QuorateAgentDown",instance="down"}', value: 1}
+          - {labels: '{alertname="QuorateAgentCopyStale",instance="stale"}', value: 1}
+          - {labels: '{alertname="QuorateAgentCriticalChecks",instance="failing"}', value: 1}
+          - {labels: '{alertname="QuorateAgentUnlistedInstances",instance="unlisted"}', value: 1}
+          - {labels: '{alertname="QuorateAgentProvisionalRegistrations",instance="waiting"}', value: 1}
+          - {labels: '{alertname="QuorateAgentDefinitionErrors",instance="typo"}', value: 1}
+          - {labels: '{alertname="QuorateAgentNodeNameConflict",instance="twin"}', value: 1}

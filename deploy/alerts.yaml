@@ -1,4 +1,9 @@
-# Prometheus alert rules for Quorate. They expect the job name "quorate", as in docs/operations/monitoring.md.
+# Prometheus alert rules for Quorate. They expect the job names "quorate" and "quorate-agent", as in
+# docs/operations/monitoring.md.
+#
+# Each runbook_url is relative to the repository, or to /usr/share/doc/quorate with the Debian package.
+# To link to your own copy of docs/:
+#   sed -i 's|runbook_url: docs/|runbook_url: https://example.com/quorate/docs/|' alerts.yaml
 groups:
   - name: quorate
     rules:
@@ -8,7 +13,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is not responding"
-          description: Check that the server is running. cp stays available while a majority is running, and ap while any server is.
+          description: Check that the server is running.
+          runbook_url: docs/operations/runbook.md#quoratenodedown
 
       - alert: QuorateNoQuorum
         expr: quorate_cp_has_quorum == 0
@@ -16,7 +22,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot reach a majority, and is rejecting cp requests"
-          description: Check for servers that are down, and check the network between the servers.
+          description: Check for servers that are down or partitioned.
+          runbook_url: docs/operations/runbook.md#quoratenoquorum
 
       # A restart takes less than 5m. A single-server cluster is assumed to be intentional.
       - alert: QuorateNoFailureTolerance
@@ -25,7 +32,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: cp loses its quorum if one more server fails
-          description: Run "quorate cluster". Bring the unhealthy voters back, or remove and replace them. A cluster needs at least three.
+          description: Run "quorate cluster" to find the unhealthy voters.
+          runbook_url: docs/operations/runbook.md#quoratenofailuretolerance
 
       # It is normal for a server to be unsure for 10 s after a start, a pause or a partition.
       - alert: QuorateUnsure
@@ -34,7 +42,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is unsure in ap: its responses may omit live services, and http_sd returns 503"
-          description: The server cannot reach a majority, or is being paused repeatedly. Run "quorate cluster" against it to see which peers it reaches.
+          description: Run "quorate cluster" against this server to see which peers it reaches.
+          runbook_url: docs/operations/runbook.md#quorateunsure
 
       - alert: QuorateNoLeader
         expr: quorate_cp_has_quorum == 1 and quorate_cp_has_leader == 0
@@ -43,13 +52,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no leader although it can reach a majority"
           description: Look for errors in the logs of all servers.
+          runbook_url: docs/operations/runbook.md#quoratenoleader
 
       - alert: QuorateManyElections
         expr: increase(quorate_cp_leader_changes_total[15m]) > 4
         labels: {severity: warning}
         annotations:
           summary: The leader keeps changing
-          description: Look for overloaded machines and packet loss. On a slow network, raise --election-timeout-ms.
+          description: Look for overloaded machines and packet loss.
+          runbook_url: docs/operations/runbook.md#quoratemanyelections
 
       - alert: QuorateSlowDisk
         expr: histogram_quantile(0.5, rate(quorate_cp_log_sync_duration_seconds_bucket[1m])) > 0.1
@@ -57,14 +68,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} for a log write"
-          description: If this server is the leader, every cp write waits for its disk. Move leadership with "quorate cluster transfer", then check the disk.
+          description: If this server is the leader, run "quorate cluster transfer".
+          runbook_url: docs/operations/runbook.md#quorateslowdisk
 
       - alert: QuorateDiskHangs
         expr: quorate_disk_stalled_seconds > 10
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has been stalled for {{ $value | humanizeDuration }}"
-          description: The server cannot store cp writes, so it does not count towards a majority. Check the disk, or replace the server.
+          description: Check the disk.
+          runbook_url: docs/operations/runbook.md#quoratediskhangs
 
       - alert: QuorateDiskNearlyFull
         expr: quorate_disk_free_bytes / quorate_disk_size_bytes < 0.15
@@ -72,7 +85,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left"
-          description: A server with a full disk cannot store cp writes. Free up space, or move --data to a larger disk.
+          description: Free up space outside the data directory.
+          runbook_url: docs/operations/runbook.md#quoratedisknearlyfull
 
       - alert: QuorateRegistryNearlyFull
         expr: quorate_memory_used_bytes{share="table"} / ignoring (share, server, resource) group_right quorate_table_limit_bytes > 0.7
@@ -80,7 +94,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.mode }} at {{ $labels.instance }} has used {{ $value | humanizePercentage }} of what the {{ $labels.resource }} of {{ $labels.server }} allows"
-          description: At 80 % and above, new data may be rejected. See who uses the space with `quorate usage`, or give that server more --memory or disk space.
+          description: Run "quorate usage" to see who uses the space.
+          runbook_url: docs/operations/runbook.md#quorateregistrynearlyfull
 
       - alert: QuorateMemoryNearlyUsed
         expr: process_resident_memory_bytes / quorate_memory_budget_bytes > 0.9
@@ -88,7 +103,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its memory budget"
-          description: The server may run out of memory and be killed. Check quorate_memory_used_bytes and quorate_http_connections, and give it more memory.
+          description: Check quorate_memory_used_bytes and quorate_http_connection_bytes.
+          runbook_url: docs/operations/runbook.md#quoratememorynearlyused
 
       - alert: QuorateNodeBehind
         expr: quorate_cp_behind_entries > 10000
@@ -96,14 +112,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.peer }} is {{ $value }} log entries behind the leader"
-          description: Check the server's disk, CPU and network. It cannot become the leader until it catches up.
+          description: Check the server's disk, CPU and network.
+          runbook_url: docs/operations/runbook.md#quoratenodebehind
 
       - alert: QuorateReplicationStalled
         expr: quorate_cp_replication_stalled_seconds > 15
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.peer }} responds, but has received no log entries from {{ $labels.instance }} for {{ $value | humanizeDuration }}"
-          description: The server does not count towards a majority. Check that large packets pass between the servers (the MTU), and that they can open new connections to each other.
+          description: Check the MTU and the firewall between the servers.
+          runbook_url: docs/operations/runbook.md#quoratereplicationstalled
 
       - alert: QuorateSlowWrites
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(quorate_command_duration_seconds_bucket{mode="cp"}[5m]))) > 1
@@ -111,7 +129,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The p99 latency of cp writes at {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          description: Compare quorate_cp_log_sync_duration_seconds of all servers, then the load of their machines.
+          description: Compare quorate_cp_log_sync_duration_seconds of all servers.
+          runbook_url: docs/operations/runbook.md#quorateslowwrites
 
       - alert: QuorateOverload
         expr: sum by (job, instance) (increase(quorate_http_requests_total{code="overloaded"}[5m])) > 0 or increase(quorate_http_connections_refused_total[5m]) > 0
@@ -119,6 +138,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is overloaded and is rejecting requests"
           description: Compare quorate_http_requests_in_flight, _connections, _streams and _body_bytes with their limits.
+          runbook_url: docs/operations/runbook.md#quorateoverload
 
       - alert: QuoratePeerRefused
         expr: quorate_peer_refused == 1
@@ -127,6 +147,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} and server {{ $labels.peer }} are rejecting each other's connections"
           description: '"quorate cluster" shows the reason.'
+          runbook_url: docs/operations/runbook.md#quoratepeerrefused
 
       # If one job scrapes several clusters on purpose, add the label that tells them apart to both "by" lists.
       - alert: QuorateMultipleClusters
@@ -135,7 +156,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The servers of job {{ $labels.job }} belong to {{ $value }} different clusters"
-          description: Each cluster can grant the same name or lock. Run "quorate cluster" with all servers as --endpoints, and follow its advice.
+          description: Run "quorate cluster" with all servers as --endpoints.
+          runbook_url: docs/operations/runbook.md#quoratemultipleclusters
 
       - alert: QuorateConflicts
         expr: delta(quorate_ap_conflicts[10m]) > 0
@@ -143,20 +165,23 @@ groups:
         annotations:
           summary: Names had two owners in ap, as happens after a partition
           description: '"quorate conflicts" lists the owners that lost a name.'
+          runbook_url: docs/operations/runbook.md#quorateconflicts
 
       - alert: QuorateLogLinesDropped
         expr: increase(quorate_log_lines_dropped_total[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has dropped log lines, so its audit log may be incomplete"
-          description: The program or disk that receives the log is too slow, or has failed. The dropped lines cannot be recovered.
+          description: Check the program or disk that receives the log.
+          runbook_url: docs/operations/runbook.md#quorateloglinesdropped
 
       - alert: QuorateCertificateEnds
         expr: quorate_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "The certificate in --{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: Replace the file. The server reloads it automatically.
+          description: Replace the file.
+          runbook_url: docs/operations/runbook.md#quoratecertificateends
 
       - alert: QuorateReloadFailed
         expr: quorate_reload_failed == 1
@@ -164,4 +189,72 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} failed to reload the file in --{{ $labels.file }}"
-          description: The server's log shows the reason. Until you fix the file, an access token or certificate that you meant to replace may still be in effect.
+          description: Read the server's log. Do not restart the server.
+          runbook_url: docs/operations/runbook.md#quoratereloadfailed
+
+  - name: quorate-agent
+    rules:
+      - alert: QuorateAgentDown
+        expr: up{job="quorate-agent"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent at {{ $labels.instance }} is not responding"
+          description: Check that the agent is running.
+          runbook_url: docs/operations/runbook.md#quorateagentdown
+
+      # A failover or a reload makes the copy stale for a moment.
+      - alert: QuorateAgentCopyStale
+        expr: quorate_agent_copy_current == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent at {{ $labels.instance }} has no current copy of the catalog"
+          description: Read the agent's log. Do not restart the agent during an outage.
+          runbook_url: docs/operations/runbook.md#quorateagentcopystale
+
+      # A new check starts as critical, and maintenance mode counts as a critical check.
+      - alert: QuorateAgentCriticalChecks
+        expr: quorate_agent_critical_checks > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent at {{ $labels.instance }} has {{ $value }} critical checks"
+          description: List them with /v1/agent/checks on that machine.
+          runbook_url: docs/operations/runbook.md#quorateagentcriticalchecks
+
+      - alert: QuorateAgentUnlistedInstances
+        expr: quorate_agent_unlisted_instances > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent at {{ $labels.instance }} cannot list {{ $value }} instances in the catalog"
+          description: Read the agent's log.
+          runbook_url: docs/operations/runbook.md#quorateagentunlistedinstances
+
+      - alert: QuorateAgentProvisionalRegistrations
+        expr: quorate_agent_provisional_registrations > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent at {{ $labels.instance }} has {{ $value }} registrations that are waiting for a server"
+          description: Check that the agent reaches the servers.
+          runbook_url: docs/operations/runbook.md#quorateagentprovisionalregistrations
+
+      - alert: QuorateAgentDefinitionErrors
+        expr: quorate_agent_definition_errors > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent at {{ $labels.instance }} has definitions in --config-dir that are not in effect"
+          description: Read the agent's log.
+          runbook_url: docs/operations/runbook.md#quorateagentdefinitionerrors
+
+      - alert: QuorateAgentNodeNameConflict
+        expr: quorate_agent_node_name_conflicts > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent at {{ $labels.instance }} shares its node name with another machine"
+          description: Read the agent's log.
+          runbook_url: docs/operations/runbook.md#quorateagentnodenameconflict

@@ -12,10 +12,12 @@ use std::time::{Duration, Instant};
 use test_support::nodes::{Nodes, free_port, http};
 use test_support::{skipped, temporary};
 
+use crate::agent::support::node_and_agent;
+
 const SOON: Duration = Duration::from_secs(60);
 const PARTITION: &str = r#"{"peers":{"2":{"incoming":{"drop":true},"outgoing":{"drop":true}}}}"#;
 
-/// The metrics of a node.
+/// The metrics of a node or an agent.
 struct Metrics(String);
 
 impl Metrics {
@@ -182,9 +184,11 @@ fn each_event_changes_its_metric() {
 
 #[test]
 fn alerts_and_dashboard_use_metrics_that_exist() {
-    let nodes = Nodes::start(1, &[]);
+    let (nodes, agent) = node_and_agent(&[]);
     let metrics = Metrics::of(&nodes, 0);
-    let known = metrics.names();
+    let agent_metrics = Metrics(agent.get("/metrics").body);
+    let mut known = metrics.names();
+    known.extend(agent_metrics.names());
     let of_histogram = |name: &str| {
         let parts = ["_bucket", "_sum", "_count"];
         parts.iter().any(|part| name.strip_suffix(part).is_some_and(|name| known.contains(name)))
@@ -203,6 +207,7 @@ fn alerts_and_dashboard_use_metrics_that_exist() {
         used.extend(own);
     }
     assert!(used.len() > 30, "{used:?}");
+    assert!(used.iter().any(|name| name.starts_with("quorate_agent_")), "{used:?}");
     serde_json::from_str::<serde_json::Value>(
         &fs::read_to_string(deploy.join("grafana.json")).unwrap(),
     )
