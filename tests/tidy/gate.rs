@@ -1,6 +1,9 @@
 //! Checks that CI runs every test, and that the tests, pages and headings cited in the docs exist.
 
+use std::fs;
 use std::path::Path;
+
+use test_kit::pages;
 
 use super::{Source, read, root, sources};
 
@@ -116,40 +119,57 @@ fn anchor(heading: &str) -> String {
     words.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
 }
 
-/// Returns the links to pages or headings that do not exist. Links are relative to `dir`.
-fn dead_links<'a>(dir: &Path, text: &'a str) -> Vec<&'a str> {
-    let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-    let own = links.filter(|link| !link.contains("://") && link.contains(".md"));
-    own.filter(|link| {
-        let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-        let page = std::fs::read_to_string(dir.join(file)).unwrap_or_default();
-        !page
-            .lines()
-            .any(|line| line.starts_with('#') && (heading.is_empty() || anchor(line) == heading))
-    })
-    .collect()
+/// Returns whether a link on a page leads to a file, and to a heading if it names one.
+fn is_valid_link(page: &Path, link: &str) -> bool {
+    let (file, heading) = link.split_once('#').unwrap_or((link, ""));
+    let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };
+    if heading.is_empty() {
+        return target.exists();
+    }
+    let text = fs::read_to_string(target).unwrap_or_default();
+    text.lines().any(|line| line.starts_with('#') && anchor(line) == heading)
 }
 
 #[test]
 fn links_between_pages_are_valid() {
-    let mut pages = test_kit::pages("docs");
-    pages.extend(["README.md", "SECURITY.md", "benches/README.md"].map(|page| root().join(page)));
-    assert!(pages.len() > 8, "{pages:?}");
-    for page in pages {
-        let text = std::fs::read_to_string(&page).unwrap();
-        assert_eq!(
-            dead_links(page.parent().unwrap(), &text),
-            Vec::<&str>::new(),
-            "{}",
-            page.display()
-        );
+    let mut all = ["docs", "benches", "src"].map(pages).concat();
+    let top = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"];
+    all.extend(top.map(|page| root().join(page)));
+    // This is the template of benches/README.md.
+    all.retain(|page| !page.ends_with("src/page.md"));
+    for page in all {
+        let text = fs::read_to_string(&page).unwrap();
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains(':')) {
+            assert!(is_valid_link(&page, link), "{} links to {link}", page.display());
+        }
     }
-    assert_eq!(
-        dead_links(
-            root(),
-            "[a](README.md#nothing) [b](docs/none.md) [c](docs/reference/cli.md#locks)"
-        )
-        .len(),
-        2
-    );
+
+    for link in ["#nothing", "SECURITY.md#nothing", "docs/none.png"] {
+        assert!(!is_valid_link(&root().join("README.md"), link), "{link}");
+    }
+}
+
+#[test]
+fn the_index_links_to_every_page() {
+    let index = read("docs/README.md");
+    for page in pages("docs") {
+        let path = page.strip_prefix(root().join("docs")).unwrap();
+        // The protocol has an index of its own.
+        if path != Path::new("README.md") && !path.starts_with("internals/protocol") {
+            assert!(index.contains(&format!("]({})", path.display())), "{}", path.display());
+        }
+    }
+}
+
+#[test]
+fn every_alert_links_to_its_section_of_the_runbook() {
+    let rules = read("deploy/alerts.yaml");
+    let alerts = rules.split("- alert: ").skip(1).collect::<Vec<_>>();
+    assert!(!alerts.is_empty());
+    for alert in alerts {
+        let link = format!("docs/operations/runbook.md#{}", anchor(alert.lines().next().unwrap()));
+        assert!(alert.contains(&format!("runbook_url: {link}\n")), "{alert}");
+        assert!(is_valid_link(&root().join("README.md"), &link), "{link}");
+    }
 }

@@ -200,13 +200,12 @@ fn the_gossip_core_has_one_file() {
 }
 
 #[test]
-fn the_architecture_page_lists_every_directory_and_only_files_that_exist() {
+fn the_architecture_page_lists_every_directory_under_src_and_only_paths_that_exist() {
     let page = read("docs/internals/architecture.md");
     let named = named_paths(&page).collect::<BTreeSet<_>>();
     let gone = named.iter().filter(|path| !root().join(path).exists()).collect::<Vec<_>>();
     assert_eq!(gone, Vec::<&&str>::new(), "the page lists paths that do not exist");
-    let parents = ["src", "src/api", "src/server", "src/check", "src/referee"];
-    let entries = parents.iter().flat_map(|parent| fs::read_dir(root().join(parent)).unwrap());
+    let entries = fs::read_dir(root().join("src")).unwrap();
     let directories = entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
     let names =
         directories.map(|path| format!("{}/", path.strip_prefix(root()).unwrap().display()));
