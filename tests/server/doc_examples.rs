@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use test_kit::{pages, root};
 use test_support::nodes::{free_port, http, quorate_path};
-use test_support::{skipped, temporary};
+use test_support::{skipped, temporary, until};
 
 use super::dev::{Dev, free_ports};
 
@@ -40,8 +40,8 @@ const LANGUAGES: [(&str, &str, &str); 1] = [(
 /// The first client port and the first peer port that the docs use.
 const PRINTED_PORTS: [u16; 2] = [7401, 7501];
 /// The pages whose examples register names without a lease.
-const TOURS: [&str; 3] =
-    ["docs/start/tutorial.md", "docs/reference/cli.md", "docs/reference/http-api.md"];
+const TOURS: [&str; 4] =
+    ["README.md", "docs/start/tutorial.md", "docs/reference/cli.md", "docs/reference/http-api.md"];
 
 /// Commands that belong together, and the comment before them.
 struct Block {
@@ -358,9 +358,14 @@ pub fn lacks(program: &str) -> bool {
 
 #[track_caller]
 fn on_fresh_cluster(page: &str, least: usize) {
+    on_cluster_with(&[], page, least);
+}
+
+#[track_caller]
+fn on_cluster_with(flags: &[&str], page: &str, least: usize) {
     if !lacks("curl") && !lacks("jq") {
         let dir = temporary();
-        let cluster = Dev::start(&dir, free_ports(), &[]);
+        let cluster = Dev::start(&dir, free_ports(), flags);
         cluster.says("Ctrl-C stops the cluster");
         Run::new(cluster.port).page(page, least);
         if TOURS.contains(&page) {
@@ -373,14 +378,16 @@ fn on_fresh_cluster(page: &str, least: usize) {
 /// `quorate dev` keeps such a name across restarts, so an election for it would wait forever.
 fn assert_blocks_no_other_page(page: &str, port: u16) {
     let mut left = Vec::new();
-    for path in ["/v1/cp/names?consistency=stale", "/v1/ap/names"] {
-        // No page stops or isolates the third server.
-        let list = http(port + 2, "GET", path, "").unwrap().json();
-        let permanent =
-            list["names"].as_array().unwrap().iter().filter(|entry| entry["lease"].is_null());
-        left.extend(permanent.map(|entry| entry["name"].as_str().unwrap().to_owned()));
-    }
-    assert!(!left.is_empty(), "{page} leaves no name behind: remove it from TOURS");
+    until(&format!("{page} has left a name behind, as a page in TOURS does"), || {
+        for path in ["/v1/cp/names?consistency=stale", "/v1/ap/names"] {
+            // No page stops or isolates the third server.
+            let list = http(port + 2, "GET", path, "").unwrap().json();
+            let names = list["names"].as_array().unwrap();
+            let permanent = names.iter().filter(|entry| entry["lease"].is_null());
+            left.extend(permanent.map(|entry| entry["name"].as_str().unwrap().to_owned()));
+        }
+        !left.is_empty()
+    });
 
     let pages = pages("docs").into_iter().chain([root().join("README.md")]);
     for other in pages.filter(|other| !other.ends_with(page)) {
@@ -394,7 +401,8 @@ fn assert_blocks_no_other_page(page: &str, port: u16) {
 
 #[test]
 fn the_readme_works_as_printed() {
-    on_fresh_cluster("README.md", 1);
+    on_fresh_cluster("README.md", 2);
+    on_cluster_with(&["--mode", "ap"], "README.md", 2);
 }
 
 #[test]
