@@ -1,9 +1,12 @@
 defmodule Quorate.Client do
   @moduledoc false
-  # Sends hedged requests to the servers of one cluster. If a server fails or does not respond for a
-  # while, the next server is tried, until the deadline. The earlier request stays in flight,
-  # because its server may only be slow. Every request must therefore be idempotent, unless it is
-  # sent with `call_once/5`.
+  # Sends requests to the servers of one cluster. If a server fails or does not respond for a while,
+  # the next server is tried, until the deadline. Every request must therefore be idempotent, unless
+  # it is sent with `call_once/5`.
+  #
+  # Reads and lease requests are hedged: the earlier attempt stays in flight, because its server may
+  # only be slow (protocol H10). A write to an entry has one attempt in flight at a time, because a
+  # duplicate that arrives after the response would overwrite newer metadata.
   #
   # Later requests start at the server that responded, until a healthier one is found (`ap`).
 
@@ -207,7 +210,7 @@ defmodule Quorate.Client do
   write was certainly not applied, and otherwise returns `{:error, {:unknown, why}}`.
   """
   def call_once(config, method, path, body, headers) do
-    deadline = System.monotonic_time(:millisecond) + config.timeout
+    deadline = now() + config.timeout
     request = {method, path, JSON.encode(body), headers}
 
     call = %{
@@ -339,8 +342,13 @@ defmodule Quorate.Client do
       config: config,
       request: {method, path, if(body, do: JSON.encode(body), else: "")},
       timeout: timeout,
-      deadline: System.monotonic_time(:millisecond) + timeout,
+      deadline: now() + timeout,
+      is_hedged: method == "GET" or String.starts_with?(path, "/leases"),
       mark: Servers.mark(config),
+      first: nil,
+      # When each server's latest attempt began, and the duration of the longest failed attempt.
+      began: %{},
+      longest: 0,
       # The servers with a request in flight, and each server's attempt count and last error.
       running: [],
       tries: %{},
@@ -379,13 +387,34 @@ defmodule Quorate.Client do
         await(call, if(call.running == [], do: 10, else: 100))
 
       [server | others] ->
-        start_attempt(call, server)
-        # The first server probably works, so it gets a third of the time. The rest is shared.
-        shares = if call.tries == %{}, do: 3, else: length(others) + 1
-        tries = Map.update(call.tries, server, 1, &(&1 + 1))
-        call = %{call | running: [server | call.running], tries: tries}
-        await(call, min(div(time_left(call), shares), @silence_max))
+        {timeout, delay} = attempt_times(call, others)
+        start_attempt(%{call | deadline: now() + timeout}, server)
+
+        call = %{
+          call
+          | first: call.first || server,
+            running: [server | call.running],
+            tries: Map.update(call.tries, server, 1, &(&1 + 1)),
+            began: Map.put(call.began, server, now())
+        }
+
+        await(call, delay)
     end
+  end
+
+  # Returns the timeout of an attempt, and how long to wait for it before asking another server.
+  defp attempt_times(%{is_hedged: true} = call, others) do
+    # The first server probably works, so it gets a third of the time. The rest is shared.
+    shares = if call.tries == %{}, do: 3, else: length(others) + 1
+    {time_left(call), min(div(time_left(call), shares), @silence_max)}
+  end
+
+  defp attempt_times(call, others) do
+    left = time_left(call)
+    share = if others == [] or left <= div(call.timeout, 10), do: left, else: div(left, 2)
+    # The attempt will be cancelled, so it needs enough time for a distant server.
+    timeout = share |> max(2 * Servers.write_time(call.config)) |> min(left)
+    {timeout, left}
   end
 
   defp idle_servers(call) do
@@ -431,6 +460,7 @@ defmodule Quorate.Client do
         call = %{
           call
           | agreement: agreement,
+            longest: max(call.longest, elapsed(call, server)),
             overloaded: overloaded?(response),
             was_sent: call.was_sent or not not_applied?(response)
         }
@@ -440,6 +470,9 @@ defmodule Quorate.Client do
           else: await(call, pause(call, Map.get(call.tries, List.first(idle_servers(call)), 0)))
 
       {server, {:ok, status, body, health}, _response} ->
+        if elem(call.request, 0) != "GET",
+          do: Servers.set_write_time(call.config, elapsed(call, server))
+
         Servers.prefer(call.config, server, call.mark)
         Servers.set_silent(call.config, server, false)
         Limiter.responded(call.config)
@@ -459,6 +492,7 @@ defmodule Quorate.Client do
   defp give_up(%{config: config, request: {method, _, _}} = call) do
     case Agreement.undisputed(call.agreement) do
       nil ->
+        unless call.is_hedged, do: note_timeout(call)
         {:error, why_failed(call)}
 
       {server, status, body} ->
@@ -473,7 +507,16 @@ defmodule Quorate.Client do
     end
   end
 
-  defp time_left(call), do: max(call.deadline - System.monotonic_time(:millisecond), 0)
+  # Gives the next write more time, and makes it start at another server.
+  defp note_timeout(call) do
+    unfinished = Enum.map(call.running, &elapsed(call, &1))
+    Servers.set_write_time(call.config, Enum.max([call.longest | unfinished]))
+    Servers.avoid(call.config, call.first)
+  end
+
+  defp elapsed(call, server), do: now() - call.began[server]
+  defp time_left(call), do: max(call.deadline - now(), 0)
+  defp now, do: System.monotonic_time(:millisecond)
 
   defp why_failed(call) do
     silent = Map.new(call.running, &{&1, "no response within #{call.timeout} ms"})

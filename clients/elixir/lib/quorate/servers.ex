@@ -40,8 +40,15 @@ defmodule Quorate.Servers do
     # - `seed`: spreads clients over the addresses of a host name.
     # - `looked_up`, `searched`: when the last DNS lookup and search for a better server began.
     # - `unawaited`: the number of releases in flight to silent servers.
-    shared = %{looked_up: long_ago(), searched: long_ago(), unawaited: :atomics.new(1, [])}
-    Map.merge(shared, %{endpoints: endpoints, first: :atomics.new(1, []), seed: make_ref()})
+    %{
+      endpoints: endpoints,
+      first: :atomics.new(1, []),
+      seed: make_ref(),
+      looked_up: long_ago(),
+      searched: long_ago(),
+      unawaited: :atomics.new(1, []),
+      write_time: :atomics.new(1, [])
+    }
   end
 
   defp long_ago do
@@ -101,6 +108,11 @@ defmodule Quorate.Servers do
   def avoid(config, server) do
     with [^server, next | _] <- list(config), do: prefer(config, next)
   end
+
+  @doc "Returns the ms of the latest write's successful attempt, or of its longest if it failed."
+  def write_time(config), do: :atomics.get(config.write_time, 1)
+
+  def set_write_time(config, time), do: :atomics.put(config.write_time, 1, time)
 
   @doc "Returns whether a release has timed out at a server that has not responded since."
   def silent?(config, server), do: :persistent_term.get(silent_key(config, server), false)

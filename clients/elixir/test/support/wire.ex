@@ -3,7 +3,8 @@ defmodule Wire do
 
   @doc """
   Options: `:ip` and `:port` to listen on; `:report_to` gets `{:request, text}`; `:lose_response_to`
-  is a method whose requests reach the server, but whose responses are lost.
+  is a method whose requests reach the server, but whose responses are lost; `:before_request` is
+  called with each request's text, and delays the request until it returns.
   """
   def start_link(port, options \\ []) do
     ip = Keyword.get(options, :ip, {127, 0, 0, 1})
@@ -43,6 +44,7 @@ defmodule Wire do
   defp relay(client, server, cut, options) do
     with {:ok, request} <- :gen_tcp.recv(client, 0) do
       if options[:report_to], do: send(options[:report_to], {:request, request})
+      if options[:before_request], do: options[:before_request].(request)
       if :atomics.get(cut, 1) == 0, do: :gen_tcp.send(server, request)
 
       if String.starts_with?(request, List.wrap(options[:lose_response_to])) do
