@@ -114,4 +114,4 @@ class Load:
         for writer in self._writers:
             writer.join()
         counts = {mode: len(names) for mode, names in self.acknowledged.items()}
-        print(f"acknowledged: {counts}; failed requests: {len(self.failures)}", flush=True)
+        print(f"acknowledged: {counts}; failed requests: {len(self.failures)}", *self.failures[:3], sep="\n", flush=True)
