@@ -24,8 +24,9 @@ use crate::cli::{Exit, logging};
 
 /// How long to wait for a node to become ready before reporting that it is not.
 const START_MAX: Duration = Duration::from_secs(15);
-/// How long to wait for the nodes to exit.
-const STOP_MAX: Duration = Duration::from_secs(6);
+/// How long to wait for the nodes to exit. A leader may need 5 s to hand over, and then 2 s for its
+/// requests.
+const STOP_MAX: Duration = Duration::from_secs(10);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// The offset from a node's HTTP port to its peer port.

@@ -74,6 +74,16 @@ impl Regions {
 }
 
 #[test]
+fn c19_a_leader_does_not_wait_for_a_successor_when_all_servers_stop() {
+    simulated(async |simulation, test| {
+        let Regions { nodes, .. } = Regions::start(&simulation, &test, 20).await;
+        let began = Instant::now();
+        join_all(nodes.nodes.values().map(|node| node.terminate())).await;
+        assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    });
+}
+
+#[test]
 fn c19_writes_pause_for_few_round_trips_during_a_rolling_restart() {
     simulated(async |simulation, test| {
         let Regions { nodes, round_trip, .. } = Regions::start(&simulation, &test, 400).await;

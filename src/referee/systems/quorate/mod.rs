@@ -42,7 +42,8 @@ use crate::run::system::{
 const STARTS_MAX: usize = 3;
 /// Time allowed for every node to become ready and to know all its peers.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A leader may need 5 s to hand over, and then 2 s for its requests.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of requests that are not part of the workload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the round trip of a probe.

@@ -224,7 +224,8 @@ impl RaftRegistry {
         }
     }
 
-    /// Transfers the leadership to the best successor, if this node leads. Returns by the deadline.
+    /// Transfers the leadership to the best successor, if this node leads. Returns by the deadline,
+    /// or when no election can succeed, as when all nodes stop together.
     pub async fn resign(&self, deadline: Instant) {
         if self.leadership.leader() != KnownLeader::ThisNode {
             return;
@@ -232,7 +233,15 @@ impl RaftRegistry {
         let membership = self.view.membership().borrow().clone();
         if let Some(successor) = self.best_successor(&membership) {
             let change = MembershipChange::Lead { node: Some(successor) };
-            let _ = self.transfer_lead(successor, &change, deadline).await;
+            let quorum_lost = async {
+                while self.leadership.has_quorum() {
+                    tokio::time::sleep(POLL_PERIOD).await;
+                }
+            };
+            tokio::select! {
+                _ = self.transfer_lead(successor, &change, deadline) => {}
+                () = quorum_lost => {}
+            }
         }
     }
 
