@@ -98,7 +98,6 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
     let mut clients = JoinSet::new();
     for (at, mut own) in connections.into_iter().enumerate() {
         let fresh = cluster.fresh.clone();
-        let added = cluster.added.clone();
         clients.spawn(async move {
             let mut requests = Requests::default();
             let mut newest = 0;
@@ -121,10 +120,6 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
                 let took = sent.elapsed();
                 if result.is_err() {
                     *connection = Connection::open(kind, *addr).await?;
-                } else if work == Work::Register {
-                    added.fetch_add(1, Ordering::Relaxed);
-                } else if work == Work::Unregister {
-                    added.fetch_sub(1, Ordering::Relaxed);
                 }
                 if sent + took >= begin {
                     requests.took.push(took);

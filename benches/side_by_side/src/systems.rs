@@ -192,15 +192,7 @@ impl System {
                 proxies.spawn(delay::serve(at[2], at[1], round_trip / 2));
             }
         }
-        Ok(Cluster {
-            kind: self.kind,
-            mode: self.mode,
-            nodes,
-            fresh,
-            added: Arc::default(),
-            data,
-            _proxies: proxies,
-        })
+        Ok(Cluster { kind: self.kind, mode: self.mode, nodes, fresh, data, _proxies: proxies })
     }
 }
 
@@ -221,8 +213,6 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// The number of the next name that a client registers.
     pub fresh: Arc<AtomicU64>,
-    /// The number of names that clients have registered and not deleted.
-    pub added: Arc<AtomicU64>,
     pub data: TempDir,
     _proxies: JoinSet<std::io::Result<()>>,
 }

@@ -1,7 +1,6 @@
 //! What is measured, on which systems, and in which order.
 
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 
 use anyhow::ensure;
 use rustix::process::Signal;
@@ -104,20 +103,16 @@ impl SystemRun<'_> {
         Ok(())
     }
 
-    async fn many_names(&self, report: &mut Report) -> anyhow::Result<()> {
+    async fn many_names(&mut self, report: &mut Report) -> anyhow::Result<()> {
         let names = self.args.names;
-        let (cluster, first) = match &self.warm {
-            Some(cluster) => (cluster.clone(), FIRST_NAMES),
-            None => (Rc::new(self.system.start(SERVERS).await?), 0),
-        };
-        // The names that earlier measurements have left count towards the total.
-        let filled = names.saturating_sub(cluster.added.load(Ordering::Relaxed));
-        ensure!(filled >= first, "the rounds have left too many names: raise --names");
-        load::fill(&cluster, first..filled).await?;
+        // ZooKeeper's cluster still has the names of all rounds.
+        self.warm = None;
+        let cluster = self.filled_cluster().await?;
+        load::fill(&cluster, FIRST_NAMES..names).await?;
 
         let writes = self.load(&[Work::Register, Work::Unregister], CLIENTS);
         report.add(self.system, Workload::LargeWrites { names }, load::run(&cluster, writes).await);
-        let lookups = Load { names: filled, ..self.load(&[Work::Lookup], CLIENTS) };
+        let lookups = Load { names, ..self.load(&[Work::Lookup], CLIENTS) };
         report.add(
             self.system,
             Workload::LargeLookups { names },
