@@ -225,7 +225,8 @@ class Package(unittest.TestCase):
         self.db1.shell(rf"mkdir {drop_in}; printf '[Service]\nSupplementaryGroups=consul\n' > {drop_in}/consul.conf")
         with self.db1.settings("QUORATE_CONFIG_DIR=/etc/consul.d", file=AGENT_SETTINGS):
             self.db1.shell("systemctl daemon-reload; systemctl restart quorate-agent")
-            definition = '{"service": {"name": "cache", "address": "10.0.0.7", "port": 1}}'
+            admin = self.db1.shell("cat admin.token").strip()
+            definition = json.dumps({"service": {"name": "cache", "address": "10.0.0.7", "port": 1, "token": admin}})
             self.db1.shell(f"echo '{definition}' > /etc/consul.d/cache.json; systemctl reload quorate-agent")
             until("the definition is loaded", lambda: "10.0.0.7" in send_to_agent("GET /v1/catalog/service/cache"))
 
