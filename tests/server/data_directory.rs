@@ -30,10 +30,12 @@ fn assert_has(nodes: &mut Nodes, path: &str) {
     assert_eq!(http(nodes.http_port(0), "GET", path, "").unwrap().status, 200);
 }
 
-/// Waits until a server has failed, and returns its last line.
+/// Waits until a server has failed, and returns the line with the reason. Its other threads can
+/// still log after that line.
 fn failure(nodes: &mut Nodes, at: usize) -> String {
     assert_eq!(nodes.wait_ended(at).code(), Some(3), "{}", nodes.log(at));
-    nodes.last_log_line(at)
+    let log = nodes.log(at);
+    log.lines().rfind(|line| line.starts_with("quorate: ")).expect(&log).to_owned()
 }
 
 /// Returns the command that restores a backup into the directory of the first server.
