@@ -137,6 +137,7 @@ fn links_between_pages_are_valid() {
     all.extend(top.map(|page| root().join(page)));
     // This is the template of benches/README.md.
     all.retain(|page| !page.ends_with("src/page.md"));
+    assert!(all.len() > 8, "{all:?}");
     for page in all {
         let text = fs::read_to_string(&page).unwrap();
         let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
