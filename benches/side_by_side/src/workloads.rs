@@ -1,7 +1,5 @@
 //! What is measured, on which systems, and in which order.
 
-use std::rc::Rc;
-
 use anyhow::ensure;
 use rustix::process::Signal;
 use tokio::io::{copy, sink};
@@ -23,10 +21,9 @@ const SERVERS: usize = 3;
 
 /// Measures all systems. A failure is recorded in the report, and the run continues.
 pub async fn measure(report: &mut Report, systems: &[System], args: &Args) {
-    let mut runs =
-        systems.iter().map(|system| SystemRun { system, args, warm: None }).collect::<Vec<_>>();
+    let mut runs = systems.iter().map(|system| SystemRun { system, args }).collect::<Vec<_>>();
     for _ in 0..args.rounds.get() {
-        for run in &mut runs {
+        for run in &runs {
             let result = run.requests(report).await;
             report.check(run.system, "registrations and lookups", result);
         }
@@ -37,13 +34,12 @@ pub async fn measure(report: &mut Report, systems: &[System], args: &Args) {
         return;
     }
 
-    for mut run in runs.into_iter().filter(|run| run.system.kind != Kind::Floor) {
+    for run in runs.into_iter().filter(|run| run.system.kind != Kind::Floor) {
         let system = run.system;
         if system.mode == Mode::Cp {
             let result = run.many_names(report).await;
             report.check(system, "many names", result);
         }
-        run.warm = None;
 
         let result = run.empty_cluster(report).await;
         report.check(system, "an empty cluster", result);
@@ -62,8 +58,6 @@ pub async fn measure(report: &mut Report, systems: &[System], args: &Args) {
 struct SystemRun<'a> {
     system: &'a System,
     args: &'a Args,
-    /// ZooKeeper's cluster, which is kept because its warm-up takes longer than its measurements.
-    warm: Option<Rc<Cluster>>,
 }
 
 impl SystemRun<'_> {
@@ -71,12 +65,9 @@ impl SystemRun<'_> {
         Load { works, clients, names: FIRST_NAMES, time: self.args.time }
     }
 
-    /// Returns a cluster with the first names. The cluster is new, except for ZooKeeper.
-    async fn filled_cluster(&mut self) -> anyhow::Result<Rc<Cluster>> {
-        if let Some(cluster) = &self.warm {
-            return Ok(cluster.clone());
-        }
-        let cluster = Rc::new(self.system.start(SERVERS).await?);
+    /// Returns a new cluster with the first names.
+    async fn filled_cluster(&self) -> anyhow::Result<Cluster> {
+        let cluster = self.system.start(SERVERS).await?;
         load::fill(&cluster, 0..FIRST_NAMES).await?;
 
         if cluster.kind == Kind::ZooKeeper {
@@ -85,12 +76,11 @@ impl SystemRun<'_> {
                 let mixed = self.load(&[Work::Register, Work::Lookup, Work::Unregister], clients);
                 load::run(&cluster, Load { time: self.args.jvm_warm_up / 3, ..mixed }).await?;
             }
-            self.warm = Some(cluster.clone());
         }
         Ok(cluster)
     }
 
-    async fn requests(&mut self, report: &mut Report) -> anyhow::Result<()> {
+    async fn requests(&self, report: &mut Report) -> anyhow::Result<()> {
         let cluster = self.filled_cluster().await?;
         for clients in [CLIENTS, MANY_CLIENTS] {
             let values = load::run(&cluster, self.load(&[Work::Lookup], clients)).await;
@@ -103,10 +93,8 @@ impl SystemRun<'_> {
         Ok(())
     }
 
-    async fn many_names(&mut self, report: &mut Report) -> anyhow::Result<()> {
+    async fn many_names(&self, report: &mut Report) -> anyhow::Result<()> {
         let names = self.args.names;
-        // ZooKeeper's cluster still has the names of all rounds.
-        self.warm = None;
         let cluster = self.filled_cluster().await?;
         load::fill(&cluster, FIRST_NAMES..names).await?;
 
