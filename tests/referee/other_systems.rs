@@ -120,13 +120,17 @@ fn consul_and_cp_behind_our_agent_are_linearizable_through_one_adapter() {
 #[test]
 #[ignore = "long: other people's systems"]
 fn global_gives_one_name_to_both_sides_of_a_partition() {
-    // Requests in flight when a partition begins must finish before it heals. Otherwise they would
-    // reconnect the nodes.
     let Some(report) = through_halves("erlang-global", "24") else { return };
     let found = of(&report, "erlang-global");
     assert_ne!(found["duplicates"]["names"], 0, "{}", found["promises"]);
-    // The nodes stay disconnected although the partition has healed.
-    assert_eq!(verdict(found, "agreement"), "violated", "{}", found["promises"]);
+
+    // The nodes usually stay disconnected after the heal, but any late message reconnects them. OTP
+    // then kills one owner of each duplicate name, and without that the nodes cannot agree.
+    let has_reconnected = fact(found, "processes killed by a conflict") != "0";
+    match verdict(found, "agreement") {
+        "holds" => assert!(has_reconnected, "{}", found["facts"]),
+        other => assert_eq!(other, "violated", "{}", found["promises"]),
+    }
 }
 
 #[test]
