@@ -201,6 +201,7 @@ async fn an_admin_revokes_all_leases_of_one_credential_page_by_page() {
         assert_eq!(ci.register(mode, "ci/".into(), 2, Some("7")).await, 200);
     }
     assert!(shop.run("lease revoke-all ci").unwrap_err().contains("admin"));
+    assert!(root.run("lease revoke-all (anonymous)").unwrap_err().contains("is not a credential"));
     assert_eq!(
         root.run("lease revoke-all ci").unwrap(),
         "ap: revoked 300 leases of ci\ncp: revoked 300 leases of ci\n"

@@ -163,6 +163,13 @@ pub(crate) fn revoke_all(args: RevokeAllArgs) -> anyhow::Result<Exit> {
             failures.extend(failure);
         }
         Ok(match failures.into_iter().min() {
+            None if revoked == 0 && args.credential.as_str() == ANONYMOUS => {
+                eprintln!(
+                    "quorate: {ANONYMOUS} is not a credential; find the leases with \
+                     `quorate lease list`, and use `quorate lease revoke ID`"
+                );
+                Exit::Usage
+            }
             None if revoked == 0 => {
                 eprintln!(
                     "quorate: {} has no leases; `quorate usage` lists the credentials that do",
