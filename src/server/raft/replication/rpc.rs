@@ -7,6 +7,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use quorate_api::NodeId;
@@ -79,12 +80,10 @@ impl RpcServer {
         let mut incoming = None;
         loop {
             let received = match incoming {
-                Some(_) => timeout(PIECE_TIMEOUT, inbox.recv())
-                    .await
-                    .unwrap_or_else(|late| Err(late.into())),
-                None => inbox.recv().await,
+                Some(IncomingSnapshot { vote, .. }) => self.next_piece(&mut inbox, vote).await,
+                None => inbox.recv().await.ok(),
             };
-            let Ok(bytes) = received else { return };
+            let Some(bytes) = received else { return };
             self.contacts.heard(link.peer);
             let mut request = match decode_request(bytes) {
                 Ok(request) => request,
@@ -121,6 +120,19 @@ impl RpcServer {
             if link.writer.send_all(&responses).await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// Waits for the next piece of a snapshot. Returns `None` if its sender has disconnected,
+    /// stalled or been deposed, because the next leader's snapshot has to wait for this one
+    /// (protocol S4).
+    async fn next_piece(&self, inbox: &mut RequestInbox, sender: Vote) -> Option<Bytes> {
+        let mut metrics = self.raft.server_metrics();
+        let deposed = metrics.wait_until(|own| own.vote.leader_id().term > sender.leader_id().term);
+        tokio::select! {
+            biased;
+            _ = deposed => None,
+            piece = timeout(PIECE_TIMEOUT, inbox.recv()) => piece.ok()?.ok(),
         }
     }
 

@@ -237,6 +237,40 @@ async fn a_cluster_keeps_serving_and_restarts_after_hostile_messages() {
     }
 }
 
+/// A leader whose disk hangs keeps sending its snapshot after it has been replaced.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn s4_a_deposed_leaders_snapshot_does_not_block_that_of_its_successor() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.register(3, "before", "a").await.unwrap();
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    let deposed = cluster.outsider(1).await;
+    let successor = cluster.outsider(2).await;
+    let at = cluster.address(3);
+    let term = cluster.nodes[&3].status().term;
+    let meta =
+        SnapshotMeta { last_log_id: Some(id(term, 1_000)), last_membership: members(&[1, 2, 3]) };
+    let announced = |vote, pieces| {
+        message::encode_small(&SmallRequest::Snapshot { vote, meta: meta.clone(), pieces })
+    };
+
+    let mut link = deposed.dial(3, &at, Purpose::Snapshot).await.unwrap();
+    link.writer.send(&announced(Vote::new_committed(term + 1, 1), 1_000)).await.unwrap();
+    let sending = tokio::spawn(async move {
+        while link.writer.send(&message::encode_piece(b"slow")).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+
+    let vote = Vote::new_committed(term + 2, 2);
+    let first_append = message::encode_append(&append(vote, None, Vec::new()));
+    say(&successor, 3, &at, Purpose::Replication, &[first_append]).await;
+    tokio::time::timeout(SOON, sending).await.expect("the old transfer must end").unwrap();
+    // The node finds that this snapshot is empty only after it has got the permit to write it.
+    let response = say(&successor, 3, &at, Purpose::Snapshot, &[announced(vote, 0)]).await;
+    assert!(matches!(response, RaftResponse::Rejected(why) if why.contains("cannot be read")));
+}
+
 /// Keep-alives of many clients go to the leader in one RPC. With very many records, that RPC once
 /// exceeded a frame, and all requests through this node failed.
 #[tokio::test]
