@@ -14,13 +14,14 @@ mod faults;
 mod holders;
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use rand::RngExt;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::bulk::BulkWriter;
 use self::faults::{ActiveFaults, Disruption, Outage, Target};
@@ -30,6 +31,9 @@ use crate::scenario::pick;
 
 /// The time that the holders get to notice the effects of the last fault.
 const AFTERMATH: Duration = Duration::from_secs(3);
+/// Threads are delayed only for this part of a progress check. Each piece of a snapshot needs a
+/// thread, so the delays alone could make a large transfer miss the deadline.
+const DELAYS_END_AFTER: Duration = Duration::from_secs(7);
 
 /// A part of a run, which begins and ends with a healthy cluster.
 #[derive(Clone, Debug)]
@@ -78,11 +82,7 @@ impl Outages {
     /// Runs the episodes on a cluster whose nodes have this memory budget.
     pub async fn check(&self, cluster: &Arc<Cluster>, memory: usize) -> anyhow::Result<()> {
         cluster.simulation.note("THE OUTAGES BEGIN");
-        let delay_threads = |ms| {
-            let machines = cluster.nodes.values().map(|node| &node.machine);
-            machines.for_each(|it| it.change_disk(|disk| disk.thread_delay_ms_max = ms));
-        };
-        delay_threads(self.thread_delay_ms_max);
+        delay_threads(cluster, self.thread_delay_ms_max);
         let mut faults = ActiveFaults::new(cluster);
         self.check_progress(cluster, &faults).await?;
 
@@ -113,7 +113,7 @@ impl Outages {
                 }
             }
             abandoning.shutdown().await;
-            delay_threads(0);
+            delay_threads(cluster, 0);
             sleep(AFTERMATH).await;
             if let Some(bulk) = bulk {
                 bulk.delete_all().await?;
@@ -160,11 +160,25 @@ impl Outages {
     /// If there is a healthy quorum, checks that each of its nodes accepts a write in time.
     async fn check_progress(&self, cluster: &Cluster, faults: &ActiveFaults) -> anyhow::Result<()> {
         let quorum = faults.healthy_quorum();
-        try_join_all(
-            quorum.into_iter().map(|id| checks::write_in_time(cluster, id, self.has_bulk_writer)),
-        )
-        .await?;
+        let mut writes = pin!(try_join_all(quorum.into_iter().map(|id| checks::write_in_time(
+            cluster,
+            id,
+            self.has_bulk_writer
+        )),));
+        if let Ok(written) = timeout(DELAYS_END_AFTER, &mut writes).await {
+            return written.map(drop);
+        }
+
+        delay_threads(cluster, 0);
+        writes.await?;
+        delay_threads(cluster, self.thread_delay_ms_max);
         Ok(())
+    }
+}
+
+fn delay_threads(cluster: &Cluster, ms_max: u64) {
+    for node in cluster.nodes.values() {
+        node.machine.change_disk(|disk| disk.thread_delay_ms_max = ms_max);
     }
 }
 
