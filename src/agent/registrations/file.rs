@@ -120,7 +120,10 @@ impl RegistrationFile {
         self.lock()?;
         let new = self.path.with_added_extension("new");
         // A file that is left over might have other permissions, or be somebody's symbolic link.
-        let _ = fs::remove_file(&new);
+        match fs::remove_file(&new) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            result => result?,
+        }
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
         file.write_all(&serde_json::to_vec(&SavedRegistrations {
             rows,

@@ -358,6 +358,8 @@ fn an_agent_serves_from_a_read_only_file_system() {
     let (nodes, agent) = node_and_agent(&flags);
     agent.put("service/register", &web("a", 80, json!({})));
     drop(agent);
+    // An agent that is killed while it saves leaves this file behind.
+    fs::write(file.with_extension("new"), "").unwrap();
 
     for _with_and_without_the_lock_file in 0..2 {
         let plain = command(&[nodes.http_port(0)], &flags);
