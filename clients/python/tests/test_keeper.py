@@ -62,6 +62,12 @@ class KeeperTest(ClusterTest):
             client.election(f"{self.name}/{at}", "a", ttl=TTL, on_lost=on_lost).try_now()
             for at in range(4)
         ]
+        # Leases share a batch only if they were last renewed at about the same time.
+        for leader in [healthy, revoked, removed, slow]:
+            leader._keep_alive_in(0)
+        self.keep_alives(slow, 1)
+        requests.reset_mock()
+
         slow._check_tokens = self.hang()
         other.call(Request("DELETE", f"leases/{revoked.id}"), bool)
         for leader in [removed, slow]:
