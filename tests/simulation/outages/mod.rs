@@ -160,11 +160,8 @@ impl Outages {
     /// If there is a healthy quorum, checks that each of its nodes accepts a write in time.
     async fn check_progress(&self, cluster: &Cluster, faults: &ActiveFaults) -> anyhow::Result<()> {
         let quorum = faults.healthy_quorum();
-        let mut writes = pin!(try_join_all(quorum.into_iter().map(|id| checks::write_in_time(
-            cluster,
-            id,
-            self.has_bulk_writer
-        )),));
+        let write = |id| checks::write_in_time(cluster, id, self.has_bulk_writer);
+        let mut writes = pin!(try_join_all(quorum.into_iter().map(write)));
         if let Ok(written) = timeout(DELAYS_END_AFTER, &mut writes).await {
             return written.map(drop);
         }
