@@ -38,8 +38,9 @@ const HELD_TOKEN: Param = TOKEN.described(
 /// A keep-alive with at most this many ids never waits for larger ones.
 const FEW_IDS: usize = 16;
 /// The age of a backlog from which its party's large keep-alives are rejected. Other requests are
-/// rejected much earlier, so only the keep-alives themselves cause such a backlog (protocol M6).
-const BACKLOG_AGE_MAX: Duration = Duration::from_secs(1);
+/// rejected at half of this age, so that they give way first (protocol M6). A long request may wait
+/// for two turns, which must leave it a good part of the default timeout.
+const BACKLOG_AGE_MAX: Duration = Duration::from_millis(500);
 
 pub fn routes() -> Vec<Route> {
     vec![
