@@ -131,6 +131,11 @@ impl<H: Clone + Ord, V> ConnectionTable<H, V> {
         }
     }
 
+    /// Returns whether a connection is in the table and expendable.
+    pub fn is_expendable(&self, id: ConnectionId) -> bool {
+        self.rows.get(&id).is_some_and(|row| row.is_expendable)
+    }
+
     /// Returns a connection of the largest holder: an expendable one if there is any, among those
     /// the heaviest, and among equals the oldest.
     pub fn victim(&self) -> Option<ConnectionId> {

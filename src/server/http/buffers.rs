@@ -57,7 +57,7 @@ impl ConnectionBuffers {
             }
             let served = serving.as_mut().poll(cx);
 
-            let bytes = self.measure() / STEP_BYTES * STEP_BYTES;
+            let bytes = self.measure(served.is_ready()) / STEP_BYTES * STEP_BYTES;
             let is_stalled_stream = self.socket.is_blocked() && self.stream.initialized();
             if (bytes, is_stalled_stream) != charged {
                 charged = (bytes, is_stalled_stream);
@@ -74,9 +74,11 @@ impl ConnectionBuffers {
         .await
     }
 
-    fn measure(&self) -> usize {
+    fn measure(&self, has_ended: bool) -> usize {
         let is_blocked = self.socket.is_blocked();
-        let mut bytes = if self.socket.had_long_input() { LONG_INPUT_BYTES } else { 0 };
+        // A connection that only lingers discards its input, and has no read buffers.
+        let has_long_input = self.socket.had_long_input() && !has_ended;
+        let mut bytes = if has_long_input { LONG_INPUT_BYTES } else { 0 };
         if is_blocked {
             bytes += BLOCKED_BYTES + self.response_len.load(Ordering::Relaxed);
         }

@@ -16,7 +16,7 @@ use super::auth;
 use super::cpu::WorkClass;
 use super::endpoint::{Admitted, Endpoint, RequestSource};
 use super::request_error::RequestError;
-use super::response::is_command;
+use super::response::{close_after, is_command};
 use super::unread_body::UnreadBody;
 use crate::service::Principal;
 
@@ -25,6 +25,8 @@ const NODE: HeaderName = HeaderName::from_static(header::NODE);
 /// Responses up to this size are not charged, because their connection has a buffer of this size
 /// anyway.
 const SHORT_RESPONSE_LEN: u64 = 4 * 1024;
+/// A longer body, together with its head, may grow the buffers of its connection.
+const SHORT_BODY_LEN: u64 = 6 * 1024;
 
 /// Admits a request or rejects it, and completes the response.
 pub(super) async fn admit_and_count(
@@ -103,6 +105,20 @@ impl Endpoint {
                 return Err(Box::new(error.respond(method)));
             }
         };
+
+        if request.body().size_hint().lower() > SHORT_BODY_LEN
+            && !admission::is_unlimited(&self.template)
+            && !service.connections().has_room_to_grow(&caller)
+        {
+            service.connections().note_rejection(&caller);
+            let mut response = reject(RequestError::overloaded(
+                "this client's connections have no memory left for a long request; try again in a \
+                 moment",
+            ));
+            // Waiting for the rest of the body would take the memory that is missing.
+            close_after(&mut response);
+            return Err(response);
+        }
 
         let permit = Permit::new(&self.context.limits, &caller);
         let taken = match from.is_none_or(|from| from.ticket.admit(&caller)) {

@@ -197,6 +197,17 @@ impl OpenConnections {
         self.tables().is_nearly_full()
     }
 
+    /// Returns whether a client's buffers can grow without evicting its own earlier requests.
+    ///
+    /// The threshold is above that of [`Self::is_nearly_full`], from which grown connections are
+    /// closed after their responses. Idle connections therefore do not use up the room.
+    pub fn has_room_to_grow(&self, caller: &Principal) -> bool {
+        let Tables { admitted, limits, .. } = &*self.tables();
+        admitted.weight() <= limits.bytes / 16 * 15
+            || admitted.victim_for(&Party::of(caller), 0).is_some()
+            || admitted.victim().is_some_and(|victim| admitted.is_expendable(victim))
+    }
+
     /// Remembers a client that got 429, for the log.
     pub fn note_rejection(&self, caller: &Principal) {
         self.tables().last_rejected = Some(Party::of(caller));
@@ -364,5 +375,32 @@ pub struct StreamTicket {
 impl Drop for StreamTicket {
     fn drop(&mut self) {
         self.all.tables().streams.remove(self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_largest_party_lacks_room_and_only_if_it_has_no_stalled_stream() {
+        let all = OpenConnections::new(Meter::default());
+        all.set_limits(ConnectionLimits { bytes: 4 << 20, ..ConnectionLimits::default() });
+        let [greedy, other] =
+            [1, 2].map(|host| Principal::unknown().at(Some([10, 0, 0, host].into())));
+        let quarter = (1 << 20) - CONNECTION_BYTES;
+        let mut tickets = Vec::new();
+        for _ in 0..4 {
+            assert!(all.has_room_to_grow(&greedy));
+            let ticket = all.accept(greedy.address()).await;
+            assert!(ticket.admit(&greedy));
+            ticket.set_buffered(quarter, false);
+            tickets.push(ticket);
+        }
+        assert!(!all.has_room_to_grow(&greedy));
+        assert!(all.has_room_to_grow(&other));
+
+        tickets[2].set_buffered(quarter, true);
+        assert!(all.has_room_to_grow(&greedy));
     }
 }

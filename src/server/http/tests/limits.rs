@@ -15,6 +15,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::support::{Scripted, Server, reference, state, with_credentials};
+use crate::budget::ConnectionLimits;
 use crate::http::{HttpState, ServeOptions, router};
 use crate::service::Credentials;
 use crate::{Rights, create_credential};
@@ -79,6 +80,41 @@ async fn until(mut status: impl AsyncFnMut() -> u16, wanted: u16) {
         assert!(begun.elapsed() < SOON, "{wanted} does not come");
         sleep(Duration::from_millis(10)).await;
     }
+}
+
+#[tokio::test]
+async fn long_requests_beyond_the_memory_of_connections_get_429_and_evict_nothing() {
+    let limits = ConnectionLimits { bytes: 8 << 20, ..ConnectionLimits::default() };
+    let options = ServeOptions { limits, ..ServeOptions::default() };
+    let server = Server::start_with(options, router(reference())).await;
+    let padding = [b' '; 10_000];
+    let body = [&padding, OWNER].concat();
+    let length = format!("Content-Length: {}", body.len());
+    let put = async |body| raw::send(server.addr, "PUT", "/v1/cp/names/a", &[], body).await;
+    assert_eq!(put(OWNER).await.status, 201);
+
+    let mut unfinished = Vec::new();
+    let rejected = loop {
+        let response = put(&body).await;
+        if response.status != 200 {
+            break response;
+        }
+        assert!(unfinished.len() < 100, "so many requests cannot fit");
+        unfinished.push(begun(server.addr, &length, &padding).await);
+    };
+    assert_eq!(rejected.status, 429);
+    assert_eq!(rejected.json()["outcome"], "not_applied");
+    assert_eq!(put(OWNER).await.status, 200, "short requests still fit");
+
+    // The last request may have arrived after the room ran out.
+    unfinished.pop();
+    for stream in &mut unfinished {
+        stream.write_all(OWNER).await.unwrap();
+        let mut status = [0; 12];
+        timeout(SOON, stream.read_exact(&mut status)).await.unwrap().unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+    }
+    assert_eq!(put(&body).await.status, 200, "idle connections leave room");
 }
 
 #[tokio::test]
