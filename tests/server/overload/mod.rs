@@ -28,6 +28,11 @@ const CLOSE: &str = "Connection: close\r\n";
 const PROBE_RATE: f64 = 10.0;
 /// The part of the capacity that has to succeed at twice the capacity.
 const GOODPUT_MIN: f64 = 0.7;
+/// The number of measurements of goodput, whose median is checked. A single one can be too high or
+/// too low by a third, because the speed of a virtual machine changes within seconds.
+const GOODPUT_ROUNDS: usize = 3;
+/// The time for the servers to work off their queues, and for a holder to stop its command.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// One kind of request.
 struct Flood {
@@ -188,13 +193,24 @@ async fn withstands(flood: &Flood, time: Duration) -> bool {
     let Flood { name, target, headers, body, checks_goodput } = flood;
     let mut cluster = LockedCluster::start().await;
     let term = cluster.term().await;
-    let load = Load::new(&cluster.ports, request(target, &cluster.greedy_token, headers, body));
+    let greedy = request(target, &cluster.greedy_token, headers, body);
     // Unlike the holders, some clients open a connection for each request.
     let lookup = request("GET /v1/cp/names/lock-0", &cluster.honest_token, CLOSE, "");
     let probe = Load::new(&cluster.ports, lookup);
 
-    let capacity = load.run(None, time / 3).await.successful;
-    let twice = load.run(Some(2.0 * capacity), time / 2).await;
+    let mut goodputs = Vec::new();
+    let (load, capacity, twice) = loop {
+        let load = Load::new(&cluster.ports, greedy.clone());
+        let capacity = load.run(None, time / 3).await.successful;
+        assert!(capacity > 0.0, "{name}: no request succeeds, even without overload");
+        let twice = load.run(Some(2.0 * capacity), time / 2).await;
+        goodputs.push(twice.successful / capacity);
+        if !checks_goodput || goodputs.len() == GOODPUT_ROUNDS {
+            break (load, capacity, twice);
+        }
+        drop(load);
+        sleep(SETTLING_TIME).await;
+    };
     // The probe has its own thread, so that it does not wait for the load generator.
     let probing = spawn_blocking(move || {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
@@ -203,22 +219,23 @@ async fn withstands(flood: &Flood, time: Duration) -> bool {
     let fivefold = load.run(Some(5.0 * capacity), time).await;
     let honest = probing.await.unwrap();
     drop(load);
-    // A holder needs a moment to stop its command, and the servers to work off their queues.
-    sleep(Duration::from_secs(3)).await;
+    sleep(SETTLING_TIME).await;
 
     let lost = cluster.lost_locks();
     let elections = cluster.term().await - term;
     println!(
-        "{name}: {lost} locks lost, {elections} elections, capacity {capacity:.0}/s, \
-         twice: {twice:.0?}, fivefold: {fivefold:.0?}, honest: {honest:.1?}"
+        "{name}: {lost} locks lost, {elections} elections, goodput {goodputs:.2?}, \
+         capacity {capacity:.0}/s, twice: {twice:.0?}, fivefold: {fivefold:.0?}, \
+         honest: {honest:.1?}"
     );
-    let has_goodput = !checks_goodput || twice.successful >= GOODPUT_MIN * capacity;
+    goodputs.sort_by(f64::total_cmp);
+    let has_goodput = !checks_goodput || goodputs[GOODPUT_ROUNDS / 2] >= GOODPUT_MIN;
     let is_harmless = lost == 0 && elections == 0 && honest.successful > PROBE_RATE / 2.0;
-    capacity > 0.0 && is_harmless && has_goodput
+    is_harmless && has_goodput
 }
 
 #[tokio::test]
-#[ignore = "long: takes ten minutes, and needs the whole machine"]
+#[ignore = "long: takes 18 minutes, and needs the whole machine"]
 async fn no_kind_of_request_costs_another_credential_its_locks() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
