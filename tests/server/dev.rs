@@ -151,6 +151,11 @@ fn dev_starts_without_a_removed_node_and_can_add_another() {
     });
     expect(port + 3, &["whereis", "x"], 0, "y");
     assert_eq!(dev.end(), Some(0));
+
+    let dev = Dev::start(&dir, port, &["--nodes", "1"]);
+    dev.says("keeps its 3 servers: for a smaller one, choose another --data directory");
+    dev.says("Ctrl-C stops the cluster");
+    assert_eq!(dev.end(), Some(0));
 }
 
 #[test]

@@ -76,6 +76,14 @@ pub(crate) fn run(args: DevArgs) -> anyhow::Result<Exit> {
     {
         println!("to add a new server: quorate dev --nodes {next}");
     }
+    if ids.len() > usize::from(args.nodes) {
+        println!(
+            "the cluster in {} keeps its {} servers: for a smaller one, choose another --data \
+             directory",
+            args.data.display(),
+            ids.len()
+        );
+    }
     ensure!(
         !ids.is_empty(),
         "no server of this cluster is left: choose a --data directory other than {}",
