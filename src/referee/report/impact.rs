@@ -116,6 +116,8 @@ pub(super) fn caption(checked: &CheckedRuns) -> String {
     let leaders: Vec<String> = leaders.collect();
     if !leaders.is_empty() {
         caption += &format!(" Before the first fault, {}.", enumerate(&leaders));
+        caption += " The latency without a fault also covers the time after faults, when the \
+            leader may be elsewhere.";
     }
     caption
 }
