@@ -159,7 +159,11 @@ const SYMPTOMS: &[Symptom] = &[
         explains: &[READS],
     },
     Symptom::always("minority-refuses", "responded to writes without a majority", &[]),
-    Symptom::always("nothing-lost", "lost a write on at least one server", &[READS, STATE]),
+    Symptom::always(
+        "nothing-lost",
+        "lost a write on at least one server, or did not replicate it in time",
+        &[READS, STATE],
+    ),
     Symptom::always("durable", "lost an acknowledged write", &[READS, STATE]),
     Symptom::always(
         "nothing-resurrected",
