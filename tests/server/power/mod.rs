@@ -22,7 +22,7 @@ mod sled_threads;
 mod workload;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use test_support::nodes::{Nodes, free_port, quorate_path};
 use test_support::temporary;
@@ -33,8 +33,9 @@ use super::mounts::{enter_own_mounts, run};
 
 /// The flags of a node in which sled's `sync_file_range` is not replaced, as in release 0.2.0.
 const WITHOUT_REAL_SYNCS: &[&str] = &["--inject-bug", "range-syncs"];
-/// The time within which each test must detect that injected bug.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of seeds within which each test must detect that injected bug. The tests of correct
+/// nodes run at least twice as many.
+const DETECTION_SEEDS: usize = 4;
 const EVIDENCE_IS_IN: &str = "the files are in ";
 
 /// Returns the program under test.
@@ -67,12 +68,12 @@ fn keep_evidence(failure: &str, copy_to: impl FnOnce(&Path)) -> String {
     format!("{failure}\n{EVIDENCE_IS_IN}{}", kept.display())
 }
 
-/// Checks that, before the timeout, some seed fails because a node detects damaged data. Other
+/// Checks that one of the first seeds fails because a node detects damaged data. Other
 /// failures do not count: sled may panic on damaged data, but a panic could also have another
 /// cause.
 fn assert_detects_damage(mut run_seed: impl FnMut(u64) -> Result<(), String>) {
     let began = Instant::now();
-    for seed in seeds().take_while(|_| began.elapsed() < DETECTION_TIMEOUT) {
+    for seed in seeds().take(DETECTION_SEEDS) {
         let Err(failure) = run_seed(seed) else { continue };
         println!("detected after {:.1} s: {failure}", began.elapsed().as_secs_f64());
         if let Some((_, kept)) = failure.rsplit_once(EVIDENCE_IS_IN) {
