@@ -189,7 +189,7 @@ pub fn check(guarantee: &Guarantee, table: &[Mutation]) {
     for system in
         table.iter().flat_map(|mutation| mutation.systems.split(',')).collect::<BTreeSet<_>>()
     {
-        let real = TIMELINES.iter().find(|real| real.run.header.system == system).unwrap();
+        let real = timeline_of(system);
         let before = guarantee.on(real);
         assert_eq!(
             before.verdict,
@@ -215,13 +215,7 @@ fn try_at(
     real: &Timeline,
     place: u64,
 ) -> Result<(), String> {
-    let chance = Xoshiro256PlusPlus::seed_from_u64(place);
-    let mut edit = Edit { events: real.run.events.clone(), removed: BTreeSet::new(), chance };
-    let key = (mutation.change)(real, &mut edit).ok_or("the history has no place for it")?;
-    let run = with_events(real.run, edit.finish());
-    if run.events == real.run.events {
-        return Err("it changes nothing".to_owned());
-    }
+    let (key, run) = mutate(real, mutation.change, place)?;
     let checked = guarantee.on(&Timeline::of(&run));
     let is_right = match mutation.expected {
         Expected::Detected => checked.violations.iter().any(|violation| violation.key == key),
@@ -237,6 +231,29 @@ fn try_at(
         )
     };
     if is_right { Ok(()) } else { Err(found()) }
+}
+
+/// Returns the description of the first violation that a mutation causes in a system's history.
+pub fn violation_text(guarantee: &Guarantee, system: &str, change: Change) -> String {
+    let (key, run) = mutate(timeline_of(system), change, 0).unwrap();
+    let violations = guarantee.on(&Timeline::of(&run)).violations;
+    violations.into_iter().find(|violation| violation.key == key).unwrap().text
+}
+
+/// Returns the affected key and the mutated run.
+fn mutate(real: &Timeline, change: Change, place: u64) -> Result<(String, FinishedRun), String> {
+    let chance = Xoshiro256PlusPlus::seed_from_u64(place);
+    let mut edit = Edit { events: real.run.events.clone(), removed: BTreeSet::new(), chance };
+    let key = change(real, &mut edit).ok_or("the history has no place for it")?;
+    let run = with_events(real.run, edit.finish());
+    if run.events == real.run.events {
+        return Err("it changes nothing".to_owned());
+    }
+    Ok((key, run))
+}
+
+fn timeline_of(system: &str) -> &'static Timeline<'static> {
+    TIMELINES.iter().find(|real| real.run.header.system == system).unwrap()
 }
 
 fn with_events(run: &FinishedRun, events: Vec<HistoryEvent>) -> FinishedRun {

@@ -150,7 +150,14 @@ fn violation(
     let (reason, from) = knowledge.reason(reappearance.viewpoint, reappearance.gone);
     let seen = &entry.observations[reappearance.observation];
     let shown = entry.report(timeline, seen, reappearance.look);
+    let known = knowledge.known(grant).get(&reappearance.viewpoint);
+    // A server that knew the grant only by a deadline may never have had it before.
+    let may_be_late = known.is_some_and(|known| matches!(known.basis, Basis::Due(_)));
     let text = match reappearance.gone.basis {
+        Basis::Observation(..) if may_be_late => format!(
+            "{} arrived too late, or disappeared and came back: {reason}, and then {shown}",
+            entry.describe(grant)
+        ),
         Basis::Observation(..) => {
             format!(
                 "{} disappeared and came back: {reason}, and then {shown}",
@@ -175,8 +182,33 @@ pub mod tests {
     use super::*;
     use crate::analysis::grants::AckedGrant;
     use crate::guarantees::entry_edits::*;
-    use crate::guarantees::mutations::{MS, Mutation, SECOND};
+    use crate::guarantees::mutations::{MS, Mutation, SECOND, violation_text};
     use crate::run::history::{EndResult, EventKind, Operation, RegisterResult};
+
+    #[test]
+    fn a_server_that_never_showed_a_name_may_only_have_received_it_late() {
+        let text = violation_text(&GUARANTEE, "ap", |real, edit| {
+            let grant = stays(real, edit)?;
+            let node = edit.pick(never_killed(real).filter(|node| grant.node != Some(*node)))?;
+            watch_longer(real, edit);
+            edit.remove(|event| {
+                event.node == Some(node) && event.operation.key().as_str() == grant.key
+            });
+            hide_name(edit, grant.key, &[node], Span { from: 0, to: real.run_end() + 10 * SECOND })
+        });
+        assert!(text.contains("arrived too late"), "{text}");
+    }
+
+    #[test]
+    fn the_server_that_granted_a_name_cannot_have_received_it_late() {
+        let text = violation_text(&GUARANTEE, "ap", |real, edit| {
+            let grant = stays(real, edit)?;
+            watch_longer(real, edit);
+            let gap = Span { from: real.run_end(), to: real.run_end() + 10 * SECOND };
+            hide_name(edit, grant.key, &[grant.node?], gap)
+        });
+        assert!(text.contains("disappeared and came back") && !text.contains("too late"), "{text}");
+    }
 
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::detected(

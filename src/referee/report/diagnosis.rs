@@ -167,7 +167,7 @@ const SYMPTOMS: &[Symptom] = &[
     Symptom::always("durable", "lost an acknowledged write", &[READS, STATE]),
     Symptom::always(
         "nothing-resurrected",
-        "showed an entry after it had been deleted",
+        "showed an entry after it had been deleted or missing",
         &[READS, STATE],
     ),
     Symptom::always("never-goes-back", "let a server go back to an older state", &[]),
