@@ -59,7 +59,7 @@ fn the_schedule_of_a_failed_run_can_be_replayed_on_another_system() {
     let schedule = kept.join("schedule.json");
     let schedule = schedule.to_str().unwrap();
     let replayed = quorate(
-        &["compare", "--systems", "ap", "--schedule", schedule, "--out", "replayed"],
+        &["compare", "--mode", "ap", "--schedule", schedule, "--out", "replayed"],
         dir.path(),
     );
     assert_eq!(replayed.status.code(), Some(0), "{}", printed(&replayed));

@@ -35,7 +35,13 @@ pub struct CompareArgs {
     /// FILE.toml (a real server, see docs/guides/your-system.md). Other software: etcd, etcd-stale,
     /// zookeeper, consul, erlang-global, erlang-pg, postgresql. Teaching models: caspaxos
     /// (leaderless Paxos), 2pc (two-phase commit), 3pc (three-phase commit)
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "cp,ap")]
+    #[arg(
+        long,
+        alias = "mode",
+        value_name = "LIST",
+        value_delimiter = ',',
+        default_value = "cp,ap"
+    )]
     pub systems: Vec<String>,
     /// Number of servers in each system
     #[arg(long, default_value_t = 5, value_parser = number::<u16>(1..=15))]
