@@ -37,7 +37,7 @@ pub struct CompareArgs {
     /// (leaderless Paxos), 2pc (two-phase commit), 3pc (three-phase commit)
     #[arg(
         long,
-        alias = "mode",
+        visible_alias = "mode",
         value_name = "LIST",
         value_delimiter = ',',
         default_value = "cp,ap"
