@@ -313,6 +313,11 @@ fn entry_table(entries: &[&Entry]) -> String {
     table(&head, rows)
 }
 
+/// Returns a count with its noun, such as "1 name" or "2 names".
+pub(super) fn plural(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 pub(super) fn table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(head.iter().map(|word| word.to_uppercase()));

@@ -154,6 +154,14 @@ fn an_error_has_a_line_for_each_server_and_the_most_important_comes_first() {
 }
 
 #[test]
+fn the_cluster_status_uses_the_singular_for_one_entry() {
+    let nodes = Nodes::start(1, &[]);
+    let port = nodes.http_port(0);
+    expect(port, &["register", "billing", "--owner", "a", "--mode", "ap"], 0, "is owned by a");
+    expect(port, &["cluster"], 0, "ap: 1 name, 0 members, 0 leases");
+}
+
+#[test]
 fn errors_say_what_the_user_can_do() {
     let nodes = Nodes::start(1, &[]);
     let (http, peer) = nodes.ports[0];

@@ -6,7 +6,7 @@ use quorate_client::{Call, Cause, Client, Error};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::cli::output::{Format, UNSURE_NOTE, print_provenance};
+use crate::cli::output::{Format, UNSURE_NOTE, plural, print_provenance};
 use crate::cli::{Exit, connect};
 
 /// The flags that select entries by prefix, instead of the positional argument with the id `key`.
@@ -96,7 +96,7 @@ impl Totals {
             PrefixTarget::Names => "name",
             PrefixTarget::Members => "member",
         };
-        format!("{verb} {} {noun}{}", self.count, if self.count == 1 { "" } else { "s" })
+        format!("{verb} {}", plural(self.count, noun))
     }
 }
 

@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::{differences, survey};
 use crate::cli::Exit;
 use crate::cli::connect::{self, Connect};
-use crate::cli::output::{Format, print_json, table};
+use crate::cli::output::{Format, plural, print_json, table};
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -255,11 +255,20 @@ fn print_cluster(status: &ClusterStatus, all: &[ClusterStatus]) {
             println!("cp: {} responds, but receives no log entries: {STALL_ADVICE}", node.name);
         }
         let log = size(cp.log_bytes);
-        println!("cp: {} names, {} members, {} leases, log {log}", cp.names, cp.members, cp.leases);
+        println!(
+            "cp: {}, {}, {}, log {log}",
+            plural(cp.names, "name"),
+            plural(cp.members, "member"),
+            plural(cp.leases, "lease")
+        );
     }
     println!(
-        "ap: {} names, {} members, {} leases, {} conflict records, digest {}",
-        ap.names, ap.members, ap.leases, ap.conflicts, ap.digest
+        "ap: {}, {}, {}, {}, digest {}",
+        plural(ap.names, "name"),
+        plural(ap.members, "member"),
+        plural(ap.leases, "lease"),
+        plural(ap.conflicts, "conflict record"),
+        ap.digest
     );
     if let Some(line) = explain_unsure(status) {
         println!("{line}");

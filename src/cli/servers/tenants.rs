@@ -10,7 +10,7 @@ use quorate_server::number;
 use super::cluster::size;
 use crate::cli::Exit;
 use crate::cli::connect::{self, Servers, UsageError, report};
-use crate::cli::output::{print_json, table};
+use crate::cli::output::{plural, print_json, table};
 
 /// The number of revoked leases between two lines of progress.
 const PROGRESS_EVERY: u64 = 10_000;
@@ -200,13 +200,13 @@ async fn revoke_in(
             match client.call(Call::revoke_leases_of(mode, credential, after.as_deref())).await {
                 Ok(page) => page,
                 Err(error) => {
-                    println!("{mode}: failed after {revoked} leases of {credential}");
+                    println!("{mode}: failed after {} of {credential}", plural(revoked, "lease"));
                     return (revoked, Some(report(&error)));
                 }
             };
         revoked += page.revoked;
         if page.next.is_none() {
-            println!("{mode}: revoked {revoked} leases of {credential}");
+            println!("{mode}: revoked {} of {credential}", plural(revoked, "lease"));
             return (revoked, None);
         }
         if revoked % PROGRESS_EVERY < page.revoked {
