@@ -110,6 +110,8 @@ pub enum InjectedBug {
     ForgetContext,
     /// `ap` withdraws the loser of a conflict without recording the conflict.
     ForgetRecords,
+    /// An `ap` node takes an arbiter's "wait" for a "yes".
+    IgnoreWait,
     /// Both modes skip the missed events when a watch is resumed.
     DropOnResume,
     /// Empty nodes bootstrap a cluster with however many nodes they see.

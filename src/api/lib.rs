@@ -124,7 +124,8 @@ pub mod event {
 /// Response headers.
 pub mod header {
     pub use crate::wire::header::{
-        ACKS, CLUSTER_ID, HEARTBEATS, MODE, NODE, PEERS, REVISION, STALENESS_MS, SURE, parse_share,
+        ACKS, CLUSTER_ID, HEARTBEATS, MODE, NODE, PEERS, RESERVED, REVISION, STALENESS_MS, SURE,
+        parse_share,
     };
 }
 

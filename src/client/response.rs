@@ -140,12 +140,14 @@ fn reply<T>(mode: Mode, response: &Response, value: T) -> Result<Reply<T>, Cause
             Cause::InvalidResponse(format!("status {} without a revision", response.status))
         })?;
     let share = |name| text(&response.headers, name).and_then(header::parse_share);
+    let flag = |name| text(&response.headers, name).and_then(|text| text.parse().ok());
     let provenance = Provenance {
         peers: share(header::PEERS),
-        is_sure: text(&response.headers, header::SURE).and_then(|text| text.parse().ok()),
+        is_sure: flag(header::SURE),
         staleness_ms: text(&response.headers, header::STALENESS_MS)
             .and_then(|text| text.parse().ok()),
         acks: share(header::ACKS),
+        is_reserved: flag(header::RESERVED),
     };
     Ok(Reply { value, revision, provenance })
 }

@@ -16,7 +16,8 @@ use crate::crdt::operation::{
 use crate::crdt::rank::Rank;
 use crate::crdt::version_vector::OpId;
 use crate::effects::Executed;
-use crate::leases::{LeaseHandler, may_act};
+use crate::leases::{LeaseHandler, LeaseView, may_act};
+use crate::reservations::{Advice, Attempt, Claims, Inquiry};
 
 /// Maximum number of pending removals of grants that have not arrived. The limit is needed because
 /// clients can forge fencing tokens (protocol T7).
@@ -69,6 +70,47 @@ impl CommandHandler<'_> {
             }
             Action::RevokeLease { lease, by } => self.leases.revoke(lease, by.as_ref()),
         }
+    }
+
+    /// Executes a command, unless it would grant a free name for which the inquiry has no
+    /// reservation yet (protocol A16).
+    pub fn attempt(
+        &mut self,
+        claims: &mut Claims,
+        inquiry: &mut Inquiry,
+        by: Option<&CredentialName>,
+        action: &Action,
+    ) -> Attempt {
+        let LeaseHandler { replica, contacts, now, .. } = &self.leases;
+        let advice = match self.free_name(action) {
+            Some(name) if claims.is_enabled => {
+                claims.advise(inquiry, name, &replica.reservations, &replica.map, contacts, *now)
+            }
+            Some(_) | None => Advice::Grant { is_reserved: false },
+        };
+        let is_reserved = match advice {
+            Advice::Grant { is_reserved } => is_reserved,
+            Advice::Wait { until_ms } => return Attempt::Pending { until_ms },
+        };
+
+        let executed = Box::new(self.execute(by, action));
+        match executed.outcome {
+            Outcome::Granted { .. } => inquiry.note_granted(),
+            _ => claims.withdraw(inquiry),
+        }
+        Attempt::Executed { executed, is_reserved }
+    }
+
+    /// Returns the name that a command would grant only because the name looks free.
+    fn free_name<'a>(&self, action: &'a Action) -> Option<&'a Name> {
+        let Action::Register {
+            name, lease, condition: Condition::Free | Condition::Absent, ..
+        } = action
+        else {
+            return None;
+        };
+        let is_free = self.current(&GrantKey::Name(name.clone())).is_none();
+        (is_free && self.check_lease(lease.as_ref()).is_ok()).then_some(name)
     }
 
     fn register(
@@ -310,8 +352,7 @@ impl CommandHandler<'_> {
     }
 
     fn current(&self, key: &GrantKey) -> Option<ShownEntry<'_>> {
-        let grants = &self.leases.replica.map.grants;
-        ShownEntry::of(grants.slot_of(key)?, &grants.visibility)
+        self.leases.replica.map.grants.shown_entry(key)
     }
 
     fn shown(&self, holder: &Holder) -> Option<ShownEntry<'_>> {
@@ -323,6 +364,24 @@ impl CommandHandler<'_> {
         let slot = self.leases.replica.map.grants.slot(holder);
         slot.into_iter().flat_map(|slot| slot.all()).map(|held| held.grant.id).collect()
     }
+}
+
+/// Returns whether a command is a delete that would find nothing.
+pub fn finds_nothing(leases: LeaseView, action: &Action) -> bool {
+    let key = match action {
+        Action::Unregister { name, token: None } => GrantKey::Name(name.clone()),
+        Action::Leave { group, member, token: None } => {
+            GrantKey::Member(group.clone(), member.clone())
+        }
+        Action::RevokeLease { lease, .. } => return !leases.is_decided(lease),
+        // A delete with a fencing token also removes a grant that arrives later.
+        Action::Unregister { .. }
+        | Action::Leave { .. }
+        | Action::Register { .. }
+        | Action::Join { .. }
+        | Action::CreateLease { .. } => return false,
+    };
+    leases.replica.map.grants.shown_entry(&key).is_none()
 }
 
 /// Returns the lineage of a grant that takes over others. It extends the lineage of the best of

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_api::NodeId;
+use quorate_api::{Name, NodeId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -44,11 +44,13 @@ pub struct Peer {
     pub liveness: Liveness,
     /// The send time of the last ping that the peer responded to directly.
     pub responded_ms: Option<u64>,
+    /// The round-trip time of that ping.
+    round_trip_ms: u64,
     /// True if the peer was sure in its last pong.
     says_sure: bool,
     /// When contact was lost or, if there has never been any, when this process learnt of the peer.
     pub down_since_ms: u64,
-    /// When contact was restored.
+    /// When contact was last restored or lost.
     pub returned_ms: u64,
     /// The version vector that the peer has reported.
     pub applied: VersionVector,
@@ -333,6 +335,49 @@ impl PeerContacts {
     }
 }
 
+/// Arbiters (protocol A16).
+impl PeerContacts {
+    /// Returns a name's arbiter among the reachable nodes, or `None` if it is this node.
+    ///
+    /// This is rendezvous hashing (Thaler and Ravishankar 1998), so a node that comes or goes
+    /// affects only its own names. All releases must compute the same hash.
+    pub(crate) fn arbiter(&self, name: &Name) -> Option<NodeId> {
+        let mut peers =
+            self.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down).peekable();
+        peers.peek()?;
+        let mut of_name = Fingerprint::default();
+        of_name.add(name.as_str().as_bytes());
+        let weight = |node: &NodeId| {
+            let mut hash = of_name;
+            hash.add(&node.to_le_bytes());
+            hash.finish()
+        };
+        let arbiter = peers.map(|(node, _)| *node).chain([self.me.node]).max_by_key(weight);
+        arbiter.filter(|arbiter| *arbiter != self.me.node)
+    }
+
+    /// Returns whether no peer has come or gone lately. Otherwise another node may not have noticed
+    /// the change yet, and may be asking another arbiter.
+    pub(crate) fn is_stable(&self, now: Now) -> bool {
+        self.peers.values().all(|peer| {
+            peer.liveness != Liveness::CatchingUp && now.ms >= peer.returned_ms + DOWN_AFTER_MS
+        })
+    }
+
+    /// Returns the longest round-trip time to a reachable peer.
+    pub(crate) fn round_trip_ms(&self) -> u64 {
+        let peers = self.peers.values().filter(|peer| peer.liveness != Liveness::Down);
+        peers.map(|peer| peer.round_trip_ms).max().unwrap_or(0)
+    }
+
+    /// Returns whether a heartbeat proves that a peer was running at this time or later.
+    pub(crate) fn has_heard_since(&self, node: NodeId, since_ms: u64, now: Now) -> bool {
+        let incarnation = self.last_incarnation(node);
+        let silence_ms = incarnation.and_then(|of| self.heartbeats.silence_ms(of, now));
+        silence_ms.is_some_and(|silence_ms| since_ms.saturating_add(silence_ms) <= now.ms)
+    }
+}
+
 /// Routing.
 impl PeerContacts {
     /// Returns the effect that sends a message, either directly or through a relay node.
@@ -467,7 +512,10 @@ impl PeerContacts {
         {
             match self.peers.get_mut(&node) {
                 Some(peer) if node == from => {
-                    peer.responded_ms = peer.responded_ms.max(Some(ping.sent_ms));
+                    if peer.responded_ms < Some(ping.sent_ms) {
+                        peer.responded_ms = Some(ping.sent_ms);
+                        peer.round_trip_ms = now.ms - ping.sent_ms;
+                    }
                     peer.via = None;
                     peer.says_sure = is_sure;
                 }

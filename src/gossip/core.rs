@@ -11,7 +11,7 @@ use quorate_api::{
 };
 
 use crate::clock::{HybridClock, Now};
-use crate::commands::CommandHandler;
+use crate::commands::{self, CommandHandler};
 use crate::config::CoreConfig;
 use crate::conflicts::{RecordRetention, UndecidedNames};
 use crate::contacts::{Liveness, Peer, PeerContacts, PeerReport};
@@ -26,6 +26,7 @@ use crate::leases::{LeaseHandler, LeaseView, OwnDeadlines};
 use crate::message::{Envelope, Message, Relay};
 use crate::operation_log::OperationLog;
 use crate::replica::Replica;
+use crate::reservations::{Attempt, Claims, Inquiry};
 use crate::revision::{self, EventPosition};
 use crate::startup::{STARTUP_READ, Startup};
 use crate::sync::{Exchange, PullProgress, SyncHandler};
@@ -45,6 +46,7 @@ pub struct Core {
     contacts: PeerContacts,
     exchange: Exchange,
     leases: OwnDeadlines,
+    claims: Claims,
     garbage: GarbageCollector,
     undecided: UndecidedNames,
     retention: RecordRetention,
@@ -78,6 +80,7 @@ impl Core {
             contacts: PeerContacts::new(incarnation, &peers, removed, seed, now),
             exchange: Exchange::new(config.page_bytes),
             leases: OwnDeadlines::default(),
+            claims: Claims::new(config.reserves_names),
             garbage: GarbageCollector::default(),
             undecided: UndecidedNames::default(),
             retention: RecordRetention::new(config.kept_bytes),
@@ -92,7 +95,7 @@ impl Core {
     }
 
     /// Runs `work`, and then does everything that must follow a change: resolves conflicts,
-    /// produces events, wakes waiting requests, and pushes new operations to peers.
+    /// produces events, wakes waiting requests, and sends new operations and claims to peers.
     pub fn step<T>(
         &mut self,
         now: Now,
@@ -130,6 +133,7 @@ impl Core {
         if std::mem::replace(&mut self.seen_own, own) != own {
             self.sync(now).push_to_all(effects);
         }
+        self.is_unfinished |= self.claims.send(&self.contacts, now, effects);
         self.is_unfinished |= self.replica.map.grants.is_stale();
         if std::mem::take(&mut self.is_unfinished) || self.exchange.is_merging() {
             effects.push(Effect::Unfinished);
@@ -166,6 +170,7 @@ impl Core {
             self.after_pull(from, progress, now, effects);
         }
         self.replica.log.expire(now.ms);
+        self.replica.reservations.expire(now);
         self.startup.ask_all(&self.contacts, now, effects);
         self.update_startup(now.ms);
     }
@@ -196,9 +201,35 @@ impl Core {
         self.is_open_to_clients = true;
     }
 
-    /// Executes a command. `by` is the client's credential, or `None` for an admin.
+    /// Executes a command immediately, without asking an arbiter. `by` is the client's credential,
+    /// or `None` for an admin.
     pub fn execute(&mut self, by: Option<&CredentialName>, action: &Action, now: Now) -> Executed {
         CommandHandler { leases: self.lease_handler(now) }.execute(by, action)
+    }
+
+    /// Executes a command, unless it would grant a free name for which the inquiry has no
+    /// reservation yet (protocol A16). Repeat the attempt, each time in a new step, until the
+    /// command is executed, or else call [`Core::abandon`].
+    pub fn attempt(
+        &mut self,
+        inquiry: &mut Inquiry,
+        by: Option<&CredentialName>,
+        action: &Action,
+        now: Now,
+    ) -> Attempt {
+        let Self { replica, contacts, leases: own, claims, .. } = self;
+        let leases = LeaseHandler { replica, contacts, own, now };
+        CommandHandler { leases }.attempt(claims, inquiry, by, action)
+    }
+
+    /// Ends an inquiry whose command will not be executed.
+    pub fn abandon(&mut self, inquiry: &mut Inquiry) {
+        self.claims.withdraw(inquiry);
+    }
+
+    /// Returns whether a command is a delete that would find nothing (protocol A17).
+    pub fn finds_nothing(&self, action: &Action) -> bool {
+        commands::finds_nothing(self.leases(), action)
     }
 
     /// Keeps leases alive. Each lease succeeds or fails separately.
@@ -231,8 +262,13 @@ impl Core {
 
     /// Pulls from the node named in a lease's id, which knows whether the lease was ever created.
     pub fn look_for(&mut self, lease: &LeaseId, now: Now, effects: &mut Effects) {
-        let node = OpId::parse(lease.as_str()).map(|id| id.incarnation.node);
-        if let Some(node) = node.filter(|node| self.contacts.peers_in_reach().contains(node)) {
+        if let Some(id) = OpId::parse(lease.as_str()) {
+            self.pull_from(id.incarnation.node, now, effects);
+        }
+    }
+
+    fn pull_from(&mut self, node: NodeId, now: Now, effects: &mut Effects) {
+        if self.contacts.peers_in_reach().contains(&node) {
             let mut sync = self.sync(now);
             sync.want(node);
             sync.start_pull(effects);
@@ -275,6 +311,7 @@ impl Core {
             is_sure: Some(self.contacts.certainty.is_sure(now)),
             staleness_ms: Some(absent_since.map_or(0, |since_ms| now.ms.saturating_sub(since_ms))),
             acks: None,
+            is_reserved: None,
         }
     }
 
@@ -470,6 +507,19 @@ impl Core {
                 self.startup.note_response(from);
                 self.update_startup(now.ms);
             }
+            Message::Reserve { wanted, withdrawn } => {
+                let Replica { reservations, map, .. } = &mut self.replica;
+                let response =
+                    reservations.respond(from, wanted, withdrawn, map, &self.contacts, now);
+                effects.push(self.contacts.post(from, response));
+            }
+            Message::Reserved { granted, deferred, removed } => {
+                self.claims.on_reserved(from, &granted, &deferred, &removed, effects);
+                // The arbiter may know of a grant that this node lacks.
+                if !deferred.is_empty() {
+                    self.pull_from(from, now, effects);
+                }
+            }
             Message::GreetingOfNextVersion => {
                 tracing::debug!(peer = from, "received a message of the next version")
             }
@@ -604,6 +654,11 @@ impl Core {
     /// (protocol A15).
     pub fn set_joining(&mut self, joining: BTreeSet<NodeId>) {
         self.contacts.joining = joining;
+    }
+
+    /// Sets whether all nodes understand reservations, so that this node may ask for them.
+    pub fn set_reserves_names(&mut self, reserves_names: bool) {
+        self.claims.is_enabled = reserves_names;
     }
 
     /// Records that a peer has sent part of its state, which extends the startup timeout.

@@ -18,6 +18,16 @@ impl From<Rejection> for Executed {
     }
 }
 
+/// An arbiter's response to one claim.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ArbiterResponse {
+    /// The name is reserved, and may be granted once these operations have been applied.
+    Yes {
+        after: VersionVector,
+    },
+    Wait,
+}
+
 /// Effects that the runtime or a simulation must carry out in order.
 pub type Effects = Vec<Effect>;
 
@@ -36,4 +46,6 @@ pub enum Effect {
     Certainty,
     /// A peer has responded to a quorum read with its version vector.
     Applied { from: NodeId, read: u64, version: VersionVector },
+    /// An arbiter has responded to a claim. Pass the response to [`crate::Inquiry::record`].
+    Reserved { inquiry: u64, response: ArbiterResponse },
 }

@@ -47,6 +47,11 @@ impl BugInjector {
             (Message::Operations(page), Some(id)) => page.id = id,
             _ => {}
         }
+        if injected!(self.bugs, IgnoreWait)
+            && let Message::Reserved { granted, deferred, .. } = message
+        {
+            granted.append(deferred);
+        }
         let is_catching_up = matches!(message, Message::Operations(_))
             || sync.contacts.liveness(from) != Liveness::Alive;
         let keeps_removed = injected!(self.bugs, ForgetContext) && is_catching_up;

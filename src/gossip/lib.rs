@@ -22,6 +22,7 @@ mod leases;
 mod message;
 mod operation_log;
 mod replica;
+mod reservations;
 mod revision;
 mod startup;
 mod sync;
@@ -35,7 +36,8 @@ pub use crate::config::CoreConfig;
 pub use crate::core::Core;
 pub use crate::crdt::rank::RankPolicy;
 pub use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
-pub use crate::effects::{Effect, Effects, Executed};
+pub use crate::effects::{ArbiterResponse, Effect, Effects, Executed};
+pub use crate::reservations::{Attempt, Inquiry};
 
 // For the transport between nodes.
 pub use crate::heartbeats::PING_PERIOD_MS;

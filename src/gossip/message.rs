@@ -1,7 +1,7 @@
 //! Messages between nodes, encoded with postcard. The protocol version is negotiated in the
 //! handshake.
 
-use quorate_api::NodeId;
+use quorate_api::{Name, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::crdt::operation::Operation;
@@ -10,6 +10,8 @@ use crate::crdt::version_vector::{Incarnation, OpId, VersionVector};
 
 /// Maximum size in bytes of the operations in one message, or of one page of a state transfer.
 pub const BATCH_BYTES_MAX: usize = 128 << 10;
+/// Maximum number of claims in one message.
+pub const CLAIMS_MAX: usize = 256;
 
 /// A message with its route. Messages cannot contain messages, so frames cannot nest.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -80,6 +82,29 @@ pub enum Message {
     /// Begins each connection of the next version, which only test builds have.
     #[serde(deserialize_with = "only_in_test_builds")]
     GreetingOfNextVersion,
+    /// Asks an arbiter to reserve some names, and returns reservations that are no longer needed
+    /// (protocol A16). It needs version 3.
+    Reserve {
+        wanted: Vec<Claim>,
+        withdrawn: Vec<Claim>,
+    },
+    /// The arbiter's response: the inquiries whose names are now reserved, and those that have to
+    /// wait.
+    Reserved {
+        granted: Vec<u64>,
+        deferred: Vec<u64>,
+        /// Covers the grants of names that the arbiter has removed. The receiver has to apply these
+        /// operations before it uses a reservation.
+        removed: VersionVector,
+    },
+}
+
+/// One registration's request for a reservation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// An id that is unique among the sender's inquiries.
+    pub inquiry: u64,
+    pub name: Name,
 }
 
 /// Rejects a message of the next version, as a release that predates the message would.
@@ -170,6 +195,8 @@ impl Message {
             | Message::Confirmed { .. }
             | Message::AskApplied { .. }
             | Message::Applied { .. }
+            | Message::Reserve { .. }
+            | Message::Reserved { .. }
             | Message::Ping(_)
             | Message::Pong { .. } => Channel::Operations,
             Message::Compare { .. }

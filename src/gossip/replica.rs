@@ -9,11 +9,12 @@ use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 use crate::crdt::visibility::Visibility;
 use crate::events::EventQueue;
 use crate::operation_log::{EarlyOperations, OperationLog};
+use crate::reservations::Reservations;
 
 /// Maximum number of grants that one operation removes.
 pub const REMOVE_LEN_MAX: usize = 500;
 
-/// The map of one process, with its operation log, clock and event queue.
+/// The map of one process, with its operation log, clock, event queue and reservations.
 ///
 /// Invariants between steps ([`Replica::assert_invariants`]), regardless of what peers send:
 /// - The invariants of [`ReplicatedMap`].
@@ -31,6 +32,7 @@ pub struct Replica {
     pub clock: HybridClock,
     pub early: EarlyOperations,
     pub events: EventQueue,
+    pub reservations: Reservations,
 }
 
 impl Replica {
@@ -49,6 +51,7 @@ impl Replica {
             clock,
             early: EarlyOperations::default(),
             events: EventQueue::default(),
+            reservations: Reservations::default(),
         }
     }
 
@@ -156,6 +159,9 @@ impl Replica {
             ApplyResult::Gap => self.early.keep(operation),
             ApplyResult::Now => {
                 self.events.make(&mut self.map, Some(&operation));
+                if let Operation::Add(grant) = &operation {
+                    self.reservations.note_grant(grant, &self.map);
+                }
                 self.log.push(operation);
             }
         }

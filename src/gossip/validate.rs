@@ -7,7 +7,7 @@ use crate::crdt::lease_timers::LeaseTimer;
 use crate::crdt::operation::Operation;
 use crate::crdt::state::MapDelta;
 use crate::crdt::version_vector::{CLOSED_INCARNATIONS_MAX, Incarnation, OpId, VersionVector};
-use crate::message::{Message, OperationsPage, PullPart};
+use crate::message::{CLAIMS_MAX, Message, OperationsPage, PullPart};
 
 /// No incarnation creates this many operations. The limit keeps the next number from overflowing.
 const NUMBER_MAX: u64 = 1 << 62;
@@ -35,6 +35,10 @@ pub fn is_possible(message: &Message, me: Incarnation, last: u64) -> bool {
             vector(version) && all(operations)
         }
         Message::State(page) => is_consistent(&page.delta, me, last),
+        Message::Reserve { wanted, withdrawn } => wanted.len() + withdrawn.len() <= CLAIMS_MAX,
+        Message::Reserved { granted, deferred, removed } => {
+            granted.len() + deferred.len() <= CLAIMS_MAX && vector(removed)
+        }
         Message::GreetingOfNextVersion => true,
         Message::Ping(_)
         | Message::Pong { .. }

@@ -171,6 +171,8 @@ pub struct CommandOptions {
     pub forward: bool,
     /// `ap`: how many nodes, including this one, must have the command before the response is sent.
     pub acks: usize,
+    /// `ap`: whether to ask a name's arbiter before the name is granted. A batch never does.
+    pub reserves: bool,
     /// The credential whose leases the command may use. `None` allows any lease.
     pub by: Option<CredentialName>,
 }
@@ -178,7 +180,7 @@ pub struct CommandOptions {
 impl CommandOptions {
     /// Returns the default options.
     pub fn new(deadline: Instant) -> Self {
-        Self { deadline, forward: true, acks: 1, by: None }
+        Self { deadline, forward: true, acks: 1, reserves: true, by: None }
     }
 }
 

@@ -134,25 +134,21 @@ class Upgrade(unittest.TestCase):
         self.assertNotRegex(self.logs(), "not well formed|malformed|cannot be applied|cannot be read")
 
     def test_from_the_previous_release(self):
-        self.assertNotEqual(run(PREVIOUS[0], "--version"), run(PROGRAM, "--version"))
         self.start_under_load(PREVIOUS)
         self.assertIn("mode: cp", run(PROGRAM, "whereis", "held", "--endpoints", ALL_URLS))
-        # Both releases have protocol version 2.
-        self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, "no server supports a newer one")
+        self.upgrade_roll_back_and_upgrade(PREVIOUS, CURRENT, "node_unfit.* version above 2")
+        self.raise_version(PREVIOUS, CURRENT, 3)
 
-        # An old agent omits a service without a port, and shows one of the instances that share a port.
         agent = Agent(self, PROGRAM, "upgraded", "cp", ALL_URLS)
-        for name, port in (("portless", 0), ("first", 80), ("second", 80)):
-            agent.register(Name="api", ID=name, Address="10.0.0.9", Port=port)
-        until("the new agent lists all", lambda: len(agent.instances("api")) == 3)
-        until("the old agent lists the newest", lambda: self.fleet.agents[0].instances("api") == {"second"})
+        agent.register(Name="api", ID="new", Address="10.0.0.9", Port=80)
+        until("an old agent lists a new agent's service", lambda: self.fleet.agents[0].instances("api") == {"new"})
         self.check()
 
     def test_to_the_next_protocol_version(self):
         """Only the test build can decode the next version, so the release fails if it is sent any of it."""
         self.start_under_load(CURRENT)
-        self.upgrade_roll_back_and_upgrade(CURRENT, NEXT, "node_unfit.* version above 2")
+        self.upgrade_roll_back_and_upgrade(CURRENT, NEXT, "node_unfit.* version above 3")
         self.assertIn("a message of the next version", self.logs())
         self.assertNotIn("a step of the next version", self.logs())
-        self.raise_version(CURRENT, NEXT, 3)
+        self.raise_version(CURRENT, NEXT, 4)
         self.assertIn("a step of the next version", self.logs())

@@ -59,6 +59,9 @@ pub struct Provenance {
     /// For writes with `w` above 1: the number of servers that have the write, and the number
     /// requested.
     pub acks: Option<(usize, usize)>,
+    /// `ap`, if a name was granted: whether the name's arbiter had confirmed that it was free. If
+    /// not, another server may have granted it at the same time (protocol A16).
+    pub is_reserved: Option<bool>,
 }
 
 impl Provenance {

@@ -13,6 +13,8 @@ pub const SURE: &str = "quorate-sure";
 /// For writes with `w` above 1: the number of servers that have the write and the number requested,
 /// for example `1/2`.
 pub const ACKS: &str = "quorate-acks";
+/// `ap`, if a name was granted: `true`, or `false` if no other server confirmed that it was free.
+pub const RESERVED: &str = "quorate-reserved";
 /// The time since this node last heard from all peers (`ap`) or from the leader (`stale` reads).
 pub const STALENESS_MS: &str = "quorate-staleness-ms";
 

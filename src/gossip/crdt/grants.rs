@@ -15,7 +15,7 @@ use super::charges::MapCharges;
 use super::entries::{GrantSlot, ShownEntry};
 use super::lease_timers::LeaseState;
 use super::operation::{CurrentGrant, Grant, GrantKey, MetaChange};
-use super::version_vector::{Fingerprint, Incarnation, OpId};
+use super::version_vector::{Fingerprint, Incarnation, OpId, VersionVector};
 use super::visibility::Visibility;
 
 /// Totals of the visible entries.
@@ -68,6 +68,8 @@ pub struct GrantTable {
     pub change_log: ChangeLog,
     /// Incremented by each operation or merge, and whenever the set of active grants changes.
     pub changes: u64,
+    /// Covers every grant of a name that this process has removed (protocol A16).
+    pub removed_names: VersionVector,
     names: BTreeMap<Name, GrantSlot>,
     groups: BTreeMap<Group, GroupMembers>,
     by_incarnation: BTreeMap<Incarnation, BTreeMap<u64, Arc<Grant>>>,
@@ -121,6 +123,11 @@ impl GrantTable {
     /// Returns the entry that is shown for the key of this holder.
     pub fn entry(&self, holder: &Holder) -> Option<Entry> {
         ShownEntry::of(self.slot(holder)?, &self.visibility).map(|shown| shown.entry())
+    }
+
+    /// Returns the visible entry of a key, with its grants.
+    pub fn shown_entry(&self, key: &GrantKey) -> Option<ShownEntry<'_>> {
+        ShownEntry::of(self.slot_of(key)?, &self.visibility)
     }
 
     pub fn get(&self, id: OpId) -> Option<&Arc<Grant>> {
@@ -221,7 +228,15 @@ impl GrantTable {
                 .extract_if(.., |held| held.grant.id == id)
                 .for_each(|held| charges.remove_grant(&held));
         });
+        self.note_removed(&grant);
         true
+    }
+
+    /// Records that a grant was removed, possibly before it arrived.
+    pub fn note_removed(&mut self, grant: &Grant) {
+        if let Holder::Owner(..) = grant.holder {
+            self.removed_names.raise(grant.id.incarnation, grant.id.number);
+        }
     }
 
     /// Changes a grant's metadata, unless it already has a later change. Returns whether the grant

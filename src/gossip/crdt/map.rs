@@ -176,6 +176,8 @@ impl ReplicatedMap {
                 }
                 if !removed_early && !unseen.iter().any(|unseen| unseen.is(grant)) {
                     self.add_grant(Arc::clone(grant), early_meta);
+                } else {
+                    self.grants.note_removed(grant);
                 }
             }
             Operation::SetMeta { grant, change } => {

@@ -21,7 +21,7 @@ use crate::crdt::lease_timers::LeaseState;
 use crate::crdt::operation::{Grant, Operation, RemoveReason};
 use crate::crdt::rank::{Rank, RankPolicy};
 use crate::crdt::version_vector::{Incarnation, OpId};
-use crate::effects::{Effect, Effects};
+use crate::effects::{ArbiterResponse, Effect, Effects};
 use crate::message::{BATCH_BYTES_MAX, Envelope, Message};
 
 #[derive(Clone, Debug)]
@@ -101,6 +101,8 @@ pub struct TestCluster {
     pub watchers: Option<Watchers>,
     /// The last pull for each pair of nodes.
     pub pulls: BTreeMap<(NodeId, NodeId), u64>,
+    /// The arbiters' responses that have not been passed to their inquiries yet.
+    pub responses: BTreeMap<u64, ArbiterResponse>,
     /// Errors that were found during the run.
     pub wrong: Vec<String>,
 }
@@ -134,6 +136,7 @@ impl TestCluster {
             events: BTreeMap::new(),
             watchers: None,
             pulls: BTreeMap::new(),
+            responses: BTreeMap::new(),
             wrong: Vec::new(),
         };
         for node in 1..=size {
@@ -173,6 +176,7 @@ impl TestCluster {
             removed: BTreeSet::new(),
             is_joining,
             is_open_to_clients: !self.starts_slowly,
+            reserves_names: true,
             policy: self.config.policy,
             kept_operations: self.config.kept_operations,
             kept_bytes: 64 << 20,
@@ -323,6 +327,9 @@ impl TestCluster {
                     self.send(node, to, Envelope { relay, message })
                 }
                 Effect::Unfinished => self.later(1, SimEvent::Tick(node)),
+                Effect::Reserved { inquiry, response } => {
+                    self.responses.insert(inquiry, response);
+                }
                 Effect::Changed
                 | Effect::Confirmed
                 | Effect::Certainty

@@ -17,11 +17,11 @@ use crate::crdt::operation::{
 use crate::crdt::state::{MapDelta, StateKey};
 use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 use crate::message::{
-    Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
+    Claim, Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
 };
 
 /// Raise this together with the server's constant, whose tests require that version's golden file.
-const PROTOCOL_VERSION: u16 = 2;
+const PROTOCOL_VERSION: u16 = 3;
 const INCARNATION: Incarnation = Incarnation { node: 1, bits: 300 };
 
 fn id(number: u64) -> OpId {
@@ -128,6 +128,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         is_sure: true,
         hlc: 2_000,
     };
+    let claim = |inquiry| Claim { inquiry, name: text("billing") };
     variants!(Message {
         Ping => Message::Ping(ping),
         Pong => Message::Pong { ping, is_sure: false, heartbeats: vec![heartbeat] },
@@ -145,6 +146,12 @@ fn messages() -> Vec<(&'static str, Message)> {
         Pull => Message::Pull { id: 77, version: version(3), part: PullPart::Since(version(20)) },
         Operations => Message::Operations(page),
         State => Message::State(StatePage { id: 77, delta: Box::new(state()), hlc: 2_000 }),
+        Reserve => Message::Reserve { wanted: vec![claim(77)], withdrawn: vec![claim(78)] },
+        Reserved => Message::Reserved {
+            granted: vec![77],
+            deferred: vec![78],
+            removed: version(4),
+        },
     })
 }
 

@@ -18,7 +18,7 @@ use crate::crdt::state::{MapDelta, StateKey};
 use crate::crdt::version_vector::{Incarnation, OpId, Stamp, VersionVector};
 use crate::effects::Effect;
 use crate::message::{
-    Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
+    Claim, Envelope, Heartbeat, Message, OperationsPage, Ping, PullPart, Relay, SideId, StatePage,
 };
 
 const LIAR: NodeId = 3;
@@ -221,10 +221,15 @@ impl Liar<'_> {
         }
     }
 
+    fn claim(&mut self) -> Claim {
+        let name = format!("n{}", self.rng.random_range(0..4)).parse().unwrap();
+        Claim { inquiry: self.any(), name }
+    }
+
     fn message(&mut self) -> Message {
         let id = if self.rng.random_bool(0.8) { self.pull } else { self.any() };
         let read = self.rng.random_bool(0.5).then_some(id);
-        match self.rng.random_range(0..18) {
+        match self.rng.random_range(0..20) {
             0..=3 => Message::Push { operations: self.many(Self::operation) },
             4 => Message::Applied {
                 read,
@@ -260,6 +265,15 @@ impl Liar<'_> {
             13 => Message::Confirmed { last: self.id() },
             14 => Message::AskApplied { read },
             15 => Message::Ping(self.ping()),
+            16 => Message::Reserve {
+                wanted: self.many(Self::claim),
+                withdrawn: self.many(Self::claim),
+            },
+            17 => Message::Reserved {
+                granted: self.many(Self::any),
+                deferred: self.many(Self::any),
+                removed: self.version(),
+            },
             _ => Message::Pong {
                 ping: self.ping(),
                 is_sure: self.rng.random(),

@@ -16,6 +16,7 @@ mod leases;
 mod liveness;
 mod losers;
 mod members;
+mod reservations;
 mod scenarios;
 mod script;
 mod simulation;

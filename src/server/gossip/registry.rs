@@ -1,5 +1,8 @@
-//! The `ap` registry. Every command is executed immediately against this node's local state.
+//! The `ap` registry. Every command is executed against this node's local state, in some cases
+//! after a short wait for other nodes.
 
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +11,7 @@ use quorate_api::{
     Action, Consistency, FailureReason, Holder, KeepAliveReply, LeaseId, META_LEN_MAX, Mode, Name,
     Outcome, Position, Query, QueryResult, Rejection, Reply, Revision, Token, WatchRequest,
 };
-use quorate_gossip::{Core, Executed, Now, OpId, RevisionParts, VersionVector};
+use quorate_gossip::{Attempt, Core, Executed, Inquiry, Now, OpId, RevisionParts, VersionVector};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -37,6 +40,24 @@ pub struct GossipRegistry {
     pub(super) admission: TableAdmission,
 }
 
+/// A command's operation, the latest timestamp after it, and its reply.
+type ExecutedCommand = (Option<OpId>, u64, Reply<Outcome>);
+
+/// An inquiry that gives up its claim if its request fails or is cancelled.
+struct OpenInquiry<'a> {
+    runtime: &'a Arc<GossipRuntime>,
+    inquiry: Inquiry,
+}
+
+impl Drop for OpenInquiry<'_> {
+    fn drop(&mut self) {
+        // After a panic in a step, the lock is poisoned.
+        if self.inquiry.has_claim() && !std::thread::panicking() {
+            self.runtime.step(|core, _, _| core.abandon(&mut self.inquiry));
+        }
+    }
+}
+
 #[async_trait]
 impl Registry for GossipRegistry {
     fn mode(&self) -> Mode {
@@ -61,10 +82,17 @@ impl Registry for GossipRegistry {
                 return Err(CommandFailure::NotApplied(FailureReason::Timeout));
             }
         }
-        let (operation, time, mut reply) = self.if_room(actions, call, |core, now| {
-            let Executed { outcome, operation } = core.execute(call.by.as_ref(), &action, now);
-            (operation, core.last_stamp(), self.reply(core, now, outcome))
-        })?;
+        self.await_deleted(actions, call.deadline).await;
+        let (operation, time, mut reply) = match action {
+            // Boxed, so that other commands do not pay for the size of this future.
+            Action::Register { .. } if call.reserves => {
+                Box::pin(self.register(&action, call)).await?
+            }
+            _ => self.if_room(actions, call, |core, now| {
+                let executed = core.execute(call.by.as_ref(), &action, now);
+                self.executed(core, now, executed, false)
+            })?,
+        };
         self.runtime.make_durable(time).await;
         reply.provenance.acks = self.count_acks(operation, call).await;
         Ok(reply)
@@ -75,6 +103,7 @@ impl Registry for GossipRegistry {
         actions: Vec<Action>,
         call: &CommandOptions,
     ) -> Result<Reply<Vec<Outcome>>, CommandFailure> {
+        self.await_deleted(&actions, call.deadline).await;
         let (operations, time, mut reply) = self.if_room(&actions, call, |core, now| {
             let executed = actions.iter().map(|action| core.execute(call.by.as_ref(), action, now));
             let executed = executed.map(|Executed { outcome, operation }| (operation, outcome));
@@ -82,6 +111,7 @@ impl Registry for GossipRegistry {
             (operations, core.last_stamp(), self.reply(core, now, outcomes))
         })?;
         self.runtime.make_durable(time).await;
+        reply.provenance.is_reserved = reply.value.iter().any(grants_name).then_some(false);
         reply.provenance.acks = self.count_acks(operations.into_iter().flatten(), call).await;
         Ok(reply)
     }
@@ -187,6 +217,75 @@ impl GossipRegistry {
         }
     }
 
+    /// Executes a registration as soon as the name's arbiter allows it, or has had its time
+    /// (protocol A16).
+    async fn register(
+        &self,
+        action: &Action,
+        call: &CommandOptions,
+    ) -> Result<ExecutedCommand, CommandFailure> {
+        let id = self.runtime.inquiries.next_id();
+        let inquiry = Inquiry::new(id, self.wait_ms(call.deadline), self.runtime.now());
+        let mut open = OpenInquiry { runtime: &self.runtime, inquiry };
+        let mut responses = None;
+        loop {
+            let attempt = self.if_room(std::slice::from_ref(action), call, |core, now| {
+                match core.attempt(&mut open.inquiry, call.by.as_ref(), action, now) {
+                    Attempt::Executed { executed, is_reserved } => {
+                        ControlFlow::Break(self.executed(core, now, *executed, is_reserved))
+                    }
+                    Attempt::Pending { until_ms } => {
+                        // Listen under the lock, so that the response cannot come first.
+                        responses.get_or_insert_with(|| self.runtime.inquiries.listen(id));
+                        ControlFlow::Continue(Duration::from_millis(until_ms - now.ms))
+                    }
+                }
+            })?;
+            let wait = match attempt {
+                ControlFlow::Break(executed) => return Ok(executed),
+                ControlFlow::Continue(wait) => wait,
+            };
+            if let Some(responses) = &mut responses
+                && let Some(response) = responses.next(Instant::now() + wait).await
+            {
+                open.inquiry.record(response);
+            }
+        }
+    }
+
+    /// Catches up with the reachable peers if a delete would find nothing, because its entry may be
+    /// on the way (protocol A17).
+    async fn await_deleted(&self, actions: &[Action], deadline: Instant) {
+        let peers = {
+            let core = self.runtime.view();
+            if !core.is_serving() || !actions.iter().any(|action| core.finds_nothing(action)) {
+                return;
+            }
+            core.contacts().peers_in_reach().len()
+        };
+        let until = Instant::now() + Duration::from_millis(self.wait_ms(deadline));
+        // Availability comes first, so the delete is executed even if a peer does not respond.
+        let _ = Box::pin(self.catch_up(peers, until)).await;
+    }
+
+    /// Returns how long a command may wait for other nodes before it is executed anyway.
+    fn wait_ms(&self, deadline: Instant) -> u64 {
+        let left = deadline.saturating_duration_since(Instant::now());
+        Inquiry::wait_ms(self.runtime.view().contacts(), left.as_millis() as u64)
+    }
+
+    fn executed(
+        &self,
+        core: &Core,
+        now: Now,
+        Executed { outcome, operation }: Executed,
+        is_reserved: bool,
+    ) -> ExecutedCommand {
+        let mut reply = self.reply(core, now, outcome);
+        reply.provenance.is_reserved = grants_name(&reply.value).then_some(is_reserved);
+        (operation, core.last_stamp(), reply)
+    }
+
     /// Runs `work` for these commands, unless the map has no room for them. Operations from peers
     /// are never rejected (protocol M3).
     fn if_room<T>(
@@ -287,10 +386,10 @@ impl GossipRegistry {
         let no_quorum = || QueryFailure(FailureReason::NoQuorum);
         let mut request = self.runtime.quorum_reads.ask();
         let mut theirs = VersionVector::default();
-        let mut missing = others;
+        let mut responded = BTreeSet::new();
         // Retry, because a request is lost if a connection breaks, a link is cut, or the peer is
         // starting.
-        while missing > 0 {
+        while responded.len() < others {
             if self.runtime.view().contacts().peers_in_reach().len() < others
                 || Instant::now() + MARGIN >= deadline
             {
@@ -299,11 +398,12 @@ impl GossipRegistry {
             self.runtime
                 .step(|core, _, effects| core.contacts().ask_applied(Some(request.id), effects));
             let until = before(deadline).min(Instant::now() + POLL_PERIOD);
-            while missing > 0
-                && let Some(version) = request.next(until).await
+            while responded.len() < others
+                && let Some((peer, version)) = request.next(until).await
             {
-                theirs.merge(&version);
-                missing -= 1;
+                if responded.insert(peer) {
+                    theirs.merge(&version);
+                }
             }
         }
         self.runtime
@@ -331,6 +431,10 @@ impl GossipRegistry {
         until(&self.runtime.changed, deadline.min(Instant::now() + LEASE_TIMEOUT), all_decided)
             .await;
     }
+}
+
+fn grants_name(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Granted { entry, .. } if matches!(entry.holder, Holder::Owner(..)))
 }
 
 /// Returns the latest time that still allows sending a response before the deadline.

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use quorate_api::{ChangeSet, NodeId};
 use quorate_gossip::{
-    Channel, Core, Effect, Effects, Envelope, Message, Now, PING_PERIOD_MS, VersionVector,
+    ArbiterResponse, Channel, Core, Effect, Effects, Envelope, Message, Now, PING_PERIOD_MS,
+    VersionVector,
 };
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -47,7 +48,9 @@ pub struct GossipRuntime {
     /// Notified when this node has become sure or unsure.
     pub certainty_changes: watch::Sender<()>,
     /// The reads that wait to learn what peers have applied.
-    pub quorum_reads: PeerRequests<VersionVector>,
+    pub quorum_reads: PeerRequests<(NodeId, VersionVector)>,
+    /// The registrations that wait for an arbiter.
+    pub inquiries: PeerRequests<ArbiterResponse>,
     /// Locked only by the single write that `marking_since` tracks.
     mark: Mutex<ClockMark>,
     /// The highest timestamp that may be issued. The mark on disk is at least this high.
@@ -93,6 +96,7 @@ impl GossipRuntime {
             progress_every,
             is_stopped: watch::Sender::new(false),
             quorum_reads: PeerRequests::new(env.random()),
+            inquiries: PeerRequests::new(env.random()),
             certainty_changes: watch::Sender::new(()),
             mark: Mutex::new(mark),
             durable,
@@ -165,8 +169,9 @@ impl GossipRuntime {
                 self.certainty_changes.send_replace(());
             }
             Effect::Applied { from, read, version } => {
-                self.quorum_reads.respond(from, read, version)
+                self.quorum_reads.respond(read, (from, version))
             }
+            Effect::Reserved { inquiry, response } => self.inquiries.respond(inquiry, response),
         }
     }
 

@@ -1,10 +1,9 @@
 //! Requests that wait for operations to be applied locally, or for responses from peers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use quorate_api::NodeId;
 use quorate_gossip::{Incarnation, OpId, VersionVector};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -73,16 +72,10 @@ impl Drop for OperationWaiter<'_> {
     }
 }
 
-/// Pending requests of one kind, each sent to several peers.
+/// Pending requests of one kind, each of which may get several responses.
 pub struct PeerRequests<T> {
     last_id: AtomicU64,
-    open: Mutex<BTreeMap<u64, ResponseCollector<T>>>,
-}
-
-struct ResponseCollector<T> {
-    responses: mpsc::UnboundedSender<T>,
-    /// Peers that have responded: each counts once.
-    responded: BTreeSet<NodeId>,
+    open: Mutex<BTreeMap<u64, mpsc::UnboundedSender<T>>>,
 }
 
 /// A pending request. Dropping it discards later responses.
@@ -99,23 +92,29 @@ impl<T> PeerRequests<T> {
         Self { last_id: AtomicU64::new(first_id), open: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, ResponseCollector<T>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::UnboundedSender<T>>> {
         self.open.lock().expect("no panic while held")
     }
 
     pub fn ask(&self) -> PendingPeerRequest<'_, T> {
-        let id = self.last_id.fetch_add(1, Ordering::Relaxed);
+        self.listen(self.next_id())
+    }
+
+    pub fn next_id(&self) -> u64 {
+        self.last_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Begins to collect the responses to a request whose id came from [`Self::next_id`].
+    pub fn listen(&self, id: u64) -> PendingPeerRequest<'_, T> {
         let (sender, responses) = mpsc::unbounded_channel();
-        self.lock().insert(id, ResponseCollector { responses: sender, responded: BTreeSet::new() });
+        self.lock().insert(id, sender);
         PendingPeerRequest { requests: self, id, responses }
     }
 
     /// Delivers a peer's response, if the request is still pending.
-    pub fn respond(&self, from: NodeId, id: u64, response: T) {
-        if let Some(asker) = self.lock().get_mut(&id)
-            && asker.responded.insert(from)
-        {
-            let _ = asker.responses.send(response);
+    pub fn respond(&self, id: u64, response: T) {
+        if let Some(responses) = self.lock().get(&id) {
+            let _ = responses.send(response);
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::service::{OpenConnections, Principal, StreamTicket, Usage};
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 const EXPOSED_HEADERS: &str = "ETag, Retry-After, Location, Quorate-Mode, Quorate-Node, \
     Quorate-Revision, Quorate-Peers, Quorate-Acks, Quorate-Staleness-Ms, Quorate-Cluster-Id, \
-    Quorate-Sure";
+    Quorate-Sure, Quorate-Reserved";
 
 /// The resources of a node that are limited by amount.
 #[derive(Clone, Copy, Debug)]

@@ -7,8 +7,8 @@ use quorate_api::{
 
 use super::openapi::NAME_ENTRY;
 use super::params::{
-    self, AFTER, ENTRY_OPTIONS, Kind, LIMIT, LIST_OPTIONS, NAME, PREFIX, Param, Params, TOKEN,
-    WRITE_OPTIONS,
+    self, AFTER, ENTRY_OPTIONS, Kind, LIMIT, LIST_OPTIONS, NAME, PREFIX, Param, Params, RESERVE,
+    TOKEN, WRITE_OPTIONS,
 };
 use super::request::{HttpRequest, parse_json};
 use super::request_error::RequestError;
@@ -55,7 +55,7 @@ pub fn routes() -> Vec<Route> {
                  changes, and the fencing token stays the same. With `ttl_ms` every request has a \
                  new lease, so a repeated request finds the name taken.",
             )
-            .params(&[NAME, TAKEOVER, IF_TOKEN])
+            .params(&[NAME, TAKEOVER, IF_TOKEN, RESERVE])
             .params(WRITE_OPTIONS)
             .params(&[IF_MATCH, IF_NONE_MATCH])
             .body::<RegisterBody>()

@@ -122,6 +122,7 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
             response(&text.join(" "), "application/problem+json", reference::<ProblemBody>());
         operation.responses.responses.insert(status.to_string(), problem.build().into());
     }
+    let is_write = route.may_be_unknown;
     for (status, response) in &mut operation.responses.responses {
         let RefOr::T(response) = response else { continue };
         let is_reply = has_mode && status.starts_with('2');
@@ -149,6 +150,12 @@ fn operation(route: &Route, has_mode: bool) -> Operation {
                 "Quorate-Acks",
                 "With `w`: the servers that have the write out of the number requested, such as \
                  `1/2`.",
+            ),
+            (
+                is_reply && is_write,
+                "Quorate-Reserved",
+                "`ap`, if a name was granted: `false` if its arbiter did not confirm that it was \
+                 free, so that another server may have granted it too.",
             ),
             (
                 is_reply,

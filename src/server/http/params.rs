@@ -110,6 +110,12 @@ const ACKS: Param = Param::query(
     "`ap`: wait until this many servers have the write, 1 by default. `Quorate-Acks` reports how \
      many have it.",
 );
+pub const RESERVE: Param = Param::query(
+    "reserve",
+    Kind::Flag,
+    "`ap`: `false` grants a free name without asking its arbiter, which saves a round trip. Use it \
+     only for a name that no other client can want.",
+);
 const CONSISTENCY: Param = Param::query(
     "consistency",
     Kind::OneOf(&["linearizable", "stale", "local", "quorum"]),
@@ -219,9 +225,14 @@ impl<'q> Params<'q> {
 
     /// Removes and parses a boolean parameter. The default is `false`.
     pub fn flag(&mut self, param: &Param) -> Result<bool, RequestError> {
+        Ok(self.optional_flag(param)?.unwrap_or(false))
+    }
+
+    fn optional_flag(&mut self, param: &Param) -> Result<Option<bool>, RequestError> {
         match self.take(param).as_deref() {
-            None | Some("false") => Ok(false),
-            Some("true") => Ok(true),
+            None => Ok(None),
+            Some("false") => Ok(Some(false)),
+            Some("true") => Ok(Some(true)),
             Some(_) => {
                 Err(RequestError::malformed(format!("{}= must be true or false", param.name)))
             }
@@ -256,7 +267,7 @@ impl<'q> Params<'q> {
         Ok(Instant::now() + self.number(&TIMEOUT)?.map_or(TIMEOUT_DEFAULT, Duration::from_millis))
     }
 
-    /// Reads the [`WRITE_OPTIONS`].
+    /// Reads the [`WRITE_OPTIONS`], and [`RESERVE`] if the route has it.
     pub fn write_options(&mut self) -> Result<WriteOptions, RequestError> {
         let acks = self.number(&ACKS)?;
         if acks.is_some() && self.mode == Mode::Cp {
@@ -265,7 +276,14 @@ impl<'q> Params<'q> {
             ));
         }
         let acks = acks.map_or(1, |acks| acks as usize);
-        Ok(WriteOptions { deadline: self.deadline()?, forward: self.forward()?, acks })
+        let reserves = self.optional_flag(&RESERVE)?;
+        if reserves.is_some() && self.mode == Mode::Cp {
+            return Err(RequestError::malformed(
+                "reserve= is only valid in ap: cp never grants a name twice",
+            ));
+        }
+        let reserves = reserves.unwrap_or(true);
+        Ok(WriteOptions { deadline: self.deadline()?, forward: self.forward()?, acks, reserves })
     }
 
     /// Reads the [`ENTRY_OPTIONS`], or those of them that the route has.

@@ -30,6 +30,7 @@ const REVISION: HeaderName = HeaderName::from_static(header::REVISION);
 const PEERS: HeaderName = HeaderName::from_static(header::PEERS);
 const SURE: HeaderName = HeaderName::from_static(header::SURE);
 const ACKS: HeaderName = HeaderName::from_static(header::ACKS);
+const RESERVED: HeaderName = HeaderName::from_static(header::RESERVED);
 const STALENESS_MS: HeaderName = HeaderName::from_static(header::STALENESS_MS);
 /// Without this header, nginx holds events back until its buffer is full.
 const PROXY_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
@@ -318,14 +319,18 @@ impl HttpRequest {
         write: impl FnOnce(&T, &Revision) -> Response<Body>,
     ) -> Response<Body> {
         let mut response = write(&reply.value, &reply.revision);
-        let Provenance { peers, is_sure, acks, staleness_ms } = &reply.provenance;
+        let Provenance { peers, is_sure, acks, staleness_ms, is_reserved } = &reply.provenance;
         let headers = response.headers_mut();
         headers.insert(REVISION, revision_value(&reply.revision));
         if let Some(peers) = peers {
             headers.insert(PEERS, share(*peers));
         }
+        let flag = |is_set| HeaderValue::from_static(if is_set { "true" } else { "false" });
         if let Some(is_sure) = is_sure {
-            headers.insert(SURE, HeaderValue::from_static(if *is_sure { "true" } else { "false" }));
+            headers.insert(SURE, flag(*is_sure));
+        }
+        if let Some(is_reserved) = is_reserved {
+            headers.insert(RESERVED, flag(*is_reserved));
         }
         if let Some(acks) = acks {
             headers.insert(ACKS, share(*acks));

@@ -482,6 +482,8 @@ impl Follower {
                 self.identity.on_disk(IdentityStore::set_member).await;
             }
             self.links.notify_members_changed();
+            self.gossip
+                .set_cluster_version(self.identity.current().version.max(membership.version()));
             self.gossip.set_joining(membership.joining());
             self.gossip.set_members(members, membership.removed.clone());
         }

@@ -303,6 +303,7 @@ impl StartingNode {
         let gossip = GossipConfig {
             removed: identity.removed.clone(),
             is_joining: identity.joining,
+            cluster_version: identity.version,
             budget: self.budget.clone(),
             ..gossip_config(&self.config, identity.node, &self.env, &peers.addresses)
         };

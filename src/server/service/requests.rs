@@ -29,12 +29,13 @@ pub struct WriteOptions {
     pub deadline: Instant,
     pub forward: bool,
     pub acks: usize,
+    pub reserves: bool,
 }
 
 impl WriteOptions {
     fn on_behalf_of(self, caller: &Principal) -> Result<CommandOptions, Forbidden> {
-        let Self { deadline, forward, acks } = self;
-        Ok(CommandOptions { deadline, forward, acks, by: caller.lease_scope()? })
+        let Self { deadline, forward, acks, reserves } = self;
+        Ok(CommandOptions { deadline, forward, acks, reserves, by: caller.lease_scope()? })
     }
 }
 

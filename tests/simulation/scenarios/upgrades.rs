@@ -32,6 +32,14 @@ async fn roll(nodes: &Nodes, version: u16, names: &mut Vec<String>) {
     }
 }
 
+/// Returns whether `ap` asks an arbiter for a new name, once the nodes have been in contact.
+async fn is_reserved(nodes: &Nodes, number: usize) -> bool {
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    let path = format!("/v1/ap/names/reserved-{number}");
+    let response = nodes.retry_until_known(1, "PUT", &path, r#"{"owner":"o"}"#).await;
+    response.head.contains("quorate-reserved: true")
+}
+
 async fn upgrade(nodes: &Nodes) -> HttpResponse {
     nodes.change(1, "POST", "/v1/cluster/upgrade?timeout_ms=5000", "").await.unwrap()
 }
@@ -58,6 +66,7 @@ fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
         for version in [new, old, new] {
             roll(&nodes, version, &mut names).await;
             assert_eq!(nodes.status(1).await["cluster_version"], old);
+            assert_eq!(is_reserved(&nodes, names.len()).await, old >= 3);
         }
         let follower = if nodes.leader() == Some(2) { 3 } else { 2 };
         restart(&nodes, follower, old).await;
@@ -68,6 +77,7 @@ fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
         restart(&nodes, follower, new).await;
         nodes.wait_ready(follower).await;
         assert_eq!(upgrade(&nodes).await.json()["cluster_version"], new);
+        assert!(is_reserved(&nodes, 0).await);
 
         roll(&nodes, new, &mut names).await;
         for (id, path) in (1..=3).cycle().zip(&names) {
@@ -85,11 +95,11 @@ fn upgrade_roll_back_and_upgrade(old: u16, new: u16) {
 
 #[test]
 fn v2_a_new_cluster_has_the_highest_version_that_all_initial_members_support() {
-    for (third, expected) in [(1, 1), (2, 2)] {
+    for (third, expected) in [(1, 1), (2, 2), (3, 3)] {
         simulated(async |simulation, test| {
             let nodes = Nodes::unstarted(&simulation, &test, 3, |_| {});
             (1..=3).for_each(|id| {
-                nodes.start_with(id, |config| config.versions.max = if id == 3 { third } else { 2 })
+                nodes.start_with(id, |config| config.versions.max = if id == 3 { third } else { 3 })
             });
             nodes.wait_ready(3).await;
             assert_eq!(nodes.status(3).await["cluster_version"], expected);

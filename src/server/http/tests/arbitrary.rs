@@ -224,7 +224,14 @@ fn failure(mode: Mode) -> impl Strategy<Value = FailureReason> {
 
 fn provenance() -> impl Strategy<Value = Provenance> {
     let share = || option::of((0..9_usize, 0..9_usize));
-    (share(), option::of(any::<bool>()), option::of(any::<u64>()), share()).prop_map(
-        |(peers, is_sure, staleness_ms, acks)| Provenance { peers, is_sure, staleness_ms, acks },
+    let flag = || option::of(any::<bool>());
+    (share(), flag(), option::of(any::<u64>()), share(), flag()).prop_map(
+        |(peers, is_sure, staleness_ms, acks, is_reserved)| Provenance {
+            peers,
+            is_sure,
+            staleness_ms,
+            acks,
+            is_reserved,
+        },
     )
 }

@@ -127,7 +127,7 @@ async fn the_service_rejects_a_client_without_permissions_on_its_own() {
     let cp = Scripted::new(Mode::Cp);
     let service = Service::new(backends(cp.clone(), cp.clone()));
     let deadline = Instant::now() + Duration::from_secs(5);
-    let write = WriteOptions { deadline, forward: true, acks: 1 };
+    let write = WriteOptions { deadline, forward: true, acks: 1, reserves: true };
     let read = QueryOptions::new(deadline, Consistency::Linearizable);
     let name = || "a".parse().unwrap();
     let register = Action::register(name(), "x".parse().unwrap(), Meta::empty(), None);

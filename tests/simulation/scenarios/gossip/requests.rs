@@ -6,6 +6,7 @@ use quorate_api::{
     Action, Condition, Consistency, DeleteOutcome, FailureReason, Filter, LeaseId, Meta, Outcome,
     Page, Query, QueryResult, Rejection, Reply, Revision, WatchEvent, WatchFrom, WatchRequest,
 };
+use quorate_server::Env;
 use quorate_server::internals::clusters::gossip::{
     Cluster, create_lease, granted, join, soon, unregister, whereis,
 };
@@ -133,6 +134,81 @@ fn a9_a_grant_from_another_node_is_updated_and_deleted_without_forwarding() {
         assert_eq!(cluster.owner(2, "x").await, None);
         cluster.heal();
         cluster.wait("it has ended everywhere", |cluster| cluster.all_say("x", None)).await;
+    });
+}
+
+/// Returns a cluster with a round trip of 70 ms, whose nodes have been in contact for a while.
+async fn distant_cluster(env: Env) -> Cluster {
+    let cluster = Cluster::start_in(env, 3).await;
+    let delay = InjectedFault { delay: Duration::from_millis(35), ..InjectedFault::default() };
+    for node in cluster.nodes.values() {
+        node.links.faults().set((1..=3).map(|peer| ((peer, Direction::Outgoing), delay)));
+    }
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    cluster
+}
+
+#[test]
+fn a16_a_contested_name_is_granted_once_and_other_grants_admit_that_nobody_was_asked() {
+    simulated(async |_, test| {
+        let cluster = distant_cluster(env_of(&test)).await;
+        for name in (0..12).map(|at| format!("job-{at}")) {
+            let ask = |node| cluster.execute(node, register(&name, &format!("o{node}")), 1);
+            let replies = <[_; 3]>::from(tokio::join!(ask(1), ask(2), ask(3)));
+            let reserved = replies.iter().filter_map(|reply| reply.provenance.is_reserved);
+            assert_eq!(reserved.collect::<Vec<_>>(), [true], "{replies:?}");
+        }
+
+        let began = Instant::now();
+        let skipping = CommandOptions { reserves: false, ..CommandOptions::new(soon()) };
+        let registry = &cluster.nodes[&1].gossip.registry;
+        for at in 0..6 {
+            let takeover = register(&format!("b{at}"), "o").with_condition(Condition::Takeover);
+            let replies = [
+                registry
+                    .execute(register(&format!("a{at}"), "o"), &skipping)
+                    .await
+                    .unwrap()
+                    .provenance,
+                cluster.execute(1, takeover, 1).await.provenance,
+                batch(&cluster, 1, vec![register(&format!("c{at}"), "o")], 1).await.provenance,
+                cluster.execute(1, join(&format!("m{at}"), None), 1).await.provenance,
+            ];
+            let expected = [Some(false), Some(false), Some(false), None];
+            assert_eq!(replies.map(|provenance| provenance.is_reserved), expected);
+        }
+        assert!(began.elapsed() < Duration::from_millis(35), "these commands stay local");
+    });
+}
+
+#[test]
+fn a17_a_delete_finds_an_entry_that_is_still_on_its_way() {
+    simulated(async |_, test| {
+        let cluster = distant_cluster(env_of(&test)).await;
+        for in_batch in [false, true] {
+            let lease: LeaseId = text("session");
+            let leave = Action::Leave { group: text("g"), member: text("m"), token: None };
+            let revoke = Action::RevokeLease { lease: lease.clone(), by: None };
+            let mut pairs =
+                vec![(join("m", None), leave), (register("x", "o"), unregister("x", None))];
+            pairs.extend((!in_batch).then_some((create_lease(&lease, 60_000), revoke)));
+            for (create, delete) in pairs {
+                cluster.execute(1, create, 1).await;
+                let outcome = match in_batch {
+                    true => batch(&cluster, 2, vec![delete.clone()], 1).await.value.remove(0),
+                    false => cluster.execute(2, delete.clone(), 1).await.value,
+                };
+                assert_eq!(outcome, Outcome::Ended(DeleteOutcome::Now), "{delete:?}");
+                cluster.wait("the nodes agree", |cluster| async { cluster.agree() }).await;
+            }
+        }
+
+        // A silent peer delays the response only by three round trips and 300 ms.
+        cluster.partition(&[3]);
+        let began = Instant::now();
+        let outcome = cluster.execute(2, unregister("x", None), 1).await.value;
+        assert_eq!(outcome, Outcome::Rejected(Rejection::NotFound));
+        assert!(began.elapsed() < Duration::from_millis(550), "{:?}", began.elapsed());
     });
 }
 

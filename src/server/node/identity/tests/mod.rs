@@ -109,12 +109,12 @@ fn a_removal_and_an_upgrade_are_kept_while_the_log_is_applied_again() {
     store.update(first.clone(), &[3].into());
     store.update(first.clone(), &BTreeSet::new());
     assert_eq!(reopen(dir.path()).current().removed, [3].into());
-    store
-        .update(with(&store, 2, ClusterMember { version: 3, ..member("b", 77) }), &BTreeSet::new());
+    let version = crate::net::identity::PROTOCOL_VERSION + 1;
+    store.update(with(&store, 2, ClusterMember { version, ..member("b", 77) }), &BTreeSet::new());
     store.update(first, &BTreeSet::new());
     assert!(matches!(
         open_as(dir.path(), "a"),
-        Err(IdentityError::AnotherVersion { version: 3, .. })
+        Err(IdentityError::AnotherVersion { version: found, .. }) if found == version
     ));
     store.set_removed();
     assert!(matches!(open_as(dir.path(), "a"), Err(IdentityError::Removed { node: 1, .. })));

@@ -1,0 +1,290 @@
+//! A node asks a name's arbiter for a reservation before it grants the name (protocol A16).
+//!
+//! Reservations are only advice. They are not replicated, and neither the CRDT nor the conflict
+//! rules depend on them.
+
+use std::collections::BTreeMap;
+
+use quorate_api::{Holder, Name, NodeId};
+
+use crate::clock::Now;
+use crate::contacts::{Liveness, PeerContacts};
+use crate::crdt::map::ReplicatedMap;
+use crate::crdt::operation::{Grant, GrantKey};
+use crate::crdt::version_vector::VersionVector;
+use crate::effects::{ArbiterResponse, Effect, Effects, Executed};
+use crate::message::{CLAIMS_MAX, Claim, Message};
+
+/// How long a reservation lasts if its grant never arrives. This is much longer than a request
+/// waits, so that a late grant makes a competitor admit that it has no reservation.
+const RESERVATION_MS: u64 = 5_000;
+/// A request neither waits longer than this, nor trusts an older reservation. The other half is for
+/// the grant's way to the arbiter.
+const INQUIRY_MS_MAX: u64 = RESERVATION_MS / 2;
+/// A request waits for three round trips, plus this allowance for scheduling delays.
+const WAIT_EXTRA_MS: u64 = 300;
+/// Maximum number of reservations at one arbiter. Further requests have to wait.
+const RESERVATIONS_MAX: usize = 10_000;
+
+/// The names that this node has reserved as their arbiter.
+#[derive(Debug, Default)]
+pub struct Reservations {
+    by_name: BTreeMap<Name, Reservation>,
+}
+
+#[derive(Debug)]
+struct Reservation {
+    node: NodeId,
+    inquiry: u64,
+    due_ms: u64,
+}
+
+impl Reservations {
+    /// Returns whether a name is neither visible in the map nor reserved.
+    fn is_available(&self, name: &Name, map: &ReplicatedMap) -> bool {
+        map.grants.shown_entry(&GrantKey::Name(name.clone())).is_none()
+            && !self.by_name.contains_key(name)
+    }
+
+    /// Handles a peer's [`Message::Reserve`], and returns the response.
+    pub fn respond(
+        &mut self,
+        node: NodeId,
+        wanted: Vec<Claim>,
+        withdrawn: Vec<Claim>,
+        map: &ReplicatedMap,
+        contacts: &PeerContacts,
+        now: Now,
+    ) -> Message {
+        let mut granted = Vec::new();
+        let mut deferred = Vec::new();
+        for Claim { inquiry, name } in wanted {
+            if self.by_name.len() < RESERVATIONS_MAX && self.is_available(&name, map) {
+                let due_ms = now.ms + RESERVATION_MS;
+                self.by_name.insert(name, Reservation { node, inquiry, due_ms });
+                granted.push(inquiry);
+            } else {
+                deferred.push(inquiry);
+            }
+        }
+        // These come last, because one message can contain both a claim and its withdrawal.
+        for Claim { inquiry, name } in withdrawn {
+            let is_own = |held: &Reservation| held.node == node && held.inquiry == inquiry;
+            if self.by_name.get(&name).is_some_and(is_own) {
+                self.by_name.remove(&name);
+            }
+        }
+
+        // Former incarnations are left out, so that the message does not grow with the history.
+        let removed = map.grants.removed_names.iter();
+        let removed = removed.filter(|(of, _)| contacts.liveness_of(*of) != Liveness::Down);
+        Message::Reserved { granted, deferred, removed: removed.collect() }
+    }
+
+    /// Ends the reservation of a name whose grant has just been applied. If the grant has arrived
+    /// before its lease, the name still looks free, and so the reservation has to stay.
+    pub fn note_grant(&mut self, grant: &Grant, map: &ReplicatedMap) {
+        if let Holder::Owner(name, _) = &grant.holder
+            && self.by_name.contains_key(name)
+            && (map.grants.visibility.is_active(grant) || map.has_removed(grant.id))
+        {
+            self.by_name.remove(name);
+        }
+    }
+
+    pub fn expire(&mut self, now: Now) {
+        self.by_name.retain(|_, reservation| now.ms < reservation.due_ms);
+    }
+}
+
+/// One registration's progress towards a reservation. See [`Core::attempt`](crate::Core::attempt).
+#[derive(Debug)]
+pub struct Inquiry {
+    id: u64,
+    began_ms: u64,
+    /// When the name is granted without a reservation.
+    deadline_ms: u64,
+    /// The arbiter that has, or may yet make, a reservation for this inquiry, and the name.
+    claim: Option<(NodeId, Name)>,
+    /// The arbiter's response to the claim.
+    response: Option<ArbiterResponse>,
+}
+
+/// The result of one attempt to execute a registration.
+#[derive(Debug)]
+pub enum Attempt {
+    /// The command was executed. `is_reserved` is true if it granted a name that the arbiter had
+    /// confirmed to be free.
+    Executed { executed: Box<Executed>, is_reserved: bool },
+    /// Nothing has happened yet. Try again after [`Effect::Reserved`], or at this time.
+    Pending { until_ms: u64 },
+}
+
+/// The next step of a request for a name that looks free.
+pub enum Advice {
+    Grant { is_reserved: bool },
+    Wait { until_ms: u64 },
+}
+
+impl Inquiry {
+    /// Returns how long a request with this timeout may wait for other nodes before it is executed
+    /// anyway.
+    pub fn wait_ms(contacts: &PeerContacts, timeout_ms: u64) -> u64 {
+        (3 * contacts.round_trip_ms() + WAIT_EXTRA_MS).min(timeout_ms / 2).min(INQUIRY_MS_MAX)
+    }
+
+    /// Begins an inquiry that takes at most [`Inquiry::wait_ms`]. `id` must
+    /// differ from the ids of this node's other inquiries, including those of earlier incarnations.
+    pub fn new(id: u64, wait_ms: u64, now: Now) -> Self {
+        Self { id, began_ms: now.ms, deadline_ms: now.ms + wait_ms, claim: None, response: None }
+    }
+
+    /// Records the response from an [`Effect::Reserved`].
+    pub fn record(&mut self, response: ArbiterResponse) {
+        self.response = Some(response);
+    }
+
+    /// Returns whether an arbiter may be keeping a reservation that nobody will use.
+    pub fn has_claim(&self) -> bool {
+        self.claim.is_some()
+    }
+
+    /// Records that the name was granted. The grant itself ends the reservation.
+    pub(crate) fn note_granted(&mut self) {
+        self.claim = None;
+    }
+
+    /// Returns a pause that grows with the time that has passed, so that a reservation whose grant
+    /// is late does not cause a flood of claims.
+    fn pause(&self, now: Now) -> Advice {
+        let pause_ms = 1 + (now.ms - self.began_ms) / 8;
+        Advice::Wait { until_ms: self.deadline_ms.min(now.ms + pause_ms) }
+    }
+}
+
+/// This node's claims at other arbiters.
+#[derive(Debug)]
+pub struct Claims {
+    /// False while some node may not understand claims.
+    pub is_enabled: bool,
+    by_arbiter: BTreeMap<NodeId, ArbiterQueue>,
+}
+
+/// The claims that wait for the next message to one arbiter.
+#[derive(Debug, Default)]
+struct ArbiterQueue {
+    wanted: Vec<Claim>,
+    withdrawn: Vec<Claim>,
+    /// When the last message was sent.
+    sent_ms: u64,
+    /// When the arbiter counts as silent, unless it responds first. This does not depend on any
+    /// request's timeout, so an impatient client cannot make the node stop asking for the others.
+    silent_from_ms: Option<u64>,
+}
+
+impl Claims {
+    pub fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, by_arbiter: BTreeMap::new() }
+    }
+
+    /// Advances the inquiry of a name that looks free in the map.
+    pub fn advise(
+        &mut self,
+        inquiry: &mut Inquiry,
+        name: &Name,
+        reservations: &Reservations,
+        map: &ReplicatedMap,
+        contacts: &PeerContacts,
+        now: Now,
+    ) -> Advice {
+        let is_trusted = contacts.is_stable(now) && now.ms < inquiry.began_ms + INQUIRY_MS_MAX;
+        let is_late = now.ms >= inquiry.deadline_ms;
+        if inquiry.has_claim() {
+            return match &inquiry.response {
+                Some(ArbiterResponse::Yes { after }) if map.version.covers_all(after) => {
+                    Advice::Grant { is_reserved: is_trusted }
+                }
+                _ if is_late => Advice::Grant { is_reserved: false },
+                None => Advice::Wait { until_ms: inquiry.deadline_ms },
+                // A grant that the arbiter has already removed may still be on its way here, and
+                // would win the conflict with a new grant.
+                Some(ArbiterResponse::Yes { .. }) => inquiry.pause(now),
+                Some(ArbiterResponse::Wait) => {
+                    inquiry.claim = None;
+                    inquiry.pause(now)
+                }
+            };
+        }
+
+        match contacts.arbiter(name) {
+            // This node is the arbiter. It grants the name in this step, so it reserves nothing.
+            None if !reservations.by_name.contains_key(name) => {
+                Advice::Grant { is_reserved: is_trusted }
+            }
+            _ if is_late => Advice::Grant { is_reserved: false },
+            None => inquiry.pause(now),
+            Some(arbiter) => {
+                let queue = self.by_arbiter.entry(arbiter).or_default();
+                let is_silent = |from_ms| !contacts.has_heard_since(arbiter, from_ms, now);
+                if queue.silent_from_ms.is_some_and(|ms| ms <= now.ms && is_silent(ms)) {
+                    return Advice::Grant { is_reserved: false };
+                }
+                queue.wanted.push(Claim { inquiry: inquiry.id, name: name.clone() });
+                inquiry.claim = Some((arbiter, name.clone()));
+                inquiry.response = None;
+                Advice::Wait { until_ms: inquiry.deadline_ms }
+            }
+        }
+    }
+
+    /// Gives up an inquiry's claim, so that competitors need not wait for it to expire.
+    pub fn withdraw(&mut self, inquiry: &mut Inquiry) {
+        if let Some((arbiter, name)) = inquiry.claim.take() {
+            let queue = self.by_arbiter.entry(arbiter).or_default();
+            queue.withdrawn.push(Claim { inquiry: inquiry.id, name });
+        }
+    }
+
+    /// Sends the queued claims, and returns whether some remain. While a response is outstanding,
+    /// the claims of one millisecond share a message. Waiting for the response would save more
+    /// messages, but would cost up to a second round trip.
+    pub fn send(&mut self, contacts: &PeerContacts, now: Now, effects: &mut Effects) -> bool {
+        let mut has_more = false;
+        for (arbiter, queue) in &mut self.by_arbiter {
+            let len = queue.wanted.len() + queue.withdrawn.len();
+            if len == 0 {
+                continue;
+            }
+            if queue.silent_from_ms.is_some() && queue.sent_ms == now.ms && len < CLAIMS_MAX {
+                has_more = true;
+                continue;
+            }
+
+            queue.sent_ms = now.ms;
+            if queue.silent_from_ms.is_none_or(|ms| contacts.has_heard_since(*arbiter, ms, now)) {
+                queue.silent_from_ms = Some(now.ms + Inquiry::wait_ms(contacts, u64::MAX));
+            }
+            let wanted = std::mem::take(&mut queue.wanted);
+            let withdrawn = std::mem::take(&mut queue.withdrawn);
+            effects.push(contacts.post(*arbiter, Message::Reserve { wanted, withdrawn }));
+        }
+        has_more
+    }
+
+    /// Handles an arbiter's [`Message::Reserved`].
+    pub fn on_reserved(
+        &mut self,
+        arbiter: NodeId,
+        granted: &[u64],
+        deferred: &[u64],
+        removed: &VersionVector,
+        effects: &mut Effects,
+    ) {
+        self.by_arbiter.entry(arbiter).and_modify(|queue| queue.silent_from_ms = None);
+        let yes = granted.iter().map(|id| (*id, ArbiterResponse::Yes { after: removed.clone() }));
+        let wait = deferred.iter().map(|id| (*id, ArbiterResponse::Wait));
+        effects.extend(
+            yes.chain(wait).map(|(inquiry, response)| Effect::Reserved { inquiry, response }),
+        );
+    }
+}

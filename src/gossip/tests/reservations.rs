@@ -1,0 +1,325 @@
+//! A free name is granted once while the network works, and is granted in time while it does not
+//! (protocol A16).
+
+use std::collections::BTreeMap;
+
+use quorate_api::injected_bugs::InjectedBug;
+use quorate_api::{Action, Condition, Entry, Holder, Meta, Name, NodeId, Outcome};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
+use test_kit::text;
+
+use super::cluster::{SimConfig, TestCluster, register, unregister};
+use super::simulation::{find_seed, partition_at_random, pick, seeds};
+use crate::crdt::operation::{Operation, RemoveReason};
+use crate::reservations::{Attempt, Inquiry};
+
+const TIMEOUT_MS: u64 = 2_000;
+
+/// Clients whose registrations are in progress, as a server's runtime would drive them.
+#[derive(Default)]
+struct Clients {
+    last_id: u64,
+    pending: BTreeMap<u64, Registration>,
+    responses: Vec<Response>,
+}
+
+struct Registration {
+    node: NodeId,
+    action: Action,
+    inquiry: Inquiry,
+    began_ms: u64,
+    due_ms: u64,
+}
+
+#[derive(Debug)]
+struct Response {
+    granted: Option<Entry>,
+    is_reserved: bool,
+    took_ms: u64,
+}
+
+impl Clients {
+    fn begin(&mut self, cluster: &mut TestCluster, node: NodeId, action: Action, timeout_ms: u64) {
+        self.last_id += 1;
+        let wait_ms = Inquiry::wait_ms(cluster.nodes[&node].contacts(), timeout_ms);
+        let inquiry = Inquiry::new(self.last_id, wait_ms, cluster.now(node));
+        let began_ms = cluster.now_ms;
+        self.pending
+            .insert(self.last_id, Registration { node, action, inquiry, began_ms, due_ms: 0 });
+        self.attempt(cluster);
+    }
+
+    /// Makes the attempts that are due, or that have a response from their arbiter.
+    fn attempt(&mut self, cluster: &mut TestCluster) {
+        self.pending.retain(|id, Registration { node, action, inquiry, began_ms, due_ms }| {
+            match cluster.responses.remove(id) {
+                Some(response) => inquiry.record(response),
+                None if cluster.now(*node).ms < *due_ms => return true,
+                None => {}
+            }
+            match cluster.with(*node, |core, now, _| core.attempt(inquiry, None, action, now)) {
+                Attempt::Pending { until_ms } => {
+                    *due_ms = until_ms;
+                    true
+                }
+                Attempt::Executed { executed, is_reserved } => {
+                    let granted = match executed.outcome {
+                        Outcome::Granted { entry, .. } => Some(entry),
+                        _ => None,
+                    };
+                    let took_ms = cluster.now_ms - *began_ms;
+                    self.responses.push(Response { granted, is_reserved, took_ms });
+                    false
+                }
+            }
+        });
+    }
+
+    fn run(&mut self, cluster: &mut TestCluster, ms: u64) {
+        for _ in 0..ms {
+            cluster.run(1);
+            self.attempt(cluster);
+        }
+    }
+
+    /// Registers a name, and waits for the response.
+    fn register(&mut self, cluster: &mut TestCluster, name: &str, timeout_ms: u64) -> Response {
+        self.begin(cluster, 1, register(name, "o", Condition::Free), timeout_ms);
+        while !self.pending.is_empty() {
+            self.run(cluster, 1);
+        }
+        self.responses.pop().unwrap()
+    }
+
+    /// Cancels the newest registration, as when its client disconnects.
+    fn cancel(&mut self, cluster: &mut TestCluster) {
+        if let Some((_, mut registration)) = self.pending.pop_last() {
+            cluster.with(registration.node, |core, _, _| core.abandon(&mut registration.inquiry));
+        }
+    }
+}
+
+/// Lets clients at all nodes contest a few names, and release them at any node. Returns the
+/// responses. Messages overtake each other, so a removal and the grant that it removes, or a grant
+/// and its lease, arrive in any order.
+fn contest(cluster: &mut TestCluster, rng: &mut StdRng, pause_ms_max: u64) -> Vec<Response> {
+    let mut clients = Clients::default();
+    let mut released = 0;
+    for owner in 0..150 {
+        let nodes = cluster.serving();
+        let [node, other] = [(); 2].map(|()| pick(&nodes, rng).unwrap());
+        let name = format!("n{}", rng.random_range(0..3)).parse().unwrap();
+        let owner = format!("o{owner}").parse().unwrap();
+        let lease = rng.random_bool(0.3).then(|| cluster.lease(other, 60_000));
+        // A server waits for an unknown lease, but only until the lease has reached that server.
+        for _ in 0..200 {
+            if lease.as_ref().is_some_and(|lease| !cluster.nodes[&node].is_lease_decided(lease)) {
+                clients.run(cluster, 1);
+            }
+        }
+        clients.begin(
+            cluster,
+            node,
+            Action::register(name, owner, Meta::empty(), lease),
+            TIMEOUT_MS,
+        );
+        clients.run(cluster, rng.random_range(0..=pause_ms_max));
+        if rng.random_bool(0.5) {
+            let responses = &clients.responses[released..];
+            for entry in responses.iter().filter_map(|response| response.granted.as_ref()) {
+                let Holder::Owner(name, _) = &entry.holder else { unreachable!() };
+                cluster.execute(
+                    pick(&nodes, rng).unwrap(),
+                    unregister(name.as_str(), Some(entry.token)),
+                );
+            }
+            released = clients.responses.len();
+        }
+    }
+    clients.run(cluster, TIMEOUT_MS / 2);
+    assert!(clients.pending.is_empty(), "seed {}: a request is late", cluster.seed);
+    clients.responses
+}
+
+/// Returns the number of conflicts in a contest without faults, and the responses.
+fn contest_without_faults(seed: u64, config: SimConfig) -> (usize, Vec<Response>) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let delay_ms_max = [1, 5, 35, 100][seed as usize % 4];
+    let size = rng.random_range(2..=5);
+    let mut cluster = TestCluster::new(seed, size, SimConfig { delay_ms_max, ..config });
+    let responses = contest(&mut cluster, &mut rng, delay_ms_max);
+    let is_conflict = |operation: &&Operation| {
+        matches!(operation, Operation::Remove { reason: RemoveReason::Conflict(_), .. })
+    };
+    (cluster.made.values().filter(is_conflict).count(), responses)
+}
+
+#[test]
+fn a16_without_a_fault_grants_conflict_only_if_a_response_admits_it() {
+    let mut grants = 0;
+    let mut admitted = 0;
+    for seed in seeds(0, 12) {
+        let (conflicts, responses) = contest_without_faults(seed, SimConfig::default());
+        let granted = responses.iter().filter(|response| response.granted.is_some());
+        let unreserved = granted.clone().filter(|response| !response.is_reserved).count();
+        assert!(conflicts == 0 || unreserved > 0, "seed {seed}: {conflicts} conflicts");
+        grants += granted.count();
+        admitted += unreserved;
+    }
+    println!("{admitted} of {grants} grants had no reservation");
+    assert!(admitted * 50 < grants, "{admitted} of {grants} grants had no reservation");
+}
+
+#[test]
+fn a_node_that_does_not_wait_for_its_arbiter_is_detected() {
+    let config = SimConfig { bugs: InjectedBug::IgnoreWait.into(), ..SimConfig::default() };
+    find_seed(0, |seed| {
+        let (conflicts, responses) = contest_without_faults(seed, config.clone());
+        conflicts > 0 && responses.iter().all(|it| it.granted.is_none() || it.is_reserved)
+    });
+}
+
+#[test]
+fn a16_under_any_fault_registrations_are_executed_in_time_and_the_nodes_converge() {
+    for seed in seeds(0, 4) {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let config =
+            SimConfig { loss: 0.05, twice: 0.05, delay_ms_max: 20, ..SimConfig::default() };
+        let mut cluster = TestCluster::new(seed, 4, config);
+        match seed % 4 {
+            0 => cluster.kill(4),
+            1 => cluster.pause(4),
+            _ => drop(partition_at_random(&mut cluster, 4, &mut rng)),
+        }
+        let responses = contest(&mut cluster, &mut rng, 40);
+        assert!(responses.iter().all(|response| response.took_ms <= 3 * 40 + 300), "seed {seed}");
+
+        cluster.resume();
+        cluster.heal();
+        cluster.stop_losing();
+        cluster.run(5_000);
+        cluster.holds();
+    }
+}
+
+/// Returns a cluster with a round trip of 2 ms, and names whose arbiter is node 2.
+fn with_names_of_node_2() -> (TestCluster, Vec<String>) {
+    let cluster = TestCluster::new(1, 3, SimConfig { delay_ms_max: 1, ..SimConfig::default() });
+    let arbiter = |name: &String| cluster.nodes[&1].contacts().arbiter(&name.parse().unwrap());
+    let names =
+        (0..100).map(|at| format!("n{at}")).filter(|name| arbiter(name) == Some(2)).collect();
+    (cluster, names)
+}
+
+#[test]
+fn a16_a_silent_arbiter_is_not_asked_again_until_it_responds_to_a_heartbeat() {
+    let (mut cluster, names) = with_names_of_node_2();
+    let mut clients = Clients::default();
+    let mut names = names.iter();
+    let mut register = |cluster: &mut TestCluster, timeout_ms| {
+        let response = clients.register(cluster, names.next().unwrap(), timeout_ms);
+        assert!(response.granted.is_some());
+        (response.is_reserved, response.took_ms)
+    };
+    assert_eq!(register(&mut cluster, TIMEOUT_MS), (true, 2));
+    // A client's short timeout does not make the arbiter count as silent.
+    assert_eq!(register(&mut cluster, 2), (false, 1));
+    assert_eq!(register(&mut cluster, TIMEOUT_MS), (true, 2));
+
+    cluster.pause(2);
+    assert_eq!(register(&mut cluster, TIMEOUT_MS), (false, 306));
+    assert_eq!(register(&mut cluster, TIMEOUT_MS), (false, 0));
+    cluster.resume();
+    cluster.run(250);
+    assert_eq!(register(&mut cluster, TIMEOUT_MS), (true, 2));
+
+    // Another node becomes the arbiter, but its word counts only when all nodes can know that.
+    cluster.kill(2);
+    cluster.run(2_000);
+    assert!(matches!(register(&mut cluster, TIMEOUT_MS), (false, 0 | 2)));
+    cluster.run(1_500);
+    assert!(matches!(register(&mut cluster, TIMEOUT_MS), (true, 0 | 2)));
+}
+
+#[test]
+fn a16_a_reservation_ends_with_its_request_or_some_time_after_its_node() {
+    let (mut cluster, names) = with_names_of_node_2();
+    let mut clients = Clients::default();
+    clients.begin(&mut cluster, 3, register(&names[0], "gone", Condition::Free), TIMEOUT_MS);
+    clients.cancel(&mut cluster);
+    cluster.run(5);
+    let response = clients.register(&mut cluster, &names[0], TIMEOUT_MS);
+    assert_eq!((response.is_reserved, response.took_ms), (true, 2));
+
+    clients.begin(&mut cluster, 3, register(&names[1], "gone", Condition::Free), TIMEOUT_MS);
+    clients.pending.clear();
+    cluster.run(5);
+    cluster.kill(3);
+    cluster.run(5_100);
+    assert!(clients.register(&mut cluster, &names[1], TIMEOUT_MS).is_reserved);
+}
+
+/// Checks that the pending registration waits until node 3's operations can reach another node, and
+/// returns its response.
+fn after_link_from_3(mut cluster: TestCluster, mut clients: Clients, to: NodeId) -> Response {
+    clients.run(&mut cluster, 20);
+    assert_eq!(clients.pending.len(), 1, "{:?}", clients.responses);
+    cluster.heal();
+    cluster.with(3, |core, now, effects| core.connected(to, now, effects));
+    clients.run(&mut cluster, 20);
+    clients.responses.pop().unwrap()
+}
+
+#[test]
+fn a16_a_node_waits_for_a_grant_that_the_arbiter_has_already_removed() {
+    let (mut cluster, names) = with_names_of_node_2();
+    let mut clients = Clients::default();
+    cluster.block_one_way(3, 1);
+    cluster.register(3, &names[0], "earlier");
+    cluster.execute(3, unregister(&names[0], None));
+    cluster.run(5);
+    clients.begin(&mut cluster, 1, register(&names[0], "later", Condition::Free), TIMEOUT_MS);
+    assert!(after_link_from_3(cluster, clients, 1).is_reserved);
+}
+
+#[test]
+fn a16_a_reservation_outlasts_a_grant_that_arrives_before_its_lease() {
+    let (mut cluster, names) = with_names_of_node_2();
+    let mut clients = Clients::default();
+    cluster.block_one_way(3, 2);
+    let lease = Some(cluster.lease(3, 60_000));
+    cluster.run(5);
+    let leased = Action::register(text(&names[0]), text("first"), Meta::empty(), lease);
+    clients.begin(&mut cluster, 1, leased, TIMEOUT_MS);
+    clients.run(&mut cluster, 5);
+    assert!(clients.responses.pop().unwrap().is_reserved);
+    clients.begin(&mut cluster, 2, register(&names[0], "second", Condition::Free), TIMEOUT_MS);
+    assert_eq!(after_link_from_3(cluster, clients, 2).granted, None);
+}
+
+#[test]
+fn concurrent_claims_share_a_message() {
+    let (mut cluster, names) = with_names_of_node_2();
+    let mut clients = Clients::default();
+    cluster.sent = (0, 0);
+    for name in &names {
+        clients.begin(&mut cluster, 1, register(name, "o", Condition::Free), TIMEOUT_MS);
+    }
+    assert_eq!(cluster.sent.0, 1);
+    clients.run(&mut cluster, 3);
+    assert_eq!(clients.responses.iter().filter(|it| it.is_reserved).count(), names.len());
+}
+
+/// Nodes of different releases must choose the same arbiter.
+#[test]
+fn the_choice_of_arbiters_is_even_and_never_changes() {
+    let cluster = TestCluster::new(1, 3, SimConfig::default());
+    let mut counts = [0; 3];
+    for name in (0..3_000).map(|at| format!("job-{at}").parse::<Name>().unwrap()) {
+        let [first, second] =
+            [1, 2].map(|node| cluster.nodes[&node].contacts().arbiter(&name).unwrap_or(node));
+        assert_eq!(first, second);
+        counts[first as usize - 1] += 1;
+    }
+    assert_eq!(counts, [962, 1_012, 1_026]);
+}
