@@ -256,7 +256,7 @@ pub fn between(left: &[u64], right: &[u64]) -> Vec<(u64, u64)> {
 }
 
 pub fn register(name: &str, owner: &str, token: &str) -> Operation {
-    let result = Some(RegisterResult::Granted { token: token.to_owned() });
+    let result = Some(RegisterResult::granted(token.to_owned()));
     Operation::Register { name: name.to_owned(), owner: owner.to_owned(), lease: None, result }
 }
 
@@ -278,7 +278,7 @@ pub fn alive(lease: &str) -> Operation {
 
 /// Registers a name under the lease that has the owner's name.
 pub fn claim(name: &str, owner: &str, token: &str) -> Operation {
-    let result = Some(RegisterResult::Granted { token: token.to_owned() });
+    let result = Some(RegisterResult::granted(token.to_owned()));
     Operation::Register {
         name: name.to_owned(),
         owner: owner.to_owned(),

@@ -171,7 +171,7 @@ pub fn names_ndjson(calls: &[Call<NameOp, NameRet>]) -> String {
                 owner: owner.to_string(),
                 lease: None,
                 result: ret.map(|ret| match ret {
-                    NameRet::Granted { token } => RegisterResult::Granted { token: shown(token) },
+                    NameRet::Granted { token } => RegisterResult::granted(shown(token)),
                     NameRet::Held { token } => RegisterResult::Held { token: shown(token) },
                     NameRet::Taken { owner, token } => {
                         RegisterResult::Taken { owner: owner.to_string(), token: shown(token) }

@@ -422,7 +422,7 @@ impl Table {
                 let grant = self.grant(false, name, owner, lease);
                 let token = grant.token.to_string();
                 self.names.insert(name.to_owned(), grant);
-                RegisterResult::Granted { token }
+                RegisterResult::granted(token)
             }
         }
     }

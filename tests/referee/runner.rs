@@ -506,7 +506,9 @@ async fn an_interruption_ends_the_run_immediately_and_stops_the_system() {
 async fn a_reference_grants_each_token_once() {
     let recorded = run_on(&Reference, "none", 8, 10).await.unwrap();
     let granted = recorded.events.iter().filter_map(|event| match &event.operation {
-        Operation::Register { result: Some(RegisterResult::Granted { token }), .. } => Some(token),
+        Operation::Register { result: Some(RegisterResult::Granted { token, .. }), .. } => {
+            Some(token)
+        }
         _ => None,
     });
     let granted = granted.collect::<Vec<_>>();

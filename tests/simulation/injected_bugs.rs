@@ -95,6 +95,8 @@ bugs! {
         "duplicate-member", Referee(Mode::Cp, "none"), "no-member-twice";
     a_gap_in_a_watch_of_cp_is_found: "drop-on-resume", Referee(Mode::Cp, "none"), "watch-exact";
     a_gap_in_a_watch_of_ap_is_found: "drop-on-resume", Referee(Mode::Ap, "none"), "watch-view";
+    names_that_are_granted_twice_without_a_fault_are_found:
+        "ignore-wait", Referee(Mode::Ap, "none"), "granted-once";
     unresolved_conflicts_are_found: "never-resolve", Referee(Mode::Ap, "halves"), "agreement";
     forgotten_removals_are_found:
         "forget-context", Referee(Mode::Ap, "halves"), "nothing-resurrected";

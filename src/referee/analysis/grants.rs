@@ -336,7 +336,7 @@ pub fn collect<'a>(
         match op.operation {
             Operation::Register { owner, result, .. } if of_names => match result {
                 None => grants.add_request(op, call, owner, None),
-                Some(RegisterResult::Granted { token }) => {
+                Some(RegisterResult::Granted { token, .. }) => {
                     grants.add_acked(op, call, owner, token, true)
                 }
                 Some(RegisterResult::Held { token }) => {
@@ -346,9 +346,9 @@ pub fn collect<'a>(
                     RegisterResult::Taken { .. } | RegisterResult::Stale | RegisterResult::NoLease,
                 ) => {}
             },
-            Operation::Renew { owner, result: Some(RegisterResult::Granted { token }), .. }
-                if of_names =>
-            {
+            Operation::Renew {
+                owner, result: Some(RegisterResult::Granted { token, .. }), ..
+            } if of_names => {
                 grants.add_request(op, call, owner, Some(token));
             }
             Operation::Join { member, result, .. } if !of_names => match result {
@@ -379,7 +379,7 @@ fn shown_owner(operation: &Operation) -> Option<((&str, &str), &str)> {
     match operation {
         Operation::Register { name, owner, result, .. }
         | Operation::Renew { name, owner, result, .. } => match result.as_ref()? {
-            RegisterResult::Granted { token } | RegisterResult::Held { token } => {
+            RegisterResult::Granted { token, .. } | RegisterResult::Held { token } => {
                 Some(((name, token), owner))
             }
             RegisterResult::Taken { owner, token } => Some(((name, token), owner)),

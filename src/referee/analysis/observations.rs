@@ -181,7 +181,7 @@ impl<'a> Observations<'a> {
             }
             Operation::Register { name, owner, result: Some(result), .. }
             | Operation::Renew { name, owner, result: Some(result), .. } => match result {
-                RegisterResult::Granted { token } => {
+                RegisterResult::Granted { token, .. } => {
                     self.add_holder((name, None), call, holder(owner, token), true)
                 }
                 RegisterResult::Held { token } => {

@@ -305,7 +305,7 @@ fn under(lease: &Option<String>) -> String {
 
 fn registered_as(result: &Option<RegisterResult>) -> String {
     match result {
-        Some(RegisterResult::Granted { token }) => format!(": granted, token {token}"),
+        Some(RegisterResult::Granted { token, .. }) => format!(": granted, token {token}"),
         Some(RegisterResult::Held { token }) => format!(": already the owner, token {token}"),
         Some(RegisterResult::Taken { owner, token }) => {
             format!(": taken by {owner}, token {token}")

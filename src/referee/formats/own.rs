@@ -320,7 +320,7 @@ fn ret(asked: &Operation, response: &Operation) -> Option<Ret> {
             Operation::Register { name, .. },
             Operation::Register { name: same, result: Some(result), .. },
         ) if name == same => Ret::Name(match result {
-            RegisterResult::Granted { token } => {
+            RegisterResult::Granted { token, .. } => {
                 NameRet::Granted { token: TokenValue::parse(token) }
             }
             RegisterResult::Held { token } => NameRet::Held { token: TokenValue::parse(token) },
@@ -333,7 +333,7 @@ fn ret(asked: &Operation, response: &Operation) -> Option<Ret> {
             Operation::Renew { name, .. },
             Operation::Renew { name: same, owner, result: Some(result), .. },
         ) if name == same => Ret::Name(match result {
-            RegisterResult::Granted { token } | RegisterResult::Held { token } => {
+            RegisterResult::Granted { token, .. } | RegisterResult::Held { token } => {
                 NameRet::Found { owner: Arc::from(&**owner), token: TokenValue::parse(token) }
             }
             RegisterResult::Taken { owner, token } => {

@@ -92,7 +92,7 @@ pub mod tests {
             edit.call(
                 grant.acked + 1,
                 1,
-                register_intruder(grant.key, RegisterResult::Granted { token: "999999".into() }),
+                register_intruder(grant.key, RegisterResult::granted("999999".into())),
             );
             Some(grant.key.into())
         });

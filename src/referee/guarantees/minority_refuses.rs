@@ -120,7 +120,7 @@ pub mod tests {
     pub const MUTATIONS: &[Mutation] = &[
         Mutation::detected("cp", "the minority grants a name", |real, edit| {
             let (op, _) = rejected(real, edit)?;
-            respond(edit, op, RegisterResult::Granted { token: "999999".into() })
+            respond(edit, op, RegisterResult::granted("999999".into()))
         }),
         Mutation::detected("cp", "the minority says that a name is taken", |real, edit| {
             let (op, _) = rejected(real, edit)?;
@@ -132,7 +132,7 @@ pub mod tests {
                 event.process == Process::Client(op.process) && event.time > op.span().to
             });
             edit.response_mut(op).time = healed + MS;
-            respond(edit, op, RegisterResult::Granted { token: "999999".into() })
+            respond(edit, op, RegisterResult::granted("999999".into()))
         }),
         Mutation::harmless("cp", "a write on the minority has an unknown outcome", |real, edit| {
             let (op, _) = rejected(real, edit)?;

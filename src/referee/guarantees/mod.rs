@@ -20,6 +20,7 @@ mod answers_fit;
 mod digests_match;
 mod durable;
 mod fresh_reads;
+mod granted_once;
 mod linearizable_groups;
 mod linearizable_names;
 mod linearizable_registers;
@@ -75,6 +76,7 @@ guarantees! {
     fresh_reads,
     one_owner,
     one_certain_owner,
+    granted_once,
     tokens_rise,
     stale_owners_fenced,
     minority_refuses,

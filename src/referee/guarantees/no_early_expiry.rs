@@ -275,7 +275,7 @@ pub mod tests {
         token: &str,
     ) -> Option<String> {
         let name = grant.key.to_owned();
-        let result = Some(RegisterResult::Granted { token: token.to_owned() });
+        let result = Some(RegisterResult::granted(token.to_owned()));
         edit.call(
             at,
             1,

@@ -195,7 +195,7 @@ pub mod tests {
             edit.call(
                 real.run_end(),
                 1,
-                register("twin", "intruder", RegisterResult::Granted { token }),
+                register("twin", "intruder", RegisterResult::granted(token)),
             );
             Some("twin".into())
         }),

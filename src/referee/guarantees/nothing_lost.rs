@@ -267,11 +267,7 @@ pub mod tests {
                 edit.call(
                     at,
                     node,
-                    register(
-                        grant.key,
-                        "intruder",
-                        RegisterResult::Granted { token: "999999".into() },
-                    ),
+                    register(grant.key, "intruder", RegisterResult::granted("999999".into())),
                 );
                 Some(grant.key.into())
             },

@@ -296,7 +296,7 @@ pub mod tests {
             |real, edit| {
                 let node = edit.pick(never_killed(real))?;
                 let at = real.run_end() + 10 * SECOND;
-                let granted = |token: &str| RegisterResult::Granted { token: token.into() };
+                let granted = |token: &str| RegisterResult::granted(token.into());
                 edit.call(at, node, register("reused", "first", granted("999998")));
                 edit.call(at + MS, node, unregister("reused", Some("999998"), EndResult::Now));
                 edit.call(at + 2 * MS, node, register("reused", "second", granted("999999")));
@@ -324,7 +324,7 @@ pub mod tests {
                 edit.call(
                     at + MS,
                     nodes[1],
-                    register("reused", "second", RegisterResult::Granted { token: "9".into() }),
+                    register("reused", "second", RegisterResult::granted("9".into())),
                 );
                 edit.call(at + 2 * MS, nodes[1], unregister("reused", None, EndResult::Now));
                 let taken = RegisterResult::Taken { owner: "second".into(), token: "9".into() };
@@ -359,7 +359,7 @@ pub mod tests {
                 edit.call(
                     at,
                     nodes[0],
-                    register("unknown", "first", RegisterResult::Granted { token: "9".into() }),
+                    register("unknown", "first", RegisterResult::granted("9".into())),
                 );
                 edit.call(at + MS, nodes[1], unregister("unknown", Some("9"), EndResult::Before));
                 let taken = RegisterResult::Taken { owner: "first".into(), token: "9".into() };

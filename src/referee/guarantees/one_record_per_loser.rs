@@ -448,7 +448,7 @@ pub mod tests {
             |real, edit| {
                 let nodes = &real.run.header.nodes;
                 let at = real.run_end() + SECOND / 2;
-                let granted = |token: &str| RegisterResult::Granted { token: token.into() };
+                let granted = |token: &str| RegisterResult::granted(token.into());
                 edit.call(at, nodes[0], register("raced", "first", granted("8")));
                 edit.call(at, nodes[1], register("raced", "second", granted("9")));
                 watch_longer(real, edit);

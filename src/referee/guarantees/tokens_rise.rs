@@ -36,7 +36,7 @@ fn check(timeline: &Timeline) -> GuaranteeResult {
         if let Operation::Register {
             name,
             owner,
-            result: Some(RegisterResult::Granted { token }),
+            result: Some(RegisterResult::Granted { token, .. }),
             ..
         } = op.operation
         {
@@ -94,7 +94,7 @@ pub mod tests {
         else {
             return None;
         };
-        *result = Some(RegisterResult::Granted { token });
+        *result = Some(RegisterResult::granted(token));
         *owner = if same_owner { pair[0].owner.into() } else { "another".into() };
         Some(pair[1].key.into())
     }

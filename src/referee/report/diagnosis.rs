@@ -181,6 +181,7 @@ const SYMPTOMS: &[Symptom] = &[
         "issued fencing tokens that did not protect a resource",
         &[],
     ),
+    Symptom::always("granted-once", "granted a name twice although no fault was near", &[]),
     Symptom::always("no-member-twice", "listed a group member twice", &[]),
     Symptom::always(
         "agreement",

@@ -331,6 +331,9 @@ impl Operation {
 pub enum RegisterResult {
     Granted {
         token: String,
+        /// True if the response admitted that no other node had confirmed that the name was free.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        unreserved: bool,
     },
     /// The client already held the name.
     Held {
@@ -348,10 +351,15 @@ pub enum RegisterResult {
 }
 
 impl RegisterResult {
+    /// Returns a grant whose response admits no doubt.
+    pub fn granted(token: String) -> Self {
+        RegisterResult::Granted { token, unreserved: false }
+    }
+
     /// Returns the fencing token in the result, if any. Some systems have no fencing tokens.
     pub fn token(&self) -> Option<&str> {
         match self {
-            RegisterResult::Granted { token }
+            RegisterResult::Granted { token, .. }
             | RegisterResult::Held { token }
             | RegisterResult::Taken { token, .. } => {
                 Some(token.as_str()).filter(|token| !token.is_empty())

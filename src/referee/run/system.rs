@@ -126,6 +126,10 @@ pub struct Guarantees {
     pub converges: bool,
     /// A grant that loses a conflict leaves exactly one conflict record.
     pub records: bool,
+    /// Without consensus, a free name is granted twice only near a fault, or if a response admits
+    /// that the name was not reserved.
+    #[serde(default)]
+    pub reserves: bool,
     /// A lease's grants last for at least its TTL after the last acknowledged keep-alive was sent.
     pub lease_lives: bool,
     /// A lease's grants expire at most one second after that, as far as faults allow.
@@ -143,6 +147,7 @@ impl Guarantees {
         available: false,
         converges: false,
         records: false,
+        reserves: false,
         lease_lives: false,
         lease_ends: false,
     };

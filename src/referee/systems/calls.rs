@@ -80,7 +80,7 @@ pub fn with_result(operation: &Operation, holder: Holder) -> Operation {
     match &mut operation {
         Operation::Register { owner, result, .. } => {
             *result = Some(match holder {
-                None => RegisterResult::Granted { token: owner.clone() },
+                None => RegisterResult::granted(owner.clone()),
                 Some(holder) if holder == *owner => RegisterResult::Held { token: holder },
                 Some(holder) => RegisterResult::Taken { owner: holder.clone(), token: holder },
             });

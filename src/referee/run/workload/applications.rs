@@ -184,7 +184,7 @@ impl Application<'_> {
 
         match self.call(request).await {
             Completion::Ok(Operation::Register { result: Some(result), .. }) => match result {
-                RegisterResult::Granted { token } | RegisterResult::Held { token } => {
+                RegisterResult::Granted { token, .. } | RegisterResult::Held { token } => {
                     ClaimOutcome::Granted(token)
                 }
                 RegisterResult::Taken { .. } => ClaimOutcome::NotYet,

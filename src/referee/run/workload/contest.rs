@@ -222,7 +222,7 @@ impl Contest {
                 _,
                 Completion::Ok(Operation::Register {
                     name,
-                    result: Some(RegisterResult::Granted { token }),
+                    result: Some(RegisterResult::Granted { token, .. }),
                     ..
                 }),
             ) => {
@@ -481,7 +481,7 @@ mod tests {
             let Operation::Register { name, owner, .. } = planned.operation.clone() else {
                 panic!("{planned:?}")
             };
-            let result = Some(RegisterResult::Granted { token: format!("{name}'s") });
+            let result = Some(RegisterResult::granted(format!("{name}'s")));
             contest.learn(
                 node,
                 planned,

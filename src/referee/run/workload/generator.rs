@@ -297,7 +297,7 @@ mod tests {
     fn granted(operation: &Operation) -> Completion {
         let mut operation = operation.clone();
         if let Operation::Register { result, .. } = &mut operation {
-            *result = Some(RegisterResult::Granted { token: "7".to_owned() });
+            *result = Some(RegisterResult::granted("7".to_owned()));
         }
         Completion::Ok(operation)
     }
@@ -351,7 +351,7 @@ mod tests {
             match &mut operation {
                 Operation::Register { name, owner, result, .. } => {
                     current.insert(name.clone(), owner.clone());
-                    *result = Some(RegisterResult::Granted { token: owner.clone() });
+                    *result = Some(RegisterResult::granted(owner.clone()));
                 }
                 Operation::Unregister { name, token: Some(token), .. }
                     if current[name] != *token =>

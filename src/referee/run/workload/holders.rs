@@ -430,7 +430,7 @@ impl HoldingClient {
             }
             Operation::KeepAlive { .. } => self.end(now),
             Operation::Register { name, result: Some(result), .. } => match result {
-                RegisterResult::Granted { token } | RegisterResult::Held { token } => {
+                RegisterResult::Granted { token, .. } | RegisterResult::Held { token } => {
                     held.granted(name, token, now)
                 }
                 RegisterResult::Taken { .. } | RegisterResult::Stale => held.failed(operation, now),
@@ -527,7 +527,7 @@ mod tests {
                 *result = Some(KeepAliveResult::Alive { lost: Vec::new(), digest: None })
             }
             Operation::Register { result, .. } => {
-                *result = Some(RegisterResult::Granted { token: "7".to_owned() })
+                *result = Some(RegisterResult::granted("7".to_owned()))
             }
             Operation::Renew { result, .. } => {
                 *result = Some(RegisterResult::Held { token: "7".to_owned() })

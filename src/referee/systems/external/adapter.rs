@@ -147,7 +147,7 @@ impl AdapterClient {
         match &mut operation {
             Operation::Register { name, owner, result, .. } => {
                 *result = Some(match self.create(format!("n/{name}"), owner, deadline).await? {
-                    (true, (_, token)) => RegisterResult::Granted { token },
+                    (true, (_, token)) => RegisterResult::granted(token),
                     (false, (current, token)) if current == *owner => {
                         RegisterResult::Held { token }
                     }

@@ -275,7 +275,7 @@ fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operati
     let outcome = &reply.value;
     match &mut operation {
         Operation::Register { result, .. } | Operation::Renew { result, .. } => {
-            *result = Some(registered(outcome)?)
+            *result = Some(registered(reply)?)
         }
         Operation::Unregister { result, .. } | Operation::Leave { result, .. } => {
             *result = Some(ended(outcome)?)
@@ -317,10 +317,11 @@ fn with_outcome(operation: &Operation, reply: &Reply<Outcome>) -> Option<Operati
     Some(operation)
 }
 
-fn registered(outcome: &Outcome) -> Option<RegisterResult> {
-    Some(match outcome {
+fn registered(reply: &Reply<Outcome>) -> Option<RegisterResult> {
+    Some(match &reply.value {
         Outcome::Granted { entry, .. } => {
-            RegisterResult::Granted { token: entry.token.to_string() }
+            let unreserved = reply.provenance.is_reserved == Some(false);
+            RegisterResult::Granted { token: entry.token.to_string(), unreserved }
         }
         Outcome::Held { entry } => RegisterResult::Held { token: entry.token.to_string() },
         Outcome::Rejected(Rejection::NameTaken { current }) => RegisterResult::Taken {

@@ -81,7 +81,12 @@ impl ClientSetting {
     fn guarantees(self, mode: Mode) -> Guarantees {
         let with_leases =
             |guarantees| Guarantees { lease_lives: true, lease_ends: true, ..guarantees };
-        let gossip = with_leases(Guarantees { converges: true, records: true, ..Guarantees::NONE });
+        let gossip = with_leases(Guarantees {
+            converges: true,
+            records: true,
+            reserves: true,
+            ..Guarantees::NONE
+        });
         let raft = |guarantees| with_leases(Guarantees { monotonic_reads: true, ..guarantees });
         match (mode, self) {
             (Mode::Cp, Self::Default | Self::Quorums) => raft(Guarantees::LINEARIZABLE),
