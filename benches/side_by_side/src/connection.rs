@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, TE};
-use hyper::{Request, http::request};
+use hyper::{Request, Response, http::request};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -45,6 +45,8 @@ impl Display for Mode {
 pub enum Work {
     /// Create a name that does not exist.
     Register,
+    /// The same, but `ap` does not ask the name's arbiter.
+    RegisterUnreserved,
     /// Read a name that exists. Except in `ap`, the read sees all writes that completed before it.
     Lookup,
     /// Remove a name that exists.
@@ -92,7 +94,9 @@ impl Connection {
             Self::Http { sender, driver } => driven(driver, http(sender, mode, work, name)).await,
             Self::Grpc { sender, driver } => {
                 let (method, message, expected) = match work {
-                    Work::Register => ("Txn", create(name.as_bytes()), SUCCEEDED),
+                    Work::Register | Work::RegisterUnreserved => {
+                        ("Txn", create(name.as_bytes()), SUCCEEDED)
+                    }
                     Work::Lookup => ("Range", field(KEY, name.as_bytes()), KEY_VALUES),
                     Work::Unregister => ("DeleteRange", field(KEY, name.as_bytes()), DELETED),
                     Work::List => {
@@ -104,6 +108,12 @@ impl Connection {
             }
             Self::ZooKeeper(session) => zookeeper(session, work, name).await,
         }
+    }
+
+    /// Sends a `PUT` to Quorate, and returns the response regardless of its status.
+    pub async fn put(&mut self, path: &str, body: &str) -> anyhow::Result<Response<Bytes>> {
+        let Self::Http { sender, driver } = self else { bail!("the system has no HTTP API") };
+        driven(driver, exchange(sender, Request::put(path), body.to_owned())).await
     }
 
     /// Registers up to [`BATCH_LEN_MAX`] new names in one request.
@@ -170,8 +180,10 @@ async fn http(
     name: &str,
 ) -> anyhow::Result<()> {
     let path = format!("/v1/{mode}/names/{name}");
+    let owner = || format!("{{\"owner\":\"{OWNER}\"}}");
     let (request, body, expected) = match work {
-        Work::Register => (Request::put(path), format!("{{\"owner\":\"{OWNER}\"}}"), 201),
+        Work::Register => (Request::put(path), owner(), 201),
+        Work::RegisterUnreserved => (Request::put(path + "?reserve=false"), owner(), 201),
         Work::Lookup => (Request::get(path), String::new(), 200),
         Work::Unregister => (Request::delete(path), String::new(), 200),
         Work::List => {
@@ -205,13 +217,22 @@ async fn send_http(
     body: String,
     expected: u16,
 ) -> anyhow::Result<String> {
-    let request = request.header(HOST, "localhost").body(Full::new(Bytes::from(body)))?;
-    let response = sender.send_request(request).await?;
+    let response = exchange(sender, request, body).await?;
     let status = response.status();
-    let body = String::from_utf8(response.into_body().collect().await?.to_bytes().into())?;
+    let body = String::from_utf8(response.into_body().into())?;
     ensure!(status != 429, Rejected);
     ensure!(status == expected, "{status}: {body}");
     Ok(body)
+}
+
+async fn exchange(
+    sender: &mut http1::SendRequest<Full<Bytes>>,
+    request: request::Builder,
+    body: String,
+) -> anyhow::Result<Response<Bytes>> {
+    let request = request.header(HOST, "localhost").body(Full::new(Bytes::from(body)))?;
+    let (head, body) = sender.send_request(request).await?.into_parts();
+    Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
 }
 
 /// Sends a request to etcd. It has succeeded if the first byte after the response's header is
@@ -276,7 +297,7 @@ fn put(key: &[u8]) -> Vec<u8> {
 async fn zookeeper(session: &mut Session, work: Work, name: &str) -> anyhow::Result<()> {
     let path = format!("/{name}");
     let requests = match work {
-        Work::Register => vec![create_node(name)],
+        Work::Register | Work::RegisterUnreserved => vec![create_node(name)],
         // Without the first request, a server may return stale data.
         Work::Lookup => vec![JuteRequest::Sync { path: path.clone() }, JuteRequest::Get { path }],
         Work::Unregister => vec![JuteRequest::Delete { path }],

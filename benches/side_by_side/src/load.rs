@@ -107,11 +107,11 @@ pub async fn run(cluster: &Cluster, load: Load) -> anyhow::Result<Vec<Value>> {
                     break;
                 }
                 let work = load.works[count % load.works.len()];
-                if work == Work::Register {
+                if matches!(work, Work::Register | Work::RegisterUnreserved) {
                     newest = fresh.fetch_add(1, Ordering::Relaxed);
                 }
                 let number = match work {
-                    Work::Register | Work::Unregister => newest,
+                    Work::Register | Work::RegisterUnreserved | Work::Unregister => newest,
                     Work::Lookup | Work::List => (at + count * load.clients) as u64 % load.names,
                 };
                 let name = name(number);

@@ -5,9 +5,10 @@
 //! - [`systems`] starts clusters, with one [`process`] for each server. [`floor`] is HTTP alone.
 //! - [`load`] runs clients over [`connection`]s. [`zookeeper`] implements ZooKeeper's protocol.
 //! - [`watchers`] runs a writer beside many readers of [`events`].
-//! - [`overload`] and [`regions`] are separate runs. [`delay`] puts latency between servers.
+//! - [`overload`], [`regions`] and [`arbiters`] are separate runs. [`delay`] slows the links.
 //! - [`report`] collects the figures, [`plot`] draws them, and [`page`] writes the page.
 
+mod arbiters;
 mod connection;
 mod delay;
 mod events;
@@ -65,6 +66,9 @@ struct Args {
     /// Measure only cp and etcd with a round trip of 200 ms between the servers.
     #[arg(long, conflicts_with_all = ["requests_only", "write"])]
     regions: bool,
+    /// Measure only how often ap grants a contested name twice, and what preventing that costs.
+    #[arg(long, conflicts_with_all = ["requests_only", "overload", "regions", "write"])]
+    arbiters: bool,
     /// The duration of one measurement.
     #[arg(
         long = "seconds",
@@ -124,6 +128,9 @@ async fn run(args: &Args) -> anyhow::Result<()> {
     }
     if args.regions {
         return regions::measure(&systems, args.time).await;
+    }
+    if args.arbiters {
+        return arbiters::measure(&systems, args.time).await;
     }
 
     let mut page = None;
@@ -186,6 +193,9 @@ fn choose_systems(args: &Args) -> anyhow::Result<Vec<System>> {
     if args.overload || args.regions {
         candidates
             .retain(|it| matches!((it.kind, it.mode), (Kind::Quorate | Kind::Etcd, Mode::Cp)));
+    }
+    if args.arbiters {
+        candidates.retain(|it| it.kind == Kind::Quorate);
     }
 
     let mut systems = Vec::new();
